@@ -27,7 +27,7 @@ CPUS = 2
 
 @pytest.fixture(scope="session")
 def _raylaunch_keeper() -> Iterator[ClusterKeeper]:
-    """Keep a cluster alive between tests, and shut it down at the end of the session."""
+    """Keep a cluster alive between tests, and shut it down at the end of pytest's session."""
     from raylaunch.testing.cluster import ClusterKeeper
 
     keeper = ClusterKeeper()

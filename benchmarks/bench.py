@@ -16,9 +16,9 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
+from benchmarks.experiment import ROOT
 from benchmarks.report import ROWS, report, write_pages
 from benchmarks.scenarios import PEERS, SCENARIOS, Scenario
-from benchmarks.session import ROOT
 from benchmarks.table import Sample, read
 
 #: The scenarios of `--quick`, unless `--only` is given. The others take minutes.
@@ -37,12 +37,12 @@ def main() -> None:
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.bench", description=__doc__.partition("\n")[0])
     parser.add_argument(
-        "--rounds", type=int, default=4, help="number of sessions for each peer and scenario (default: 4)"
+        "--rounds", type=int, default=4, help="number of experiments for each peer and scenario (default: 4)"
     )
     parser.add_argument(
         "--quick", action="store_true", help="one round with one kill, to check that the benchmark works"
     )
-    parser.add_argument("--kills", type=int, help="number of ranks to kill in a session, for all peers")
+    parser.add_argument("--kills", type=int, help="number of ranks to kill in an experiment, for all peers")
     parser.add_argument("--only", type=names(SCENARIOS), help=", ".join(SCENARIOS))
     parser.add_argument("--peers", type=names(PEERS), default=tuple(PEERS), help=", ".join(PEERS))
     parser.add_argument("--out", default=os.path.join(ROOT, "build", "bench"), help="folder for samples and outputs")
@@ -69,7 +69,7 @@ def names(allowed: Mapping[str, object]) -> Callable[[str], tuple[str, ...]]:
 
 
 def measure(options: argparse.Namespace) -> str:
-    """Run all sessions. Returns the path of the samples."""
+    """Run all experiments. Returns the path of the samples."""
     folder = os.path.abspath(os.path.join(options.out, time.strftime("%Y%m%d-%H%M%S")))
     os.makedirs(folder)
     path = os.path.join(folder, "samples.jsonl")
@@ -79,7 +79,7 @@ def measure(options: argparse.Namespace) -> str:
         for number in range(1, 1 + (1 if options.quick else options.rounds)):
             for name in options.only:
                 for peer in turns(SCENARIOS[name], options.peers, number):
-                    for sample in session(name, peer, number, folder, options):
+                    for sample in experiment(name, peer, number, folder, options):
                         file.write(sample.line() + "\n")
                         file.flush()
     print(f"{time.monotonic() - started:.0f} s in all")
@@ -95,8 +95,8 @@ def turns(scenario: Scenario, chosen: Sequence[str], number: int) -> list[str]:
     return peers[first:] + peers[:first]
 
 
-def session(name: str, peer: str, number: int, folder: str, options: argparse.Namespace) -> list[Sample]:
-    """Run one session, and print its results."""
+def experiment(name: str, peer: str, number: int, folder: str, options: argparse.Namespace) -> list[Sample]:
+    """Run one experiment, and print its results."""
     kills = options.kills or (1 if options.quick else SCENARIOS[name].kills or PEERS[peer].kills)
     place = os.path.join(folder, f"{number}-{name}-{peer.replace('/', '-')}")
     started = time.monotonic()

@@ -25,7 +25,7 @@ import ray
 
 from raylaunch.core.driver import executor, nodes, placement
 from raylaunch.core.driver.run_handle import RunHandle
-from raylaunch.core.driver.session import Session
+from raylaunch.core.driver.runner import Runner
 from raylaunch.core.node.driver_link import DriverLink
 from raylaunch.core.node.rank_requests import HeartbeatRelay
 from raylaunch.core.pickling.serialization import pack
@@ -276,7 +276,7 @@ def measure(count: int) -> dict[str, float]:
     simulation.begin()
     ranks = count * RANKS_PER_NODE
     options = Options(num_workers=ranks, workers_per_node=RANKS_PER_NODE, preload=(), timeouts=Timeouts(last_call=0))
-    session = Session(options, "scale", held=False, plugins=PLUGINS)
+    runner = Runner(options, "scale", for_launcher=False, plugins=PLUGINS)
     coordinator = ray.get_actor("raylaunch:scale:coordinator", namespace="raylaunch")
     ray.get([coordinator.heartbeat.remote([]), *(host.counts.remote() for host in simulation.hosts)])
 
@@ -288,7 +288,7 @@ def measure(count: int) -> dict[str, float]:
 
     figures: dict[str, float] = {"nodes": count}
     before = cpu_seconds()
-    run: RunHandle = session.request(pack(RunOptions(nothing), "actor"), "scale", max_restarts=-1)
+    run: RunHandle = runner.request(pack(RunOptions(nothing), "actor"), "scale", max_restarts=-1)
     simulation.wait(1, ranks, 0)
     figures["launch_cpu_s"] = cpu_seconds() - before
     settle(1)

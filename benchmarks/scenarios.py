@@ -1,6 +1,6 @@
 """What is measured: the peers and their settings, and the scenarios.
 
-A scenario is one session of one peer, and yields samples. The first failure ends the session.
+A scenario is one experiment of one peer, and yields samples. The first failure ends the experiment.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from benchmarks.experiment import ROOT, Experiment, Failed, NoEnd, Note, kill, tree
 from benchmarks.peers import Order
 from benchmarks.quiet import wait_until_quiet
-from benchmarks.session import ROOT, Failed, NoEnd, Note, Session, kill, tree
 from benchmarks.table import OURS, Sample
 
 #: Time limits in seconds. Anything that takes longer has failed.
@@ -58,7 +58,7 @@ COSTS_SECONDS = 300.0
 
 @dataclass(frozen=True)
 class Peer:
-    """A launcher with its settings. `kills`: how many ranks are killed in one session, one after the other."""
+    """A launcher with its settings. `kills`: how many ranks are killed in one experiment, one after the other."""
 
     name: str
     module: str
@@ -102,22 +102,22 @@ def train_and_kill(peer: Peer, number: int, folder: str, *, program: str) -> Ite
     """Start a script of `programs/`, and kill a rank whenever it has trained for `TRAINING_SECONDS`."""
     script = _script(program)
     order = Order(folder, script, workers=(PROGRAM_RANKS, PROGRAM_RANKS), restarts=RESTARTS_PER_KILL * peer.kills)
-    with Session(peer.module, order, peer.environ) as session:
+    with Experiment(peer.module, order, peer.environ) as experiment:
         what = f"{program}-start"
         try:
-            group = session.wait_for_group("the first step", PROGRAM_RANKS, START_SECONDS)
-            yield Sample(what, peer.name, number, max(note.at for note in group) - session.read("called"))
+            group = experiment.wait_for_group("the first step", PROGRAM_RANKS, START_SECONDS)
+            yield Sample(what, peer.name, number, max(note.at for note in group) - experiment.read("called"))
             what = f"{program}-kill"
             for count in range(peer.kills):
                 time.sleep(TRAINING_SECONDS)
                 at = kill([group[(number + count) % PROGRAM_RANKS].pid])
-                group = session.wait_for_group("the first step after a kill", PROGRAM_RANKS, START_SECONDS, at)
+                group = experiment.wait_for_group("the first step after a kill", PROGRAM_RANKS, START_SECONDS, at)
                 if any(note.step == 1 for note in group):
                     yield Sample(what, peer.name, number, None, "it didn't resume from a checkpoint")
                     return
                 yield Sample(what, peer.name, number, max(note.at for note in group) - at)
-                later = session.wait_for(
-                    "the next steps", partial(session.read, f"later-{group[0].pid}"), START_SECONDS
+                later = experiment.wait_for(
+                    "the next steps", partial(experiment.read, f"later-{group[0].pid}"), START_SECONDS
                 )
                 yield Sample(f"{program}-later", peer.name, number, later - group[0].at)
         except Failed as failed:
@@ -131,10 +131,10 @@ def _script(program: str) -> str:
 def launch(peer: Peer, number: int, folder: str, *, what: str, task: str) -> Iterator[Sample]:
     """Start two ranks, and measure the time until their first optimizer step."""
     order = Order(folder, task, workers=(PROGRAM_RANKS, PROGRAM_RANKS), restarts=0, options=peer.options)
-    with Session(peer.module, order, peer.environ) as session:
+    with Experiment(peer.module, order, peer.environ) as experiment:
         try:
-            group = session.wait_for_group("the first step", PROGRAM_RANKS, START_SECONDS)
-            yield Sample(what, peer.name, number, max(note.at for note in group) - session.read("called"))
+            group = experiment.wait_for_group("the first step", PROGRAM_RANKS, START_SECONDS)
+            yield Sample(what, peer.name, number, max(note.at for note in group) - experiment.read("called"))
         except Failed as failed:
             yield Sample(what, peer.name, number, None, str(failed))
 
@@ -147,59 +147,59 @@ def lose_work(
     workers = (PROGRAM_RANKS // nodes, PROGRAM_RANKS)
     order = Order(folder, task, workers, nodes, RESTARTS_PER_KILL * peer.kills, options)
     kills, moment = peer.kills if nodes == 1 else 1, random.Random(number).random()
-    with Session(peer.module, order, peer.environ) as session:
+    with Experiment(peer.module, order, peer.environ) as experiment:
         try:
-            group = session.wait_for_group("the start of training", PROGRAM_RANKS, START_SECONDS)
+            group = experiment.wait_for_group("the start of training", PROGRAM_RANKS, START_SECONDS)
             for count in range(kills):
                 if task.endswith(".py"):  # The kill doesn't wait for a script's spares, as in `train_and_kill`.
                     time.sleep(TRAINING_SECONDS)
-                armed = session.wait_until_armed(group, ARMED_SECONDS)
+                armed = experiment.wait_until_armed(group, ARMED_SECONDS)
                 # A round's kills are spread evenly over the interval, in the same way for all peers.
-                _wait_within_interval(session, group, (count + moment) / kills, has_state=options["state"])
+                _wait_within_interval(experiment, group, (count + moment) / kills, has_state=options["state"])
                 rank = group[(number + count) % PROGRAM_RANKS]
                 at = kill([rank.pid] if nodes == 1 else [*tree(armed["victim"]), *armed["there"]])
-                reached = min([steps for steps, end in session.steps(note.rank) if end < at][-1] for note in group)
-                group = session.wait_for_group("the new group", workers[0], START_SECONDS, at)
+                reached = min([steps for steps, end in experiment.steps(note.rank) if end < at][-1] for note in group)
+                group = experiment.wait_for_group("the new group", workers[0], START_SECONDS, at)
                 if not group[0].step:
                     yield Sample(what, peer.name, number, None, "it began at step 0 again")
                     return
-                back = max(_wait_for_step(session, note, reached) for note in group)
+                back = max(_wait_for_step(experiment, note, reached) for note in group)
                 yield Sample(what, peer.name, number, back - at)
                 yield Sample(f"{what}-steps", peer.name, number, max(0, reached - group[0].step))
         except Failed as failed:
             yield Sample(what, peer.name, number, None, str(failed))
 
 
-def _wait_within_interval(session: Session, group: list[Note], fraction: float, *, has_state: bool) -> None:
+def _wait_within_interval(experiment: Experiment, group: list[Note], fraction: float, *, has_state: bool) -> None:
     """Wait until this fraction of an interval between two saves has passed."""
     if has_state:
-        _wait_for_step(session, group[0], group[0].step + SETTLING_STEPS)
+        _wait_for_step(experiment, group[0], group[0].step + SETTLING_STEPS)
         time.sleep(fraction * SNAPSHOTS_SECONDS)
         return
     began = time.monotonic()
-    saving = session.wait_for(
-        "a checkpoint", lambda: at if (at := session.read("saving") or 0) > began else None, START_SECONDS
+    saving = experiment.wait_for(
+        "a checkpoint", lambda: at if (at := experiment.read("saving") or 0) > began else None, START_SECONDS
     )
-    time.sleep(max(0.0, saving + fraction * session.read("interval")["seconds"] - time.monotonic()))
+    time.sleep(max(0.0, saving + fraction * experiment.read("interval")["seconds"] - time.monotonic()))
 
 
-def _wait_for_step(session: Session, note: Note, count: int) -> float:
+def _wait_for_step(experiment: Experiment, note: Note, count: int) -> float:
     """Wait until a rank has this step count, by loading or by training. Returns since when it has."""
 
     def look() -> float | None:
-        counts = [(note.step, note.at), *session.steps(note.rank)]
+        counts = [(note.step, note.at), *experiment.steps(note.rank)]
         return next((at for steps, at in counts if steps >= count and at >= note.at), None)
 
-    return session.wait_for("the steps", look, START_SECONDS)
+    return experiment.wait_for("the steps", look, START_SECONDS)
 
 
 def saving_costs(peer: Peer, number: int, folder: str, *, parallel: str) -> Iterator[Sample]:
     """Measure what the ways of saving cost the transformer. They take turns in the same ranks."""
     options = {**peer.options, "spares": 0, "parallel": parallel}
     order = Order(folder, "saving_costs", (PROGRAM_RANKS, PROGRAM_RANKS), restarts=0, options=options)
-    with Session(peer.module, order, peer.environ) as session:
+    with Experiment(peer.module, order, peer.environ) as experiment:
         try:
-            costs = session.wait_for("the costs", lambda: session.read("costs"), COSTS_SECONDS)
+            costs = experiment.wait_for("the costs", lambda: experiment.read("costs"), COSTS_SECONDS)
         except Failed as failed:
             yield Sample(f"state-{parallel}-blocked", peer.name, number, None, str(failed))
             return
@@ -211,27 +211,27 @@ def saving_costs(peer: Peer, number: int, folder: str, *, parallel: str) -> Iter
 def start_and_kill(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
     """Start a run, and kill `peer.kills` of its ranks, one after the other."""
     order = Order(folder, "idle", restarts=RESTARTS_PER_KILL * peer.kills, options=peer.options)
-    with Session(peer.module, order, peer.environ) as session:
+    with Experiment(peer.module, order, peer.environ) as experiment:
         try:
-            group = session.wait_for_group("the first all-reduce", RANKS, START_SECONDS)
+            group = experiment.wait_for_group("the first all-reduce", RANKS, START_SECONDS)
         except Failed as failed:
             yield Sample("start", peer.name, number, None, str(failed))
             return
-        yield Sample("start", peer.name, number, max(note.at for note in group) - session.read("called"))
+        yield Sample("start", peer.name, number, max(note.at for note in group) - experiment.read("called"))
         recovered: list[float] = []
         try:
             for count in range(peer.kills):
-                session.wait_until_armed(group, ARMED_SECONDS)
+                experiment.wait_until_armed(group, ARMED_SECONDS)
                 time.sleep(SOON_SECONDS)  # raylaunch makes pauses between groups that fail within 2 s
                 wait_until_quiet()
                 if count == peer.kills - 1:
-                    yield from (Sample("spare", peer.name, number, size) for size in spare_memory(session))
+                    yield from (Sample("spare", peer.name, number, size) for size in spare_memory(experiment))
                 at = kill([group[(number + count) % RANKS].pid])
-                group = session.wait_for_group("the first all-reduce after a kill", RANKS, RECOVERY_SECONDS, at)
+                group = experiment.wait_for_group("the first all-reduce after a kill", RANKS, RECOVERY_SECONDS, at)
                 recovered.append(max(note.at for note in group) - at)
-            for size in coordinator_memory(session):
+            for size in coordinator_memory(experiment):
                 yield Sample("memory", peer.name, number, size)
-            session.end(END_SECONDS)
+            experiment.end(END_SECONDS)
         except Failed as failed:
             if isinstance(failed, NoEnd):
                 recovered.pop()  # a recovery doesn't count if the run can't end after it
@@ -243,17 +243,17 @@ def start_and_kill(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
 def kill_again(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
     """Kill a rank, and others soon after each recovery, whether or not the spares are warm again."""
     order = Order(folder, "idle", restarts=RESTARTS_PER_KILL * (peer.kills + 1), options=peer.options)
-    with Session(peer.module, order, peer.environ) as session:
+    with Experiment(peer.module, order, peer.environ) as experiment:
         try:
-            group = session.wait_for_group("the first all-reduce", RANKS, START_SECONDS)
-            session.wait_until_armed(group, ARMED_SECONDS)
+            group = experiment.wait_for_group("the first all-reduce", RANKS, START_SECONDS)
+            experiment.wait_until_armed(group, ARMED_SECONDS)
             for count in range(peer.kills + 1):
                 at = kill([group[(number + count) % RANKS].pid])
-                group = session.wait_for_group("the first all-reduce after a kill", RANKS, RECOVERY_SECONDS, at)
+                group = experiment.wait_for_group("the first all-reduce after a kill", RANKS, RECOVERY_SECONDS, at)
                 if count:
                     yield Sample("again", peer.name, number, max(note.at for note in group) - at)
                 time.sleep(SOON_SECONDS)
-            session.end(END_SECONDS)
+            experiment.end(END_SECONDS)
         except Failed as failed:
             yield Sample("again", peer.name, number, None, str(failed))
 
@@ -261,10 +261,10 @@ def kill_again(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
 def start_eight(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
     """Start a run with eight ranks, and measure the time until their first all-reduce."""
     order = Order(folder, "once", workers=(EIGHT, EIGHT), restarts=0, options=peer.options)
-    with Session(peer.module, order, peer.environ) as session:
+    with Experiment(peer.module, order, peer.environ) as experiment:
         try:
-            group = session.wait_for_group("the first all-reduce", EIGHT, START_SECONDS)
-            yield Sample("eight", peer.name, number, max(note.at for note in group) - session.read("called"))
+            group = experiment.wait_for_group("the first all-reduce", EIGHT, START_SECONDS)
+            yield Sample("eight", peer.name, number, max(note.at for note in group) - experiment.read("called"))
         except Failed as failed:
             yield Sample("eight", peer.name, number, None, str(failed))
 
@@ -272,10 +272,10 @@ def start_eight(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
 def end_at_once(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
     """Run a program that ends at once, on one of up to two nodes."""
     order = Order(folder, "none", restarts=0, options={**peer.options, "elastic": True})
-    with Session(peer.module, order, peer.environ) as session:
+    with Experiment(peer.module, order, peer.environ) as experiment:
         try:
-            session.finish(START_SECONDS)
-            yield Sample("true", peer.name, number, session.read("ended") - session.read("called"))
+            experiment.finish(START_SECONDS)
+            yield Sample("true", peer.name, number, experiment.read("ended") - experiment.read("called"))
         except Failed as failed:
             yield Sample("true", peer.name, number, None, str(failed))
 
@@ -283,17 +283,17 @@ def end_at_once(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
 def lose_node(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
     """Run two ranks on each of two nodes, and kill the node without driver and store. The other two ranks continue."""
     order = Order(folder, "idle", workers=(2, RANKS), nodes=2, restarts=RESTARTS_PER_KILL, options=peer.options)
-    with Session(peer.module, order, peer.environ) as session:
+    with Experiment(peer.module, order, peer.environ) as experiment:
         try:
-            group = session.wait_for_group("the first all-reduce", RANKS, START_SECONDS)
-            armed = session.wait_until_armed(group, ARMED_SECONDS)
+            group = experiment.wait_for_group("the first all-reduce", RANKS, START_SECONDS)
+            armed = experiment.wait_until_armed(group, ARMED_SECONDS)
             wait_until_quiet()
             # Forked ranks aren't the raylet's descendants.
             doomed = [*tree(armed["victim"]), *armed.get("there", ())]
             _check_spread(group, doomed)
             at = kill(doomed)
-            group = session.wait_for_group("the survivors' first all-reduce", RANKS // 2, NODE_RECOVERY_SECONDS, at)
-            session.end(END_SECONDS)
+            group = experiment.wait_for_group("the survivors' first all-reduce", RANKS // 2, NODE_RECOVERY_SECONDS, at)
+            experiment.end(END_SECONDS)
             yield Sample("node", peer.name, number, max(note.at for note in group) - at)
         except Failed as failed:
             yield Sample("node", peer.name, number, None, str(failed))
@@ -302,14 +302,16 @@ def lose_node(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
 def grow(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
     """Train with DDP on one node, and free a second node with as many CPUs."""
     order = Order(folder, "ddp", workers=(RANKS, EIGHT), nodes=2, options={**peer.options, "grow": True})
-    with Session(peer.module, order, peer.environ) as session:
+    with Experiment(peer.module, order, peer.environ) as experiment:
         try:
-            session.wait_until_armed(session.wait_for_group("the first step", RANKS, START_SECONDS), ARMED_SECONDS)
+            experiment.wait_until_armed(
+                experiment.wait_for_group("the first step", RANKS, START_SECONDS), ARMED_SECONDS
+            )
             wait_until_quiet()
-            session.say("go")
-            group = session.wait_for_group("the first step on both nodes", EIGHT, START_SECONDS)
-            session.end(END_SECONDS)
-            yield Sample("grow", peer.name, number, max(note.at for note in group) - session.read("freed"))
+            experiment.say("go")
+            group = experiment.wait_for_group("the first step on both nodes", EIGHT, START_SECONDS)
+            experiment.end(END_SECONDS)
+            yield Sample("grow", peer.name, number, max(note.at for note in group) - experiment.read("freed"))
         except Failed as failed:
             yield Sample("grow", peer.name, number, None, str(failed))
 
@@ -323,13 +325,15 @@ def _check_spread(group: list[Note], doomed: list[int]) -> None:
 def held(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
     """Run one `Launcher` several times. The first run doesn't count."""
     order = Order(folder, "once", restarts=0, options={**peer.options, "held": HELD_RUNS})
-    with Session(peer.module, order, peer.environ) as session:
+    with Experiment(peer.module, order, peer.environ) as experiment:
         try:
-            session.finish(START_SECONDS + HELD_RUNS * END_SECONDS)
+            experiment.finish(START_SECONDS + HELD_RUNS * END_SECONDS)
             for run in range(1, HELD_RUNS):
-                notes = session.group(RANKS, folder=f"run-{run}")
+                notes = experiment.group(RANKS, folder=f"run-{run}")
                 assert notes is not None, "a run ends when all its ranks have returned"
-                yield Sample("held", peer.name, number, max(note.at for note in notes) - session.read(f"called-{run}"))
+                yield Sample(
+                    "held", peer.name, number, max(note.at for note in notes) - experiment.read(f"called-{run}")
+                )
         except Failed as failed:
             yield Sample("held", peer.name, number, None, str(failed))
 
@@ -337,14 +341,16 @@ def held(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
 def train_digits(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
     """Measure the steps per second of DDP on the handwritten digits, while the launcher is idle."""
     order = Order(folder, "digits", restarts=0, options=peer.options)
-    with Session(peer.module, order, peer.environ) as session:
+    with Experiment(peer.module, order, peer.environ) as experiment:
         try:
-            group = session.wait_for_group("the first steps", RANKS, START_SECONDS)
-            session.wait_until_armed(group, ARMED_SECONDS)
+            group = experiment.wait_for_group("the first steps", RANKS, START_SECONDS)
+            experiment.wait_until_armed(group, ARMED_SECONDS)
             wait_until_quiet()
-            session.say("go")
-            speeds: list[float] = session.wait_for("the timed steps", lambda: session.read("speeds"), START_SECONDS)
-            session.end(END_SECONDS)
+            experiment.say("go")
+            speeds: list[float] = experiment.wait_for(
+                "the timed steps", lambda: experiment.read("speeds"), START_SECONDS
+            )
+            experiment.end(END_SECONDS)
             for speed in speeds:
                 yield Sample("digits", peer.name, number, speed)
         except Failed as failed:
@@ -367,17 +373,17 @@ def import_it(peer: Peer, number: int, _folder: str) -> Iterator[Sample]:
             yield Sample("import", peer.name, number, seconds)
 
 
-def coordinator_memory(session: Session) -> Iterator[float]:
+def coordinator_memory(experiment: Experiment) -> Iterator[float]:
     """Yield the resident size of the run's coordinator actors, in bytes. Other launchers have none."""
-    for pid, command in session.processes().items():
+    for pid, command in experiment.processes().items():
         if command.startswith("ray::CoordinatorActor"):
             with open(f"/proc/{pid}/statm", encoding="ascii") as file:
                 yield int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-def spare_memory(session: Session) -> Iterator[float]:
+def spare_memory(experiment: Experiment) -> Iterator[float]:
     """Yield the private memory of the spares of a function, in bytes."""
-    for pid, command in session.processes().items():
+    for pid, command in experiment.processes().items():
         if command.startswith(("raylaunch spare", "ray::WorkerActor")):
             with open(f"/proc/{pid}/smaps_rollup", encoding="ascii") as lines:
                 yield 1024 * sum(int(line.split()[1]) for line in lines if line.startswith("Private_"))
@@ -387,7 +393,7 @@ def spare_memory(session: Session) -> Iterator[float]:
 class Scenario:
     """A measurement and its peers. `rounds`: the largest number of rounds. `what`: the table rows that it fills.
 
-    `kills`: the number of kills in a session, if that must be the same for all peers.
+    `kills`: the number of kills in an experiment, if that must be the same for all peers.
     """
 
     run: Callable[[Peer, int, str], Iterator[Sample]]

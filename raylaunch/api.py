@@ -1,7 +1,7 @@
 """The main entry points of the package: `raylaunch.run` and `raylaunch.Launcher`.
 
 Both are called in the user's process, which becomes the driver of the run. They collect their arguments in the
-dataclasses of `options.py`, which validate them, and then hand over to `core/driver/session.py`. That module imports
+dataclasses of `options.py`, which validate them, and then hand over to `core/driver/runner.py`. That module imports
 Ray, so it is imported only after the arguments have been validated.
 
 Each parameter corresponds to a field in `options.py`. `tests/test_api_signatures.py` checks that their names, types and
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from concurrent import futures
 
     from raylaunch.core.driver.run_handle import RunHandle
-    from raylaunch.core.driver.session import Session
+    from raylaunch.core.driver.runner import Runner
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -216,7 +216,7 @@ def run(
         run_id=run_id,
     )
 
-    from raylaunch.core.driver.session import launch
+    from raylaunch.core.driver.runner import launch
 
     # `RunArguments` is both an `Options` and a `RunOptions`, so it serves for both parameters.
     return launch(arguments, run_id or random_id(), arguments, plugins=PLUGINS)
@@ -332,7 +332,7 @@ class Launcher:
             name=name,
         )
         self.name: str = plain(name or random_id())
-        self._session: Session | None = None
+        self._runner: Runner | None = None
         self._is_closed = False
         self._run_numbers = itertools.count(1)
         self._unfinished_runs: set[RunHandle] = set()
@@ -382,8 +382,8 @@ class Launcher:
             no_retry=no_retry,
             on_report=on_report,
         )
-        handle, session = self._enqueue_run(run_options)
-        return session.result(handle)
+        handle, runner = self._enqueue_run(run_options)
+        return runner.result(handle)
 
     @_explain_unknown_arguments
     def submit(
@@ -440,19 +440,19 @@ class Launcher:
         handle, _ = self._enqueue_run(run_options)
         return handle.future
 
-    def _enqueue_run(self, run_options: RunOptions) -> tuple[RunHandle, Session]:
-        """Pickle the function and queue its run. Return the handle of the run and the session that executes it."""
+    def _enqueue_run(self, run_options: RunOptions) -> tuple[RunHandle, Runner]:
+        """Pickle the function and queue its run. Return the handle of the run and the runner that executes it."""
         from raylaunch.core.pickling.serialization import pack
 
-        session = self._session
-        if session is None:
+        runner = self._runner
+        if runner is None:
             problem = "is closed" if self._is_closed else "isn't open yet"
             raise LauncherClosedError(
                 f"launcher {self.name} {problem}: call it inside `with raylaunch.Launcher(...) as ...:`"
             )
 
         pickled_call = pack(run_options, self._options.isolation)
-        handle = session.request(
+        handle = runner.request(
             pickled_call,
             f"{self.name}-{next(self._run_numbers)}",
             run_options.max_restarts,
@@ -461,17 +461,17 @@ class Launcher:
         )
         self._unfinished_runs.add(handle)
         handle.future.add_done_callback(lambda _: self._unfinished_runs.discard(handle))
-        return handle, session
+        return handle, runner
 
     def __enter__(self) -> Launcher:  # noqa: PYI034 - Self needs Python 3.11
         """Connect to Ray and request the resources, without waiting for them to become available."""
-        if self._session is not None or self._is_closed:
+        if self._runner is not None or self._is_closed:
             raise LauncherClosedError(f"launcher {self.name} can be entered only once; create another one")
         from raylaunch.core.driver.console_logging import announce
-        from raylaunch.core.driver.session import Session
+        from raylaunch.core.driver.runner import Runner
 
         announce("launcher", self.name)
-        self._session = Session(self._options, self.name, held=True, plugins=PLUGINS)
+        self._runner = Runner(self._options, self.name, for_launcher=True, plugins=PLUGINS)
         return self
 
     def __exit__(
@@ -481,16 +481,16 @@ class Launcher:
         from raylaunch.core.driver.run_handle import wait
         from raylaunch.core.driver.signals import debounce_stop_signals
 
-        session = self._session
+        runner = self._runner
         self._is_closed = True
-        self._session = None
-        assert session is not None, "__exit__ without __enter__"
+        self._runner = None
+        assert runner is not None, "__exit__ without __enter__"
 
         with debounce_stop_signals():
             try:
                 if error_type is None:
                     wait([handle.future for handle in list(self._unfinished_runs)])
             except BaseException as interrupt:
-                session.__exit__(type(interrupt), interrupt, interrupt.__traceback__)
+                runner.__exit__(type(interrupt), interrupt, interrupt.__traceback__)
                 raise
-            session.__exit__(error_type, error, traceback)
+            runner.__exit__(error_type, error, traceback)

@@ -157,14 +157,6 @@ class Context:
         loop.reached(finished_steps, total_steps, before_step=True)
         return loop.between(finished_steps, save, self.rank, self.world_size)
 
-    @property
-    def notice(self) -> Notice | None:
-        """The result of calling `poll_notice`. This alias exists for compatibility with existing programs.
-
-        Reading the property has the same side effects as the call, so prefer `poll_notice`.
-        """
-        return self.poll_notice()
-
     def poll_notice(self) -> Notice | None:
         """Return the latest notice of this generation, or None, and tell raylaunch that the program handles notices.
 

@@ -13,7 +13,7 @@ from advice import command_in, keyword_in
 import raylaunch
 from raylaunch import ConfigError, Launcher
 from raylaunch.core.driver.connection import connected
-from raylaunch.core.driver.session import warn_of_misspelt_keys
+from raylaunch.core.driver.runner import warn_of_misspelt_keys
 from raylaunch.elastic import ElasticLauncher
 from raylaunch.options import Options, RunArguments
 from raylaunch.torchrun.parser import parse

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.experiment import ROOT
 from benchmarks.report import ROWS, write_pages
 from benchmarks.scenarios import COMMAND, SCENARIOS, UNSHARED
-from benchmarks.session import ROOT
 from benchmarks.table import Goal, Row, Sample, failures, table
 
 KILL = Row("kill", "a kill", "s", ("raylaunch", "torchrun"), {"raylaunch": (Goal(0.15), Goal(0.5, of="torchrun"))})

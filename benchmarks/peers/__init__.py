@@ -10,7 +10,7 @@ Each peer does the following:
    the victim's descendants.
 5. It exits with 0 when the launcher reports that the training has succeeded.
 
-`benchmarks.session` kills ranks, measures times and cleans up. It is the same for all launchers.
+`benchmarks.experiment` kills ranks, measures times and cleans up. It is the same for all launchers.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Order:
         return ["-m", "benchmarks.work", self.folder, self.task]
 
     def tell(self, name: str, value: Any) -> None:
-        """Write a file that the session waits for."""
+        """Write a file that the experiment waits for."""
         write(os.path.join(self.folder, f"{name}.json"), value)
 
 

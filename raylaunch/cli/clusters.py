@@ -42,24 +42,24 @@ class FoundCluster:
 
     #: The cluster's address. It is empty if the cluster has shut down.
     address: str = ""
-    #: The session directory from which statuses are read. It is empty if they are read from the key-value store.
-    session: str = ""
+    #: Ray's session directory, from which statuses are read. It is empty if they are read from the key-value store.
+    ray_session_dir: str = ""
     #: The pid of a raylet, which shows whether a standalone cluster is still alive.
     raylet_pid: int = 0
 
     @property
     def reads_from_disk(self) -> bool:
         """Whether statuses and logs are read from local files, because the cluster is standalone or has shut down."""
-        return bool(self.session)
+        return bool(self.ray_session_dir)
 
     def runs_on_disk(self) -> list[RunStatus]:
-        """Return the status of the runs in the cluster's session directory, oldest first."""
+        """Return the status of the runs in Ray's session directory, oldest first."""
         return reconcile_statuses(
-            status_files.read_all(self.session),
+            status_files.read_all(self.ray_session_dir),
             has_driver=lambda status: (
                 bool(self.address) and _is_alive(self.raylet_pid) and _is_alive(status.driver_pid)
             ),
-            reread=lambda run: status_files.read(status_files.path_of(self.session, run)),
+            reread=lambda run: status_files.read(status_files.path_of(self.ray_session_dir, run)),
         )
 
 
@@ -93,9 +93,11 @@ def running_clusters() -> list[FoundCluster]:
         standalone = (
             not needs_connection
             and raylet.is_started_by_ray_init()
-            and not status_files.may_be_incomplete(raylet.session)
+            and not status_files.may_be_incomplete(raylet.ray_session_dir)
         )
-        cluster = FoundCluster(address, raylet.session, raylet.process.pid) if standalone else FoundCluster(address)
+        cluster = (
+            FoundCluster(address, raylet.ray_session_dir, raylet.process.pid) if standalone else FoundCluster(address)
+        )
         if address == default_address or (not env_address and raylet.has_port_of(default_address)):
             clusters.insert(0, cluster)
             default_address = ""
@@ -103,7 +105,7 @@ def running_clusters() -> list[FoundCluster]:
             with contextlib.suppress(psutil.Error):
                 if standalone and raylet.process.environ().get("RAY_ADDRESS") == env_address:
                     clusters.append(cluster)
-        elif not temp_root or raylet.has_session_under(temp_root):
+        elif not temp_root or raylet.has_ray_session_under(temp_root):
             clusters.append(cluster)
 
     if env_address and default_address:  # RAY_ADDRESS matches none of this user's clusters on this machine.
@@ -113,15 +115,15 @@ def running_clusters() -> list[FoundCluster]:
 
 def ended_clusters() -> list[FoundCluster]:
     """Return this user's clusters that have shut down and left status files on this machine."""
-    live_sessions = {
-        os.path.basename(raylet.session) for nodes in discovery.own_clusters().values() for raylet in nodes
+    live_directories = {
+        os.path.basename(raylet.ray_session_dir) for nodes in discovery.own_clusters().values() for raylet in nodes
     }
     clusters = []
-    # Session directories are named `session_YYYY-...`. The "2" excludes the link `session_latest`.
-    for session in glob.glob(f"{glob.escape(ray_session_prefix())}2*"):
-        has_ended = os.path.basename(session) not in live_sessions
-        if has_ended and is_own_folder(session) and status_files.belongs_to_user(session):
-            clusters.append(FoundCluster(session=session))
+    # Ray's session directories are named `session_YYYY-...`. The "2" excludes the link `session_latest`.
+    for ray_session_dir in glob.glob(f"{glob.escape(ray_session_prefix())}2*"):
+        has_ended = os.path.basename(ray_session_dir) not in live_directories
+        if has_ended and is_own_folder(ray_session_dir) and status_files.belongs_to_user(ray_session_dir):
+            clusters.append(FoundCluster(ray_session_dir=ray_session_dir))
     return clusters
 
 

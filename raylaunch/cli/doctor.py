@@ -29,7 +29,7 @@ from raylaunch.cli.node_probe import TORCH_TIMEOUT, NodeInfo, NodeProbe
 from raylaunch.core.coordinator.decisions.handlers import version_mismatch
 from raylaunch.core.driver.discovery import NO_CLUSTER, with_other_users_clusters
 from raylaunch.core.system import cuda_driver
-from raylaunch.core.system.paths import session_folder
+from raylaunch.core.system.paths import ray_session_directory
 from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, short_id
 from raylaunch.options import Timeouts
 from raylaunch.plugins.status import driver_files as status_files
@@ -103,7 +103,7 @@ def run_checks() -> Iterator[Check]:
         remedy = with_other_users_clusters(f"{remedy}. `raylaunch run --standalone` needs none")
         yield Check("cluster", ok=False, found=NO_CLUSTER, remedy=remedy)
         return
-    permanent_clusters = [cluster for cluster in clusters if not cluster.session]
+    permanent_clusters = [cluster for cluster in clusters if not cluster.ray_session_dir]
     # Avoid a standalone cluster if possible, because it shuts down when its run ends.
     if permanent_clusters and not address_from_env():
         clusters = permanent_clusters
@@ -337,7 +337,7 @@ def _check_all_reduce(
         return Check(name, ok=False, found=str(error).splitlines()[0], remedy=remedy)
     finally:
         forget(run_id)
-        status_files.remove(session_folder(), run_id)
+        status_files.remove(ray_session_directory(), run_id)
         _gather({node: probe.remove_logs.remote(run_id) for node, probe in probes.items()})
 
 

@@ -98,7 +98,7 @@ def _locate_ranks(workers: dict[int, Process]) -> dict[int, tuple[int, Path]]:
         for path in map(Path, open_files(worker.pid)):
             if path == exit_record_path(str(path.parent), worker):
                 # A script runs in its own Unix session, which is listed in the worker's exit record. So the rank
-                # is the newest session leader that is still alive. If there is none, the worker itself is inspected.
+                # is the newest listed leader that is still alive. If there is none, the worker itself is inspected.
                 leaders = recorded_sessions(str(path.parent), worker)
                 live_leaders = [leader for leader in leaders if start_time(leader.pid) == leader.started]
                 process = live_leaders[-1] if live_leaders else worker

@@ -188,5 +188,5 @@ def _release_when_placed(claims: list[GpuClaim], run_id: str, stop_event: thread
 
 def _release(groups: list[PlacementGroup]) -> None:
     for group in groups:
-        if ray.is_initialized():  # Without a connection, this call would make Ray 2.60 start a new session.
+        if ray.is_initialized():  # Without a connection, this call would start a new Ray session (Ray 2.60).
             remove_placement_group(group)

@@ -30,7 +30,7 @@ logger = logging.getLogger("raylaunch")
 def fetch_node_resources() -> list[Mapping[str, float]]:
     """Connect to the cluster, as a launch does, and return the resources of each node."""
     from raylaunch.core.driver.placement import total_resources
-    from raylaunch.core.driver.session import connect
+    from raylaunch.core.driver.runner import connect
 
     connect()
     return list(total_resources().values())
@@ -59,7 +59,7 @@ def launch(
     if ignored_parameters:
         logger.warning("without effect on Ray: %s", "; ".join(ignored_parameters))
 
-    from raylaunch.core.driver.session import Session, check_with_ray, connect
+    from raylaunch.core.driver.runner import Runner, check_with_ray, connect
     from raylaunch.core.pickling.serialization import pack
     from raylaunch.elastic.gpu_indices import steer_to_gpus
 
@@ -83,10 +83,9 @@ def launch(
         connect()
         if node_devices.indices is not None:
             options = stack.enter_context(steer_to_gpus(options, run_id, node_devices.indices))
-        # With `held=False`, the session serves a single run, and doesn't keep its resources reserved afterwards.
-        session = stack.enter_context(Session(options, run_id, held=False, plugins=PLUGINS, logs=logs))
-        run = session.request(pickled_call, run_id, call.max_restarts)
-        return list(session.result(run))
+        runner = stack.enter_context(Runner(options, run_id, for_launcher=False, plugins=PLUGINS, logs=logs))
+        run = runner.request(pickled_call, run_id, call.max_restarts)
+        return list(runner.result(run))
 
 
 def build_options(params: Params, node_devices: NodeDevices, backend: str | None) -> Options:

@@ -382,7 +382,7 @@ class LocalCluster:
         return _cpus_and_gpus(ray.available_resources()) != _cpus_and_gpus(ray.cluster_resources())
 
     def _reap(self) -> None:
-        """Kill the cluster's remaining processes, including processes that have started their own session."""
+        """Kill the cluster's remaining processes, including processes that have started their own Unix session."""
         assert self._reaper.stdin is not None, "the reaper was started with a pipe"
         self._reaper.stdin.close()
         exit_code = self._reaper.wait(timeout=2 * KILL_TIMEOUT)
@@ -455,7 +455,7 @@ def _has_raylet_exited(node: Any) -> bool:
 def _rank_pid(worker: Process) -> int:
     """Return the pid of the process that runs a worker's rank.
 
-    Usually this is the worker itself. With `isolation="process"` or a script, the rank is a separate session leader.
+    Usually this is the worker itself. With `isolation="process"` or a script, the rank leads its own Unix session.
     That process either has the worker's exit record open, or has the worker's token in its environment.
     """
     exit_record_name = exit_record_path("", worker).name

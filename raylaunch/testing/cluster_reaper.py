@@ -3,7 +3,7 @@
 `LocalCluster` starts it as `python cluster_reaper.py CLUSTER_ID PIDFD`, where the pidfd refers to the process that owns
 the cluster. As a separate process, the reaper survives a SIGKILL of the owner. In that case the kernel kills the
 cluster's main processes (Ray 2.60), but Ray's agents would linger for a minute, and processes that workers have started
-in new sessions would never exit.
+in new Unix sessions would never exit.
 
 The program imports nothing from raylaunch, so that it starts quickly.
 """

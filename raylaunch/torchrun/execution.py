@@ -166,7 +166,7 @@ def cli_connection(plan: Plan, log: Callable[[str], None]) -> AbstractContextMan
         ConfigError: Ray would reject the plan's options.
     """
     from raylaunch.core.driver.connection import connected
-    from raylaunch.core.driver.session import check_with_ray
+    from raylaunch.core.driver.runner import check_with_ray
 
     def check_program_exists() -> None:
         try:
@@ -268,7 +268,7 @@ def run_function(
     plan: Plan, function: Callable[..., Any], args: Sequence[Any], options: Options, run_id: str
 ) -> RunResult:
     """Call a function on every rank, and wait for the result."""
-    from raylaunch.core.driver.session import launch as launch_function
+    from raylaunch.core.driver.runner import launch as launch_function
 
     run_options = RunOptions(function, args=tuple(args), max_restarts=plan.max_restarts)
     return launch_function(options, run_id, run_options, plugins=PLUGINS, command=plan.command, logs=plan.logs)

@@ -336,7 +336,7 @@ def _process_failure(error: RunFailedError, failure: Failure) -> ProcessFailure:
 @contextlib.contextmanager
 def _ray_connection() -> Iterator[None]:
     """Connect to Ray in the same way as `raylaunch.run`. The connection stays open after the block."""
-    from raylaunch.core.driver.session import connect
+    from raylaunch.core.driver.runner import connect
 
     connect()
     yield

@@ -76,9 +76,11 @@ def test_runs_outlive_their_clusters(rays_folder, tmp_path, capsys):
     why = StatusMessage(0.0, "run failed: rank 1 raised ValueError: no such column")  # isn't in the rank's output
     ends = {"a": {"state": Activity.FAILED, "failed": FailedRank(1, 1, "node"), "messages": (why,)}, "b": {}}
     for number, (run, end) in enumerate(ends.items()):
-        session, logs = rays_folder / f"session_2026-01-01_{number}", tmp_path / "logs" / run
-        session.mkdir()
-        status_files.write(str(session), make_status(run, started=number, journal=f"{logs}/journal.jsonl", **end))
+        ray_session_dir, logs = rays_folder / f"session_2026-01-01_{number}", tmp_path / "logs" / run
+        ray_session_dir.mkdir()
+        status_files.write(
+            str(ray_session_dir), make_status(run, started=number, journal=f"{logs}/journal.jsonl", **end)
+        )
         for rank in "01":
             (logs / "generation_1" / rank).mkdir(parents=True)
             (logs / "generation_1" / rank / "stdout.log").write_text(f"rank {rank} of {run}\n")
@@ -94,10 +96,10 @@ def test_runs_outlive_their_clusters(rays_folder, tmp_path, capsys):
 
 def test_an_exceptions_text_cannot_control_the_terminal(rays_folder, capsys, caplog):
     text = "\x1b[31mred\x1b[0m \x1b]0;title\x07 \x9b2J \x08 größer \rforged"
-    session = rays_folder / "session_2026-01-01_1"
-    session.mkdir()
+    ray_session_dir = rays_folder / "session_2026-01-01_1"
+    ray_session_dir.mkdir()
     status = make_status("job", Activity.FAILED, messages=(StatusMessage(0.0, text),), driver_host=text, journal=text)
-    status_files.write(str(session), status)
+    status_files.write(str(ray_session_dir), status)
     shown = []
     for command in (["status"], ["status", "job"], ["logs", "job"], ["report", "job"]):
         cli.main(command)

@@ -21,7 +21,7 @@ from harness import CONDA, nothing_is_left
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import raylaunch
-from raylaunch.core.driver.session import program_arguments
+from raylaunch.core.driver.runner import program_arguments
 from raylaunch.core.protocol.rank_command import Entry, RankCommand
 from raylaunch.core.system.user_env import DEFAULT_COPY_ENV
 

@@ -21,7 +21,7 @@ import raylaunch
 from raylaunch import LauncherClosedError, ray_private
 from raylaunch.core.coordinator import journal
 from raylaunch.core.coordinator.actor import NAMESPACE
-from raylaunch.core.driver.session import Session
+from raylaunch.core.driver.runner import Runner
 from raylaunch.core.driver.signals import DEBOUNCE_SECONDS
 from raylaunch.options import Options
 from raylaunch.plugins import PLUGINS
@@ -107,9 +107,9 @@ def test_a_launcher_works_only_in_its_block(one_node, launcher, tmp_path):
         pass
 
 
-def test_a_session_without_a_run_leaves_nothing(one_node, tmp_path, caplog):
-    """An interrupt between a run's request and its beginning leaves the session in this state."""
-    with Session(Options(preload=(), log_dir=tmp_path / "runs"), "taken-back", held=False, plugins=PLUGINS):
+def test_a_runner_without_a_run_leaves_nothing(one_node, tmp_path, caplog):
+    """An interrupt between a run's request and its beginning leaves the runner in this state."""
+    with Runner(Options(preload=(), log_dir=tmp_path / "runs"), "taken-back", for_launcher=False, plugins=PLUGINS):
         pass
     assert "ERROR" not in caplog.text  # a release that has to wait for its timeout logs an error
     nothing_is_left(tmp_path / "runs")
@@ -121,14 +121,17 @@ def test_an_interrupted_start_leaves_nothing(one_node, tmp_path, monkeypatch, mo
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
     name, replacement = {
-        "journal": ("core.driver.session.Journal", interrupt),
+        "journal": ("core.driver.runner.Journal", interrupt),
         "first agents": ("core.driver.executor.Executor.prestart", interrupt),
     }[moment]
     monkeypatch.setattr(f"raylaunch.{name}", replacement)
     monkeypatch.setattr("raylaunch.core.driver.loop.PRESTART_TIMEOUT", 60)
     with pytest.raises(KeyboardInterrupt):
-        Session(
-            Options(num_workers=4, preload=(), log_dir=tmp_path / "runs"), "interrupted", held=False, plugins=PLUGINS
+        Runner(
+            Options(num_workers=4, preload=(), log_dir=tmp_path / "runs"),
+            "interrupted",
+            for_launcher=False,
+            plugins=PLUGINS,
         )
     nothing_is_left(tmp_path / "runs")
 

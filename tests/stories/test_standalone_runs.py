@@ -132,7 +132,7 @@ def test_a_launcher_ends_though_its_cluster_is_gone(standalone):
 #: Starts a Ray as `raylaunch.run` does, and prints its address.
 OTHER_PROGRAM = """
 import os, ray
-from raylaunch.core.driver.session import connect
+from raylaunch.core.driver.runner import connect
 
 connect()
 connect()  # as a second run does

@@ -8,7 +8,7 @@ the output of the ranks, and returns the result to the user.
 
 Read these modules first, in this order:
 
-    session.py            sets up a run in the user's thread, waits for the result, and cleans up
+    runner.py             sets up a run in the user's thread, waits for the result, and cleans up
     loop.py               exchanges events and commands with the coordinator, in a background thread
     executor.py           executes the commands
     nodes.py              starts the node agents and communicates with them
@@ -23,7 +23,7 @@ The remaining modules can be read in any order:
     caller.py             supports runs that are started by a Ray task or actor, such as a Tune trial
     console.py            shows the output of the ranks
     console_logging.py    shows raylaunch's own messages
-    signals.py            installs the handlers for SIGINT, SIGTERM and SIGUSR1; session.py then stops the run
+    signals.py            installs the handlers for SIGINT, SIGTERM and SIGUSR1; runner.py then stops the run
     hooks.py              defines the interface between the driver and the plugins
 
 Many functions check `ray.is_initialized()` before they call Ray. The user may call `ray.shutdown()` at any time, and

@@ -5,7 +5,7 @@ bundle, and expects the trial's workers to use the other bundles (`placement_gro
 requested placement groups of its own, it would reserve the resources twice.
 
 So if the run's minimum size fits into the free bundles of the caller's placement group, the run *borrows* these
-bundles, and neither creates nor removes any placement group. `Session` makes this choice once, by calling
+bundles, and neither creates nor removes any placement group. `Runner` makes this choice once, by calling
 `Caller.borrow`. The `Executor` then serves the coordinator's requests from `BorrowedBundles`.
 
 Several runs may share a placement group. Each run therefore *claims* its bundles in Ray's key-value store. The key is

@@ -1,7 +1,7 @@
 """Connects the driver to an existing Ray cluster, or starts a private Ray instance.
 
 `raylaunch run` and `elastic_launch` use the context manager `connected`, which also disconnects afterwards.
-`raylaunch.run` uses `session.connect`, which stays connected. Both rely on the helpers in the later sections of this
+`raylaunch.run` uses `runner.connect`, which stays connected. Both rely on the helpers in the later sections of this
 module, which check access to a cluster, start a private Ray instance, and upload local directories.
 """
 
@@ -241,9 +241,9 @@ def check_cluster_access(address: str) -> Iterator[None]:
 
 
 def _has_visible_socket(raylet: Raylet) -> bool:
-    """Return whether a raylet's socket and session directory both exist and belong to the raylet's user."""
+    """Return whether a raylet's socket and Ray's session directory both exist and belong to the raylet's user."""
     try:
-        return os.lstat(raylet.socket).st_uid == os.lstat(raylet.session).st_uid == raylet.uid
+        return os.lstat(raylet.socket).st_uid == os.lstat(raylet.ray_session_dir).st_uid == raylet.uid
     except OSError:
         return False
 
@@ -266,9 +266,9 @@ def _create_ray_log_directories(local_raylets: list[Raylet]) -> None:
     A driver that runs as root would otherwise create them with root as their owner. Ray's workers would then crash
     because they can't write their logs, and `ray.init` would wait for them forever (Ray 2.60).
     """
-    for session in {raylet.session for raylet in local_raylets}:
-        logs = (os.path.join(session, "logs", name) for name in ("events", "export_events", "raylaunch"))
-        make_as_rays_user(session, *logs)
+    for ray_session_dir in {raylet.ray_session_dir for raylet in local_raylets}:
+        logs = (os.path.join(ray_session_dir, "logs", name) for name in ("events", "export_events", "raylaunch"))
+        make_as_rays_user(ray_session_dir, *logs)
 
 
 def _requires_token(address: str) -> bool:

@@ -36,7 +36,7 @@ class Raylet:
         is_own: Whether the current user has started the process. Only then can the attributes below be trusted.
         address: The address of the cluster's head.
         socket: The path of the raylet's Unix socket.
-        session: The path of Ray's session directory.
+        ray_session_dir: The path of Ray's session directory.
     """
 
     process: psutil.Process
@@ -44,15 +44,15 @@ class Raylet:
     is_own: bool
     address: str
     socket: Path
-    session: str
+    ray_session_dir: str
 
     def has_port_of(self, address: str) -> bool:
         """Return whether `address` has this cluster's port. Hosts aren't compared, because they have many names."""
         return self.address.rpartition(":")[2] == address.rpartition(":")[2]
 
-    def has_session_under(self, directory: str) -> bool:
-        """Return whether the session directory is inside `directory`."""
-        return Path(self.session).resolve().is_relative_to(Path(directory).resolve())
+    def has_ray_session_under(self, directory: str) -> bool:
+        """Return whether Ray's session directory is inside `directory`."""
+        return Path(self.ray_session_dir).resolve().is_relative_to(Path(directory).resolve())
 
     def is_started_by_ray_init(self) -> bool:
         """Return whether a program has started this cluster with `ray.init`, so that it exits with that program.
@@ -63,7 +63,7 @@ class Raylet:
         """
         with contextlib.suppress(psutil.Error):
             parent = psutil.Process(self.process.ppid())
-            if self.session.endswith(f"_{parent.pid}") and not _is_ray_start(parent):
+            if self.ray_session_dir.endswith(f"_{parent.pid}") and not _is_ray_start(parent):
                 gcs_info = {"name": "gcs_server", "ppid": parent.pid}
                 return any(process.info == gcs_info for process in psutil.process_iter(["name", "ppid"]))
         return False
@@ -87,7 +87,7 @@ def raylets() -> list[Raylet]:
                     is_own=_is_started_by_current_user(process),
                     address=address,
                     socket=Path(options["--raylet_socket_name"]),
-                    session=options.get("--session_dir", ""),
+                    ray_session_dir=options.get("--session_dir", ""),
                 )
                 all_raylets.append(raylet)
     return all_raylets
@@ -124,12 +124,12 @@ def cluster_to_join(*, below: str | None) -> str:
     preferred_address = last_started_address()
     candidates = [raylet for raylet in persistent_raylets if raylet.address == preferred_address]
     candidates += [raylet for raylet in persistent_raylets if raylet.has_port_of(preferred_address)]
-    candidates += [raylet for raylet in persistent_raylets if not below or raylet.has_session_under(below)]
+    candidates += [raylet for raylet in persistent_raylets if not below or raylet.has_ray_session_under(below)]
     return candidates[0].address if candidates else ""
 
 
 def ray_temp_directory() -> str:
-    """Return the directory in which Ray keeps its sessions by default, usually /tmp/ray."""
+    """Return the directory in which Ray creates its session directories by default, usually /tmp/ray."""
     return os.path.dirname(ray_session_prefix())
 
 

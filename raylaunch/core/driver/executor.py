@@ -25,7 +25,7 @@ from raylaunch import ray_private
 from raylaunch.core.driver import placement
 from raylaunch.core.driver.caller import BorrowedBundles, Caller
 from raylaunch.core.driver.console import Console
-from raylaunch.core.driver.hooks import SessionHooks
+from raylaunch.core.driver.hooks import RunnerHooks
 from raylaunch.core.driver.nodes import RETRY_INTERVAL, Nodes
 from raylaunch.core.node.ray_errors import RefusedError, ending_from, is_loss
 from raylaunch.core.protocol import events
@@ -55,7 +55,7 @@ MAX_PRESTARTS_PER_SURVEY = 32
 
 
 class Executor:
-    """Manages the placement groups, workers and return values of a session. Its methods run on the driver loop."""
+    """Manages the placement groups, workers and return values of a runner. Its methods run on the driver loop."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class Executor:
         self._secret_env_vars = {**job_env.get("env_vars", {}), **(run_env.get("env_vars") or {})}
 
         #: The plugins' hooks. The loop sets this attribute later, because plugins need the executor to create hooks.
-        self.hooks: Sequence[SessionHooks] = ()
+        self.hooks: Sequence[RunnerHooks] = ()
         self._nodes = Nodes(config, self._on_event, self._on_agent_lost, console)
         self.fetch_exception = self._nodes.fetch_exception
 
@@ -87,7 +87,7 @@ class Executor:
         self._bundle_nodes: dict[int, tuple[str, ...]] = {}
         #: Nodes on which bundles have been released, but where workers may still be running.
         self._released_nodes: set[str] = set()
-        #: Nodes on which Ray has placed a bundle of this session at any time.
+        #: Nodes on which Ray has placed a bundle of the runner at any time.
         self._previously_used_nodes: set[str] = set()
         #: Nodes that have an agent because of `prestart`, but no bundle yet.
         self._prestarted_nodes: set[str] = set()
@@ -311,7 +311,7 @@ class Executor:
         return nodes
 
     async def _report_domains(self, label: str, nodes: Sequence[str]) -> None:
-        """Post the topology domain, which is the value of `label`, of each node that is new to the session."""
+        """Post the topology domain, which is the value of `label`, of each node that is new to the runner."""
         if any(node not in self._domains for node in nodes):
             self._domains |= await asyncio.get_running_loop().run_in_executor(None, placement.label_values, label)
         new_domains = {node: self._domains.get(node, "") for node in nodes if node not in self._previously_used_nodes}
@@ -360,7 +360,7 @@ class Executor:
         return len(self._nodes)
 
     def placement_groups(self) -> list[PlacementGroup]:
-        """Return the session's placement groups, both placed and pending."""
+        """Return the runner's placement groups, both placed and pending."""
         return [group.result() for group in self._groups.values() if group.done() and group.exception() is None]
 
     # -- workers -------------------------------------------------------------------------------------------------------
@@ -484,7 +484,7 @@ class Executor:
     # -- shutdown ------------------------------------------------------------------------------------------------------
 
     async def shut_down(self) -> None:
-        """Terminate the session's processes on all nodes and remove its placement groups, waiting a bounded time."""
+        """Terminate the runner's processes on all nodes and remove its placement groups, waiting a bounded time."""
         for task in self._pending_starts.values():
             task.cancel()
         self._first_survey.cancel()

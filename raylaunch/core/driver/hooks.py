@@ -1,8 +1,8 @@
 """The points at which the driver calls plugins, and the parts of the driver that plugins may use.
 
 A plugin's `driver.py` defines a function `hooks()` that returns `DriverHooks`. The driver calls these hooks while it
-sets up a session (see `session.py`). The last of them, `open_session`, returns `SessionHooks`, which the driver calls
-during the rest of the session. All hooks are optional, and no hook may depend on the order of the plugins.
+sets up a runner (see `runner.py`). The last of them, `runner_hooks`, returns `RunnerHooks`, which the driver calls
+during the rest of the runner. All hooks are optional, and no hook may depend on the order of the plugins.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ class Workers(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class Driver:
-    """The parts of a session that plugins may use."""
+    """The parts of a runner that plugins may use."""
 
     options: Options
     config: WorkerConfig
-    #: Whether the session belongs to a launcher.
-    held: bool
-    #: The CPUs of the task or actor that has started the session. See `Caller.cpus_outside_placement_group`.
+    #: Whether the runner belongs to a launcher.
+    for_launcher: bool
+    #: The CPUs of the task or actor that has started the runner. See `Caller.cpus_outside_placement_group`.
     caller_cpus: float
     journal: Journal
     console: Console
@@ -66,12 +66,12 @@ class PluginArguments:
 
 
 @dataclass(frozen=True, kw_only=True)
-class SessionHooks:
-    """The hooks of a plugin for one session. They run on the driver's loop, unless their comment says otherwise."""
+class RunnerHooks:
+    """The hooks of a plugin for one runner. They run on the driver's loop, unless their comment says otherwise."""
 
     #: Called when the loop has started, before the coordinator receives the first event.
     loop_started: Callable[[], None] | None = None
-    #: A background task that starts once the coordinator is running, and is cancelled when the session shuts down.
+    #: A background task that starts once the coordinator is running, and is cancelled when the runner shuts down.
     background: Callable[[], Coroutine[Any, Any, None]] | None = None
 
     #: Called in the user's thread before a run is queued. It may raise `ConfigError`.
@@ -97,7 +97,7 @@ class SessionHooks:
     run_ended: Callable[[Finish], None] | None = None
     #: Called in a separate thread. The result of the run isn't delivered until this hook returns.
     before_result: Callable[[], None] | None = None
-    #: Called when the coordinator has made its last decision. It isn't called if the session is abandoned.
+    #: Called when the coordinator has made its last decision. It isn't called if the runner is abandoned.
     coordinator_done: Callable[[], None] | None = None
     #: Releases the plugin's resources in the cluster. Awaited after the agents have exited, if Ray is still connected.
     release: Callable[[], Coroutine[Any, Any, None]] | None = None
@@ -109,14 +109,14 @@ class SessionHooks:
 
 @dataclass(frozen=True, kw_only=True)
 class DriverHooks:
-    """The hooks of a plugin that prepare a session. They run in the user's thread."""
+    """The hooks of a plugin that prepare a runner. They run in the user's thread."""
 
     #: Called before the driver connects to Ray. It raises `ConfigError` for options that can't work.
     check_options: Callable[[Options], None] | None = None
     #: Returns the settings of the agents and workers, with the plugin's own settings filled in.
     configure: Callable[[WorkerConfig, Options], WorkerConfig] | None = None
     #: Called when the journal exists, before the driver's loop starts.
-    open_session: Callable[[Driver], SessionHooks] | None = None
+    runner_hooks: Callable[[Driver], RunnerHooks] | None = None
 
 
 def load_hooks(plugins: Sequence[str]) -> list[DriverHooks]:

@@ -1,6 +1,6 @@
 """The driver loop, which sends events to the coordinator and executes the commands that the coordinator returns.
 
-Each `Session` (see `session.py`) owns one `DriverLoop`. The loop makes no decisions about the run. It repeats the
+Each `Runner` (see `runner.py`) owns one `DriverLoop`. The loop makes no decisions about the run. It repeats the
 following cycle until the coordinator reaches the phase DONE:
 
 1. Events arrive from node agents, from timers, from the user, and from a task that polls the cluster. `post` stamps
@@ -101,9 +101,9 @@ def abandon_all_runs(timeout: float) -> None:
 
 
 class DriverLoop:
-    """Connects the coordinator to the cluster for the lifetime of a session.
+    """Connects the coordinator to the cluster for the lifetime of a runner.
 
-    If `is_launcher` is true, the loop reserves resources as soon as it starts, and executes any number of runs one
+    If `for_launcher` is true, the loop reserves resources as soon as it starts, and executes any number of runs one
     after the other. Otherwise it exits after a single run.
     """
 
@@ -115,10 +115,10 @@ class DriverLoop:
         caller: Caller,
         plugins: Sequence[DriverHooks],
         *,
-        is_launcher: bool,
+        for_launcher: bool,
     ) -> None:
         self._spec = config.spec
-        self._is_launcher = is_launcher
+        self._for_launcher = for_launcher
         self._caller = caller
         self._journal = journal
         self._coordinator = config.coordinator
@@ -166,15 +166,15 @@ class DriverLoop:
         driver = Driver(
             options=options,
             config=config,
-            held=is_launcher,
+            for_launcher=for_launcher,
             caller_cpus=caller.cpus_outside_placement_group(),
             journal=journal,
             console=self._console,
             workers=self._executor,
             start_task=self._deliveries.start,
         )
-        #: The plugins' hooks for this session.
-        self.hooks = [plugin.open_session(driver) for plugin in plugins if plugin.open_session is not None]
+        #: The plugins' hooks for this runner.
+        self.hooks = [plugin.runner_hooks(driver) for plugin in plugins if plugin.runner_hooks is not None]
         self._executor.hooks = self.hooks
 
         self._loop = asyncio.new_event_loop()
@@ -266,7 +266,7 @@ class DriverLoop:
 
     def _post_release(self, reason: str) -> None:
         self._release_requested = True
-        if self._is_launcher or self._current_run is not None:
+        if self._for_launcher or self._current_run is not None:
             self.post(events.ReleaseRequested(reason=reason))
         elif self._phase is not Phase.DONE:
             # The only run was cancelled before it started, so the coordinator has nothing to release.
@@ -282,7 +282,7 @@ class DriverLoop:
         values = [self._executor.values.get(worker) for worker in command.workers]
         self._executor.values.clear()  # The values may be large, and a launcher may stay open for a long time.
         self._executor.run = None
-        agents_stay_alive = self._is_launcher and not self._release_requested
+        agents_stay_alive = self._for_launcher and not self._release_requested
         if agents_stay_alive:
             self._executor.release_run_data(run.config)
 
@@ -331,9 +331,9 @@ class DriverLoop:
         if isinstance(self._error, (ConfigError, ConnectionError)):
             return self._error
 
-        # A call after `ray.shutdown()` makes Ray 2.60 open a new session, in which the run's actors are unknown.
-        in_new_session = type(self._error).__name__ == "ActorHandleNotFoundError"
-        if in_new_session or not ray.is_initialized():
+        # A call after `ray.shutdown()` opens a new Ray session, in which the run's actors are unknown (Ray 2.60).
+        in_new_ray_session = type(self._error).__name__ == "ActorHandleNotFoundError"
+        if in_new_ray_session or not ray.is_initialized():
             return ConfigError(_RAY_SHUTDOWN_MESSAGE)
 
         error = InternalError(f"the launcher itself failed: {self._error!r}; please report it")
@@ -398,14 +398,14 @@ class DriverLoop:
         """Wait for the first request and for the coordinator, and then start the tasks that produce events."""
         # `HoldRequested` must be a launcher's first event. Post it before the first `await`, during which a queued run
         # could post `RunRequested`.
-        if self._is_launcher:
+        if self._for_launcher:
             self.post(events.HoldRequested(spec=self._spec))
         for hooks in self.hooks:
             if hooks.loop_started is not None:
                 hooks.loop_started()
         self._executor.start()
 
-        # In a session for a single run, `RunRequested` must be the first event. Wait for it before starting the tasks
+        # In a runner for a single run, `RunRequested` must be the first event. Wait for it before starting the tasks
         # that post other events.
         await self._wakeup.wait()
         await self._link.decide([])  # This call returns when the coordinator has started.
@@ -431,7 +431,7 @@ class DriverLoop:
             raise ConfigError(_RAY_SHUTDOWN_MESSAGE)
 
     async def _shut_down(self) -> None:
-        """Remove the session's actors and placement groups, if Ray is still available, and cancel all asyncio tasks."""
+        """Remove the runner's actors and placement groups, if Ray is still available, and cancel all asyncio tasks."""
         self._deliveries.cancel()
         self._background.cancel()
         # Ray 2.60 would reinitialize itself if it were called after a shutdown.

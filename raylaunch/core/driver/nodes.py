@@ -1,4 +1,4 @@
-"""Starts one agent on each node that the session uses, and communicates with the agents on behalf of the `Executor`.
+"""Starts one agent on each node that the runner uses, and communicates with the agents on behalf of the `Executor`.
 
 The driver sends commands to an agent in batches, and long-polls the agent for events and for the output of its ranks. A
 Ray call can fail even though the agent is alive. The driver therefore numbers the batches, keeps each batch until the
@@ -85,7 +85,7 @@ class NodeLink:
 
 
 class Nodes:
-    """Manages the connections to all agents of a session. Its methods run on the driver loop.
+    """Manages the connections to all agents of a runner. Its methods run on the driver loop.
 
     `on_event` is called with each message from an agent. `on_agent_lost` is called with a node id and an `Ending` when
     the agent on that node is lost.

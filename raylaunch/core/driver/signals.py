@@ -1,4 +1,4 @@
-"""Signal handling in the driver, used by `session.py` and by the `raylaunch run` command line.
+"""Signal handling in the driver, used by `runner.py` and by the `raylaunch run` command line.
 
 The first SIGINT or SIGTERM stops a run gracefully, and a second signal kills the ranks. However, some tools deliver one
 request as two signals. For example, `timeout` signals both its child and the child's process group. The handlers are

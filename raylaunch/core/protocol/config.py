@@ -1,6 +1,6 @@
-"""The settings that the driver sends to node agents and workers. `driver/session.py` creates them.
+"""The settings that the driver sends to node agents and workers. `driver/runner.py` creates them.
 
-A session executes either a single run or all runs of a `Launcher`. `WorkerConfig` is fixed for the whole session, and
+A runner executes either a single run or all runs of a `Launcher`. `WorkerConfig` is fixed for the whole runner, and
 `RunConfig` contains the settings that differ from run to run.
 """
 
@@ -20,7 +20,7 @@ from raylaunch.options import RunSpec
 
 @dataclass(frozen=True)
 class WorkerConfig:
-    """The settings of a session's agents, forkservers and workers.
+    """The settings of a runner's agents, forkservers and workers.
 
     Each agent derives a *node copy* for its workers (see `node/agent.py`). That copy adds details about the node, and
     omits Ray objects and any settings that plugins have removed.
@@ -28,7 +28,7 @@ class WorkerConfig:
 
     #: For a launcher, `spec.run_id` is the name of the launcher.
     spec: RunSpec
-    #: A random string in the environment that identifies the session's processes. The run id can't serve this purpose,
+    #: A random string in the environment that identifies the runner's processes. The run id can't serve this purpose,
     #: because unrelated processes may have it in their environment too.
     token: str
     #: The handle of the coordinator actor.
@@ -61,7 +61,7 @@ class WorkerConfig:
     actors: bool
     #: The settings that plugins send from the driver to the nodes, by plugin name.
     plugin_settings: dict[str, Any] = field(default_factory=dict)
-    #: The driver's `sys.argv` at the start of the session. If the ranks call a function, the `preload` modules see
+    #: The driver's `sys.argv` at the start of the runner. If the ranks call a function, the `preload` modules see
     #: these arguments when they are imported.
     argv: tuple[str, ...] = ()
     #: The agent's directory, the node's address, and the raylet process. These fields are only set in a node copy.

@@ -338,7 +338,7 @@ class StopRequested(Event):
 
 @dataclass(kw_only=True)
 class ReleaseRequested(Event):
-    """The session is being closed. The coordinator must stop the current run and release all placement groups."""
+    """The runner is being closed. The coordinator must stop the current run and release all placement groups."""
 
     reason: str
 

@@ -137,7 +137,7 @@ class StepLoop:
         self._last_handled_notice = 0
         #: The program's first report. It is kept until a second report allows `_refine_resumed_step` to use it.
         self._first_report: _FirstReport | None = None
-        #: Whether `between` has returned False. This differs from `page.left`, which `Context.notice` also sets.
+        #: Whether `between` has returned False. This differs from `page.left`, which `poll_notice` also sets.
         self._has_exited_loop = False
         self._pid = os.getpid()
         self._is_child = multiprocessing.parent_process() is not None

@@ -83,27 +83,27 @@ def is_safe_from_renaming(directory: str) -> bool:
 
 def log_root() -> str:
     """Return the default directory for logs and journals on this node. Ray's dashboard lists the files in it."""
-    return os.path.join(session_folder(), "logs", "raylaunch")
+    return os.path.join(ray_session_directory(), "logs", "raylaunch")
 
 
-def make_as_rays_user(session: str, *directories: str, private: bool = False) -> None:
+def make_as_rays_user(ray_session_dir: str, *directories: str, private: bool = False) -> None:
     """Create directories that belong to the user who runs Ray, so that agents and ranks can write to them.
 
     This function acts only if the driver runs as root and Ray doesn't. It ignores a failure to create a directory.
 
     Args:
-        session: Ray's session directory, whose owner is taken to be the user who runs Ray.
+        ray_session_dir: Ray's session directory, whose owner is taken to be the user who runs Ray.
         *directories: The directories to create.
         private: Whether to create the directories, but not their parents, with mode 700.
     """
-    status = os.stat(session)
+    status = os.stat(ray_session_dir)
     if os.geteuid() == 0 and status.st_uid != 0:
         identity: dict[str, Any] = {"user": status.st_uid, "group": status.st_gid, "extra_groups": ()}
         mode = ["-m", "700"] if private else []
         subprocess.call(["mkdir", "-p", *mode, "--", *directories], stderr=subprocess.DEVNULL, **identity)
 
 
-def session_folder() -> str:
+def ray_session_directory() -> str:
     """Return Ray's session directory on this node."""
     context = _ray_context()
     directory: str = os.path.join(context.get_temp_dir(), context.get_session_name())

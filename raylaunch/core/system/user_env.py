@@ -60,7 +60,7 @@ _MACHINE_VARIABLES = (
     *("PATH", "LD_LIBRARY_PATH", "PYTHONHOME", "VIRTUAL_ENV*", "CONDA_*", "TMPDIR", "TMP", "TEMP"),
     # the user
     *("HOME", "USER", "LOGNAME", "SHELL", "MAIL", "KRB5CCNAME"),
-    # the session, the terminal, the container
+    # the login, the terminal, the container
     *("XDG_RUNTIME_DIR", "XDG_SESSION_*", "DBUS_*", "SSH_*", "DISPLAY", "WAYLAND_DISPLAY", "XAUTHORITY"),
     *("POD_*", "KUBERNETES_*"),
 )

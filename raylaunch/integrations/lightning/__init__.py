@@ -6,8 +6,8 @@ itself. For this purpose it wraps a few of Lightning's methods for the duration 
 
 Read the modules in this order:
 
-- callback.py defines the public callback, which forwards Lightning's hooks to a `FitSession`.
-- fit.py defines `FitSession`, which chooses where to resume from, and saves between steps.
+- callback.py defines the public callback, which forwards Lightning's hooks to a `FitHandler`.
+- fit.py defines `FitHandler`, which chooses where to resume from, and saves between steps.
 - resume.py returns a new process to the point at which a snapshot was taken.
 - contents.py saves and restores callbacks, schedulers and other state besides the weights and optimizers.
 - data.py defines a batch sampler that can resume in the middle of an epoch, at any world size.

@@ -1,6 +1,6 @@
 """The public callback `Snapshots`, whose hooks Lightning calls in every rank.
 
-The callback creates a `FitSession` for each call of `Trainer.fit`, and forwards the hooks to that session.
+The callback creates a `FitHandler` for each call of `Trainer.fit`, and forwards the hooks to that handler.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raylaunch.context import get_context
 from raylaunch.errors import PlannedExit, StateUsageError
 from raylaunch.integrations.common import warn_once
 from raylaunch.integrations.lightning import support
-from raylaunch.integrations.lightning.fit import CHECKPOINT_KEY, FitSession
+from raylaunch.integrations.lightning.fit import CHECKPOINT_KEY, FitHandler
 from raylaunch.state.arguments import check_arguments, integer
 
 
@@ -90,11 +90,11 @@ class Snapshots(Callback):  # type: ignore[misc]
             "overhead": overhead,
             "skip_frozen": list(skip_frozen),
         }
-        self._session: FitSession | None = None
+        self._handler: FitHandler | None = None
         self._finished_fits = 0
 
     def setup(self, trainer: Any, _module: Any, stage: str) -> None:
-        """Start a session if Lightning is setting up `fit` for real training."""
+        """Create a handler if Lightning is setting up `fit` for real training."""
         if stage != "fit" or trainer.fast_dev_run or _is_tuning(trainer):
             return
 
@@ -108,34 +108,34 @@ class Snapshots(Callback):  # type: ignore[misc]
         # A program may call `fit` several times, and repeats all calls after a restart. Each call has its own path, so
         # that a completed call finds its own final state.
         path = f"{self._path}/fit-{self._finished_fits + 1}" if self._finished_fits else self._path
-        self._session = FitSession(trainer, path, self._options)
-        self._session.set_up()
+        self._handler = FitHandler(trainer, path, self._options)
+        self._handler.set_up()
 
     def on_fit_start(self, *_: Any) -> None:
         """Load the saved state."""
-        if self._session is not None:
-            self._session.on_fit_start()
+        if self._handler is not None:
+            self._handler.on_fit_start()
 
     def on_train_start(self, *_: Any) -> None:
         """Restore the step and the epoch."""
-        if self._session is not None:
-            self._session.on_train_start()
+        if self._handler is not None:
+            self._handler.on_train_start()
 
     def on_train_epoch_start(self, *_: Any) -> None:
         """Restore the position in the data."""
-        if self._session is not None:
-            self._session.on_train_epoch_start()
+        if self._handler is not None:
+            self._handler.on_train_epoch_start()
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
-        """Handle the step boundary, but only if Lightning has no `advance` method for the session to wrap."""
-        if self._session is not None and support.missing_attributes(trainer, support.ADVANCE):
-            self._session.before_batch()
+        """Handle the step boundary, but only if Lightning has no `advance` method for the handler to wrap."""
+        if self._handler is not None and support.missing_attributes(trainer, support.ADVANCE):
+            self._handler.before_batch()
 
     def on_validation_batch_end(self, *_: Any, **__: Any) -> None:
         """Report progress, so that a long validation doesn't count as a hang."""
         get_context().progress()
-        if self._session is not None:
-            self._session.loaders.has_validated = True
+        if self._handler is not None:
+            self._handler.loaders.has_validated = True
 
     def on_test_batch_end(self, *_: Any, **__: Any) -> None:
         """Report progress, so that a long test doesn't count as a hang."""
@@ -147,19 +147,19 @@ class Snapshots(Callback):  # type: ignore[misc]
 
     def on_save_checkpoint(self, _trainer: Any, _module: Any, checkpoint: dict[str, Any]) -> None:
         """Add the data order to a Lightning checkpoint, so that training can resume in the middle of an epoch."""
-        if self._session is None:
+        if self._handler is None:
             return
-        position = self._session.data_position()
+        position = self._handler.data_position()
         if position is not None:
             checkpoint[CHECKPOINT_KEY] = position
 
     def on_train_end(self, *_: Any) -> None:
         """Save the final state."""
-        if self._session is not None:
-            self._session.on_train_end()
+        if self._handler is not None:
+            self._handler.on_train_end()
 
     def on_exception(self, trainer: Any, _module: Any, exception: BaseException) -> None:
-        """Close the session without saving, because the current step may be incomplete."""
+        """Close the handler without saving, because the current step may be incomplete."""
         self._release()
         if isinstance(exception, PlannedExit):
             # Lightning is about to tell each logger that training has failed, but a planned exit isn't a failure.
@@ -168,16 +168,16 @@ class Snapshots(Callback):  # type: ignore[misc]
                 support.wrap_method(undo, logger, "finalize", functools.partial(_finalize_as_success, undo))
 
     def teardown(self, *_: Any, **__: Any) -> None:
-        """Close the session after `fit` has completed."""
-        if self._session is not None:
+        """Close the handler after `fit` has completed."""
+        if self._handler is not None:
             self._finished_fits += 1
         self._release()
 
     def _release(self) -> None:
-        session = self._session
-        self._session = None
-        if session is not None:
-            session.release()
+        handler = self._handler
+        self._handler = None
+        if handler is not None:
+            handler.release()
 
 
 @functools.cache

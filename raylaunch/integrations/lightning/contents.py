@@ -1,6 +1,6 @@
 """Saves and restores the parts of a Lightning training other than the weights and the optimizer state.
 
-State handles the module and the optimizers directly. `FitSession` and `PendingResume` use this module for the rest:
+State handles the module and the optimizers directly. `FitHandler` and `PendingResume` use this module for the rest:
 
 - The *extras* are the remaining contents of a Lightning checkpoint, such as the states of callbacks and schedulers,
   together with the logged metrics.

@@ -1,4 +1,4 @@
-"""Saves and resumes with Lightning's own checkpoints. `FitSession` uses this module if State doesn't support a program.
+"""Saves and resumes with Lightning's own checkpoints. `FitHandler` uses this module if State doesn't support a program.
 
 Every completed checkpoint is recorded in an index file, whether `ModelCheckpoint` or this module wrote it. After a
 restart, the index identifies the latest checkpoint, so the user needn't pass a `ckpt_path`, and a partially written

@@ -2,7 +2,7 @@
 
 Suppose that `ModelCheckpoint` writes "last.ckpt" at step 100, a rank fails, and training resumes at step 99. At step
 100, `ModelCheckpoint` would find the existing file and write "last-v1.ckpt", so "last.ckpt" would stay stale forever.
-To prevent this, `FitSession` records the step of each file, and hides stale files from `ModelCheckpoint`.
+To prevent this, `FitHandler` records the step of each file, and hides stale files from `ModelCheckpoint`.
 
 The module also contains the fsspec helpers that fallback.py uses.
 """

@@ -1,17 +1,17 @@
-"""Saves and resumes one call of `Trainer.fit`. The `Snapshots` callback creates a `FitSession` in every rank.
+"""Saves and resumes one call of `Trainer.fit`. The `Snapshots` callback creates a `FitHandler` in every rank.
 
 Training has three possible starting points:
 
-- A saved State. The session loads it as soon as the optimizers exist, and resume.py does the rest.
+- A saved State. The handler loads it as soon as the optimizers exist, and resume.py does the rest.
 - The user's checkpoint, that is, the `ckpt_path` argument of `fit`. Lightning loads this checkpoint itself.
 - Nothing, in which case training starts from scratch.
 
-The session saves only at a *step boundary*: after an optimizer step, including any validation and checkpoints that
-follow it, and before the next batch is fetched. Lightning has no hook there, so the session wraps the epoch loop's
+The handler saves only at a *step boundary*: after an optimizer step, including any validation and checkpoints that
+follow it, and before the next batch is fetched. Lightning has no hook there, so the handler wraps the epoch loop's
 `advance` method. At each boundary, it advances State's step iterator, which takes a snapshot or writes a checkpoint
-when one is due. If no State was loaded, the session creates the State at the first boundary.
+when one is due. If no State was loaded, the handler creates the State at the first boundary.
 
-Lightning calls the session in this order: `set_up`, `_choose_starting_point`, `on_fit_start`, `on_train_start`, then
+Lightning calls the handler in this order: `set_up`, `_choose_starting_point`, `on_fit_start`, `on_train_start`, then
 `on_train_epoch_start` for each epoch and `_advance` for each batch, and finally `on_train_end` and `release`. Some
 strategies call `_choose_starting_point` after `on_fit_start`.
 
@@ -44,14 +44,14 @@ from raylaunch.state.entries.generators import get_generator_states, preserve_cp
 CHECKPOINT_KEY = "raylaunch"
 
 
-class FitSession:
+class FitHandler:
     """Saves and resumes one call of `fit`. The creator must call `set_up` first, and `release` at the end."""
 
     def __init__(self, trainer: Any, path: str, options: dict[str, Any]) -> None:
         self._trainer = trainer
         self._path = path
         self._state_options = options
-        #: Closing this stack reverts every method and setting of the Trainer that the session has replaced.
+        #: Closing this stack reverts every method and setting of the Trainer that the handler has replaced.
         self._undo = contextlib.ExitStack()
         self._size_adapter = WorldSizeAdapter(trainer, self._undo)
         self.loaders = LoaderTracker(trainer, self._size_adapter)
@@ -92,7 +92,7 @@ class FitSession:
         self._has_optimized = False
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the session as None. A loader's spawned workers may receive a pickled copy of the `Trainer`."""
+        """Pickle the handler as None. A loader's spawned workers may receive a pickled copy of the `Trainer`."""
         return type(None), ()
 
     # -- the start ---------------------------------------------------------------------------------------------------
@@ -127,16 +127,16 @@ class FitSession:
             self._saved_progress = FitProgress.unpickle(self._saved_state.values["lightning.progress"])
             self._size_adapter.adapt(self._saved_progress.position)
 
-        self._wrap(trainer.strategy, "process_dataloader", FitSession._process_loader)
-        self._wrap(trainer, "save_checkpoint", FitSession._save_checkpoint)
+        self._wrap(trainer.strategy, "process_dataloader", FitHandler._process_loader)
+        self._wrap(trainer, "save_checkpoint", FitHandler._save_checkpoint)
         if not missing_attributes(trainer, *support.CONNECTOR_NAMES):
-            self._wrap(self._connector, "resume_start", FitSession._choose_starting_point)
+            self._wrap(self._connector, "resume_start", FitHandler._choose_starting_point)
         if not missing_attributes(trainer, support.ADVANCE):
-            self._wrap(trainer.fit_loop.epoch_loop, "advance", FitSession._advance)
+            self._wrap(trainer.fit_loop.epoch_loop, "advance", FitHandler._advance)
 
     def _wrap(self, owner: Any, name: str, method: Callable[..., Any]) -> None:
-        """Redirect a Lightning method to a method of this session, which receives the original as an argument."""
-        # The session is pickled as None (see `__reduce__`). A bound method would then fail to unpickle, so use a
+        """Redirect a Lightning method to a method of this handler, which receives the original as an argument."""
+        # The handler is pickled as None (see `__reduce__`). A bound method would then fail to unpickle, so use a
         # partial function.
         wrap_method(self._undo, owner, name, functools.partial(method, self))
 

@@ -1,6 +1,6 @@
 """Installs a resumable batch sampler in each training loader.
 
-Lightning passes every new loader to its strategy's `process_dataloader`. `FitSession` redirects these calls here.
+Lightning passes every new loader to its strategy's `process_dataloader`. `FitHandler` redirects these calls here.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Lightning counts `accumulate_grad_batches`, `val_check_interval`, `limit_train_batches` and its progress in batches per
 rank. The user's values refer to the initial world size, with which training began. With half as many ranks, each rank
-processes twice as many batches (see data.py), so these counts must double. `FitSession` uses this module to scale them.
+processes twice as many batches (see data.py), so these counts must double. `FitHandler` uses this module to scale them.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class WorldSizeAdapter:
     def adapt(self, position: dict[str, Any]) -> None:
         """Adjust the Trainer's settings so that each step uses the same batches as in the saved training.
 
-        `position` is the saved result of `FitSession.data_position`.
+        `position` is the saved result of `FitHandler.data_position`.
         """
         trainer = self._trainer
         self.initial_order = data.BatchOrder(**position["order"])

@@ -1,6 +1,6 @@
 """Returns a restarted rank to the point in Lightning's loop at which a snapshot was taken.
 
-Snapshots are taken at step boundaries (see fit.py), usually in the middle of an epoch. `FitSession` uses a
+Snapshots are taken at step boundaries (see fit.py), usually in the middle of an epoch. `FitHandler` uses a
 `PendingResume` to return to such a boundary in three stages:
 
 1. Once the module and the optimizers exist, the State is loaded, and the callbacks' states are restored.
@@ -29,7 +29,7 @@ class FitProgress:
     global_step: int
     #: The state dict of Lightning's loop.
     loop: dict[str, Any]
-    #: The result of `FitSession.data_position`.
+    #: The result of `FitHandler.data_position`.
     position: dict[str, Any]
     #: The result of `contents.save_structure`.
     structure: dict[str, Any]

@@ -1,6 +1,6 @@
 """Lists the Lightning internals that the integration uses, and detects programs that State doesn't support.
 
-`FitSession` runs these checks before it relies on an internal name. A Lightning release that renames an attribute thus
+`FitHandler` runs these checks before it relies on an internal name. A Lightning release that renames an attribute thus
 causes a warning and the fallback to Lightning's checkpoints, rather than an incorrect resume. The module also contains
 the helpers that patch a Trainer temporarily.
 """

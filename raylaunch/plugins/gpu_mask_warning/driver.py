@@ -6,7 +6,7 @@ import logging
 import os
 from collections.abc import Mapping
 
-from raylaunch.core.driver.hooks import Driver, DriverHooks, SessionHooks
+from raylaunch.core.driver.hooks import Driver, DriverHooks, RunnerHooks
 from raylaunch.core.protocol.events import WorkerStarted
 from raylaunch.core.system.env import violated_mask
 from raylaunch.errors import short_id
@@ -48,9 +48,9 @@ class MaskChecker:
 
 def hooks() -> DriverHooks:
     """Return this plugin's hooks for the driver."""
-    return DriverHooks(open_session=_open_session)
+    return DriverHooks(runner_hooks=_runner_hooks)
 
 
-def _open_session(driver: Driver) -> SessionHooks:
+def _runner_hooks(driver: Driver) -> RunnerHooks:
     checker = MaskChecker(os.environ, driver.config.driver_node)
-    return SessionHooks(messages={WorkerStarted: checker.check})
+    return RunnerHooks(messages={WorkerStarted: checker.check})

@@ -7,7 +7,7 @@ import logging
 import threading
 from pathlib import Path
 
-from raylaunch.core.driver.hooks import Driver, DriverHooks, SessionHooks
+from raylaunch.core.driver.hooks import Driver, DriverHooks, RunnerHooks
 from raylaunch.core.driver.run_handle import RunHandle
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.paths import log_root, rank_folder
@@ -52,9 +52,9 @@ class StackWriter:
 
 def hooks() -> DriverHooks:
     """Return this plugin's hooks for the driver."""
-    return DriverHooks(open_session=_open_session)
+    return DriverHooks(runner_hooks=_runner_hooks)
 
 
-def _open_session(driver: Driver) -> SessionHooks:
+def _runner_hooks(driver: Driver) -> RunnerHooks:
     writer = StackWriter(driver.config.log_dir)
-    return SessionHooks(run_began=writer.begin_run, commands={KeepStacks: writer.write_stacks})
+    return RunnerHooks(run_began=writer.begin_run, commands={KeepStacks: writer.write_stacks})

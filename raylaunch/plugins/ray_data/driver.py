@@ -24,7 +24,7 @@ import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch import ray_private
-from raylaunch.core.driver.hooks import Driver, DriverHooks, PluginArguments, SessionHooks
+from raylaunch.core.driver.hooks import Driver, DriverHooks, PluginArguments, RunnerHooks
 from raylaunch.core.driver.run_handle import RunHandle
 from raylaunch.core.protocol.commands import Command, Finish, KillWorkers
 from raylaunch.core.protocol.config import WorkerConfig
@@ -74,7 +74,7 @@ class Splitter:
 
 
 class SplitterManager:
-    """Keeps the datasets of a session's runs, and starts and stops their splitters on the driver loop."""
+    """Keeps the datasets of a runner's runs, and starts and stops their splitters on the driver loop."""
 
     def __init__(self, config: WorkerConfig, set_shards: Callable[[Any], None]) -> None:
         self._config = config
@@ -151,12 +151,12 @@ def _splitter_class() -> Any:
 
 def hooks() -> DriverHooks:
     """Return this plugin's hooks for the driver."""
-    return DriverHooks(open_session=_open_session)
+    return DriverHooks(runner_hooks=_runner_hooks)
 
 
-def _open_session(driver: Driver) -> SessionHooks:
+def _runner_hooks(driver: Driver) -> RunnerHooks:
     manager = SplitterManager(driver.config, driver.workers.set_shards)
-    return SessionHooks(
+    return RunnerHooks(
         run_requested=manager.add_run,
         run_began=manager.begin_run,
         before_generation=manager.split,

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
-from raylaunch.core.driver.hooks import Driver, DriverHooks, PluginArguments, SessionHooks
+from raylaunch.core.driver.hooks import Driver, DriverHooks, PluginArguments, RunnerHooks
 from raylaunch.core.driver.run_handle import RunHandle, raise_if_cancelled
 from raylaunch.core.protocol.commands import Finish
 from raylaunch.plugins.reports.driver_curves import CurveRecorder
@@ -140,13 +140,13 @@ class ReportDispatcher:
 
 def hooks() -> DriverHooks:
     """Return this plugin's hooks for the driver."""
-    return DriverHooks(open_session=_open_session)
+    return DriverHooks(runner_hooks=_runner_hooks)
 
 
-def _open_session(driver: Driver) -> SessionHooks:
+def _runner_hooks(driver: Driver) -> RunnerHooks:
     curves = CurveRecorder(driver.journal.path, driver.journal.header)
     reports = ReportDispatcher(curves)
-    return SessionHooks(
+    return RunnerHooks(
         run_requested=reports.add_run,
         while_waiting=reports.deliver,
         run_began=reports.begin_run,

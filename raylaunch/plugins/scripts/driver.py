@@ -11,8 +11,8 @@ from dataclasses import replace
 
 import ray
 
-from raylaunch.core.driver.hooks import Driver, DriverHooks, SessionHooks
-from raylaunch.core.driver.session import Session
+from raylaunch.core.driver.hooks import Driver, DriverHooks, RunnerHooks
+from raylaunch.core.driver.runner import Runner
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.rank_command import Entry, Logs, RankCommand
 from raylaunch.options import Options
@@ -38,9 +38,9 @@ def launch_command(
     if "working_dir" in runtime_env:  # the ranks run in Ray's copy of that directory
         command = replace(command, cwd="")
     options = replace(options, backend=None, env=env, copy_env=("*", *options.copy_env))
-    with Session(options, run_id, held=False, plugins=plugins, command=command, logs=logs) as session:
+    with Runner(options, run_id, for_launcher=False, plugins=plugins, command=command, logs=logs) as runner:
         _explain_slow_restarts(options, max_restarts, command)
-        return session.result(session.request(None, run_id, max_restarts))
+        return runner.result(runner.request(None, run_id, max_restarts))
 
 
 def _explain_slow_restarts(options: Options, max_restarts: int, command: RankCommand) -> None:
@@ -68,7 +68,7 @@ def _fresh_interpreter_reason(options: Options, command: RankCommand) -> str | N
 
 def hooks() -> DriverHooks:
     """Return this plugin's hooks for the driver."""
-    return DriverHooks(configure=_configure, open_session=_open_session)
+    return DriverHooks(configure=_configure, runner_hooks=_runner_hooks)
 
 
 def _configure(config: WorkerConfig, options: Options) -> WorkerConfig:
@@ -77,10 +77,10 @@ def _configure(config: WorkerConfig, options: Options) -> WorkerConfig:
     return replace(config, command=replace(config.command, fresh_interpreter=reason is not None))
 
 
-def _open_session(driver: Driver) -> SessionHooks:
+def _runner_hooks(driver: Driver) -> RunnerHooks:
     """If forked workers start new interpreters, note the reason in the journal."""
     if not driver.config.actors:
         reason = _fresh_interpreter_reason(driver.options, driver.config.command)
         if reason is not None:
             driver.journal.note(f"each worker starts a new interpreter: {reason}")
-    return SessionHooks()
+    return RunnerHooks()

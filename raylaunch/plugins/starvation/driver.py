@@ -18,7 +18,7 @@ from ray.util.placement_group import placement_group_table
 
 from raylaunch import ray_private
 from raylaunch.core.driver import placement
-from raylaunch.core.driver.hooks import Driver, DriverHooks, PluginArguments, SessionHooks
+from raylaunch.core.driver.hooks import Driver, DriverHooks, PluginArguments, RunnerHooks
 from raylaunch.core.driver.placement import ask_ray
 from raylaunch.core.driver.run_handle import RunHandle
 from raylaunch.core.protocol.events import FirstStep, StepReached
@@ -183,10 +183,10 @@ def _unreserved_resources(
 
 def hooks() -> DriverHooks:
     """Return this plugin's hooks for the driver."""
-    return DriverHooks(open_session=_open_session)
+    return DriverHooks(runner_hooks=_runner_hooks)
 
 
-def _open_session(driver: Driver) -> SessionHooks:
+def _runner_hooks(driver: Driver) -> RunnerHooks:
     monitor = StarvationMonitor(driver.config.spec, driver.caller_cpus, driver.workers.has_bundles)
 
     def check_datasets(run: RunHandle, arguments: PluginArguments) -> None:
@@ -195,7 +195,7 @@ def _open_session(driver: Driver) -> SessionHooks:
     def record_step(_: FirstStep | StepReached) -> None:
         monitor.record_step()
 
-    return SessionHooks(
+    return RunnerHooks(
         run_requested=check_datasets,
         # Forked ranks can't use Ray, so they never wait for Ray tasks.
         background=monitor.poll if driver.config.actors else None,

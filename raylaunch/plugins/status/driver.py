@@ -22,10 +22,10 @@ from raylaunch import ray_private
 from raylaunch.core.coordinator.actor import NAMESPACE, actor_name
 from raylaunch.core.coordinator.journal import decode, encode, user_name
 from raylaunch.core.coordinator.machine import Coordinator
-from raylaunch.core.driver.hooks import Driver, DriverHooks, SessionHooks
+from raylaunch.core.driver.hooks import Driver, DriverHooks, RunnerHooks
 from raylaunch.core.protocol.commands import Finish, Outcome
 from raylaunch.core.protocol.events import HoldRequested
-from raylaunch.core.system.paths import session_folder
+from raylaunch.core.system.paths import ray_session_directory
 from raylaunch.options import RunSpec
 from raylaunch.plugins.reports.driver import last_report
 from raylaunch.plugins.reports.messages import ReportBatch
@@ -86,8 +86,8 @@ class StatusPublisher:
             "driver_pid": os.getpid(),
             "driver_user": user_name(),
         }
-        self._session_directory = session_folder()
-        status_files.prepare(self._session_directory)
+        self._ray_session_dir = ray_session_directory()
+        status_files.prepare(self._ray_session_dir)
         #: The id of the current run, or None between runs.
         self._run_id: str | None = None
         self._last_status: RunStatus | None = None
@@ -111,11 +111,11 @@ class StatusPublisher:
         await self._change_store(self._remove, self._driver_fields["launcher"])
 
     def _write(self, status: RunStatus) -> None:
-        status_files.write(self._session_directory, status)
+        status_files.write(self._ray_session_dir, status)
         _put(status)
 
     def _remove(self, run: str) -> None:
-        status_files.remove(self._session_directory, run)
+        status_files.remove(self._ray_session_dir, run)
         forget(run)
 
     async def _change_store(self, change: Callable[[Any], None], argument: Any) -> None:
@@ -286,10 +286,10 @@ def outcome_key(run: str) -> bytes:
 
 def hooks() -> DriverHooks:
     """Return this plugin's hooks for the driver."""
-    return DriverHooks(open_session=_open_session)
+    return DriverHooks(runner_hooks=_runner_hooks)
 
 
-def _open_session(driver: Driver) -> SessionHooks:
+def _runner_hooks(driver: Driver) -> RunnerHooks:
     spec = driver.config.spec
     line = ActivityLine(driver.console.show_status_line)
     publisher = StatusPublisher(
@@ -305,12 +305,12 @@ def _open_session(driver: Driver) -> SessionHooks:
     def remove_launcher() -> None:
         driver.start_task(publisher.remove_launcher())
 
-    return SessionHooks(
-        loop_started=publish_launcher if driver.held else None,
+    return RunnerHooks(
+        loop_started=publish_launcher if driver.for_launcher else None,
         background=publisher.publish_changes,
         run_began=lambda run: publisher.begin_run(run.spec.run_id),
         messages={ReportBatch: publisher.record_metrics},
         after_decisions=publisher.schedule_update,
         run_ended=publish_end,
-        coordinator_done=remove_launcher if driver.held else None,
+        coordinator_done=remove_launcher if driver.for_launcher else None,
     )

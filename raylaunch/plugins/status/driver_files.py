@@ -2,7 +2,7 @@
 
 The driver writes the files (`driver.py`), and the subcommands read them (`cli/clusters.py`). The files are always in
 Ray's session directory on the driver's node, even if the run has its own `log_dir`, so that readers know where to look.
-The `session` argument of each function is the path of that directory.
+The `ray_session_dir` argument of each function is the path of that directory.
 
 Old status files are never pruned. They are smaller than the journals, which are kept too.
 """
@@ -23,28 +23,28 @@ from raylaunch.plugins.status.coordinator import RunStatus
 logger = logging.getLogger("raylaunch")
 
 
-def directory_of(session: str) -> Path:
+def directory_of(ray_session_dir: str) -> Path:
     """Return the directory that contains this user's status files.
 
     The user who started Ray shares a directory with root. Every other user has a separate directory.
     """
     with contextlib.suppress(OSError):
-        if os.geteuid() not in (0, os.stat(session).st_uid):
-            return Path(session, f"raylaunch-status-{os.geteuid()}")
-    return Path(session, "raylaunch-status")
+        if os.geteuid() not in (0, os.stat(ray_session_dir).st_uid):
+            return Path(ray_session_dir, f"raylaunch-status-{os.geteuid()}")
+    return Path(ray_session_dir, "raylaunch-status")
 
 
-def path_of(session: str, run: str) -> Path:
+def path_of(ray_session_dir: str, run: str) -> Path:
     """Return the path of a run's status file."""
-    return directory_of(session) / f"{run}.json"
+    return directory_of(ray_session_dir) / f"{run}.json"
 
 
-def prepare(session: str) -> None:
+def prepare(ray_session_dir: str) -> None:
     """Create the status directory. Log a warning if another user already controls that path."""
-    directory = directory_of(session)
+    directory = directory_of(ray_session_dir)
     if not os.path.lexists(directory):
         # If the driver runs as root, the directory should still belong to the user who started Ray.
-        make_as_rays_user(session, str(directory), private=True)
+        make_as_rays_user(ray_session_dir, str(directory), private=True)
     try:
         shared_folders.make_folder(directory)
     except shared_folders.UntrustedPathError as error:
@@ -57,22 +57,22 @@ def prepare(session: str) -> None:
         pass
 
 
-def write(session: str, status: RunStatus) -> None:
+def write(ray_session_dir: str, status: RunStatus) -> None:
     """Replace a run's status file atomically. If that fails, remove the stale file, so that readers ask the cluster."""
     try:
-        with shared_folders.own_folder(directory_of(session), create=shared_folders.PRIVATE) as directory:
+        with shared_folders.own_folder(directory_of(ray_session_dir), create=shared_folders.PRIVATE) as directory:
             temporary_path = directory / f"{status.run}.part"
             temporary_path.unlink(missing_ok=True)
             with temporary_path.open("x", encoding="utf-8") as file:
                 file.write(encode(status))
             temporary_path.replace(directory / f"{status.run}.json")
     except OSError:
-        remove(session, status.run)
+        remove(ray_session_dir, status.run)
 
 
-def remove(session: str, run: str) -> None:
+def remove(ray_session_dir: str, run: str) -> None:
     """Remove a run's status file if it exists."""
-    with contextlib.suppress(OSError), shared_folders.own_folder(directory_of(session)) as directory:
+    with contextlib.suppress(OSError), shared_folders.own_folder(directory_of(ray_session_dir)) as directory:
         (directory / f"{run}.json").unlink()
 
 
@@ -84,25 +84,25 @@ def read(path: Path) -> RunStatus | None:
     return None
 
 
-def read_all(session: str) -> list[RunStatus]:
+def read_all(ray_session_dir: str) -> list[RunStatus]:
     """Return the statuses of all runs of a Ray session."""
-    statuses = [read(path) for path in _list_files(session)]
+    statuses = [read(path) for path in _list_files(ray_session_dir)]
     return [status for status in statuses if status is not None]
 
 
-def may_be_incomplete(session: str) -> bool:
+def may_be_incomplete(ray_session_dir: str) -> bool:
     """Return whether writing seems to have failed, because the status directory is empty or belongs to another user."""
-    return os.path.lexists(directory_of(session)) and not _list_files(session)
+    return os.path.lexists(directory_of(ray_session_dir)) and not _list_files(ray_session_dir)
 
 
-def belongs_to_user(session: str) -> bool:
-    """Return whether the status directory belongs to this user. Ray keeps the sessions of all users side by side."""
+def belongs_to_user(ray_session_dir: str) -> bool:
+    """Return whether the status directory belongs to this user. All users' Ray sessions lie side by side."""
     with contextlib.suppress(OSError):
-        return directory_of(session).lstat().st_uid == os.geteuid()
+        return directory_of(ray_session_dir).lstat().st_uid == os.geteuid()
     return False
 
 
-def _list_files(session: str) -> list[Path]:
-    with contextlib.suppress(OSError), shared_folders.own_folder(directory_of(session)) as directory:
-        return [path_of(session, path.stem) for path in directory.glob("*.json")]
+def _list_files(ray_session_dir: str) -> list[Path]:
+    with contextlib.suppress(OSError), shared_folders.own_folder(directory_of(ray_session_dir)) as directory:
+        return [path_of(ray_session_dir, path.stem) for path in directory.glob("*.json")]
     return []

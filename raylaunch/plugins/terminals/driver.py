@@ -21,7 +21,7 @@ from typing import Any
 
 import ray
 
-from raylaunch.core.driver.hooks import Driver, DriverHooks, SessionHooks, Workers
+from raylaunch.core.driver.hooks import Driver, DriverHooks, RunnerHooks, Workers
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.rank_command import Streams
 from raylaunch.options import Options
@@ -243,7 +243,7 @@ class TerminalRelay:
 
 def hooks() -> DriverHooks:
     """Return this plugin's hooks for the driver."""
-    return DriverHooks(configure=_configure, open_session=_open_session)
+    return DriverHooks(configure=_configure, runner_hooks=_runner_hooks)
 
 
 def _configure(config: WorkerConfig, _: Options) -> WorkerConfig:
@@ -252,9 +252,9 @@ def _configure(config: WorkerConfig, _: Options) -> WorkerConfig:
     return replace(config, plugin_settings={**config.plugin_settings, "terminals": streams})
 
 
-def _open_session(driver: Driver) -> SessionHooks:
+def _runner_hooks(driver: Driver) -> RunnerHooks:
     relay = TerminalRelay(driver.config.plugin_settings["terminals"], driver.workers)
-    return SessionHooks(
+    return RunnerHooks(
         loop_started=relay.start,
         messages={Prompt: relay.terminal.record_prompt},
         before_generation=lambda _workers, _nodes: relay.terminal.begin_generation(),

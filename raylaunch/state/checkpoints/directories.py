@@ -8,12 +8,12 @@ Each checkpoint is written to a new directory, so nothing is ever overwritten. A
 - The *commit marker* is written last and deleted first. It contains the step and the checksums of the files.
 
 Two runs may use the same path by mistake, and must not delete each other's checkpoints. They may even have the same run
-id, so each State generates a random *session* id and includes it in its directory names. A State deletes only the
-directories of its own session and the *inherited* directories, which already existed when the State first listed the
-path.
+id, so each State generates a random *writer id* and includes it in its directory names. A State deletes only the
+directories with its own writer id and the *inherited* directories, which already existed when the State first listed
+the path.
 
-If a committed directory of another session appears later, a concurrent run must have written it, because a replaced
-generation can't commit. State then warns, and no longer deletes any directory of that session. An uncommitted directory
+If a committed directory of another writer appears later, a concurrent run must have written it, because a replaced
+generation can't commit. State then warns, and no longer deletes any directory of that writer. An uncommitted directory
 that appears later may come from a replaced generation, so State ignores it without a warning.
 """
 
@@ -34,7 +34,7 @@ OWNER_MARKER = ".raylaunch"
 COMMIT_MARKER = ".committed"
 #: The name of a checkpoint directory. The serial number orders checkpoints of the same step without relying on clocks.
 #: The last component is a hash of the run id.
-_NAME_PATTERN = re.compile(r"step-(?P<step>\d+)-(?P<serial>\d{6})_(?P<session>[0-9a-f]{8})_[0-9a-f]{8}")
+_NAME_PATTERN = re.compile(r"step-(?P<step>\d+)-(?P<serial>\d{6})_(?P<writer_id>[0-9a-f]{8})_[0-9a-f]{8}")
 _STEP_PATTERN = re.compile(r"step-(\d+)-")
 
 
@@ -43,7 +43,7 @@ class CheckpointDirectory(NamedTuple):
 
     step: int
     name: str
-    session: str
+    writer_id: str
     is_committed: bool
 
 
@@ -75,10 +75,10 @@ class DirectoryManager:
         self._messages = messages
         self._url = url
         self._describe_error = describe
-        self._session = secrets.token_hex(4)
+        self._writer_id = secrets.token_hex(4)
         #: The names of the inherited directories, or None until the path has been listed.
         self._inherited_names: set[str] | None = None
-        self._concurrent_sessions: set[str] = set()
+        self._concurrent_writer_ids: set[str] = set()
 
     def checkpoints(self) -> list[CheckpointId]:
         """Return the committed checkpoints, including the user's copies and links."""
@@ -110,7 +110,7 @@ class DirectoryManager:
             match = _NAME_PATTERN.fullmatch(entry.name)
             if match is not None and int(match["step"]) == step:
                 serial = max(serial, int(match["serial"]) + 1)
-        return f"step-{step:09d}-{serial:06d}_{self._session}{self._run_tag}"
+        return f"step-{step:09d}-{serial:06d}_{self._writer_id}{self._run_tag}"
 
     def create(self, name: str) -> None:
         """Create the directory of a checkpoint."""
@@ -186,7 +186,10 @@ class DirectoryManager:
         except OSError:  # The other files may be intact, so treat the directory like a copy made by the user.
             return None
         return CheckpointDirectory(
-            step=int(match["step"]), name=entry.name, session=match["session"], is_committed=COMMIT_MARKER in contents
+            step=int(match["step"]),
+            name=entry.name,
+            writer_id=match["writer_id"],
+            is_committed=COMMIT_MARKER in contents,
         )
 
     def _inspect_copy(self, name: str) -> CheckpointId | None:
@@ -221,16 +224,16 @@ class DirectoryManager:
         assert self._inherited_names is not None
         deletable = []
         for directory in sorted(directories):
-            if directory.session == self._session or directory.name in self._inherited_names:
+            if directory.writer_id == self._writer_id or directory.name in self._inherited_names:
                 deletable.append(directory)
             elif directory.is_committed:
-                self._concurrent_sessions.add(directory.session)
+                self._concurrent_writer_ids.add(directory.writer_id)
                 self._messages.warn_once(
                     f"another run has written {self._url(directory.name)}. Give each run its own path, or a restart may"
                     " continue the other run's training",
                     topic="concurrent run",
                 )
-        return [directory for directory in deletable if directory.session not in self._concurrent_sessions]
+        return [directory for directory in deletable if directory.writer_id not in self._concurrent_writer_ids]
 
     def _delete(self, name: str) -> None:
         try:

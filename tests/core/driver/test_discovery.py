@@ -62,12 +62,12 @@ def fake_cluster(rays_folder: Path) -> Iterator[Callable[..., FakeCluster]]:
     started: list[tuple[subprocess.Popen[bytes], socket.socket]] = []
 
     def start(
-        program: list[str] | None = None, *, session: Path = rays_folder / "session_2", **env: str
+        program: list[str] | None = None, *, ray_session_dir: Path = rays_folder / "session_2", **env: str
     ) -> FakeCluster:
         listener = socket.create_server(("127.0.0.1", 0))
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         program = program or as_user(real=os.geteuid(), effective=os.geteuid())
-        arguments = ["--raylet_socket_name=/dev/null", f"--gcs-address={address}", f"--session_dir={session}"]
+        arguments = ["--raylet_socket_name=/dev/null", f"--gcs-address={address}", f"--session_dir={ray_session_dir}"]
         process = subprocess.Popen(
             [*program, *arguments], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env={**os.environ, **env}
         )
@@ -135,11 +135,11 @@ def test_root_does_not_trust_a_set_user_id_program(fake_cluster, tmp_path):
 
 @needs_root
 def test_another_users_session_is_not_read(rays_folder):
-    session = rays_folder / "session_2026-01-01_1"
-    session.mkdir()
-    status_files.write(str(session), make_status("run"))
+    ray_session_dir = rays_folder / "session_2026-01-01_1"
+    ray_session_dir.mkdir()
+    status_files.write(str(ray_session_dir), make_status("run"))
     assert len(ended_clusters()) == 1
-    os.chown(session, OTHER_USER, OTHER_USER)
+    os.chown(ray_session_dir, OTHER_USER, OTHER_USER)
     assert ended_clusters() == []
 
 
@@ -153,7 +153,7 @@ def test_an_address_file_without_a_raylet_is_ignored(rays_folder):
 
 def test_the_address_file_chooses_among_the_users_clusters(fake_cluster, rays_folder, tmp_path):
     inside = fake_cluster()
-    outside = fake_cluster(session=tmp_path / "session_2")
+    outside = fake_cluster(ray_session_dir=tmp_path / "session_2")
     assert discovery.cluster_to_join(below=str(rays_folder)) == inside.address
     discovery.address_file().write_text(outside.address)
     assert discovery.cluster_to_join(below=str(rays_folder)) == outside.address

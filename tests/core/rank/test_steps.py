@@ -54,9 +54,9 @@ def test_a_rank_that_cannot_create_its_control_page_trains_on(tmp_path: Path):
 
 
 def test_a_notice_says_why_and_until_when(rank: Context):
-    assert rank.notice is None
+    assert rank.poll_notice() is None
     write_notice(rank.rank_file, Notify(workers=(), generation=1, number=1, reason="SIGUSR1", leaves=False))
-    assert rank.notice == Notice(1, "SIGUSR1", None, leaves=False)
+    assert rank.poll_notice() == Notice(1, "SIGUSR1", None, leaves=False)
     assert not read_steps(rank.rank_file).left
     deadline = pytest.approx(time.time() + 60, abs=5)
     write_notice(
@@ -97,7 +97,7 @@ def test_torchrun_ranks_know_their_place(monkeypatch: pytest.MonkeyPatch):
     context = get_context()
     assert (context.rank, context.world_size, context.node_rank, context.restart_count) == (5, 8, 2, 1)
     assert context.between_steps(3, 10)
-    assert context.notice is None
+    assert context.poll_notice() is None
 
 
 def test_steps_of_an_optimizer_are_counted(rank: Context, monkeypatch: pytest.MonkeyPatch):

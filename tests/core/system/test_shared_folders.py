@@ -22,7 +22,7 @@ from specs import make_status
 
 from raylaunch import cli
 from raylaunch.core.coordinator.journal import Journal, encode
-from raylaunch.core.driver.session import prepare_log_directory
+from raylaunch.core.driver.runner import prepare_log_directory
 from raylaunch.core.node.reaper import kill_earlier_agents
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.linux import start_time
@@ -71,8 +71,8 @@ def shared(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 @pytest.fixture
-def session(shared: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The session folder of this user's cluster, which has ended."""
+def ray_session_dir(shared: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Ray's session directory of this user's cluster, which has ended."""
     monkeypatch.setenv("RAY_TMPDIR", str(shared))
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     folder = shared / "ray" / "session_2026-01-01_1"
@@ -172,11 +172,11 @@ for _ in range(2):
         "mkdir -p raylaunch/job",
     ],
 )
-def test_a_planted_log_folder_is_refused(session, thesis, plant):
-    assert other_user(plant.format(thesis=thesis), session / "logs")
-    root = str(session / "logs" / "raylaunch")
+def test_a_planted_log_folder_is_refused(ray_session_dir, thesis, plant):
+    assert other_user(plant.format(thesis=thesis), ray_session_dir / "logs")
+    root = str(ray_session_dir / "logs" / "raylaunch")
     with pytest.raises(ConfigError, match=r"another user.*log_dir"):
-        prepare_log_directory(str(session), root, "job")
+        prepare_log_directory(str(ray_session_dir), root, "job")
     with pytest.raises(UntrustedPathError):
         make_rank_directory(root, "job", 1, 0)
 
@@ -211,28 +211,28 @@ def test_a_driver_shares_the_folder_with_rays_user(shared, driver, umask, mode):
     "plant",
     ["mkdir raylaunch-status; ln -s {thesis} raylaunch-status/job.part", "ln -s {thesis.parent} raylaunch-status"],
 )
-def test_a_planted_status_folder_causes_only_a_warning(session, thesis, plant, caplog):
-    assert other_user(plant.format(thesis=thesis), session)
-    status_files.prepare(str(session))
-    status_files.write(str(session), make_status("job"))
+def test_a_planted_status_folder_causes_only_a_warning(ray_session_dir, thesis, plant, caplog):
+    assert other_user(plant.format(thesis=thesis), ray_session_dir)
+    status_files.prepare(str(ray_session_dir))
+    status_files.write(str(ray_session_dir), make_status("job"))
     assert "another user" in caplog.text
-    assert status_files.may_be_incomplete(str(session))  # commands ask the cluster instead
+    assert status_files.may_be_incomplete(str(ray_session_dir))  # commands ask the cluster instead
 
 
-def test_a_status_is_not_written_through_a_link(session, thesis):
-    status_files.directory_of(str(session)).mkdir()
+def test_a_status_is_not_written_through_a_link(ray_session_dir, thesis):
+    status_files.directory_of(str(ray_session_dir)).mkdir()
     for name in ("job.part", "job.json"):
-        (status_files.directory_of(str(session)) / name).symlink_to(thesis)
-    status_files.write(str(session), make_status("job"))
-    assert [status.run for status in status_files.read_all(str(session))] == ["job"]
+        (status_files.directory_of(str(ray_session_dir)) / name).symlink_to(thesis)
+    status_files.write(str(ray_session_dir), make_status("job"))
+    assert [status.run for status in status_files.read_all(str(ray_session_dir))] == ["job"]
 
 
 @needs_root
-def test_commands_ignore_planted_statuses_journals_and_logs(session, shared, thesis, capsys):
-    logs = session / "logs" / "raylaunch"
+def test_commands_ignore_planted_statuses_journals_and_logs(ray_session_dir, shared, thesis, capsys):
+    logs = ray_session_dir / "logs" / "raylaunch"
     mine = make_status("mine", Activity.FINISHED, journal=str(logs / "mine" / "journal.jsonl"))
-    status_files.write(str(session), mine)
-    status_files.directory_of(str(session)).chmod(0o777)
+    status_files.write(str(ray_session_dir), mine)
+    status_files.directory_of(str(ray_session_dir)).chmod(0o777)
     (shared / "forged.json").write_text(encode(make_status("forged", Activity.FINISHED)))
     script = f"""
         cp {shared}/forged.json raylaunch-status
@@ -242,7 +242,7 @@ def test_commands_ignore_planted_statuses_journals_and_logs(session, shared, the
         mkfifo {logs}/mine/journal.jsonl
         echo forged >{logs}/forged/journal.jsonl
     """
-    assert other_user(script, session)
+    assert other_user(script, ray_session_dir)
     assert cli.main(["status", "--json"]) == 0
     assert [status["run"] for status in json.loads(capsys.readouterr().out)] == ["mine"]
     for command in ("logs", "report", "replay"):

@@ -1,21 +1,21 @@
 """Sets up runs, waits for their results, and cleans up afterwards. This code runs in the user's thread.
 
-A *session* consists of a coordinator actor, a journal and a driver loop, together with the resources that they reserve
-in the cluster. `raylaunch.run` and `raylaunch run` open a session for a single run. A `Launcher` keeps its session open
-for many runs, which reuse the same placement groups and agents. A session has four stages:
+A *runner* owns a coordinator actor, a journal and a driver loop, together with the resources that they reserve
+in the cluster. `raylaunch.run` and `raylaunch run` open a runner for a single run. A `Launcher` keeps its runner open
+for many runs, which reuse the same placement groups and agents. A runner has four stages:
 
 1. The constructor validates the options, connects to Ray, starts the coordinator, opens the journal, and starts the
    driver loop in a background thread. If any step fails, the resources acquired so far are released.
-2. `Session.request` puts the pickled function into Ray's object store and queues a run.
-3. `Session.result` blocks until the run has finished. Ctrl-C and SIGTERM arrive here as exceptions. The first interrupt
+2. `Runner.request` puts the pickled function into Ray's object store and queues a run.
+3. `Runner.result` blocks until the run has finished. Ctrl-C and SIGTERM arrive here as exceptions. The first interrupt
    stops the run gracefully, and a second interrupt kills its workers.
 4. Exiting the `with` block releases the workers, the agents, the placement groups and the coordinator.
 
 `launch` shows all four stages in a few lines, so read it first. Then continue with `loop.py`, which does the actual
 work.
 
-A session of raylaunch is not the same as a Ray session. This module connects to Ray if necessary, but it never calls
-`ray.shutdown()`, because the program may continue to use Ray.
+This module connects to Ray if necessary, but it never calls `ray.shutdown()`, because the program may continue to use
+Ray.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ from raylaunch.core.system.paths import (
     describe_log_error,
     log_root,
     make_as_rays_user,
-    session_folder,
+    ray_session_directory,
     working_directory,
 )
 from raylaunch.core.system.user_env import copied_env, machine_env
@@ -104,7 +104,7 @@ def launch(
     command: RankCommand | None = None,
     logs: Logs | None = None,
 ) -> RunResult:
-    """Execute a single run of a function in a new session. See `raylaunch.run` for the exceptions.
+    """Execute a single run of a function in a new runner. See `raylaunch.run` for the exceptions.
 
     `elastic_launch` passes `command` to configure the processes of the ranks. Its `entry` must be `Entry.FUNCTION`.
     """
@@ -112,18 +112,18 @@ def launch(
     if command is None:  # With a `command`, `torchrun/execution.py` has already announced the run.
         announce("run", plain(run_id))
 
-    with Session(options, run_id, held=False, plugins=plugins, command=command, logs=logs) as session:
-        run = session.request(pickled_call, run_id, call.max_restarts, on_report=call.on_report, datasets=call.datasets)
-        return session.result(run)
+    with Runner(options, run_id, for_launcher=False, plugins=plugins, command=command, logs=logs) as runner:
+        run = runner.request(pickled_call, run_id, call.max_restarts, on_report=call.on_report, datasets=call.datasets)
+        return runner.result(run)
 
 
-class Session:
+class Runner:
     """A context manager that owns a coordinator and a driver loop, and releases their resources on exit.
 
     Args:
-        options: The options that apply to all runs of the session.
+        options: The options that apply to all runs of the runner.
         name: The id of the single run, or the name of the launcher.
-        held: Whether the session belongs to a `Launcher`, and keeps its resources reserved between runs.
+        for_launcher: Whether the runner belongs to a `Launcher`, and keeps its resources reserved between runs.
         plugins: The names of the plugins to load.
         command: The script or program that each rank runs. By default, the ranks call a function.
         logs: Selects the rank output that the console shows.
@@ -137,7 +137,7 @@ class Session:
         options: Options,
         name: str,
         *,
-        held: bool,
+        for_launcher: bool,
         plugins: tuple[str, ...],
         command: RankCommand | None = None,
         logs: Logs | None = None,
@@ -174,12 +174,12 @@ class Session:
                     config = hooks.configure(config, options)
             self._spec = config.spec
 
-            log_directory = prepare_log_directory(session_folder(), config.log_dir or log_root(), spec.run_id)
+            log_directory = prepare_log_directory(ray_session_directory(), config.log_dir or log_root(), spec.run_id)
             journal = Journal(log_directory, spec.run_id, config.command.target)
             self._journal_path = journal.path
             _log_connection(spec.run_id, journal.path)
 
-            self._loop = DriverLoop(config, options, journal, caller, plugin_hooks, is_launcher=held)
+            self._loop = DriverLoop(config, options, journal, caller, plugin_hooks, for_launcher=for_launcher)
             self._loop.start()
             on_error.push(self)  # An interrupt before the next line must shut down the loop too.
             on_error.pop_all()  # The setup has succeeded, so `__exit__` is responsible for the cleanup from now on.
@@ -195,7 +195,7 @@ class Session:
     ) -> RunHandle:
         """Queue a run and return its handle. Runs execute in the order in which they were requested.
 
-        If `pickled_call` is None, the ranks run the session's script instead of a function.
+        If `pickled_call` is None, the ranks run the runner's script instead of a function.
         """
         if not ray.is_initialized():  # `ray.put` would initialize Ray again (Ray 2.60).
             raise ConfigError("ray.shutdown() was called while the launcher was open, which ended its workers")
@@ -265,7 +265,7 @@ class Session:
             logger.error("run %s did not stop in time; killing its workers", run.spec.run_id)
             self._loop.abandon()
 
-    def __enter__(self) -> Session:  # noqa: PYI034 - Self needs Python 3.11
+    def __enter__(self) -> Runner:  # noqa: PYI034 - Self needs Python 3.11
         return self
 
     def __exit__(
@@ -292,7 +292,7 @@ class Session:
 
 
 def _log_connection(run_id: str, journal_path: str) -> None:
-    """Tell the user which cluster the session uses, and how to inspect the run."""
+    """Tell the user which cluster the runner uses, and how to inspect the run."""
     logger.info(
         "connected to Ray at %s (see `raylaunch status %s` or `raylaunch report %s`)",
         ray.get_runtime_context().gcs_address,
@@ -473,7 +473,7 @@ def _code_path() -> tuple[str, ...]:
     return tuple(directories)
 
 
-def prepare_log_directory(ray_session_directory: str, root: str, run_id: str) -> str:
+def prepare_log_directory(ray_session_dir: str, root: str, run_id: str) -> str:
     """Create the run's log directory under `root`, and return its path.
 
     Ray may run as a different user than the driver, and both write to this directory. This function therefore also
@@ -486,12 +486,12 @@ def prepare_log_directory(ray_session_directory: str, root: str, run_id: str) ->
         ConfigError: An untrusted user may have planted the directory, or a symbolic link in its path.
     """
     directory = os.path.join(root, run_id)
-    shared_folders.trust(_ray_user_id(ray_session_directory))
+    shared_folders.trust(_ray_user_id(ray_session_dir))
 
     try:
         with contextlib.suppress(FileNotFoundError), shared_folders.own_folder(directory):
             return directory  # The directory already exists, and is safe to use.
-        make_as_rays_user(ray_session_directory, directory, private=True)
+        make_as_rays_user(ray_session_dir, directory, private=True)
         shared_folders.make_log_folder(directory)
     except shared_folders.UntrustedPathError as error:
         raise ConfigError(describe_log_error(root, error)) from None
@@ -500,18 +500,18 @@ def prepare_log_directory(ray_session_directory: str, root: str, run_id: str) ->
     return directory
 
 
-def _ray_user_id(ray_session_directory: str) -> int:
-    """Return the id of the user who runs the Ray instance with this session directory.
+def _ray_user_id(ray_session_dir: str) -> int:
+    """Return the id of the user who runs the Ray instance with the directory `ray_session_dir`.
 
     This is normally the owner of the directory. However, Ray's permissions let any user rename the directory and put
     another in its place. So if the owner is untrusted, but one of the current user's raylets uses the directory, the
     result is the current user.
     """
-    owner = os.stat(ray_session_directory).st_uid
+    owner = os.stat(ray_session_dir).st_uid
     if shared_folders.is_trusted(owner):
         return owner
 
-    is_own_ray = any(raylet.is_own and raylet.session == ray_session_directory for raylet in raylets())
+    is_own_ray = any(raylet.is_own and raylet.ray_session_dir == ray_session_dir for raylet in raylets())
     return os.geteuid() if is_own_ray else owner
 
 

@@ -25,7 +25,7 @@ from benchmarks.peers import Order
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 #: The environment variable that marks the run's processes. raylaunch must not strip it from the ranks.
-MARK = "BENCHMARK_SESSION"
+MARK = "BENCHMARK_EXPERIMENT"
 #: How often the files are read, in seconds. The times are in the files, so this doesn't affect accuracy.
 POLL_INTERVAL = 0.05
 
@@ -51,7 +51,7 @@ class Note:
     at: float
 
 
-class Session:
+class Experiment:
     """One run of one peer. Use it in a `with` block.
 
     Args:
@@ -178,7 +178,7 @@ class Session:
         shutil.rmtree(self._ray_files, ignore_errors=True)
         shutil.rmtree(os.path.join(self.folder, "checkpoints"), ignore_errors=True)
 
-    def __enter__(self) -> Session:  # noqa: PYI034 - Self needs Python 3.11
+    def __enter__(self) -> Experiment:  # noqa: PYI034 - Self needs Python 3.11
         return self
 
     def __exit__(
