@@ -95,9 +95,10 @@ def running_clusters() -> list[FoundCluster]:
             and raylet.is_started_by_ray_init()
             and not status_files.may_be_incomplete(raylet.ray_session_dir)
         )
-        cluster = (
-            FoundCluster(address, raylet.ray_session_dir, raylet.process.pid) if standalone else FoundCluster(address)
-        )
+        if standalone:
+            cluster = FoundCluster(address, raylet.ray_session_dir, raylet.process.pid)
+        else:
+            cluster = FoundCluster(address)
         if address == default_address or (not env_address and raylet.has_port_of(default_address)):
             clusters.insert(0, cluster)
             default_address = ""

@@ -170,10 +170,11 @@ class Executor:
             for hooks in self.hooks:
                 if type(command) in hooks.commands:
                     hooks.commands[type(command)](command)
-            if isinstance(command, Promote) and command.first.rank == 0:
-                self._before_generation([promotion for promotion in commands if isinstance(promotion, Promote)])
             self._dispatch(command, commands_by_node)
 
+        promotions = [command for command in commands if isinstance(command, Promote)]
+        if promotions:
+            self._before_generation(promotions)
         for node, node_commands in commands_by_node.items():
             self.send(node, node_commands)
 
@@ -248,9 +249,6 @@ class Executor:
 
         if any(self._console.shows(assignment) for _, assignment in command.assignments()):
             self._nodes.show_output(node)
-            for hooks in self.hooks:
-                if hooks.before_output is not None:
-                    hooks.before_output(node)
 
     # -- for plugins (see `Workers` in hooks.py) -----------------------------------------------------------------------
 

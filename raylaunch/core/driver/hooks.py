@@ -2,7 +2,7 @@
 
 A plugin's `driver.py` defines a function `hooks()` that returns `DriverHooks`. The driver calls these hooks while it
 sets up a runner (see `runner.py`). The last of them, `runner_hooks`, returns `RunnerHooks`, which the driver calls
-during the rest of the runner. All hooks are optional, and no hook may depend on the order of the plugins.
+until the runner closes. All hooks are optional, and no hook may depend on the order of the plugins.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from raylaunch.core.coordinator.journal import Journal
 from raylaunch.core.driver.console import Console
 from raylaunch.core.driver.run_handle import RunHandle
 from raylaunch.core.plugin_loader import plugin_modules
-from raylaunch.core.protocol.commands import Command, Finish
+from raylaunch.core.protocol.commands import Command
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.options import Options
 from raylaunch.result import Report
@@ -69,9 +69,7 @@ class PluginArguments:
 class RunnerHooks:
     """The hooks of a plugin for one runner. They run on the driver's loop, unless their comment says otherwise."""
 
-    #: Called when the loop has started, before the coordinator receives the first event.
-    loop_started: Callable[[], None] | None = None
-    #: A background task that starts once the coordinator is running, and is cancelled when the runner shuts down.
+    #: A task that starts together with the loop, and is cancelled when the loop shuts down.
     background: Callable[[], Coroutine[Any, Any, None]] | None = None
 
     #: Called in the user's thread before a run is queued. It may raise `ConfigError`.
@@ -82,28 +80,21 @@ class RunnerHooks:
     run_began: Callable[[RunHandle], None] | None = None
 
     #: Handlers for the coordinator's commands, by command type. A handler is called before any command of the same
-    #: decision is sent to an agent.
+    #: decision is sent to an agent. `Finish` marks the end of a run, and is handled before the next run begins.
     commands: Mapping[type, Callable[[Any], None]] = field(default_factory=dict)
     #: Handlers for messages from agents, by message type. An `Event` is passed on to the coordinator afterwards.
     messages: Mapping[type, Callable[[Any], None]] = field(default_factory=dict)
     #: Called before a generation's `Promote` commands are sent, with the worker ids and the node ids in rank order.
+    #: `Workers.shown_nodes` already includes the generation's nodes whose output is shown.
     before_generation: Callable[[Sequence[int], list[str]], None] | None = None
-    #: Called with a node id before `Promote` is sent to that node, if the console shows any of the node's ranks.
-    before_output: Callable[[str], None] | None = None
     #: Called after each batch of events, when the resulting commands have been dispatched.
     after_decisions: Callable[[], None] | None = None
 
-    #: Called when the coordinator has finished a run, before the result is delivered and before the next run starts.
-    run_ended: Callable[[Finish], None] | None = None
     #: Called in a separate thread. The result of the run isn't delivered until this hook returns.
     before_result: Callable[[], None] | None = None
-    #: Called when the coordinator has made its last decision. It isn't called if the runner is abandoned.
-    coordinator_done: Callable[[], None] | None = None
     #: Releases the plugin's resources in the cluster. Awaited after the agents have exited, if Ray is still connected.
     release: Callable[[], Coroutine[Any, Any, None]] | None = None
-    #: Always called when the loop has stopped, before the console writes its last lines.
-    loop_stopped: Callable[[], None] | None = None
-    #: Always called last, after the journal has been closed.
+    #: Always called last, when the loop has stopped, before the console writes its last lines.
     close: Callable[[], None] | None = None
 
 
@@ -115,7 +106,7 @@ class DriverHooks:
     check_options: Callable[[Options], None] | None = None
     #: Returns the settings of the agents and workers, with the plugin's own settings filled in.
     configure: Callable[[WorkerConfig, Options], WorkerConfig] | None = None
-    #: Called when the journal exists, before the driver's loop starts.
+    #: Returns the plugin's hooks for the new runner. It is called when the journal exists, before the loop starts.
     runner_hooks: Callable[[Driver], RunnerHooks] | None = None
 
 

@@ -288,9 +288,6 @@ class DriverLoop:
 
         shortage = self._shortage
         self._shortage = None
-        for hooks in self.hooks:
-            if hooks.run_ended is not None:
-                hooks.run_ended(command)
 
         self._deliveries.start(self._deliver_result(run, command, values, shortage))
         if command.outcome is not commands.Outcome.SUCCEEDED:
@@ -362,14 +359,11 @@ class DriverLoop:
             self._closed = True
 
         for hooks in self.hooks:
-            if hooks.loop_stopped is not None:
-                hooks.loop_stopped()
+            if hooks.close is not None:
+                hooks.close()
         self._console.close()
         self._loop.close()
         self._journal.close()
-        for hooks in self.hooks:
-            if hooks.close is not None:
-                hooks.close()
 
         self._fail_remaining_runs()
         self._done.set()
@@ -386,9 +380,6 @@ class DriverLoop:
                 batching_delay = round(self._executor.node_count() * BATCH_SECONDS_PER_NODE, 3)
                 await asyncio.sleep(batching_delay)
 
-            for hooks in self.hooks:
-                if hooks.coordinator_done is not None:
-                    hooks.coordinator_done()
             # Allow time to fetch the exception of a failed rank, and the same time again to unpickle it.
             await self._deliveries.finish(2 * EXCEPTION_TIMEOUT)
         finally:
@@ -401,12 +392,12 @@ class DriverLoop:
         if self._for_launcher:
             self.post(events.HoldRequested(spec=self._spec))
         for hooks in self.hooks:
-            if hooks.loop_started is not None:
-                hooks.loop_started()
+            if hooks.background is not None:
+                self._background.start(hooks.background())
         self._executor.start()
 
-        # In a runner for a single run, `RunRequested` must be the first event. Wait for it before starting the tasks
-        # that post other events.
+        # Without a launcher, `RunRequested` must be the first event. Wait for it before starting the tasks that post
+        # other events.
         await self._wakeup.wait()
         await self._link.decide([])  # This call returns when the coordinator has started.
         # The coordinator may have been slow to start. That time must not count towards the run's timeouts.
@@ -415,9 +406,6 @@ class DriverLoop:
         self._background.start(self._poll_cluster())
         self._background.start(self._listen_for_missed_heartbeats())
         self._background.start(self._listen_for_stops())
-        for hooks in self.hooks:
-            if hooks.background is not None:
-                self._background.start(hooks.background())
 
     async def _wait_for_events(self) -> None:
         """Wait until an event is posted, or until the next call to the coordinator is due."""

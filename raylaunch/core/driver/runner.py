@@ -1,8 +1,8 @@
 """Sets up runs, waits for their results, and cleans up afterwards. This code runs in the user's thread.
 
-A *runner* owns a coordinator actor, a journal and a driver loop, together with the resources that they reserve
-in the cluster. `raylaunch.run` and `raylaunch run` open a runner for a single run. A `Launcher` keeps its runner open
-for many runs, which reuse the same placement groups and agents. A runner has four stages:
+A *runner* owns a coordinator actor, a journal and a driver loop, together with the resources that they reserve in the
+cluster. `raylaunch.run` and `raylaunch run` open a runner for a single run. A `Launcher` keeps its runner open for
+many runs, which reuse the same placement groups and agents. A runner has four stages:
 
 1. The constructor validates the options, connects to Ray, starts the coordinator, opens the journal, and starts the
    driver loop in a background thread. If any step fails, the resources acquired so far are released.

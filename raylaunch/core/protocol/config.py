@@ -1,6 +1,6 @@
 """The settings that the driver sends to node agents and workers. `driver/runner.py` creates them.
 
-A runner executes either a single run or all runs of a `Launcher`. `WorkerConfig` is fixed for the whole runner, and
+A runner executes either a single run or all runs of a `Launcher`. `WorkerConfig` is the same for all these runs, and
 `RunConfig` contains the settings that differ from run to run.
 """
 
@@ -61,7 +61,7 @@ class WorkerConfig:
     actors: bool
     #: The settings that plugins send from the driver to the nodes, by plugin name.
     plugin_settings: dict[str, Any] = field(default_factory=dict)
-    #: The driver's `sys.argv` at the start of the runner. If the ranks call a function, the `preload` modules see
+    #: The driver's `sys.argv` when the runner was opened. If the ranks call a function, the `preload` modules see
     #: these arguments when they are imported.
     argv: tuple[str, ...] = ()
     #: The agent's directory, the node's address, and the raylet process. These fields are only set in a node copy.

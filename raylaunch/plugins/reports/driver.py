@@ -151,7 +151,7 @@ def _runner_hooks(driver: Driver) -> RunnerHooks:
         while_waiting=reports.deliver,
         run_began=reports.begin_run,
         messages={ReportBatch: reports.put},
-        run_ended=reports.end_run,
+        commands={Finish: reports.end_run},
         before_result=curves.flush,  # A notebook displays the result as an HTML report, which needs the curves.
         close=curves.close,
     )

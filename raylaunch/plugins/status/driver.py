@@ -42,6 +42,8 @@ NODES_PER_SECOND = 200
 PUBLISH_DELAY = 0.1
 #: How long to wait for the coordinator's answer, in seconds. The coordinator may be restarting.
 COORDINATOR_TIMEOUT = 5.0
+#: How long a closing launcher waits for the removal of its status, in seconds. Ray's GCS may be unreachable.
+REMOVE_TIMEOUT = 5.0
 #: The number of ended runs that are kept in the key-value store.
 KEPT_RUNS = 100
 
@@ -107,8 +109,10 @@ class StatusPublisher:
         await self._change_store(self._write, status)
 
     async def remove_launcher(self) -> None:
-        """Remove the status that `publish_launcher` published."""
-        await self._change_store(self._remove, self._driver_fields["launcher"])
+        """Remove the status that `publish_launcher` published. This method waits at most `REMOVE_TIMEOUT`."""
+        removal = self._change_store(self._remove, self._driver_fields["launcher"])
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(removal, REMOVE_TIMEOUT)
 
     def _write(self, status: RunStatus) -> None:
         status_files.write(self._ray_session_dir, status)
@@ -296,21 +300,20 @@ def _runner_hooks(driver: Driver) -> RunnerHooks:
         driver.config.coordinator, launcher=spec.run_id, journal=driver.journal.path, show=line.show
     )
 
-    def publish_launcher() -> None:
-        driver.start_task(publisher.publish_launcher(spec))
+    async def publish() -> None:
+        if driver.for_launcher:
+            # A shutdown waits for this separate task, so the status can't be written after its removal.
+            driver.start_task(publisher.publish_launcher(spec))
+        await publisher.publish_changes()
 
     def publish_end(finish: Finish) -> None:
         driver.start_task(publisher.end_run(finish))
 
-    def remove_launcher() -> None:
-        driver.start_task(publisher.remove_launcher())
-
     return RunnerHooks(
-        loop_started=publish_launcher if driver.for_launcher else None,
-        background=publisher.publish_changes,
+        background=publish,
         run_began=lambda run: publisher.begin_run(run.spec.run_id),
         messages={ReportBatch: publisher.record_metrics},
         after_decisions=publisher.schedule_update,
-        run_ended=publish_end,
-        coordinator_done=remove_launcher if driver.for_launcher else None,
+        commands={Finish: publish_end},
+        release=publisher.remove_launcher if driver.for_launcher else None,
     )

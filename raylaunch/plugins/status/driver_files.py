@@ -96,7 +96,7 @@ def may_be_incomplete(ray_session_dir: str) -> bool:
 
 
 def belongs_to_user(ray_session_dir: str) -> bool:
-    """Return whether the status directory belongs to this user. All users' Ray sessions lie side by side."""
+    """Return whether the status directory belongs to this user. All users share Ray's temporary directory."""
     with contextlib.suppress(OSError):
         return directory_of(ray_session_dir).lstat().st_uid == os.geteuid()
     return False

@@ -15,7 +15,7 @@ import signal
 import sys
 import termios
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -218,15 +218,17 @@ class TerminalRelay:
         self._workers = workers
         self._loop: asyncio.AbstractEventLoop
 
-    def start(self) -> None:
+    async def start(self) -> None:
         """Start watching the terminal, if there is one."""
         self._loop = asyncio.get_running_loop()
         self.terminal.start()
 
-    def send_size(self, node: str) -> None:
-        """Send the terminal's size to a node. This must happen before the node's workers are promoted."""
+    def begin_generation(self, _workers: Sequence[int], _nodes: list[str]) -> None:
+        """Forget the old prompts, and send the terminal's size to the shown nodes before their workers are promoted."""
+        self.terminal.begin_generation()
         if size := self.terminal.size():
-            self._workers.send(node, [size])
+            for node in self._workers.shown_nodes():
+                self._workers.send(node, [size])
 
     def _relay(self, command: Keys | Resize) -> None:
         """Send `Keys` to the rank's node, or `Resize` to all nodes whose output is shown. This is thread-safe."""
@@ -255,9 +257,8 @@ def _configure(config: WorkerConfig, _: Options) -> WorkerConfig:
 def _runner_hooks(driver: Driver) -> RunnerHooks:
     relay = TerminalRelay(driver.config.plugin_settings["terminals"], driver.workers)
     return RunnerHooks(
-        loop_started=relay.start,
+        background=relay.start,
         messages={Prompt: relay.terminal.record_prompt},
-        before_generation=lambda _workers, _nodes: relay.terminal.begin_generation(),
-        before_output=relay.send_size,
-        loop_stopped=relay.terminal.close,
+        before_generation=relay.begin_generation,
+        close=relay.terminal.close,
     )
