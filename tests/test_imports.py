@@ -17,12 +17,12 @@ ROOT = Path(__file__).parent.parent
 PACKAGE = ROOT / "raylaunch"
 #: All but the actor and its helpers.
 IMPURE_FILES = {PACKAGE / "core" / "coordinator" / name for name in ("actor.py", "journal.py", "liveness.py")}
-COORDINATOR_FILES = {*PACKAGE.glob("core/coordinator/**/*.py"), *PACKAGE.glob("plugins/*/coordinator.py")}
+COORDINATOR_FILES = {*PACKAGE.glob("core/coordinator/**/*.py"), *PACKAGE.glob("plugins/**/coordinator.py")}
 COORDINATOR = sorted(COORDINATOR_FILES - IMPURE_FILES)
 #: The modules of raylaunch that the pure modules may import.
 PURE = re.compile(
     r"raylaunch\.(core\.coordinator|core\.protocol\.(events|commands|costs)|core\.plugin_loader|errors|options|text"
-    r"|plugins\.\w+\.(coordinator|events|commands))\b"
+    r"|plugins\.[\w.]+\.(coordinator|events|commands))\b"
 )
 
 #: Modules that could change a replayed coordinator's decisions: clocks, randomness, environment, concurrency.
@@ -93,9 +93,18 @@ def test_a_plugins_helper_modules_keep_the_order_of_the_processes() -> None:
     """import-linter checks `agent.py` and `rank.py`, but has no pattern for names such as `rank_record.py`."""
     processes = ["coordinator", "rank", "agent", "driver"]
     for level, process in enumerate(processes[:-1]):
-        higher_module = re.compile(rf"raylaunch\.plugins\.\w+\.({'|'.join(processes[level + 1 :])})")
-        for path in PACKAGE.glob(f"plugins/*/{process}*.py"):
+        higher_module = re.compile(rf"raylaunch\.plugins\.[\w.]+\.({'|'.join(processes[level + 1 :])})")
+        for path in PACKAGE.glob(f"plugins/**/{process}*.py"):
             assert not [name for name in imports(path) if higher_module.match(name)], path
+
+
+def test_no_two_plugins_import_each_other() -> None:
+    graph: dict[str, set[str]] = {}
+    for plugin in PACKAGE.glob("plugins/*/__init__.py"):
+        names = {name for path in plugin.parent.rglob("*.py") for name in imports(path)}
+        imported_plugins = {name.split(".")[2] for name in names if name.startswith("raylaunch.plugins.")}
+        graph[plugin.parent.name] = imported_plugins - {plugin.parent.name}
+    TopologicalSorter(graph).prepare()  # raises CycleError
 
 
 def test_imports_have_no_cycles() -> None:

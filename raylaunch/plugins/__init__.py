@@ -21,12 +21,10 @@ PLUGINS: tuple[str, ...] = (
     "gpu_mask_warning",
     "hangs",
     "health_check",
-    "latest_checkpoint",
     "ray_data",
     "reports",
     "scripts",
     "snapshots",
     "starvation",
     "status",
-    "terminals",
 )

@@ -13,7 +13,7 @@ from typing import Any
 
 from raylaunch.core.protocol.rank_command import Entry, RankCommand
 from raylaunch.errors import ConfigError
-from raylaunch.plugins.latest_checkpoint.placeholder import parse_placeholders
+from raylaunch.plugins.scripts.latest_checkpoint.placeholder import parse_placeholders
 
 Entrypoint = Callable[..., Any] | str | None
 

@@ -19,7 +19,7 @@ from raylaunch.errors import UNHEALTHY, EndKind
 from raylaunch.options import RunSpec
 from raylaunch.plugins.hangs.commands import KeepStacks
 from raylaunch.plugins.hangs.events import RankIdle
-from raylaunch.plugins.latest_checkpoint.commands import FindLatest, UseLatest
+from raylaunch.plugins.scripts.latest_checkpoint.commands import FindLatest, UseLatest
 
 #: A failure of this kind, unless it is collateral, is a root cause.
 _EXPLAINS_ITSELF = frozenset({EndKind.RAISED, EndKind.EXITED, EndKind.SIGNALED, EndKind.OUT_OF_MEMORY})

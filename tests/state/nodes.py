@@ -59,7 +59,7 @@ class Node(socketserver.ThreadingUnixStreamServer):
     def end(self) -> None:
         self.shutdown()
         self.server_close()
-        self.snapshots.begin_run("another")
+        self.snapshots.drop_all()
         self.folder.cleanup()
 
 

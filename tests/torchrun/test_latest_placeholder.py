@@ -8,7 +8,7 @@ import shlex
 import pytest
 
 from raylaunch.errors import ConfigError
-from raylaunch.plugins.latest_checkpoint.placeholder import fill_in, find_matches, parse_placeholders
+from raylaunch.plugins.scripts.latest_checkpoint.placeholder import fill_in, find_matches, parse_placeholders
 from raylaunch.torchrun.entry import command_from_entrypoint
 from raylaunch.torchrun.parser import parse
 from raylaunch.torchrun.plan import plan

@@ -21,7 +21,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from raylaunch.core.node.helper_process import log_path, read_log_tail
 from raylaunch.core.node.processes import ProcessHandle
 from raylaunch.core.node.ray_errors import ending_from, is_loss
-from raylaunch.core.node.worker import NodeWorker, WorkerFailedError, WorkerGoneError, check_reply
+from raylaunch.core.node.worker import NodeWorker, WorkerFailedError, WorkerGoneError, WorkerKind, check_reply
 from raylaunch.core.protocol.commands import Assignment, Process, StartWorker
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.worker_calls import unsendable_result_ending
@@ -32,6 +32,17 @@ from raylaunch.options import RunSpec
 
 #: Ray counts resources in steps of 1/10,000.
 _RESOURCE_PRECISION = 1e4
+
+
+class Actors(WorkerKind):
+    """The default kind of worker. The raylet starts the actors' processes, so no helper process is needed."""
+
+    def __init__(self, config: WorkerConfig) -> None:
+        self._config = config
+
+    def create(self, command: StartWorker, placement_group: PlacementGroup) -> NodeWorker:
+        """Return the proxy for a new actor in the placement group."""
+        return ActorWorker(command, placement_group, self._config)
 
 
 class ActorWorker(NodeWorker):

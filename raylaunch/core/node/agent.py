@@ -58,18 +58,18 @@ import psutil
 import ray
 
 from raylaunch.core.coordinator.root_cause import LONGEST_WINDOW
-from raylaunch.core.node.actor_worker import ActorWorker
+from raylaunch.core.node.actor_worker import Actors
 from raylaunch.core.node.deaths import DeathMonitor
 from raylaunch.core.node.driver_link import DriverLink, OutputReader
 from raylaunch.core.node.gpu_probe import DeviceProbes
 from raylaunch.core.node.hooks import AgentHooks, AgentServices, JoinedRank
 from raylaunch.core.node.processes import ProcessHandle, exits_within
-from raylaunch.core.node.rank_output import Output, Source, sources
+from raylaunch.core.node.rank_output import Output, sources
 from raylaunch.core.node.rank_requests import HeartbeatRelay, RequestServer
 from raylaunch.core.node.ray_errors import ending_from
 from raylaunch.core.node.reaper import claim_directory, kill_earlier_agents, start_reaper
 from raylaunch.core.node.steps import StepMonitor
-from raylaunch.core.node.worker import NodeWorker, WorkerFailedError, WorkerGoneError, check_reply
+from raylaunch.core.node.worker import NodeWorker, WorkerFailedError, WorkerGoneError, WorkerKind, check_reply
 from raylaunch.core.plugin_loader import plugin_modules
 from raylaunch.core.protocol.commands import (
     Assignment,
@@ -84,7 +84,7 @@ from raylaunch.core.protocol.commands import (
     StopWorkers,
 )
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
-from raylaunch.core.protocol.control_page import RankSteps, control_page_path, write_notice
+from raylaunch.core.protocol.control_page import control_page_path, write_notice
 from raylaunch.core.protocol.events import (
     NoticeIgnored,
     WorkerAnswered,
@@ -157,12 +157,13 @@ class NodeAgent:
         self._output = OutputReader()
         self._workers: dict[int, NodeWorker] = {}
 
-        # The reaper and a plugin's helper process each need 0.1 s of CPU time to start. The first ranks wait for
+        # The reaper and a forkserver each need 0.1 s of CPU time to start. The first ranks wait for
         # both, so they start in parallel.
         with ThreadPoolExecutor(1) as executor:
             reaper = executor.submit(start_reaper, config, agent_process)
             try:
-                self._plugins = self._start_plugins()
+                self._plugins = self._load_plugins()
+                self._worker_kind = self._start_worker_kind()
                 requests = {name: handler for plugin in self._plugins for name, handler in plugin.requests.items()}
                 self._requests = RequestServer(
                     coordinator, config, self._emit, heartbeat=self._handle_heartbeat, plugin_handlers=requests
@@ -174,7 +175,7 @@ class NodeAgent:
 
         timeouts = config.spec.timeouts
         self._deaths = DeathMonitor(
-            config.token, self._directory, self._plugins, on_lost=self._report_lost, on_exiting=self._report_exiting
+            config.token, self._directory, self._worker_kind, on_lost=self._report_lost, on_exiting=self._report_exiting
         )
         self._relay = HeartbeatRelay(
             coordinator,
@@ -204,14 +205,14 @@ class NodeAgent:
         }
         self._plugin_handlers = {kind: handler for plugin in self._plugins for kind, handler in plugin.commands.items()}
 
-        # Look up the package versions last, while the plugins' helper processes are busy with their imports.
+        # Look up the package versions last, while the forkservers are busy with their imports.
         self._versions = versions()
         threading.Thread(
             target=_exit_when_raylet_dies, args=(config.raylet,), name="raylaunch-raylet", daemon=True
         ).start()
 
-    def _start_plugins(self) -> list[AgentHooks]:
-        """Load the run's plugins, call their `start` hooks, and return the hooks of each plugin."""
+    def _load_plugins(self) -> list[AgentHooks]:
+        """Load the run's plugins, and return the hooks of each plugin."""
         services = AgentServices(
             config=self._config,
             node=self._node,
@@ -224,11 +225,14 @@ class NodeAgent:
             wait_for_gpu_release=self._wait_for_gpu_release,
         )
         modules = plugin_modules(self._config.spec.plugins, "agent")
-        plugins: list[AgentHooks] = [module.hooks(services) for module in modules]
-        for plugin in plugins:
-            if plugin.start is not None:
-                plugin.start()
-        return plugins
+        return [module.hooks(services) for module in modules]
+
+    def _start_worker_kind(self) -> WorkerKind:
+        """Return the kind of worker that a plugin provides for this run, or else the default kind."""
+        for plugin in self._plugins:
+            if plugin.worker_kind is not None:
+                return plugin.worker_kind()
+        return Actors(self._config)
 
     # -- called by the driver ----------------------------------------------------------------------------------------
 
@@ -290,7 +294,7 @@ class NodeAgent:
         for worker in self._workers.values():
             worker.close()
         surviving_pids = await self._deaths.kill_workers_and_wait(seconds)
-        await asyncio.gather(*(plugin.close(at_once) for plugin in self._plugins if plugin.close is not None))
+        await self._worker_kind.close(at_once=at_once)
         surviving_pids += await self._deaths.kill_descendants_and_wait(seconds)
 
         shutil.rmtree(self._directory, ignore_errors=True)
@@ -303,14 +307,8 @@ class NodeAgent:
 
     def _execute_batch(self, batch: CommandBatch, run: RunConfig | None) -> None:
         """Call the handler of each command in a batch. `run` is None unless the run's settings have changed."""
-        run_has_finished = run is not None and run.function is None
-        if run_has_finished and self._run is not None:
-            # Release the pickled function explicitly, because tracebacks of failed calls keep the old config alive.
-            self._run.function = None
-            for plugin in self._plugins:
-                if plugin.run_ended is not None:
-                    plugin.run_ended()
-        self._run = run or self._run
+        if run is not None:
+            self._update_run(run)
 
         for command in batch.commands:
             try:
@@ -323,14 +321,22 @@ class NodeAgent:
                 summary = f"the agent on {socket.gethostname()} failed to execute {type(command).__name__}"
                 self._emit(UserMessage(f"{summary}:\n{traceback.format_exc()}"))
 
+    def _update_run(self, run: RunConfig) -> None:
+        """Store new settings. If they have no function or belong to another run, then the previous run has finished."""
+        previous_run = self._run
+        self._run = run
+        if previous_run is None:
+            return
+        if run.function is None or run.run_id != previous_run.run_id:
+            # Release the pickled function explicitly, because tracebacks of failed calls keep the old config alive.
+            previous_run.function = None
+            for plugin in self._plugins:
+                if plugin.run_ended is not None:
+                    plugin.run_ended()
+
     def _start_worker(self, command: StartWorker, batch: CommandBatch) -> None:
-        worker: NodeWorker
         placement_group = batch.groups[command.group]
-        if self._config.actors:
-            worker = ActorWorker(command, placement_group, self._config)
-        else:
-            (create_worker,) = [plugin.create_worker for plugin in self._plugins if plugin.create_worker is not None]
-            worker = create_worker(command)
+        worker = self._worker_kind.create(command, placement_group)
         self._workers[command.worker] = worker
         self._background.start(self._start_and_prepare(command, worker, placement_group))
 
@@ -370,12 +376,8 @@ class NodeAgent:
         await asyncio.shield(self._earlier_agents_cleanup)
 
     def _register_process(self, worker_id: int, worker: NodeWorker, process: Process, devices: tuple[str, ...]) -> None:
-        """Begin to watch a worker's new process, and report it to the plugins and the coordinator."""
+        """Begin to watch a worker's new process, and report it to the coordinator."""
         self._deaths.watch(worker_id, process)
-        for plugin in self._plugins:
-            if plugin.worker_started is not None:
-                plugin.worker_started()
-
         event = WorkerStarted(
             worker=worker_id,
             node=self._node,
@@ -468,9 +470,7 @@ class NodeAgent:
             worker_id: rank for worker_id, rank in self._failed_ranks.items() if rank.generation >= generation - 1
         }
 
-        for plugin in self._plugins:
-            if plugin.generation_begins is not None:
-                plugin.generation_begins(generation, run)
+        self._worker_kind.begin_generation(generation)
         for worker_id, assignment in command.assignments():
             if worker_id in self._workers:
                 self._background.start(self._run_rank(worker_id, self._workers[worker_id], assignment, run))
@@ -495,7 +495,7 @@ class NodeAgent:
             self._handle_call_error(worker_id, error)
             return
 
-        steps = self._forget_rank(worker_id)
+        steps = self._steps.forget(worker_id)
         if ending.kind is EndKind.RETURNED:
             self._emit(WorkerReturned(worker=worker_id, generation=generation, left=steps.left))
         else:
@@ -582,9 +582,8 @@ class NodeAgent:
         # A process that is stuck in the kernel (state D) survives SIGKILL, and Ray would keep its resources reserved.
         await asyncio.sleep(RAY_KILL_DELAY)
         for worker_id in workers:
-            worker = self._workers.get(worker_id)
-            if isinstance(worker, ActorWorker):
-                worker.kill_actor()
+            if worker_id in self._workers:
+                self._workers[worker_id].kill_actor()
 
     # -- events ------------------------------------------------------------------------------------------------------
 
@@ -593,13 +592,13 @@ class NodeAgent:
         # These events may finish the run, after which the driver would miss any messages that plugins have buffered.
         if isinstance(event, (WorkerReturned, WorkerFailed, WorkerLost)):
             for plugin in self._plugins:
-                if plugin.flush is not None:
-                    plugin.flush()
+                if plugin.worker_ended is not None:
+                    plugin.worker_ended(event.worker)
         self._driver.emit(event)
 
     def _report_lost(self, worker_id: int, ending: Ending, killed: bool | None = None) -> None:
         """Remove a worker whose process has exited, and report the loss. See `WorkerLost.killed` for `killed`."""
-        self._forget_rank(worker_id)
+        self._steps.forget(worker_id)
         if worker_id in self._workers:
             self._workers.pop(worker_id).close()
         self._emit(WorkerLost(worker=worker_id, ending=ending, killed=killed))
@@ -663,23 +662,12 @@ class NodeAgent:
                 plugin.rank_joined(rank)
 
     def _follow_output(self, rank: JoinedRank) -> None:
-        """Forward a rank's log files to the driver's console, except for streams that a plugin forwards itself."""
+        """Forward a rank's log files to the driver's console, except for streams that the worker forwards itself."""
         console_sources = sources(self._config.logs, self._config.command.role, rank.assignment, socket.gethostname())
-        captured_sources: list[Source] = []
-        for plugin in self._plugins:
-            if plugin.capture_output is not None:
-                captured_sources += plugin.capture_output(rank, console_sources)
+        captured_sources = rank.worker.capture_output(console_sources, rank.folder)
         for source in console_sources:
             if source not in captured_sources:
                 self._output.follow(source, os.path.join(rank.folder, f"{source.stream}.log"))
-
-    def _forget_rank(self, worker_id: int) -> RankSteps:
-        """Stop monitoring a rank, and return its final progress. Call this before reporting the rank's outcome."""
-        steps = self._steps.forget(worker_id)
-        for plugin in self._plugins:
-            if plugin.rank_ended is not None:
-                plugin.rank_ended(worker_id)
-        return steps
 
 
 def _make_node_config(config: WorkerConfig, node: str, token: str) -> WorkerConfig:

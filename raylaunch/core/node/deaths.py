@@ -6,7 +6,7 @@ exits. It then takes the cause from the first of these sources that has an answe
 
 1. The worker's exit record (`protocol/exit_record.py`). A worker writes to this file when it crashes or calls
    `os._exit`. If torch's NCCL watchdog aborted the process, the reason is added from the rank's stderr.
-2. A plugin's `explain_death` hook.
+2. `WorkerKind.explain_death`, which knows if a helper process has taken the worker with it.
 3. The wait status, which Linux provides through /proc or the pidfd.
 
 If there is no answer, the cause is presumed to be SIGKILL.
@@ -41,8 +41,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from raylaunch.core.node.helper_process import read_log_tail, startup_log_name
-from raylaunch.core.node.hooks import AgentHooks
 from raylaunch.core.node.processes import ProcessHandle, ending_from_status, find_descendants, kill_and_wait
+from raylaunch.core.node.worker import WorkerKind
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.control_page import remove_progress_files
 from raylaunch.core.protocol.exit_record import (
@@ -79,7 +79,7 @@ class DeathMonitor:
     Args:
         token: The agent's token, by which the workers' descendants are recognized.
         directory: The agent's directory, which contains the exit records.
-        plugins: The hooks of the run's plugins.
+        worker_kind: The owner of the workers' helper processes.
         on_lost: Called as `on_lost(worker, ending, killed)` when a process has exited. `killed` is True if the agent
             killed the process on the coordinator's command.
         on_exiting: Called as `on_exiting(worker, ending)` if `kill` finds that a process is already exiting.
@@ -90,14 +90,14 @@ class DeathMonitor:
         self,
         token: str,
         directory: str,
-        plugins: Sequence[AgentHooks],
+        worker_kind: WorkerKind,
         on_lost: Callable[[int, Ending, bool], None],
         *,
         on_exiting: Callable[[int, Ending], None],
     ) -> None:
         self._token = token
         self._directory = directory
-        self._plugins = plugins
+        self._worker_kind = worker_kind
         self._on_lost = on_lost
         self._on_exiting = on_exiting
         self._handles: dict[int, ProcessHandle] = {}
@@ -158,12 +158,10 @@ class DeathMonitor:
             self._handles[worker].kill()
 
     def kill_all_with_reason(self, reason: str) -> None:
-        """Immediately kill all workers and the processes that plugins own, and record `reason` as the cause."""
+        """Immediately kill all workers and the processes that `WorkerKind` owns, and record `reason` as the cause."""
         for worker in self._handles:
             self.kill_with_reason(worker, reason)
-        for plugin in self._plugins:
-            if plugin.kill_processes is not None:
-                plugin.kill_processes()
+        self._worker_kind.kill_owned_processes()
 
     async def kill_workers_and_wait(self, seconds: float) -> list[int]:
         """Kill all workers, and return the pids that are still alive after `seconds`."""
@@ -235,11 +233,9 @@ class DeathMonitor:
         if ending is not None:
             return await self._add_watchdog_reason(ending, process)
 
-        for plugin in self._plugins:
-            if plugin.explain_death is not None:
-                ending = plugin.explain_death()
-                if ending is not None:
-                    return ending
+        ending = self._worker_kind.explain_death()
+        if ending is not None:
+            return ending
 
         if status is None:
             return None
@@ -262,9 +258,6 @@ class DeathMonitor:
         except asyncio.TimeoutError:  # The file system with the logs hangs.
             return ending
 
-    def _belongs_to_plugin(self, process: Process) -> bool:
-        return any(plugin.owns_process(process) for plugin in self._plugins if plugin.owns_process is not None)
-
     async def _clean_up(self) -> None:
         """Kill the descendants of dead workers and remove the workers' files, until no dead worker remains."""
         loop = asyncio.get_running_loop()
@@ -278,7 +271,7 @@ class DeathMonitor:
             orphans = [
                 process
                 for process, worker in descendants
-                if worker in dead_workers and not self._belongs_to_plugin(process)
+                if worker in dead_workers and not self._worker_kind.owns(process)
             ]
             await self._kill_and_wait(orphans, KILL_TIMEOUT)
 

@@ -1,8 +1,8 @@
 """The interface between a node's agent and the plugins.
 
 A plugin's `agent.py` has a function `hooks(agent: AgentServices) -> AgentHooks`, which the agent calls once, in its
-constructor. That function must be quick, because the run's first workers wait for it. All hooks except `start` run on
-the agent's event loop, and must not block.
+constructor. That function must be quick, because the run's first workers wait for it. All hooks except `worker_kind`
+run on the agent's event loop, and must not block.
 """
 
 from __future__ import annotations
@@ -13,10 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from raylaunch.core.node.driver_link import DriverLink, OutputReader
-from raylaunch.core.node.rank_output import Source
-from raylaunch.core.node.worker import NodeWorker
+from raylaunch.core.node.worker import NodeWorker, WorkerKind
 from raylaunch.core.protocol.commands import Assignment, ImportEarly, Process, StartWorker
-from raylaunch.core.protocol.config import RunConfig, WorkerConfig
+from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.messages import AgentEvent
 from raylaunch.errors import Ending
 
@@ -69,51 +68,30 @@ class JoinedRank:
 class AgentHooks:
     """The callbacks that one plugin registers with the agent. All of them are optional."""
 
-    #: Called once in the agent's constructor, to start helper processes. An exception fails the agent's start.
-    start: Callable[[], None] | None = None
+    #: Returns the kind of worker that replaces actors. The agent's constructor calls it when all plugins have taken
+    #: their settings, and fails if it raises an exception. At most one plugin may define this hook.
+    worker_kind: Callable[[], WorkerKind] | None = None
     #: The handlers of the driver's commands, by the type of the command.
     commands: Mapping[type, Callable[[Any], None]] = field(default_factory=dict)
     #: The handlers of requests on the agent's socket, by request name. A handler takes the payload and returns a reply.
     requests: Mapping[str, Callable[[Any], bool]] = field(default_factory=dict)
 
-    #: Called for each new worker if the run's workers aren't actors. Exactly one plugin must then have this hook.
-    create_worker: Callable[[StartWorker], NodeWorker] | None = None
-    #: Called when a worker's process has started, before the agent emits `WorkerStarted`.
-    worker_started: Callable[[], None] | None = None
     #: Called with a new worker's process and GPUs while the worker is being prepared. Returns an `Ending` that explains
     #: why the node is unusable, or None if the node is healthy.
     check_node: Callable[[StartWorker, Process, tuple[str, ...]], Awaitable[Ending | None]] | None = None
     #: Returns the path of the file that lists the early imports for a spare. At most one plugin may define this hook.
     import_record: Callable[[ImportEarly], Path] | None = None
 
-    #: Called with the number of a new generation, before the node's workers join it.
-    generation_begins: Callable[[int, RunConfig], None] | None = None
-    #: Called when a rank has joined, with the output streams that should appear on the console. Returns the streams
-    #: that the plugin passes to `AgentServices.output` itself. The agent reads the other streams from the log files.
-    capture_output: Callable[[JoinedRank, Sequence[Source]], Sequence[Source]] | None = None
-    #: Called when a rank has joined, after `capture_output`. A script starts only after this call.
+    #: Called when a rank has joined. A script starts only after this call.
     rank_joined: Callable[[JoinedRank], None] | None = None
     #: Called after each poll of the ranks' steps (`steps.py`). The next poll waits until the hook has finished.
     steps_polled: Callable[[], Awaitable[None]] | None = None
-    #: Called with the worker id when a rank finishes, and when a worker's process exits. The hook may therefore be
-    #: called twice for a rank, and is also called for spares.
-    rank_ended: Callable[[int], None] | None = None
-    #: Called before the agent emits `WorkerReturned`, `WorkerFailed` or `WorkerLost`. These events may finish the run,
-    #: so the plugin must send its buffered messages now.
-    flush: Callable[[], None] | None = None
-    #: Called when a run of a `Launcher` has finished, and the agent stays for the next run.
-    run_ended: Callable[[], None] | None = None
-
     #: Called for each worker in a `KillWorkers` command, with the worker id and a flag that is True if a peer has
     #: failed. Returns an awaitable that must finish before the kill, or None if the worker can be killed immediately.
     before_kill: Callable[[int, bool], Awaitable[None] | None] | None = None
-    #: Called when a worker has died without an exit record. Returns the cause, if the plugin knows it.
-    explain_death: Callable[[], Ending | None] | None = None
-    #: Called for each process that a dead worker has left behind. If the hook returns True, the plugin is responsible
-    #: for terminating the process, and the agent leaves it alone.
-    owns_process: Callable[[Process], bool] | None = None
-    #: Called when the node has lost contact with the coordinator. The plugin kills the processes that it owns.
-    kill_processes: Callable[[], None] | None = None
-    #: Called when the agent shuts down, after it has killed the workers and before it kills their descendants. The
-    #: argument is True if the plugin must kill its processes without a grace period.
-    close: Callable[[bool], Awaitable[None]] | None = None
+    #: Called with the worker id before the agent emits `WorkerReturned`, `WorkerFailed` or `WorkerLost`, so possibly
+    #: several times, and also for spares. These events may finish the run, so the plugin must now send the messages
+    #: that it has buffered.
+    worker_ended: Callable[[int], None] | None = None
+    #: Called when a run of a `Launcher` has finished, and the agent stays for the next run.
+    run_ended: Callable[[], None] | None = None

@@ -1,8 +1,9 @@
-"""The interface through which the agent controls one worker.
+"""The interfaces through which the agent controls its workers, whichever kind of process they are.
 
-`NodeWorker` hides which kind of process the worker is. By default, a worker is a Ray actor (`actor_worker.py`). The
-`scripts` plugin provides workers that are forked processes. The agent calls the methods in this order, where the calls
-in parentheses are optional:
+By default, a worker is a Ray actor (`actor_worker.py`). The `scripts` plugin provides workers that are forked
+processes. Each kind of worker implements two interfaces. The agent has one `WorkerKind`, which creates the workers and
+owns any helper processes that they share. A `NodeWorker` is the agent's proxy for a single worker. The agent calls its
+methods in this order, where the calls in parentheses are optional:
 
     start -> prepare -> (import_early, ping) -> join -> run -> result -> close
 
@@ -14,14 +15,15 @@ from __future__ import annotations
 
 import abc
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeVar
 
 from raylaunch.core.node.helper_process import log_path, startup_log_name
 from raylaunch.core.node.processes import ProcessHandle
-from raylaunch.core.protocol.commands import Assignment, Process
+from raylaunch.core.node.rank_output import Source
+from raylaunch.core.protocol.commands import Assignment, Process, StartWorker
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.worker_calls import RankSettings
 from raylaunch.core.system.paths import working_directory
@@ -103,6 +105,14 @@ class NodeWorker(abc.ABC):
     async def join(self, assignment: Assignment, run: RunConfig) -> None:
         """Promote the worker to a rank, and wait until it has joined. Raises `WorkerFailedError` if that fails."""
 
+    def capture_output(self, shown_sources: Sequence[Source], log_directory: str) -> Sequence[Source]:  # noqa: ARG002
+        """Return those of a rank's streams that the worker sends to the console itself. This call precedes `run`.
+
+        `shown_sources` are all streams that the console shows. The agent reads the remaining streams from their files
+        in `log_directory`.
+        """
+        return ()
+
     async def run(self) -> Ending:
         """Wait until the rank's function or script has finished, and return the outcome."""
         assert self._run_reply is not None, "join must be called first"
@@ -131,6 +141,9 @@ class NodeWorker(abc.ABC):
         """
         with ProcessHandle(self._process) as handle:
             handle.kill(signal)
+
+    def kill_actor(self) -> None:  # noqa: B027 - only actors need it
+        """Make Ray release the resources of a worker that has survived SIGKILL. A fork holds no such resources."""
 
     def close(self) -> None:
         """Release the proxy's resources. The process either exits by itself or is killed separately by the agent."""
@@ -166,3 +179,31 @@ class NodeWorker(abc.ABC):
             driver=run.driver,
             ray_cwd=working_directory(),
         )
+
+
+class WorkerKind(abc.ABC):
+    """Creates the workers of a node, and owns the processes that they need besides their own.
+
+    The default methods suit a kind of worker without such processes. All methods run on the agent's event loop.
+    """
+
+    @abc.abstractmethod
+    def create(self, command: StartWorker, placement_group: Any) -> NodeWorker:
+        """Return a new worker, whose process has not started yet."""
+
+    def begin_generation(self, generation: int) -> None:  # noqa: B027 - optional
+        """Take note of a new generation, before the node's workers join it."""
+
+    def explain_death(self) -> Ending | None:
+        """Return the cause for a worker that has died without an exit record, or None if the cause is unknown."""
+        return None
+
+    def owns(self, process: Process) -> bool:  # noqa: ARG002 - for subclasses
+        """Return whether this object terminates a process that a dead worker has left. Otherwise the agent kills it."""
+        return False
+
+    def kill_owned_processes(self) -> None:  # noqa: B027 - optional
+        """Kill these processes immediately, because the node has lost contact with the coordinator."""
+
+    async def close(self, *, at_once: bool) -> None:  # noqa: B027 - optional
+        """Terminate all remaining processes, without a grace period if `at_once` is set. The workers are dead."""

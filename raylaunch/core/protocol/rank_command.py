@@ -38,7 +38,7 @@ class RankCommand:
     entry: Entry
     #: The script's path, the module's name or the program. A relative path is relative to `cwd`.
     target: str
-    #: The arguments. As in torchrun, `${local_rank}` is replaced by the local rank. The plugin `latest_checkpoint`
+    #: The arguments. As in torchrun, `${local_rank}` is replaced by the local rank. The plugin `scripts`
     #: defines another placeholder.
     args: tuple[str, ...] = ()
     #: The working directory. If it is "" or doesn't exist on the node, the rank runs in the directory of Ray's workers,

@@ -83,7 +83,7 @@ def hooks(agent: AgentServices) -> AgentHooks:
             return None
         return monitor.inspect_before_kill(worker, peer_failed=peer_failed)
 
-    return AgentHooks(rank_joined=watch, steps_polled=monitor.poll, rank_ended=monitor.forget, before_kill=inspect)
+    return AgentHooks(rank_joined=watch, steps_polled=monitor.poll, worker_ended=monitor.forget, before_kill=inspect)
 
 
 @dataclass

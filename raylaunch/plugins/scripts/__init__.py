@@ -13,8 +13,9 @@ The forkserver imports torch, which the store process needs. But a script may se
 effect before torch is imported. The rank processes of a script therefore come from a second forkserver, which runs the
 script's own leading imports (see the `early_imports` plugin).
 
+    coordinator.py               registers the decisions of `latest_checkpoint/`
     driver.py                    launches a command line, and decides whether the ranks need new interpreters
-    agent.py                     starts the forkservers, and creates the workers
+    agent.py                     implements `WorkerKind`: starts the forkservers, and creates the workers
     agent_forkserver.py          starts a forkserver, and restarts it when it dies
     agent_forkserver_client.py   connects the agent to one fork
     agent_command_worker.py      controls a worker that runs a command line
@@ -27,8 +28,10 @@ script's own leading imports (see the `early_imports` plugin).
     rank_function.py             implements a fork that calls a function
     failure_report.py            determines why the user's program failed
     messages.py                  defines the agent's requests to a fork
+    latest_checkpoint/           replaces `{latest:GLOB}` in a script's arguments
+    terminals/                   connects a script's ranks to the user's terminal
 
 The agent talks to each fork over a connection to the forkserver's Unix socket. A pickled function reaches the fork in a
-file, and the return value comes back in a memfd. This plugin calls the plugins `early_imports`, `latest_checkpoint` and
-`terminals` directly, not through hooks.
+file, and the return value comes back in a memfd. This plugin calls the plugin `early_imports` directly, not through
+hooks.
 """

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from signal import SIGCONT, SIGTERM
@@ -21,14 +21,13 @@ import ray
 
 from raylaunch.core.node.helper_process import read_log_tail
 from raylaunch.core.node.processes import ProcessHandle, ending_from_status, kill_and_wait
+from raylaunch.core.node.rank_output import Source
 from raylaunch.core.node.worker import WorkerFailedError, WorkerGoneError, check_reply
 from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.exit_record import worker_token
 from raylaunch.core.system.background import Background
 from raylaunch.errors import Ending, EndKind
-from raylaunch.plugins.latest_checkpoint.events import Match
-from raylaunch.plugins.latest_checkpoint.placeholder import fill_in
 from raylaunch.plugins.scripts.agent_forkserver import (
     SCRIPT_FORKSERVER,
     WORKER_FORKSERVER,
@@ -38,8 +37,11 @@ from raylaunch.plugins.scripts.agent_forkserver import (
 from raylaunch.plugins.scripts.agent_forkserver_client import ForkserverClient, ForkWorker
 from raylaunch.plugins.scripts.agent_sessions import RankSession, RankSessions
 from raylaunch.plugins.scripts.failure_report import explain_ending
+from raylaunch.plugins.scripts.latest_checkpoint.events import Match
+from raylaunch.plugins.scripts.latest_checkpoint.placeholder import fill_in
 from raylaunch.plugins.scripts.messages import ForkRequest, ImportRequest
-from raylaunch.plugins.terminals.agent_pseudo_terminal import RankTerminal
+from raylaunch.plugins.scripts.terminals.agent import NodeTerminals
+from raylaunch.plugins.scripts.terminals.agent_pseudo_terminal import RankTerminal
 
 #: Stands in for the rank process until that process has been forked.
 _NOT_FORKED = Process(pid=0, started=0)
@@ -52,15 +54,25 @@ class CommandWorker(ForkWorker):
         worker: the worker's id.
         config: the configuration that all workers of the node share.
         sessions: the node's rank sessions, to which `join` adds the session of this rank.
+        terminals: the node's terminals, to which `capture_output` adds the terminal of this rank.
+        on_forked: called once both processes have started.
         on_exiting: called with the worker's id and an `Ending` if `stop` finds that the rank has already failed, and
             `run` has not yet reported the failure.
     """
 
     def __init__(
-        self, worker: int, config: WorkerConfig, sessions: RankSessions, on_exiting: Callable[[int, Ending], None]
+        self,
+        worker: int,
+        config: WorkerConfig,
+        *,
+        sessions: RankSessions,
+        terminals: NodeTerminals,
+        on_forked: Callable[[], None],
+        on_exiting: Callable[[int, Ending], None],
     ) -> None:
-        super().__init__(worker, config)
+        super().__init__(worker, config, on_forked=on_forked)
         self._sessions = sessions
+        self._terminals = terminals
         self._on_exiting = on_exiting
         rank_forkserver = SCRIPT_FORKSERVER if config.forks_scripts else WORKER_FORKSERVER
         self._rank_client = ForkserverClient(config.directory, rank_forkserver)
@@ -69,8 +81,8 @@ class CommandWorker(ForkWorker):
         self._rank_request: ForkRequest
         #: The paths that replace the `{latest:GLOB}` placeholders in the command line, if there are any.
         self._latest_paths: asyncio.Future[tuple[str | None, ...]] = asyncio.get_running_loop().create_future()
-        #: The rank's terminal. The plugin `terminals` sets it between `join` and `run`.
-        self.terminal = RankTerminal()
+        #: The rank's terminal. `capture_output` replaces it between `join` and `run`.
+        self._terminal = RankTerminal()
         self._program_started = False
         self._exit_reported = False
         self._background = Background()
@@ -128,6 +140,11 @@ class CommandWorker(ForkWorker):
         if self._client.closed:  # this generation was stopped during the wait
             raise WorkerGoneError
 
+    def capture_output(self, shown_sources: Sequence[Source], log_directory: str) -> Sequence[Source]:
+        """Create the rank's terminal, and return the output streams that go to the terminal instead of a file."""
+        self._terminal = self._terminals.open(self._worker, shown_sources, log_directory)
+        return self._terminal.sources
+
     async def find_latest(self) -> tuple[tuple[Match, ...], ...] | Ending:
         """Return this node's matches for each `{latest:GLOB}` placeholder, or an `Ending` if the search fails."""
         seconds = self._config.spec.timeouts.start
@@ -151,7 +168,7 @@ class CommandWorker(ForkWorker):
             self._rank_request = replace(self._rank_request, args=args)
 
         self._program_started = True
-        self._rank_client.send(self.terminal.attach(self._rank_request))
+        self._rank_client.send(self._terminal.attach(self._rank_request))
         await self._keep_terminal_open()
 
         status = await self._rank_client.exit_status
@@ -170,7 +187,7 @@ class CommandWorker(ForkWorker):
 
     def at_prompt(self) -> bool:
         """Return whether the rank is waiting for input from the user's terminal."""
-        return self.terminal.at_prompt()
+        return self._terminal.at_prompt()
 
     async def result(self) -> Any:
         """Return an object reference to `(None,)`, because a command line has no return value."""
@@ -200,7 +217,7 @@ class CommandWorker(ForkWorker):
             # be reused.
             termination = self._sessions.terminate(self._session, self._config.spec.timeouts.stop)
             termination.add_done_callback(lambda _: self._rank_client.close())
-            termination.add_done_callback(lambda _: self.terminal.release())
+            termination.add_done_callback(lambda _: self._terminal.release())
 
     async def _keep_terminal_open(self) -> None:
         """Let the rank's terminal outlive the agent.
@@ -208,13 +225,13 @@ class CommandWorker(ForkWorker):
         A rank may still be saving a checkpoint after SIGTERM has killed the agent. If the terminal closed with the
         agent, the rank's next `print` would raise an exception.
         """
-        if self.terminal.output is not None:
-            await self._rank_client.keep_file_open(self.terminal.output.master)
+        if self._terminal.output is not None:
+            await self._rank_client.keep_file_open(self._terminal.output.master)
 
     async def _build_ending(self, status: int) -> Ending:
         """Build an `Ending` from the rank's wait status, its error file and its stderr."""
-        if self.terminal.output is not None:
-            await self._in_thread(self.terminal.output.flush)
+        if self._terminal.output is not None:
+            await self._in_thread(self._terminal.output.flush)
         ending = replace(ending_from_status(status), pid=self._rank_process.pid)
         error_file = self._rank_request.env["TORCHELASTIC_ERROR_FILE"]
         return await self._in_thread(explain_ending, ending, error_file, self._rank_request.stderr)

@@ -12,6 +12,7 @@ import pickle
 import socket
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import Any
 
 from raylaunch.core.node.helper_process import log_path, read_log_tail
@@ -162,14 +163,16 @@ async def _connect(directory: str, forkserver: str) -> tuple[asyncio.StreamReade
 
 
 class ForkWorker(NodeWorker):
-    """A worker whose process is a fork of the node's forkserver."""
+    """A worker whose process is a fork of the node's forkserver. `on_forked` is called once the worker has started."""
 
-    def __init__(self, worker: int, config: WorkerConfig) -> None:
+    def __init__(self, worker: int, config: WorkerConfig, *, on_forked: Callable[[], None]) -> None:
         super().__init__(worker, config)
+        self._on_forked = on_forked
         self._client = ForkserverClient(config.directory)
 
     async def prepare(self) -> int | Ending:
         """Send the fork its configuration, tell it to open a store, and return the store's port."""
+        self._on_forked()
         self._client.send((self._worker, self._config))
         port: int | Ending = await self._client.call("prepare")
         return port

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import mmap
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -57,8 +58,16 @@ class FunctionFile:
 class FunctionWorker(ForkWorker):
     """Controls a worker that consists of a single fork, which calls the training function once it is promoted."""
 
-    def __init__(self, worker: int, config: WorkerConfig, forkserver: ForkserverSupervisor, file: FunctionFile) -> None:
-        super().__init__(worker, config)
+    def __init__(
+        self,
+        worker: int,
+        config: WorkerConfig,
+        *,
+        forkserver: ForkserverSupervisor,
+        file: FunctionFile,
+        on_forked: Callable[[], None],
+    ) -> None:
+        super().__init__(worker, config, on_forked=on_forked)
         self._forkserver = forkserver
         self._function_file = file
 

@@ -1,7 +1,8 @@
 """The driver's part of running ranks in forked processes.
 
 `raylaunch run` starts its run through `launch_command`. The hooks decide whether the ranks can use the forkserver's
-imports, or whether each rank must start a new interpreter.
+imports, or whether each rank must start a new interpreter. They also find the `{latest:GLOB}` placeholders, and watch
+the launcher's terminal.
 """
 
 from __future__ import annotations
@@ -16,6 +17,9 @@ from raylaunch.core.driver.runner import Runner
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.rank_command import Entry, Logs, RankCommand
 from raylaunch.options import Options
+from raylaunch.plugins.scripts.latest_checkpoint.placeholder import parse_placeholders
+from raylaunch.plugins.scripts.terminals.driver import relay_terminal, terminal_streams
+from raylaunch.plugins.scripts.terminals.messages import TERMINAL_STREAMS, TerminalStreams
 from raylaunch.result import RunResult
 
 logger = logging.getLogger("raylaunch")
@@ -72,15 +76,21 @@ def hooks() -> DriverHooks:
 
 
 def _configure(config: WorkerConfig, options: Options) -> WorkerConfig:
-    """Return a copy of `config` that specifies whether each rank starts a new interpreter."""
-    reason = _fresh_interpreter_reason(options, config.command)
-    return replace(config, command=replace(config.command, fresh_interpreter=reason is not None))
+    """Return a copy of `config` with the settings that the agents need for forks."""
+    needs_fresh_interpreter = _fresh_interpreter_reason(options, config.command) is not None
+    streams = TerminalStreams() if config.calls_function else terminal_streams()
+    return replace(
+        config,
+        command=replace(config.command, fresh_interpreter=needs_fresh_interpreter),
+        spec=replace(config.spec, latest=parse_placeholders(config.command.args)),
+        plugin_settings={**config.plugin_settings, TERMINAL_STREAMS: streams},
+    )
 
 
 def _runner_hooks(driver: Driver) -> RunnerHooks:
-    """If forked workers start new interpreters, note the reason in the journal."""
+    """Note in the journal why forked workers start new interpreters, and return the hooks for the terminal."""
     if not driver.config.actors:
         reason = _fresh_interpreter_reason(driver.options, driver.config.command)
         if reason is not None:
             driver.journal.note(f"each worker starts a new interpreter: {reason}")
-    return RunnerHooks()
+    return relay_terminal(driver)

@@ -18,8 +18,8 @@ from raylaunch.core.system.env import rank_title
 from raylaunch.core.system.linux import set_title
 from raylaunch.core.system.paths import describe_log_error
 from raylaunch.errors import Ending, EndKind
-from raylaunch.plugins.latest_checkpoint.events import Match
-from raylaunch.plugins.latest_checkpoint.placeholder import find_matches
+from raylaunch.plugins.scripts.latest_checkpoint.events import Match
+from raylaunch.plugins.scripts.latest_checkpoint.placeholder import find_matches
 from raylaunch.plugins.scripts.messages import ForkRequest
 
 #: How long to retry binding --master-port, in seconds. The previous generation's store may still be using the port.

@@ -28,11 +28,7 @@ def hooks(agent: AgentServices) -> AgentHooks:
         holder.drop(names)
         return True
 
-    return AgentHooks(
-        requests={KEEP_SNAPSHOT: keep, DROP_SNAPSHOTS: drop},
-        generation_begins=lambda _, run: holder.begin_run(run.run_id),
-        run_ended=holder.drop_all,
-    )
+    return AgentHooks(requests={KEEP_SNAPSHOT: keep, DROP_SNAPSHOTS: drop}, run_ended=holder.drop_all)
 
 
 class SnapshotHolder:
@@ -41,13 +37,6 @@ class SnapshotHolder:
     def __init__(self, directory: str) -> None:
         self._link_directory = Path(directory, SNAPSHOTS)
         self._descriptors: dict[str, int] = {}
-        self._run_id = ""
-
-    def begin_run(self, run_id: str) -> None:
-        """If `run_id` is a new run, free the snapshots of the launcher's previous run."""
-        if run_id != self._run_id:
-            self._run_id = run_id
-            self.drop_all()
 
     def drop_all(self) -> None:
         """Release all memfds."""

@@ -16,7 +16,7 @@ from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import events as e
 from raylaunch.errors import InternalError
 from raylaunch.plugins.hangs.events import RankAbsent, RankActive, RankIdle
-from raylaunch.plugins.latest_checkpoint.events import LatestFound
+from raylaunch.plugins.scripts.latest_checkpoint.events import LatestFound
 
 SPEC = Story(2).spec
 #: The fields of each event after `at`, about worker 1 and group 1, which every run has had.

@@ -11,6 +11,7 @@ import pytest
 
 from raylaunch.core.node import agent as module
 from raylaunch.core.node import deaths
+from raylaunch.core.node.actor_worker import Actors
 from raylaunch.core.node.agent import NodeAgent
 from raylaunch.core.node.hooks import AgentHooks
 from raylaunch.core.node.processes import kill_and_wait
@@ -36,6 +37,7 @@ def agent(tmp_path):
     agent = object.__new__(NodeAgent)
     agent._config = SimpleNamespace(use_gpu=True, slot_seconds=60, log_dir=str(tmp_path), log_generations=3)
     agent._plugins = []
+    agent._worker_kind = Actors(agent._config)
     agent.emitted = []
     agent._emit = agent.emitted.append
     return agent
@@ -77,7 +79,7 @@ def test_a_failed_command_does_not_skip_the_others(agent):
 def test_the_messages_of_plugins_come_before_the_end_of_a_rank(agent):
     """The end of a rank may end the run, and the driver would then miss the rank's last reports."""
     agent._driver = SimpleNamespace(emit=agent.emitted.append)
-    agent._plugins = [AgentHooks(flush=lambda: agent.emitted.append("reports"))]
+    agent._plugins = [AgentHooks(worker_ended=lambda _: agent.emitted.append("reports"))]
     returned = WorkerReturned(at=0.0, worker=1, generation=2)
     NodeAgent._emit(agent, returned)
     assert agent.emitted == ["reports", returned]
@@ -107,7 +109,7 @@ def test_a_replaced_worker_can_be_inspected_before_its_heartbeat_ends_it(agent, 
         lost: asyncio.Queue[int] = asyncio.Queue()
         agent._relay = SimpleNamespace(send_heartbeat=lambda _: asyncio.sleep(0, HeartbeatResult(is_replaced=True)))
         agent._deaths = deaths.DeathMonitor(
-            "token", str(tmp_path), (), lambda worker, *_: lost.put_nowait(worker), on_exiting=print
+            "token", str(tmp_path), Actors(None), lambda worker, *_: lost.put_nowait(worker), on_exiting=print
         )
         agent._deaths.watch(1, Process(process.pid, start_time(process.pid)))
         await agent._handle_heartbeat(1)
@@ -128,7 +130,7 @@ def test_deaths_at_once_need_one_search(tmp_path, monkeypatch):
         watched = deaths.DeathMonitor(
             "token",
             str(tmp_path),
-            (),
+            Actors(None),
             lambda worker, *_: lost.append(worker),
             on_exiting=print,
         )
@@ -149,7 +151,7 @@ def test_a_failed_call_hides_no_exact_cause(agent, python, tmp_path):
     async def story() -> None:
         agent._workers, agent._steps = {1: SimpleNamespace(close=list)}, SimpleNamespace(forget=str)
         agent._deaths = deaths.DeathMonitor(
-            "token", str(tmp_path), (), agent._report_lost, on_exiting=agent._report_exiting
+            "token", str(tmp_path), Actors(None), agent._report_lost, on_exiting=agent._report_exiting
         )
         agent._deaths.watch(1, known)
         assert kill_and_wait(known, 60)
@@ -170,7 +172,7 @@ def test_the_death_of_a_reaped_process_has_a_cause(agent, python, tmp_path, monk
 
     async def story() -> None:
         watched = deaths.DeathMonitor(
-            "token", str(tmp_path), (), lambda _, ending, __: endings.append(ending), on_exiting=print
+            "token", str(tmp_path), Actors(None), lambda _, ending, __: endings.append(ending), on_exiting=print
         )
         watched.watch(1, Process(process.pid, start_time(process.pid)))
         process.kill()

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from raylaunch.core.protocol.commands import Command
 from raylaunch.core.protocol.rank_command import Streams
 
+#: The key of the `TerminalStreams` in `WorkerConfig.plugin_settings`.
+TERMINAL_STREAMS = "terminal_streams"
 #: The character Ctrl-D, which signals the end of input.
 EOF = b"\x04"
 

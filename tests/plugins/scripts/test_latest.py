@@ -7,8 +7,8 @@ from story_driver import Story
 
 from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
-from raylaunch.plugins.latest_checkpoint.commands import FindLatest, UseLatest
-from raylaunch.plugins.latest_checkpoint.events import LatestFound, Match
+from raylaunch.plugins.scripts.latest_checkpoint.commands import FindLatest, UseLatest
+from raylaunch.plugins.scripts.latest_checkpoint.events import LatestFound, Match
 
 NEWEST, OLDER, OLDEST = (Match(f"out/step-{step}", step) for step in (30, 20, 10))
 ALL = NEWEST, OLDER, OLDEST

@@ -13,7 +13,7 @@ import re
 from collections.abc import Sequence
 
 from raylaunch.errors import ConfigError
-from raylaunch.plugins.latest_checkpoint.events import Match
+from raylaunch.plugins.scripts.latest_checkpoint.events import Match
 
 #: Matches the start of a placeholder, but not `${latest:`, which is the syntax of OmegaConf and of shells.
 _PLACEHOLDER_START = re.compile(r"(?<!\$)\{latest:")

@@ -8,9 +8,7 @@ The placeholder is resolved again for each generation. Rank 0's worker lists the
 coordinator chooses one path for all ranks. If nothing matches, the argument is dropped. If training repeatedly fails to
 resume from the newest checkpoint, the coordinator falls back to the previous checkpoint.
 
-    placeholder.py           parses, matches and replaces placeholders; the `scripts` plugin's workers call it
-    driver.py                finds the placeholders in the command line
+    placeholder.py           parses, matches and replaces placeholders, for the driver and the workers
     coordinator.py           chooses the path
-    agent.py                 passes the coordinator's commands on to the workers
     events.py, commands.py   define the messages between the coordinator and the agents
 """

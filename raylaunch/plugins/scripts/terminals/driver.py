@@ -15,17 +15,14 @@ import signal
 import sys
 import termios
 import threading
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections.abc import Callable
 from typing import Any
 
 import ray
 
-from raylaunch.core.driver.hooks import Driver, DriverHooks, RunnerHooks, Workers
-from raylaunch.core.protocol.config import WorkerConfig
+from raylaunch.core.driver.hooks import Driver, RunnerHooks, Workers
 from raylaunch.core.protocol.rank_command import Streams
-from raylaunch.options import Options
-from raylaunch.plugins.terminals.messages import EOF, Keys, Prompt, Resize, TerminalStreams
+from raylaunch.plugins.scripts.terminals.messages import EOF, TERMINAL_STREAMS, Keys, Prompt, Resize, TerminalStreams
 
 logger = logging.getLogger("raylaunch")
 
@@ -243,19 +240,9 @@ class TerminalRelay:
         self._loop.call_soon_threadsafe(send)
 
 
-def hooks() -> DriverHooks:
-    """Return this plugin's hooks for the driver."""
-    return DriverHooks(configure=_configure, runner_hooks=_runner_hooks)
-
-
-def _configure(config: WorkerConfig, _: Options) -> WorkerConfig:
-    """Tell the agents which streams are terminals. Ranks that call a function never use the terminal."""
-    streams = TerminalStreams() if config.calls_function else terminal_streams()
-    return replace(config, plugin_settings={**config.plugin_settings, "terminals": streams})
-
-
-def _runner_hooks(driver: Driver) -> RunnerHooks:
-    relay = TerminalRelay(driver.config.plugin_settings["terminals"], driver.workers)
+def relay_terminal(driver: Driver) -> RunnerHooks:
+    """Return the hooks that connect the launcher's terminal to the ranks."""
+    relay = TerminalRelay(driver.config.plugin_settings[TERMINAL_STREAMS], driver.workers)
     return RunnerHooks(
         background=relay.start,
         messages={Prompt: relay.terminal.record_prompt},

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raylaunch.plugins.terminals.agent_transcript import Transcript
+from raylaunch.plugins.scripts.terminals.agent_transcript import Transcript
 
 ERASE, UP = b"\x1b[2K", b"\x1b[1A"
 

@@ -8,51 +8,28 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
-from raylaunch.core.node.hooks import AgentHooks, AgentServices, JoinedRank
+from raylaunch.core.node.hooks import AgentServices
 from raylaunch.core.node.rank_output import STREAM_NAMES, Source
-from raylaunch.core.protocol.messages import AgentEvent, UserMessage
+from raylaunch.core.protocol.messages import UserMessage
 from raylaunch.core.system.background import Background
-from raylaunch.plugins.scripts.agent_command_worker import CommandWorker
-from raylaunch.plugins.terminals.agent_pseudo_terminal import RankTerminal, TerminalInput, TerminalOutput
-from raylaunch.plugins.terminals.messages import Keys, Prompt, Resize, TerminalStreams
+from raylaunch.plugins.scripts.terminals.agent_pseudo_terminal import RankTerminal, TerminalInput, TerminalOutput
+from raylaunch.plugins.scripts.terminals.messages import TERMINAL_STREAMS, Keys, Prompt, Resize, TerminalStreams
 
 #: How often to check whether a rank is waiting for input, in seconds. Linux offers no notification for this.
 POLL_INTERVAL = 0.05
 
 
-def hooks(agent: AgentServices) -> AgentHooks:
-    """Return the hooks that create the ranks' terminals, and that handle the driver's `Keys` and `Resize`."""
-    streams = agent.config.plugin_settings.get("terminals") or TerminalStreams()
-    terminals = NodeTerminals(streams, agent.config.directory, agent.emit)
-
-    def capture_output(rank: JoinedRank, shown_sources: Sequence[Source]) -> Sequence[Source]:
-        """Create a new rank's terminal, and return the output streams that go to the terminal instead of a file."""
-        if not isinstance(rank.worker, CommandWorker):
-            return ()
-        terminal = terminals.open(rank.number, shown_sources, rank.folder)
-        rank.worker.terminal = terminal
-        if terminal.output is not None:
-            agent.output.add(terminal.sources[0], terminal.output)
-        return terminal.sources
-
-    return AgentHooks(commands={Keys: terminals.write_keys, Resize: terminals.resize}, capture_output=capture_output)
-
-
 class NodeTerminals:
-    """Manages the terminals of a node's ranks.
+    """Manages the terminals of a node's ranks."""
 
-    Args:
-        streams: the launcher's streams that are connected to a terminal.
-        directory: the node agent's directory, where a large backlog of output is buffered.
-        emit: sends a message to the driver.
-    """
-
-    def __init__(self, streams: TerminalStreams, directory: str, emit: Callable[[AgentEvent], None]) -> None:
-        self._streams = streams
-        self._directory = directory
-        self._emit = emit
+    def __init__(self, agent: AgentServices) -> None:
+        #: The launcher's streams that are connected to a terminal.
+        self._streams: TerminalStreams = agent.config.plugin_settings[TERMINAL_STREAMS]
+        self._directory = agent.config.directory
+        self._output = agent.output
+        self._emit = agent.emit
         self._size = Resize(columns=0, lines=0)
         #: The ranks' terminals, by worker id.
         self._terminals: dict[int, RankTerminal] = {}
@@ -86,6 +63,9 @@ class NodeTerminals:
             self._emit(UserMessage(f"rank {rank} on {socket.gethostname()} runs without a terminal: {error}"))
         for pty in terminal.open_ptys:
             pty.resize(self._size)
+
+        if terminal.output is not None:
+            self._output.add(terminal.sources[0], terminal.output)
 
         self._forget_released_terminals()
         self._terminals[worker] = terminal

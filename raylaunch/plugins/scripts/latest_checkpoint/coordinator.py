@@ -15,24 +15,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from raylaunch.core.coordinator.hooks import CoordinatorHooks
 from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import EndKind
-from raylaunch.plugins.latest_checkpoint.commands import FindLatest, UseLatest
-from raylaunch.plugins.latest_checkpoint.events import LatestFound, Match
+from raylaunch.plugins.scripts.latest_checkpoint.commands import FindLatest, UseLatest
+from raylaunch.plugins.scripts.latest_checkpoint.events import LatestFound, Match
 
 #: Fall back to the previous match after this many generations have failed before their first step.
 MAX_FAILURES = 2
-
-
-def hooks() -> CoordinatorHooks[CoordinatorState]:
-    """Return this plugin's hooks for the coordinator."""
-    return CoordinatorHooks(
-        handlers={LatestFound: latest_found},
-        before_generation=record_outcome,
-        generation_formed=request_matches,
-    )
 
 
 @dataclass(slots=True, eq=False)

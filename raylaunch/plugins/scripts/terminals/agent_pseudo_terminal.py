@@ -23,8 +23,8 @@ from typing import IO
 from raylaunch.core.node.rank_output import BATCH, CHUNK, Source
 from raylaunch.core.system import shared_folders
 from raylaunch.plugins.scripts.messages import ForkRequest
-from raylaunch.plugins.terminals.agent_transcript import Transcript
-from raylaunch.plugins.terminals.messages import Resize
+from raylaunch.plugins.scripts.terminals.agent_transcript import Transcript
+from raylaunch.plugins.scripts.terminals.messages import Resize
 
 #: How often to write the current state of a progress bar, or an incomplete line, to the log file, in seconds.
 FLUSH_SECONDS = 10.0

@@ -1,0 +1,17 @@
+"""The coordinator's part of running scripts, which is the choice of a path for each `{latest:GLOB}`."""
+
+from __future__ import annotations
+
+from raylaunch.core.coordinator.hooks import CoordinatorHooks
+from raylaunch.core.coordinator.state import CoordinatorState
+from raylaunch.plugins.scripts.latest_checkpoint.coordinator import latest_found, record_outcome, request_matches
+from raylaunch.plugins.scripts.latest_checkpoint.events import LatestFound
+
+
+def hooks() -> CoordinatorHooks[CoordinatorState]:
+    """Return this plugin's hooks for the coordinator."""
+    return CoordinatorHooks(
+        handlers={LatestFound: latest_found},
+        before_generation=record_outcome,
+        generation_formed=request_matches,
+    )
