@@ -152,6 +152,6 @@ def _runner_hooks(driver: Driver) -> RunnerHooks:
         run_began=reports.begin_run,
         messages={ReportBatch: reports.put},
         commands={Finish: reports.end_run},
-        before_result=curves.flush,  # A notebook displays the result as an HTML report, which needs the curves.
+        before_result=curves.flush,  # The caller may read the curves as soon as it has the result.
         close=curves.close,
     )
