@@ -71,7 +71,9 @@ class Client:
     def __init__(self, node, directory):
         config = replace(node.settings, directory=directory, command=RankCommand(Entry.PROGRAM, "true"))
         self.node = node
-        self.worker = node.do(CommandWorker, len(node.clients), config, node.sessions, print).result()
+        # These tests never capture a rank's output, so the worker needs no terminals.
+        services = {"sessions": node.sessions, "terminals": None, "on_forked": lambda: None, "on_exiting": print}
+        self.worker = node.do(lambda: CommandWorker(len(node.clients), config, **services)).result()
         try:
             self.process = node.do(self.worker.start).result()
         except WorkerFailedError:
