@@ -7,6 +7,9 @@ and only wait for the run to finish (see `launch_or_follow` in `execution.py`).
 When the run has finished, the driver stores its exit code and the run's outcome in Ray's key-value store, which has no
 public API in Ray 2.60. A follower waits until the coordinator (the Ray actor that manages the run) has exited. It then
 reads these values, so that all launchers exit with the same code.
+
+Only a launcher with a matching command may follow (see `identity.py`). The driver passes its identity to the
+coordinator's constructor, so the identity is available as soon as the run id is claimed.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ import json
 import logging
 import math
 import time
+from concurrent import futures
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -42,6 +46,8 @@ MAX_OUTCOME_BYTES = 10_000_000
 COORDINATOR_RESTART_TIMEOUT = 5.0
 #: The timeout for reading the clock of another node, in seconds. Ray may first have to start a process on that node.
 CLOCK_TIMEOUT = 60.0
+#: How long a follower waits for the driver's identity, in seconds. The coordinator's process may still be starting.
+IDENTITY_TIMEOUT = 60.0
 
 
 @dataclass(frozen=True)
@@ -54,6 +60,8 @@ class RunCompletion:
     at: float
     #: The id of the driver's node.
     node: str
+    #: The driver's `LaunchIdentity`, as JSON.
+    identity: str
 
     def involved_this_process(self) -> bool:
         """Return whether this process launched or followed the run."""
@@ -78,10 +86,11 @@ class RunCompletion:
 _completions_of_this_process: set[RunCompletion] = set()
 
 
-def record_completion(run_id: str, code: int, outcome: RunResult | BaseException) -> None:
+def record_completion(run_id: str, code: int, outcome: RunResult | BaseException, identity: bytes) -> None:
     """Store the driver's exit code and the run's result or exception, so that followers can read them."""
     with contextlib.suppress(Exception):  # If the cluster is gone, there are no followers to inform.
-        completion = RunCompletion(code=code, at=time.monotonic(), node=ray.get_runtime_context().get_node_id())
+        node = ray.get_runtime_context().get_node_id()
+        completion = RunCompletion(code=code, at=time.monotonic(), node=node, identity=identity.decode())
         completion_json = json.dumps(asdict(completion)).encode()
         ray_private.put(outcome_key(run_id), _pickle_outcome(outcome), NAMESPACE)
         ray_private.put(end_key(run_id), completion_json, NAMESPACE)
@@ -120,8 +129,18 @@ def last_completion(run_id: str) -> RunCompletion | None:
     return RunCompletion(**json.loads(data)) if data else None
 
 
-def follow(run_id: str, previous_completion: RunCompletion | None) -> int | None:
-    """Wait for a run that another launcher has started, and return that launcher's exit code.
+def active_identity(run_id: str) -> bytes | None:
+    """Return the `RankCommand.launch_identity` of the active run, or None if its coordinator doesn't answer."""
+    try:
+        coordinator = ray.get_actor(actor_name(run_id), namespace=NAMESPACE)
+        identity: bytes = coordinator.launch_identity.remote().future().result(IDENTITY_TIMEOUT)
+    except (ValueError, ray.exceptions.RayActorError, futures.TimeoutError):
+        return None
+    return identity
+
+
+def follow(run_id: str, previous_completion: RunCompletion | None) -> RunCompletion | None:
+    """Wait for a run that another launcher has started, and return the run's completion record.
 
     Args:
         run_id: The id of the run.
@@ -129,7 +148,7 @@ def follow(run_id: str, previous_completion: RunCompletion | None) -> int | None
             in the store until the current run replaces it.
 
     Returns:
-        The exit code, or None if the other launcher didn't store its exit code, probably because it was killed.
+        The record, or None if the other launcher didn't store its exit code, probably because it was killed.
     """
     _wait_for_coordinator_exit(run_id)
 
@@ -143,7 +162,7 @@ def follow(run_id: str, previous_completion: RunCompletion | None) -> int | None
     if completion is None or completion == previous_completion:
         return None
     _completions_of_this_process.add(completion)
-    return completion.code
+    return completion
 
 
 def _wait_for_coordinator_exit(run_id: str) -> None:

@@ -7,13 +7,18 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
+import reprlib
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from raylaunch.core.protocol.rank_command import Entry, RankCommand
+from raylaunch.core.system.paths import working_directory
 from raylaunch.errors import ConfigError
 from raylaunch.plugins.scripts.latest_checkpoint.placeholder import parse_placeholders
+from raylaunch.torchrun.identity import LaunchIdentity
 
 Entrypoint = Callable[..., Any] | str | None
 
@@ -116,3 +121,19 @@ def command_from_entrypoint(entrypoint: Entrypoint, args: Sequence[Any]) -> Rank
     if python_args and not python_args[0].startswith("-"):
         return RankCommand(Entry.SCRIPT, python_args[0], python_args[1:])
     return RankCommand(Entry.PROGRAM, entrypoint, string_args)
+
+
+def with_identity(command: RankCommand, function_args: Sequence[Any] = ()) -> RankCommand:
+    """Add this launcher's `LaunchIdentity` to a command. The arguments of a function aren't part of `command`."""
+    args = [_describe_argument(arg) for arg in function_args] if command.entry is Entry.FUNCTION else command.args
+    cwd = command.cwd or working_directory() or os.sep  # The working directory may have been deleted.
+    identity = LaunchIdentity.of(program=command.target, args=args, cwd=cwd)
+    return replace(command, launch_identity=identity.to_json())
+
+
+def _describe_argument(value: Any) -> str:
+    """Return a repr of limited size that is the same in every process: with sorted sets, and without addresses."""
+    shortener = reprlib.Repr()
+    shortener.maxdict = shortener.maxlist = shortener.maxtuple = shortener.maxset = 200
+    shortener.maxstring = shortener.maxother = 10_000
+    return re.sub(r" at 0x[0-9a-f]+", "", shortener.repr(value))

@@ -29,6 +29,7 @@ from raylaunch.options import Options, RunOptions, random_id
 from raylaunch.plugins import PLUGINS
 from raylaunch.result import RunResult
 from raylaunch.torchrun.failure import exit_code
+from raylaunch.torchrun.identity import LaunchIdentity
 from raylaunch.torchrun.plan import Plan, explicit_size, size_for
 
 if TYPE_CHECKING:
@@ -210,35 +211,54 @@ def launch_or_follow(
     """Execute the run, or wait for it if another launcher has already started a run with this id.
 
     Raises:
+        ConfigError: The active run with this id has another command.
         FollowerExit: Another launcher executed the run, and the run has finished.
         ConnectionError: The other launcher terminated without storing its exit code.
     """
     # With a random run id or a private cluster, no other launcher can share the run.
     if plan.run_id is None or plan.standalone:
         return execute_run(options, run_id)
-    from raylaunch.torchrun.attach import follow, last_completion, record_completion
+    from raylaunch.torchrun.attach import active_identity, follow, last_completion, record_completion
+
+    identity = plan.command.launch_identity
+
+    def check_may_follow(driver_identity: bytes) -> None:
+        warning = LaunchIdentity.from_json(identity).check_may_follow(LaunchIdentity.from_json(driver_identity))
+        if warning:
+            log(warning)
 
     previous_completion = last_completion(run_id)
     if previous_completion is not None and _finished_during_startup(previous_completion):
-        previous_code = previous_completion.code
-        log(f"run {run_id} has already been run by another launcher, which ended with exit code {previous_code}")
-        raise FollowerExit(run_id, previous_code)
+        with contextlib.suppress(ConfigError):  # Another command is a new job, and the id is free again.
+            check_may_follow(previous_completion.identity.encode())
+            previous_code = previous_completion.code
+            log(f"run {run_id} has already been run by another launcher, which ended with exit code {previous_code}")
+            raise FollowerExit(run_id, previous_code)
 
     try:
         result = execute_run(options, run_id)
     except RunInUseError as error:
+        driver_identity = active_identity(run_id)
+        if driver_identity == b"":  # The id belongs to `raylaunch.run` or a `Launcher`, which store no exit code.
+            raise
+        if driver_identity is not None:
+            check_may_follow(driver_identity)
+
         log(f"run {run_id} was started by another launcher; following it")
-        code = follow(run_id, previous_completion)
-        if code is None:
+        completion = follow(run_id, previous_completion)
+        if completion is None:
             raise ConnectionError(
                 f"the launcher of run {run_id} has ended without an exit code; it was probably killed"
             ) from error
-        log(f"run {run_id} has ended; its launcher's exit code is {code}")
-        raise FollowerExit(run_id, code) from None
+        # The coordinator may have exited without an answer, or another run may have taken over the id.
+        if completion.identity.encode() != driver_identity:
+            check_may_follow(completion.identity.encode())
+        log(f"run {run_id} has ended; its launcher's exit code is {completion.code}")
+        raise FollowerExit(run_id, completion.code) from None
     except BaseException as error:
-        record_completion(run_id, exit_code(error), error)
+        record_completion(run_id, exit_code(error), error, identity)
         raise
-    record_completion(run_id, 0, result)
+    record_completion(run_id, 0, result, identity)
     return result
 
 

@@ -26,7 +26,7 @@ from raylaunch.core.protocol.rank_command import Logs
 from raylaunch.errors import ConfigError, Failure, PlacementTimeout, RunFailedError
 from raylaunch.options import Options, Timeouts
 from raylaunch.result import RunResult
-from raylaunch.torchrun.entry import Entrypoint, command_from_entrypoint
+from raylaunch.torchrun.entry import Entrypoint, command_from_entrypoint, with_identity
 from raylaunch.torchrun.event_records import ElasticEventRecorder
 from raylaunch.torchrun.execution import FollowerExit, launch, launch_or_follow, run_command, run_function
 from raylaunch.torchrun.failure import error_data, process_exit_code, to_epoch_seconds, write_error_file
@@ -160,7 +160,7 @@ def launch_agent(
         are None.
 
     Raises:
-        ConfigError: The configuration is invalid. Nothing was started.
+        ConfigError: The configuration is invalid, or another command is using the run id. Nothing was started.
         ChildFailedError: A worker failed, and no restarts remain. The `__cause__` is raylaunch's `RunFailedError`.
         RunStoppedError: The run was stopped with `raylaunch stop`.
         RendezvousTimeoutError: The resources for the run didn't become available in time.
@@ -221,6 +221,11 @@ def plan_from_config(config: Any, entrypoint: Entrypoint, args: Sequence[Any]) -
     cwd = "" if callable(entrypoint) else os.getcwd()
     command = command_from_entrypoint(entrypoint, args)
     command = replace(command, cwd=cwd, role=config.role, numa_binding=numa_binding)
+    run_id = run_id_for(config.run_id)
+    if run_id is not None:
+        # A callable without a name, such as a `functools.partial`, may contain arguments of its own.
+        has_name = hasattr(entrypoint, "__qualname__")
+        command = with_identity(command, function_args=args if has_name else [entrypoint, *args])
 
     preload = _field_value(config, "preload")
     if preload is None:
@@ -241,7 +246,7 @@ def plan_from_config(config: Any, entrypoint: Entrypoint, args: Sequence[Any]) -
         options=options,
         command=command,
         logs=apply_stream_settings(config.logs_specs, logs),
-        run_id=run_id_for(config.run_id),
+        run_id=run_id,
         max_restarts=config.max_restarts,
         signals=parse_signals(_field_value(config, "signals_to_handle")),
         event_log_handler=config.event_log_handler,

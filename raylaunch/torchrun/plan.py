@@ -24,7 +24,7 @@ from raylaunch.core.protocol.rank_command import Logs, RankCommand
 from raylaunch.errors import ConfigError
 from raylaunch.options import Options, Timeouts, check_max_restarts, count_fitting, describe_resources
 from raylaunch.torchrun import rendezvous_options, values
-from raylaunch.torchrun.entry import command_from_args
+from raylaunch.torchrun.entry import command_from_args, with_identity
 from raylaunch.torchrun.options import OPTIONS, WITHOUT_EFFECT, DefaultText, comma_separated
 
 #: The default grace period between SIGTERM and SIGKILL, which is the same as in torch 2.13.
@@ -266,7 +266,7 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Plan
         bounds=bounds,
         size_request=request,
         options=options,
-        command=command,
+        command=command if run_id is None else with_identity(command),
         logs=logs,
         world_sizes=world_sizes,
         run_id=run_id,

@@ -33,15 +33,25 @@ time.sleep(1000)
 
 
 def test_every_launcher_reports_the_failure(one_node, command, tmp_path):
-    """The first one shows a table with the root cause. The others follow its run, or learn that it is over."""
+    """The first one shows a table with the root cause. The others follow its run, or learn that it is over.
+
+    A launcher with another command is refused while the run is active, and runs afterwards.
+    """
     line = "LOGS --nproc-per-node=2 --rdzv-id=same-a train.py"
     (tmp_path / "sitecustomize.py").write_text(ELSEWHERE)
     first = command(line, FAILS)
     late = command(line, FAILS, PYTHONPATH=str(tmp_path), WAIT_FOR=str(tmp_path / "over"))
+    late_trial = command(
+        "LOGS --rdzv-id=same-a missing.py", FAILS, PYTHONPATH=str(tmp_path), WAIT_FOR=str(tmp_path / "all-over")
+    )
     for rank in (0, 1):
         first.wait_for(f"up-{rank}")
     second = command(line, FAILS, PYTHONPATH=str(tmp_path))
+    other_trial = command(f"{line} --lr=2", FAILS)
     eventually(lambda: "following it" in second.stderr, "the second follows")
+    assert other_trial.exit_code() == 2, other_trial.stderr
+    assert "train.py --lr=2" in other_trial.stderr
+    assert "--rdzv-id" in other_trial.stderr
     (first.out / "enough").touch()
     assert first.exit_code() == 5, first.stderr
     table = first.stderr[first.stderr.index("train.py FAILED") :]
@@ -60,7 +70,12 @@ def test_every_launcher_reports_the_failure(one_node, command, tmp_path):
     assert late.exit_code() == 5, late.stderr
     assert "already been run" in late.stderr
 
-    # A launcher that is started after the run's end begins a new job. The node reports that its script is missing.
+    # Another command runs, although its launcher started before the run's end. The node reports the missing script.
+    (tmp_path / "all-over").touch()
+    assert late_trial.exit_code() == 1, late_trial.stderr
+    assert f"no script {tmp_path / 'missing.py'}" in late_trial.stderr
+
+    # A launcher that is started after the run's end begins a new job, even with the same command.
     new_job = command("LOGS --rdzv-id=same-a missing.py")
     assert new_job.exit_code() == 1, new_job.stderr
     assert new_job.stderr.count(f"no script {tmp_path / 'missing.py'}") == 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 import os
 import signal
@@ -30,6 +31,24 @@ def train():
 
 def config(**changes) -> LaunchConfig:
     return LaunchConfig(**{"min_nodes": 1, "max_nodes": 2, "nproc_per_node": 4, **changes})
+
+
+def test_calls_with_one_run_id_are_compared_by_their_entrypoint_and_arguments():
+    def identity(entrypoint, *args):
+        return plan_from_config(config(run_id="sweep"), entrypoint, args).command.launch_identity
+
+    one_object, other_object = object(), object()
+    assert identity(train, one_object, {"a": 1, "b": 2}) == identity(train, other_object, {"b": 2, "a": 1})
+    different_calls = [
+        identity(train, 0.1),
+        identity(train, 0.2),
+        identity(config, 0.1),
+        identity(functools.partial(train, lr=0.1)),
+        identity(functools.partial(train, lr=0.2)),
+        identity(sys.executable, "train.py", 0.1),
+        identity(sys.executable, "train.py", 0.2),
+    ]
+    assert len(set(different_calls)) == len(different_calls)
 
 
 def test_it_has_torchs_names():

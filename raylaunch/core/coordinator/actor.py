@@ -107,10 +107,11 @@ class HeartbeatReply:
 class CoordinatorActor:
     """One run's coordinator. The driver, the node agents and the ranks call its public methods remotely."""
 
-    def __init__(self, run_id: str, timeouts: Timeouts, driver_pid: int, owns_job: bool) -> None:
+    def __init__(self, run_id: str, timeouts: Timeouts, driver_pid: int, owns_job: bool, identity: bytes) -> None:
         gc.set_threshold(GC_ALLOCATIONS)
         gc.freeze()  # Later collections needn't scan the objects that the imports have created.
         self._run_id = run_id
+        self._launch_identity = identity
         self._machine = Coordinator()
         #: The sequence number of the last event that was handled.
         self._seq = 0
@@ -207,6 +208,10 @@ class CoordinatorActor:
             restarts=machine.run.restarts.total,
         )
 
+    async def launch_identity(self) -> bytes:
+        """Return the driver's `RankCommand.launch_identity`, for other launchers with the same run id."""
+        return self._launch_identity
+
     async def run_status(self, epoch: float) -> object:
         """Return the status that the driver publishes about the run. See `CoordinatorHooks.run_status`."""
         await self._state_ready.wait()
@@ -280,7 +285,7 @@ def _decide(machine: Coordinator, event: Event) -> Decision | None:
         return machine.refuse(error)
 
 
-def start_coordinator(run_id: str, timeouts: Timeouts, *, owns_job: bool) -> Any:
+def start_coordinator(run_id: str, timeouts: Timeouts, *, owns_job: bool, launch_identity: bytes) -> Any:
     """Start the coordinator's actor on this node, and return its handle. The actor reserves no resources.
 
     `owns_job` is true if the calling process is the driver of its Ray job, and false if it is a Ray task or actor.
@@ -299,6 +304,6 @@ def start_coordinator(run_id: str, timeouts: Timeouts, *, owns_job: bool) -> Any
             max_restarts=-1,
             max_concurrency=100_000,  # many calls may wait while it restarts
             scheduling_strategy=this_node,
-        ).remote(run_id, timeouts, os.getpid(), owns_job)
+        ).remote(run_id, timeouts, os.getpid(), owns_job, launch_identity)
     except ray.exceptions.ActorAlreadyExistsError as error:
         raise RunInUseError(f"run_id={run_id!r} is in use: a run with this id is active in this cluster") from error

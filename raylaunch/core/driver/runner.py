@@ -159,7 +159,12 @@ class Runner:
 
             # Inside a Ray task, the coordinator is a detached actor. An interrupt between these lines would leak it.
             with interrupt_deferred():
-                coordinator = start_coordinator(spec.run_id, spec.timeouts, owns_job=not ray_private.in_worker())
+                coordinator = start_coordinator(
+                    spec.run_id,
+                    spec.timeouts,
+                    owns_job=not ray_private.in_worker(),
+                    launch_identity=b"" if command is None else command.launch_identity,
+                )
                 on_error.callback(ray.kill, coordinator)
 
             caller = Caller.current()

@@ -53,6 +53,8 @@ class RankCommand:
     #: How to bind each rank to the CPUs near its GPU. The value is one of torch's affinity modes (node, socket,
     #: exclusive, core-complex), or empty for no binding.
     numa_binding: str = ""
+    #: The encoded `LaunchIdentity` of the launcher, if other launchers may follow the run. See `torchrun/attach.py`.
+    launch_identity: bytes = field(default=b"", repr=False)
 
     def check_target(self, cwd: str, env: Mapping[str, str]) -> None:
         """Raise `FileNotFoundError` if the script or the executable program doesn't exist on this host."""
