@@ -212,6 +212,63 @@ def delete(key: bytes, namespace: str) -> None:
     _gcs_client().internal_kv_del(key, False, namespace.encode())
 
 
+class ClusterStore:
+    """One namespace of a cluster's key-value store, for a process that isn't connected to the cluster as a driver.
+
+    The constructor and all methods raise `PermissionError` if the cluster rejects the token, and `ConnectionError` if
+    the cluster doesn't answer or Ray's private API has changed.
+    """
+
+    #: The timeout of each request, in seconds.
+    TIMEOUT = 3.0
+
+    def __init__(self, address: str, namespace: bytes) -> None:
+        self._options = {"namespace": namespace, "timeout": self.TIMEOUT}
+        with self._translate_errors():
+            self._client = ray._raylet.InnerGcsClient.standalone(address, None, int(self.TIMEOUT * 1000))
+
+    def put(self, key: bytes, value: bytes) -> None:
+        """Write a value."""
+        with self._translate_errors():
+            self._client.internal_kv_put(key, value, True, **self._options)
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return a value, or None if the key doesn't exist."""
+        with self._translate_errors():
+            value: bytes | None = self._client.internal_kv_get(key, **self._options)
+        return value
+
+    def values(self, prefix: bytes) -> list[bytes]:
+        """Return the values of the keys that begin with `prefix`."""
+        with self._translate_errors():
+            found_keys = self._client.internal_kv_keys(prefix, **self._options)
+            return list(self._client.internal_kv_multi_get(found_keys, **self._options).values()) if found_keys else []
+
+    def delete(self, key: bytes) -> None:
+        """Delete a key."""
+        with self._translate_errors():
+            self._client.internal_kv_del(key, False, **self._options)
+
+    def has_drivers(self) -> bool:
+        """Return whether any driver is connected to the cluster."""
+        with self._translate_errors():
+            jobs = self._client.get_all_job_info(
+                skip_submission_job_info_field=True, skip_is_running_tasks_field=True, timeout=self.TIMEOUT
+            )
+            return any(not job.is_dead for job in jobs.values())
+
+    @contextlib.contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except ray.exceptions.AuthenticationError as error:
+            raise PermissionError(str(error)) from error
+        except ray.exceptions.RayError as error:
+            raise ConnectionError(f"Ray's head doesn't answer: {error}") from error
+        except _API_CHANGE_ERRORS as error:
+            raise ConnectionError(f"raylaunch can't form a cluster with Ray {ray.__version__}: {error!r}") from error
+
+
 # -- Ray Data --------------------------------------------------------------------------------------------------------
 
 

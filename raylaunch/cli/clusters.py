@@ -8,7 +8,6 @@ moment. With Ray 2.60, any process that is still connected then hangs for a minu
 from __future__ import annotations
 
 import contextlib
-import glob
 import logging
 import os
 from collections.abc import Iterator
@@ -18,7 +17,6 @@ import psutil
 import ray
 
 from raylaunch import ray_private
-from raylaunch.core.coordinator.journal import ray_session_prefix
 from raylaunch.core.driver import discovery
 from raylaunch.core.driver.connection import check_cluster_access, check_listener
 from raylaunch.core.system.linux import stat_fields
@@ -106,12 +104,17 @@ def running_clusters() -> list[FoundCluster]:
             with contextlib.suppress(psutil.Error):
                 if standalone and raylet.process.environ().get("RAY_ADDRESS") == env_address:
                     clusters.append(cluster)
-        elif not temp_root or raylet.has_ray_session_under(temp_root):
+        elif not temp_root or any(map(raylet.has_ray_session_under, _roots_to_search(raylet, temp_root))):
             clusters.append(cluster)
 
     if env_address and default_address:  # RAY_ADDRESS matches none of this user's clusters on this machine.
         clusters.insert(0, FoundCluster(env_address))
     return clusters
+
+
+def _roots_to_search(raylet: discovery.Raylet, temp_root: str) -> list[str]:
+    """Return the directories under which a raylet counts if RAY_TMPDIR is set. A job ignores a long RAY_TMPDIR."""
+    return discovery.job_directory_roots() if raylet.belongs_to_job() else [temp_root]
 
 
 def ended_clusters() -> list[FoundCluster]:
@@ -120,8 +123,7 @@ def ended_clusters() -> list[FoundCluster]:
         os.path.basename(raylet.ray_session_dir) for nodes in discovery.own_clusters().values() for raylet in nodes
     }
     clusters = []
-    # Ray's session directories are named `session_YYYY-...`. The "2" excludes the link `session_latest`.
-    for ray_session_dir in glob.glob(f"{glob.escape(ray_session_prefix())}2*"):
+    for ray_session_dir in discovery.ray_session_directories():
         has_ended = os.path.basename(ray_session_dir) not in live_directories
         if has_ended and is_own_folder(ray_session_dir) and status_files.belongs_to_user(ray_session_dir):
             clusters.append(FoundCluster(ray_session_dir=ray_session_dir))

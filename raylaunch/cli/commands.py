@@ -32,15 +32,20 @@ _JOURNAL_ARGUMENT: dict[str, Any] = {
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command line, and return its exit code."""
     arguments = sys.argv[1:] if arguments is None else arguments
-    # `raylaunch run` has its own parser, because its command line also contains the options of the user's script.
+    # These two subcommands have their own parsers, because their command lines contain the user's command line.
     if arguments and arguments[0] == "run":
         from raylaunch.torchrun.run_command import main as run
 
         return run(arguments[1:])
+    if arguments and arguments[0] == "cluster":
+        from raylaunch.torchrun.cluster_command import main as cluster
+
+        return cluster(arguments[1:])
     parser = argparse.ArgumentParser(prog="raylaunch", description="Starts PyTorch distributed training on Ray.")
     parser.add_argument("--version", action="version", version=f"raylaunch {raylaunch.__version__}")
     commands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND", dest="command")
     commands.add_parser("run", help="run a program as the ranks of one process group: torchrun's options, on Ray")
+    commands.add_parser("cluster", help="run a program in a Ray cluster that lasts for one job, as under Slurm")
     for add_subcommand in (
         _add_status,
         _add_stop,

@@ -16,8 +16,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from raylaunch.core.coordinator.journal import ray_session_prefix, read_header
+from raylaunch.core.coordinator.journal import read_header
 from raylaunch.core.coordinator.journal import replay as replayed_steps
+from raylaunch.core.driver import discovery
 from raylaunch.core.protocol.commands import Promote
 from raylaunch.core.protocol.events import Event
 from raylaunch.core.system import shared_folders
@@ -166,10 +167,12 @@ def _is_accessible(journal: str) -> bool:
 
 
 def _journals_on_disk(run: str | None) -> list[str]:
-    """Return this user's journals of a run or launcher among Ray's logs, the newest last."""
+    """Return this user's journals of a run or launcher among Ray's logs and the copies of jobs, the newest last."""
+    roots = [f"{glob.escape(directory)}/logs/raylaunch" for directory in discovery.ray_session_directories()]
+    roots.append(f"{glob.escape(discovery.kept_journals_directory())}/*")
 
     def find_journals(name: str) -> list[str]:
-        paths = glob.glob(f"{glob.escape(ray_session_prefix())}2*/logs/raylaunch/{name}/journal*.jsonl")
+        paths = [path for root in roots for path in glob.glob(f"{root}/{name}/journal*.jsonl")]
         return [path for path in paths if _is_accessible(path)]
 
     journals = find_journals("*") if run is None else find_journals(glob.escape(run))

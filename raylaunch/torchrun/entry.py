@@ -17,8 +17,8 @@ from typing import Any
 from raylaunch.core.protocol.rank_command import Entry, RankCommand
 from raylaunch.core.system.paths import working_directory
 from raylaunch.errors import ConfigError
+from raylaunch.job_cluster.identity import LaunchIdentity
 from raylaunch.plugins.scripts.latest_checkpoint.placeholder import parse_placeholders
-from raylaunch.torchrun.identity import LaunchIdentity
 
 Entrypoint = Callable[..., Any] | str | None
 

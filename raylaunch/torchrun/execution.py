@@ -22,14 +22,15 @@ from dataclasses import replace
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
+from raylaunch.core.driver import discovery
 from raylaunch.core.driver.console_logging import announce
 from raylaunch.core.driver.signals import debounce, with_forwarded_signal
 from raylaunch.errors import ConfigError, RunFailedError, RunInUseError, signal_name
+from raylaunch.job_cluster.identity import LaunchIdentity
 from raylaunch.options import Options, RunOptions, random_id
 from raylaunch.plugins import PLUGINS
 from raylaunch.result import RunResult
 from raylaunch.torchrun.failure import exit_code
-from raylaunch.torchrun.identity import LaunchIdentity
 from raylaunch.torchrun.plan import Plan, explicit_size, size_for
 
 if TYPE_CHECKING:
@@ -160,6 +161,26 @@ def launch(
         return execute_run(plan.options_for(size), run_id)
 
 
+def has_cluster(plan: Plan) -> bool:
+    """Return whether the user has named a Ray cluster for a plan, or has a cluster on this host that the plan can use."""
+    address = plan.address or "auto"
+    if address == "auto":
+        address = os.environ.get("RAY_ADDRESS") or "auto"
+    if plan.standalone or address == "local":
+        return False
+    return address != "auto" or bool(discovery.cluster_to_join(below=os.environ.get("RAY_TMPDIR")))
+
+
+def check_before_start(plan: Plan) -> None:
+    """Raise `ConfigError` if the plan's program doesn't exist on this host, on which Ray is about to start."""
+    try:
+        plan.command.check_target(plan.command.cwd, os.environ)
+    except FileNotFoundError as error:
+        # The program wasn't found locally, but the `working_dir` of the runtime environment may provide it.
+        if "working_dir" not in (plan.options.runtime_env or {}):
+            raise ConfigError(str(error)) from None
+
+
 def cli_connection(plan: Plan, log: Callable[[str], None]) -> AbstractContextManager[None]:
     """Return the context manager with which `raylaunch run` connects to Ray, or starts a local Ray instance.
 
@@ -168,14 +189,6 @@ def cli_connection(plan: Plan, log: Callable[[str], None]) -> AbstractContextMan
     """
     from raylaunch.core.driver.connection import connected
     from raylaunch.core.driver.runner import check_with_ray
-
-    def check_program_exists() -> None:
-        try:
-            plan.command.check_target(plan.command.cwd, os.environ)
-        except FileNotFoundError as error:
-            # The program wasn't found locally, but the `working_dir` of the runtime environment may provide it.
-            if "working_dir" not in (plan.options.runtime_env or {}):
-                raise ConfigError(str(error)) from None
 
     check_with_ray(plan.options, plugins=PLUGINS)
 
@@ -196,7 +209,7 @@ def cli_connection(plan: Plan, log: Callable[[str], None]) -> AbstractContextMan
         cpus=math.ceil(local_workers * cpus_per_worker),
         min_nodes=min_nodes,
         runtime_env=plan.options.runtime_env,
-        before_start=check_program_exists,
+        before_start=lambda: check_before_start(plan),
         log=log,
     )
 

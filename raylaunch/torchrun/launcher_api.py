@@ -185,7 +185,11 @@ def launch_agent(
     try:
         with _serve_health_checks(health_check_server):
             result = launch(
-                plan, execute_run, connection=_ray_connection(), log=logger.warning, exception_for=_signal_exception
+                plan,
+                execute_run,
+                connection=_ray_connection(config),
+                log=logger.warning,
+                exception_for=_signal_exception,
             )
     except PlacementTimeout as error:
         recorder.record_failure(error)
@@ -339,11 +343,22 @@ def _process_failure(error: RunFailedError, failure: Failure) -> ProcessFailure:
 
 
 @contextlib.contextmanager
-def _ray_connection() -> Iterator[None]:
+def _ray_connection(config: Any) -> Iterator[None]:
     """Connect to Ray in the same way as `raylaunch.run`. The connection stays open after the block."""
     from raylaunch.core.driver.runner import connect
 
-    connect()
+    host = config.rdzv_endpoint.rpartition(":")[0] or config.rdzv_endpoint
+    expects_other_hosts = config.max_nodes > 1 and host not in ("", "localhost", "127.0.0.1", "[::1]")
+
+    def refuse_to_train_alone() -> None:
+        if expects_other_hosts:
+            raise ConfigError(
+                f"rdzv_endpoint={config.rdzv_endpoint!r}: there is no Ray cluster, so each node would train alone."
+                " Start this program on each node with"
+                f" `raylaunch cluster --rdzv-endpoint={config.rdzv_endpoint} -- python PROGRAM`"
+            )
+
+    connect(before_start=refuse_to_train_alone)
     yield
 
 

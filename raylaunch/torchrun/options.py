@@ -16,6 +16,8 @@ from typing import Any
 
 #: The values of --numa-binding (torch 2.13's AffinityMode).
 AFFINITY_MODES = ("node", "socket", "exclusive", "core-complex")
+#: torchrun's default for --signals-to-handle.
+DEFAULT_STOP_SIGNALS = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
 
 
 def comma_separated(text: str) -> list[str]:
@@ -27,6 +29,12 @@ def comma_separated(text: str) -> list[str]:
 
 class DefaultText(str):
     """A string whose type shows that it is a default, and wasn't passed by the user."""
+
+    __slots__ = ()
+
+
+class DefaultNumber(int):
+    """An integer whose type shows that it is a default, and wasn't passed by the user."""
 
     __slots__ = ()
 
@@ -136,7 +144,7 @@ WORKERS = (
     Option(
         ("--signals-to-handle",),
         help="comma-separated signals on which the launcher stops the run. The signal is forwarded to the workers",
-        default="SIGTERM,SIGINT,SIGHUP,SIGQUIT",
+        default=DEFAULT_STOP_SIGNALS,
         metavar="SIGNALS",
     ),
 )
@@ -240,6 +248,37 @@ LOGS = (
     ),
 )
 
+#: Launchers without a Ray cluster form their own cluster with these options. On an existing cluster, the launcher logs
+#: that it ignores them.
+MEETING = (
+    Option(
+        ("--rdzv-endpoint",),
+        help="address at which the launchers of all nodes meet. The launcher on that host becomes Ray's head (default"
+        " under srun: the first node, with a port that is derived from the job's id)",
+        default="",
+        metavar="HOST:PORT",
+    ),
+    Option(
+        ("--master-addr",),
+        help="with --master-port (default: 29500), another way to give the endpoint",
+        default=DefaultText("127.0.0.1"),
+        metavar="HOST",
+    ),
+    Option(
+        ("--node-rank",),
+        help="position of this node in the order of the ranks. Node 0 becomes Ray's head. The c10d backend ignores"
+        " this option",
+        default=DefaultNumber(0),
+        parse=int,
+        metavar="N",
+    ),
+    Option(
+        ("--local-addr",),
+        help="address of this node in the cluster (default: its address in the endpoint's network)",
+        metavar="HOST",
+    ),
+)
+
 #: These options are accepted only for compatibility with torchrun. If they are set, the launcher logs that it ignores
 #: them.
 WITHOUT_EFFECT = (
@@ -248,30 +287,6 @@ WITHOUT_EFFECT = (
         help="c10d, static and ray are equivalent, because raylaunch performs the rendezvous. etcd is rejected",
         default="static",
         metavar="NAME",
-    ),
-    Option(
-        ("--rdzv-endpoint",),
-        help="ignored; use --address to select the Ray cluster",
-        default="",
-        metavar="HOST:PORT",
-    ),
-    Option(
-        ("--node-rank",),
-        help="ignored, because raylaunch assigns the ranks",
-        default=0,
-        parse=int,
-        metavar="N",
-    ),
-    Option(
-        ("--master-addr",),
-        help="ignored, because the master is always the node of rank 0",
-        default="127.0.0.1",
-        metavar="HOST",
-    ),
-    Option(
-        ("--local-addr",),
-        help="ignored, because each node uses its Ray address",
-        metavar="HOST",
     ),
     Option(
         ("--monitor-interval",),
@@ -430,10 +445,11 @@ GROUPS = {
     "workers": WORKERS,
     "program": PROGRAM,
     "logs": LOGS,
+    "nodes without a Ray cluster": MEETING,
     "Ray": RAY,
     "accepted, but without effect on Ray": WITHOUT_EFFECT,
 }
-TORCH_OPTIONS = (*WORKERS, *PROGRAM, *LOGS, *WITHOUT_EFFECT)
+TORCH_OPTIONS = (*WORKERS, *PROGRAM, *LOGS, *MEETING, *WITHOUT_EFFECT)
 OPTIONS = (*TORCH_OPTIONS, *RAY)
 
 

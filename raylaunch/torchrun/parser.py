@@ -10,10 +10,11 @@ from __future__ import annotations
 import argparse
 import os
 from collections.abc import Sequence
+from dataclasses import replace
 from importlib import metadata
 from typing import Any
 
-from raylaunch.torchrun.options import GROUPS, PROGRAM, RAY, USE_ENV, Option, names_in_torchrun
+from raylaunch.torchrun.options import GROUPS, MEETING, OPTIONS, PROGRAM, RAY, USE_ENV, Option, names_in_torchrun
 from raylaunch.version import __version__
 
 
@@ -230,4 +231,47 @@ def parse(arguments: Sequence[str], *, prog: str = "raylaunch run", launch_style
 
     args = parser.parse_args(launcher_args)
     args.training_script_args = list(script_args)
+    return args
+
+
+#: The options of `raylaunch run` that `raylaunch cluster` has too, besides `MEETING`, with their help texts there.
+_CLUSTER_OPTIONS = {
+    "--nnodes": "the program starts when MIN nodes have joined (default: all nodes under srun, and otherwise at once)",
+    "--master-port": "port of the endpoint, if --master-addr is given",
+    "--rdzv-id": "id of the job. A launcher with another id is refused",
+    "--rdzv-conf": "join_timeout=SECONDS limits the wait for other launchers. is_host=1 makes this launcher the head",
+    "--rdzv-backend": "c10d, static and ray are accepted",
+    "--shutdown-timeout": "seconds for which a node stays after SIGTERM, so that its ranks can save (default: 30)",
+}
+
+
+def parse_cluster_command(arguments: Sequence[str]) -> argparse.Namespace:
+    """Parse the arguments that follow `raylaunch cluster`. The attribute `program` is the command to run."""
+    parser = argparse.ArgumentParser(
+        prog="raylaunch cluster",
+        usage="%(prog)s [options] -- PROGRAM [arguments ...]",
+        description="Form a Ray cluster for one job, and run a program once, on the cluster's head. Start this command"
+        " once on each node, with srun or with the same --rdzv-endpoint. The environment variable PET_<OPTION> sets"
+        " the default of an option.",
+        epilog="Every launcher exits with the program's exit code, or with 128+N after signal N. If the cluster can't"
+        " be formed, the exit code is 1, or 2 for invalid options.",
+    )
+    shared_options = [
+        replace(option, help=_CLUSTER_OPTIONS[option.name]) for option in OPTIONS if option.name in _CLUSTER_OPTIONS
+    ]
+    for option in (*MEETING, *shared_options):
+        parser.add_argument(
+            *option.all_names,
+            type=int if option.parse is int else None,
+            default=os.environ.get(option.variable, option.default),
+            metavar=option.metavar,
+            help=option.help,
+        )
+    parser.add_argument("program", metavar="PROGRAM", nargs=argparse.REMAINDER, help="for example: python train.py")
+
+    args = parser.parse_args(arguments)
+    if args.program[:1] == ["--"]:
+        del args.program[0]
+    if not args.program:
+        parser.error("name the program to run, as in `raylaunch cluster -- python train.py`")
     return args

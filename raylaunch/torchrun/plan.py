@@ -25,7 +25,7 @@ from raylaunch.errors import ConfigError
 from raylaunch.options import Options, Timeouts, check_max_restarts, count_fitting, describe_resources
 from raylaunch.torchrun import rendezvous_options, values
 from raylaunch.torchrun.entry import command_from_args, with_identity
-from raylaunch.torchrun.options import OPTIONS, WITHOUT_EFFECT, DefaultText, comma_separated
+from raylaunch.torchrun.options import MEETING, OPTIONS, WITHOUT_EFFECT, DefaultText, comma_separated
 
 #: The default grace period between SIGTERM and SIGKILL, which is the same as in torch 2.13.
 DEFAULT_SHUTDOWN_SECONDS = 30
@@ -208,13 +208,14 @@ def _size_options(bounds: tuple[int, int], request: SizeRequest, size: Size) -> 
     }
 
 
-def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Plan:
+def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str, *, for_head: bool = False) -> Plan:
     """Validate a parsed command line, and return the plan that it describes.
 
     Args:
         args: The result of `parser.parse`.
         environ: The environment variables of the launcher.
         cwd: The working directory of the launcher.
+        for_head: Whether the job's launchers have formed the cluster, and have thus used the options in `MEETING`.
 
     Raises:
         ConfigError: The options are invalid.
@@ -223,7 +224,7 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Plan
     command = command_from_args(args, environ, cwd)
 
     notes = []
-    ignored_settings = _ignored_settings(args, command)
+    ignored_settings = _ignored_settings(args, command, for_head=for_head)
     if ignored_settings:
         notes.append(
             "without effect on Ray, where the coordinator assigns ranks and detects failures:"
@@ -280,12 +281,18 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Plan
     )
 
 
-def _ignored_settings(args: argparse.Namespace, command: RankCommand) -> list[str]:
+def _ignored_settings(args: argparse.Namespace, command: RankCommand, *, for_head: bool) -> list[str]:
     """Return the options and the --rdzv-conf keys that the user has set, but that have no effect on Ray."""
-    names = [option.name for option in WITHOUT_EFFECT if _differs_from_default(args, option.dest)]
+    if for_head:  # The usual line of a job script names a backend, which is not worth a message.
+        options = [option for option in WITHOUT_EFFECT if option.name != "--rdzv-backend"]
+    else:
+        options = [*MEETING, *WITHOUT_EFFECT]
+    names = [option.name for option in options if _differs_from_default(args, option.dest)]
     if args.master_port and not command.master_port:
         names.append("--master-port")
     rdzv_conf = rendezvous_options.parse_conf(args.rdzv_conf)
+    if for_head:
+        rdzv_conf.pop("is_host", None)
     names.extend(key for key in rdzv_conf if key in rendezvous_options.IGNORED_KEYS)
     return names
 
@@ -314,7 +321,7 @@ def _differs_from_default(args: argparse.Namespace, dest: str) -> bool:
     return bool(getattr(args, dest) != option.default)
 
 
-def _parse_bounds(option: str, text: str) -> tuple[int, int]:
+def parse_bounds(option: str, text: str) -> tuple[int, int]:
     """Parse a value such as `4` or `2:4` into a pair `(minimum, maximum)`."""
     parts = text.split(":")
     if len(parts) > 2 or not all(re.fullmatch(r"\s*[+-]?\d+\s*", part) for part in parts):
@@ -339,7 +346,7 @@ def _bounds_and_workers_per_node(
             if _differs_from_default(args, dest):
                 name = "--" + dest.replace("_", "-")
                 raise ConfigError(f"--num-workers={args.num_workers}: can't be used together with {name}")
-        return _parse_bounds("--num-workers", args.num_workers), None
+        return parse_bounds("--num-workers", args.num_workers), None
 
     nnodes_is_default = isinstance(args.nnodes, DefaultText)
     if world_sizes and nnodes_is_default and isinstance(args.nproc_per_node, DefaultText):
@@ -359,7 +366,7 @@ def _bounds_and_workers_per_node(
     if world_sizes and nnodes_is_default and not args.standalone:
         return _node_bounds_for(world_sizes, per_node), per_node
 
-    minimum, maximum = _parse_bounds("--nnodes", args.nnodes)
+    minimum, maximum = parse_bounds("--nnodes", args.nnodes)
     if args.standalone and minimum > 1:
         raise ConfigError(f"--standalone starts one node, but --nnodes={args.nnodes} needs at least {minimum}")
     if args.standalone and maximum > 1:

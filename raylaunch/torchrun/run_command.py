@@ -14,9 +14,20 @@ from collections.abc import Callable, Sequence
 
 from raylaunch.core.driver.console_logging import show_messages
 from raylaunch.errors import ConfigError, RunFailedError, printable
+from raylaunch.job_cluster.launcher import take_part
 from raylaunch.torchrun import event_records
-from raylaunch.torchrun.execution import FollowerExit, SignalExit, cli_connection, launch, launch_or_follow, run_command
+from raylaunch.torchrun.execution import (
+    FollowerExit,
+    SignalExit,
+    check_before_start,
+    cli_connection,
+    has_cluster,
+    launch,
+    launch_or_follow,
+    run_command,
+)
 from raylaunch.torchrun.failure import exit_code, failure_table, needs_table, propagate_error_file
+from raylaunch.torchrun.job_plan import job_for_run, plan_for_head
 from raylaunch.torchrun.logs_specs import with_logs_specs
 from raylaunch.torchrun.parser import parse
 from raylaunch.torchrun.plan import Plan, plan
@@ -25,7 +36,9 @@ from raylaunch.torchrun.plan import Plan, plan
 THREAD_JOIN_TIMEOUT = 5.0
 
 
-def main(arguments: Sequence[str], *, prog: str = "raylaunch run", launch_style: bool = False) -> int:
+def main(
+    arguments: Sequence[str], *, prog: str = "raylaunch run", launch_style: bool = False, for_head: bool = False
+) -> int:
     """Execute a command line, and return the exit code for the process.
 
     Args:
@@ -33,13 +46,14 @@ def main(arguments: Sequence[str], *, prog: str = "raylaunch run", launch_style:
         prog: The name of the launcher, for messages.
         launch_style: Whether to behave like `torch.distributed.launch`, which passes --local-rank=N to the script
             unless --use-env is given.
+        for_head: Whether the head of a job's cluster has started this process as the driver.
     """
-    code = _run_and_report_errors(arguments, prog, launch_style)
+    code = _run_and_report_errors(arguments, prog, launch_style=launch_style, for_head=for_head)
     _exit_if_ray_hangs(code)
     return code
 
 
-def _run_and_report_errors(arguments: Sequence[str], prog: str, launch_style: bool) -> int:
+def _run_and_report_errors(arguments: Sequence[str], prog: str, *, launch_style: bool, for_head: bool) -> int:
     def log(text: str) -> None:
         print(f"{prog}: {printable(text)}", file=sys.stderr, flush=True)  # noqa: T201 - a message for the user
 
@@ -52,7 +66,14 @@ def _run_and_report_errors(arguments: Sequence[str], prog: str, launch_style: bo
     try:
         _check_utf8(arguments)
         args = parse(arguments, prog=prog, launch_style=launch_style)
-        run_plan = plan(args, os.environ, _working_directory())
+        run_plan = plan(args, os.environ, _working_directory(), for_head=for_head)
+        if for_head or not has_cluster(run_plan):
+            job = job_for_run(args, run_plan, os.environ, _driver_command(arguments, prog, launch_style))
+            if job is not None and not for_head:
+                check_before_start(run_plan)
+                return take_part(job, log)
+            if job is not None:
+                run_plan = plan_for_head(run_plan, job)
         run_plan = with_logs_specs(run_plan)
         _launch(run_plan, log)
     except ConfigError as error:
@@ -77,6 +98,16 @@ def _run_and_report_errors(arguments: Sequence[str], prog: str, launch_style: bo
     except FollowerExit as error:
         return exit_code(error)
     return 0
+
+
+def _driver_command(arguments: Sequence[str], prog: str, launch_style: bool) -> list[str]:
+    """Return the command with which the head of a job's cluster executes this command line again, as the driver."""
+    # With -c, Python puts the working directory on sys.path, where the user's files could hide modules.
+    code = (
+        f"import sys; sys.path[0] = {sys.path[0]!r}; from {__name__} import main;"
+        f" sys.exit(main(sys.argv[1:], prog={prog!r}, launch_style={launch_style}, for_head=True))"
+    )
+    return [sys.executable, "-c", code, *arguments]
 
 
 def _launch(run_plan: Plan, log: Callable[[str], None]) -> None:

@@ -206,6 +206,8 @@ class Node:
     id: str
     #: The number of nodes that the run had seen before this node.
     order: int
+    #: The position in the order of the ranks that the node's launcher has requested, or None for any position.
+    requested_rank: int | None = None
     #: The number of CPUs that the node's processes may use, or None if the number is unknown.
     cpus: int | None = None
     draining: bool = False

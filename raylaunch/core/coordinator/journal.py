@@ -37,6 +37,7 @@ from typing import Any, BinaryIO
 from raylaunch.core.coordinator.hooks import load_hooks
 from raylaunch.core.coordinator.machine import HANDLERS, Coordinator, Decision
 from raylaunch.core.protocol.events import Event, HoldRequested, RunRequested
+from raylaunch.core.system.env import JOB_DIRECTORY
 from raylaunch.core.system.shared_folders import make_log_folder, opener
 from raylaunch.errors import InternalError
 
@@ -259,7 +260,9 @@ def short_name(path: str) -> str:
     This is the run's id if the journal is in its default location in Ray's session directory, and otherwise the path.
     """
     directory, run_id = os.path.split(os.path.dirname(path))
-    is_default_location = directory.startswith(ray_session_prefix()) and directory.endswith("/logs/raylaunch")
+    is_in_job_cluster = JOB_DIRECTORY in os.environ
+    is_searched = is_in_job_cluster or directory.startswith(ray_session_prefix())
+    is_default_location = is_searched and directory.endswith("/logs/raylaunch")
     return run_id if is_default_location else path
 
 

@@ -78,7 +78,7 @@ class RankOrder:
         `rank_and_world_size` uses the new order immediately. The order affects later generations only after `commit`.
         """
         by_node: dict[str, list[Bundle]] = defaultdict(list)
-        for bundle in sorted(bundles, key=lambda bundle: (nodes[bundle.node].order, bundle.key)):
+        for bundle in sorted(bundles, key=lambda bundle: (_initial_position(nodes[bundle.node]), bundle.key)):
             by_node[bundle.node].append(bundle)
         sizes = {node: len(node_bundles) for node, node_bundles in by_node.items()}
         node_order = self._group_by_domain(self._order_nodes(sizes))
@@ -135,6 +135,11 @@ class RankOrder:
         for position, node in enumerate(node_order):
             domain_positions.setdefault(self._domains.get(node), position)
         return sorted(node_order, key=lambda node: domain_positions[self._domains.get(node)])
+
+
+def _initial_position(node: Node) -> tuple[bool, int, int]:
+    """Return a key that sorts nodes by their requested ranks, and the remaining nodes in the order of first use."""
+    return node.requested_rank is None, node.requested_rank or 0, node.order
 
 
 def _bundle_count(layout: Layout) -> int:

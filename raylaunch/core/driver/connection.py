@@ -94,8 +94,9 @@ def connected(
         _join_discovered_cluster(discovered_address, options, min_nodes)
     elif min_nodes > 1:
         message = (
-            f"{discovery.NO_CLUSTER}, and the run needs {min_nodes} nodes: start one (`ray start --head` here, and the"
-            " command that it prints on the other nodes), or give its address (--address, RAY_ADDRESS)"
+            f"{discovery.NO_CLUSTER}, and the run needs {min_nodes} nodes: start this command on each node, with srun"
+            " or with the same --rdzv-endpoint=HOST:PORT. Or start a cluster (`ray start --head` here, and the command"
+            " that it prints on the other nodes), or give a cluster's address (--address, RAY_ADDRESS)"
         )
         raise ConnectionError(discovery.with_other_users_clusters(message))
     else:

@@ -10,6 +10,7 @@ to every user's cluster, follows this rule.
 from __future__ import annotations
 
 import contextlib
+import glob
 import os
 import re
 import stat
@@ -25,6 +26,11 @@ NO_CLUSTER = "no Ray cluster of yours runs on this machine"
 #: The format of a cluster address. It is strict because addresses from other users' command lines appear in messages.
 _ADDRESS = re.compile(r"[\w.:%\[\]-]+:[0-9]{1,5}", re.ASCII)
 
+#: Each node of a job's cluster (`raylaunch/job_cluster/`) has a private directory, whose name begins with this prefix.
+JOB_DIRECTORY_PREFIX = "raylaunch."
+#: The longest path under which such a directory leaves room for Ray's sockets, whose paths are limited to 107 bytes.
+MAX_JOB_ROOT_LENGTH = 20
+
 
 @dataclass(frozen=True)
 class Raylet:
@@ -37,6 +43,7 @@ class Raylet:
         address: The address of the cluster's head.
         socket: The path of the raylet's Unix socket.
         ray_session_dir: The path of Ray's session directory.
+        node_id: The id of the raylet's node.
     """
 
     process: psutil.Process
@@ -45,6 +52,11 @@ class Raylet:
     address: str
     socket: Path
     ray_session_dir: str
+    node_id: str = ""
+
+    def belongs_to_job(self) -> bool:
+        """Return whether the launchers of a job have formed this cluster, so that it exits with that job."""
+        return Path(self.ray_session_dir).parent.parent.name.startswith(JOB_DIRECTORY_PREFIX)
 
     def has_port_of(self, address: str) -> bool:
         """Return whether `address` has this cluster's port. Hosts aren't compared, because they have many names."""
@@ -88,6 +100,7 @@ def raylets() -> list[Raylet]:
                     address=address,
                     socket=Path(options["--raylet_socket_name"]),
                     ray_session_dir=options.get("--session_dir", ""),
+                    node_id=options.get("--node_id", ""),
                 )
                 all_raylets.append(raylet)
     return all_raylets
@@ -109,7 +122,7 @@ def cluster_to_join(*, below: str | None) -> str:
     """Return the address of the cluster that a driver uses by default, or "" if there is no suitable cluster.
 
     The cluster of the most recent `ray start` is preferred. A cluster that another program has started with `ray.init`
-    is never chosen, because it exits with that program.
+    is never chosen, because it exits with that program. The same holds for the cluster of a job.
 
     Args:
         below: Restricts the search to clusters whose session directory is under this directory. The restriction doesn't
@@ -117,7 +130,7 @@ def cluster_to_join(*, below: str | None) -> str:
     """
     persistent_raylets = []
     for cluster_raylets in own_clusters().values():
-        is_temporary = any(raylet.is_started_by_ray_init() for raylet in cluster_raylets)
+        is_temporary = any(raylet.belongs_to_job() or raylet.is_started_by_ray_init() for raylet in cluster_raylets)
         if not is_temporary:
             persistent_raylets.append(cluster_raylets[0])
 
@@ -131,6 +144,32 @@ def cluster_to_join(*, below: str | None) -> str:
 def ray_temp_directory() -> str:
     """Return the directory in which Ray creates its session directories by default, usually /tmp/ray."""
     return os.path.dirname(ray_session_prefix())
+
+
+def job_directory_roots() -> list[str]:
+    """Return the directories in which a job's launcher tries to create its node's directory, the preferred one first.
+
+    /tmp precedes TMPDIR, because a batch system's TMPDIR is unknown in the shell in which the user calls a subcommand.
+    """
+    chosen_root = os.environ.get("RAY_TMPDIR", "")
+    if os.path.isabs(chosen_root) and len(os.fsencode(chosen_root)) <= MAX_JOB_ROOT_LENGTH:
+        return [chosen_root]
+    roots = dict.fromkeys(["/tmp", os.environ.get("TMPDIR", ""), "/dev/shm"])  # noqa: S108 - see JOB_DIRECTORY_PREFIX
+    return [root for root in roots if os.path.isabs(root) and len(os.fsencode(root)) <= MAX_JOB_ROOT_LENGTH]
+
+
+def ray_session_directories() -> list[str]:
+    """Return the session directories of all present and past clusters on this host. They may belong to any user."""
+    # Ray's session directories are named `session_YYYY-...`. The "2" excludes the link `session_latest`.
+    patterns = [f"{glob.escape(ray_session_prefix())}2*"]
+    patterns += [f"{glob.escape(root)}/{JOB_DIRECTORY_PREFIX}*/ray/session_2*" for root in job_directory_roots()]
+    return [directory for pattern in patterns for directory in glob.glob(pattern)]
+
+
+def kept_journals_directory() -> str:
+    """Return the directory to which the head of a job copies the journals, as SESSION/RUN/journal.jsonl."""
+    state_home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return os.path.join(state_home, "raylaunch")
 
 
 def address_file() -> Path:
@@ -158,7 +197,11 @@ def with_other_users_clusters(message: str) -> str:
 
 def describe_other_users_clusters() -> str:
     """Return advice on how to use the clusters of other users on this host. The text is empty if there are none."""
-    foreign_raylets = [raylet for raylet in raylets() if not raylet.is_own and not raylet.is_started_by_ray_init()]
+    foreign_raylets = [
+        raylet
+        for raylet in raylets()
+        if not raylet.is_own and not raylet.belongs_to_job() and not raylet.is_started_by_ray_init()
+    ]
     owners = {raylet.address: raylet.uid for raylet in foreign_raylets}
     return ". ".join(
         f"The Ray at {address} belongs to the user with the id {uid}, and is used only if you name it: if you trust"

@@ -407,12 +407,13 @@ def warn_of_misspelt_keys(runtime_env: Mapping[str, Any]) -> None:
             )
 
 
-def connect() -> None:
+def connect(*, before_start: Callable[[], None] = lambda: None) -> None:
     """Connect to Ray, unless this process is connected already.
 
     Like `ray.init()`, this function uses the cluster in RAY_ADDRESS, or a cluster that `ray start` has created. If
     there is neither, it starts a private Ray instance that exits with this process. Unlike `ray.init()`, it never picks
-    a cluster that belongs to another user or another program.
+    a cluster that belongs to another user or another program. `before_start` is called before a private
+    instance starts.
     """
     has_client_address = not ray.is_initialized() and os.environ.get("RAY_ADDRESS", "").startswith("ray://")
     if has_client_address or ray.util.client.ray.is_connected():
@@ -437,6 +438,12 @@ def connect() -> None:
             logger.warning("%s: starting one for this program. %s", discovery.NO_CLUSTER, advice)
 
     if address in ("", "local"):
+        before_start()
+        if not address and os.environ.get("SLURM_STEP_NUM_NODES", "1") != "1":
+            logger.warning(
+                "srun has started this program on several nodes, and each copy trains alone on its own node. For one"
+                " training on all nodes, use `srun raylaunch cluster -- python PROGRAM`"
+            )
         start_private_ray()
     else:
         with check_cluster_access(address):

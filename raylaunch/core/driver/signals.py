@@ -97,11 +97,13 @@ def handle_preemption_signal(announce: Callable[[], None]) -> Iterator[None]:
     Batch systems can send SIGUSR1 shortly before they terminate a job, for example with `sbatch --signal=USR1@120`.
     """
     is_main_thread = threading.current_thread() is threading.main_thread()
-    can_install_handler = is_main_thread and signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL
+    # The program of a job's cluster starts with the signal ignored, so that an early signal doesn't kill the program.
+    previous_handler = signal.getsignal(signal.SIGUSR1)
+    can_install_handler = is_main_thread and previous_handler in (signal.SIG_DFL, signal.SIG_IGN)
     if can_install_handler:
         signal.signal(signal.SIGUSR1, lambda *_: announce())
     try:
         yield
     finally:
         if can_install_handler:
-            signal.signal(signal.SIGUSR1, signal.SIG_DFL)
+            signal.signal(signal.SIGUSR1, previous_handler)

@@ -99,7 +99,7 @@ from raylaunch.core.protocol.exit_record import REPLACED
 from raylaunch.core.protocol.messages import AgentEvent, AgentReport, CommandBatch, UserMessage
 from raylaunch.core.system import cuda_driver, shared_folders
 from raylaunch.core.system.background import Background
-from raylaunch.core.system.env import FAKE_GPUS, device_order, rocm_conflict
+from raylaunch.core.system.env import FAKE_GPUS, device_order, requested_node_rank, rocm_conflict
 from raylaunch.core.system.linux import own_process, start_time, usable_cpus
 from raylaunch.core.system.paths import (
     agent_directory_path,
@@ -389,6 +389,7 @@ class NodeAgent:
             own_devices=worker.own_devices,
             device_order=device_order(self._initial_env) if devices else (),
             cpus=usable_cpus(),
+            node_rank=requested_node_rank(self._initial_env),
         )
         self._emit(event)
 

@@ -90,6 +90,8 @@ class WorkerStarted(Event):
     #: The number of CPUs that the operating system lets the node use, which may differ from the node's CPU resource in
     #: Ray. None if the number is unknown.
     cpus: int | None = None
+    #: The position in the order of the ranks that the node's launcher has requested, or None for any position.
+    node_rank: int | None = None
 
 
 @dataclass(kw_only=True)

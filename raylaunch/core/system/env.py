@@ -18,6 +18,15 @@ if TYPE_CHECKING:  # keeps `import raylaunch` fast
 
 #: `raylaunch.testing` sets this variable on nodes with fake GPUs. Ranks on such nodes don't use CUDA.
 FAKE_GPUS = "RAYLAUNCH_FAKE_GPUS"
+#: The launcher of a job's cluster sets this variable to its node's directory, for Ray and for the job's program.
+JOB_DIRECTORY = "RAYLAUNCH_JOB_DIRECTORY"
+#: If Ray was started with this variable, its value is the node's position in the order of the ranks (--node-rank).
+NODE_RANK_REQUEST = "RAYLAUNCH_NODE_RANK"
+#: Slurm's variables that describe a job. A rank keeps them, unlike the variables that describe a task of `srun`.
+_SLURM_JOB_VARIABLES = (
+    *("SLURM_JOB*", "SLURM_ARRAY_*", "SLURM_SUBMIT_*", "SLURM_RESTART_COUNT", "SLURM_CLUSTER_NAME", "SLURM_CONF"),
+    *("SLURM_TMPDIR", "SLURM_CPUS_*", "SLURM_GPUS*", "SLURM_MEM_*", "SLURM_NNODES", "SLURM_NODELIST", "SLURMD_*"),
+)
 #: The variables that are set at a promotion, each with the `Assignment` fields on which its value depends. The special
 #: name "run" means that the value depends on the run. If a spare's early imports read a variable, its fields must not
 #: change afterwards. For example, a spare whose imports have seen RANK=3 can only become rank 3.
@@ -92,7 +101,7 @@ def process_env(
 
     Args:
         node: The environment of a Ray worker on this node, which serves as the base. Variables that belong to Ray, to
-            a batch system or to another launcher are removed.
+            a task of a batch system or to another launcher are removed.
         run_id: The id of the run.
         copied: The variables that were copied from the driver. They override `node`.
         env: The user's `env` option. It overrides both `node` and `copied`.
@@ -106,9 +115,11 @@ def process_env(
         # Without this variable, accelerate treats each CPU rank as an independent job.
         defaults["ACCELERATE_USE_CPU"] = "true"
 
-    always_inherited = ("HOSTNAME", FAKE_GPUS)
+    always_inherited = ("HOSTNAME", FAKE_GPUS, *_SLURM_JOB_VARIABLES)
     node_env = {
-        name: value for name, value in node.items() if name in always_inherited or not matches(name, NEVER_COPIED)
+        name: value
+        for name, value in node.items()
+        if matches(name, always_inherited) or not matches(name, NEVER_COPIED)
     }
     if is_rays_debugger("PYTHONBREAKPOINT", node_env.get("PYTHONBREAKPOINT", "")):
         del node_env["PYTHONBREAKPOINT"]
@@ -186,6 +197,12 @@ def rank_env(
         "RAYLAUNCH_RUN_ID": run_id,
         "RAYLAUNCH_GENERATION": str(assignment.generation),
     }
+
+
+def requested_node_rank(environ: Mapping[str, str]) -> int | None:
+    """Return the position in the order of the ranks that a node's launcher has requested, or None."""
+    text = environ.get(NODE_RANK_REQUEST, "")
+    return int(text) if text.isdecimal() else None
 
 
 def tracker_env(environ: Mapping[str, str], run_id: str, rank: int) -> dict[str, str]:

@@ -29,6 +29,7 @@ _PIDFD_OPEN = 434
 _MFD_CLOEXEC = 1
 _PIDFD_GET_INFO = 0xC040FF0B
 _PIDFD_INFO_EXIT = 1 << 3
+_PR_SET_CHILD_SUBREAPER = 36
 _FALLOC_FL_KEEP_SIZE = 1
 _FALLOC_FL_PUNCH_HOLE = 2
 
@@ -72,6 +73,11 @@ def punch_hole(path: Path, size: int) -> None:
     mode = _FALLOC_FL_KEEP_SIZE | _FALLOC_FL_PUNCH_HOLE
     with path.open("r+b") as file:
         _check_errno(_libc.fallocate(file.fileno(), mode, ctypes.c_int64(0), ctypes.c_int64(size)))
+
+
+def become_subreaper() -> None:
+    """Make this process the parent of each descendant whose own parent exits. Raises OSError."""
+    _check_errno(_libc.prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0))))
 
 
 def _system_call(number: int, *arguments: int) -> int:
@@ -172,10 +178,10 @@ def is_own_user(connection: socket.socket) -> bool:
     return bool(uid == os.geteuid())
 
 
-def free_memory() -> tuple[int, int]:
+def free_memory(cgroups: str = "/sys/fs/cgroup") -> tuple[int, int]:
     """Return the available and the total memory, in bytes.
 
-    The figures describe the host or the container, whichever has less memory available.
+    The figures describe the host, the container or the batch job, whichever has the least memory available.
     """
     meminfo = {}
     with open("/proc/meminfo", encoding="ascii") as file:
@@ -184,9 +190,7 @@ def free_memory() -> tuple[int, int]:
             meminfo[name] = int(kibibytes) * 1024
     candidates = [(meminfo["MemAvailable:"], meminfo["MemTotal:"])]
 
-    cgroup_v2 = ("/sys/fs/cgroup", "memory.max", "memory.current", "inactive_file")
-    cgroup_v1 = ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file")
-    for directory, limit_file, usage_file, cache_key in (cgroup_v2, cgroup_v1):
+    for directory, limit_file, usage_file, cache_key in _memory_cgroups(cgroups):
         with contextlib.suppress(OSError, ValueError, KeyError):  # The files may be missing, or the limit may be "max".
             limit = int(Path(directory, limit_file).read_text())
             usage = int(Path(directory, usage_file).read_text())
@@ -195,6 +199,23 @@ def free_memory() -> tuple[int, int]:
             reclaimable_cache = int(statistics[cache_key])
             candidates.append((limit - usage + reclaimable_cache, limit))
     return min(candidates)
+
+
+def _memory_cgroups(cgroups: str) -> Iterator[tuple[Path, str, str, str]]:
+    """Yield each cgroup that may limit this process's memory, with the names of its limit, usage and page cache.
+
+    A container sees its own cgroup as the root. Slurm sets a job's limit on an ancestor of the process's cgroup.
+    """
+    own_paths = {"/"}
+    with contextlib.suppress(OSError):
+        for line in Path("/proc/self/cgroup").read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            if controllers in ("", "memory"):
+                own_paths.update(str(ancestor) for ancestor in (Path(path), *Path(path).parents))
+
+    for path in own_paths:
+        yield Path(f"{cgroups}{path}"), "memory.max", "memory.current", "inactive_file"  # cgroups v2
+        yield Path(f"{cgroups}/memory{path}"), "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"
 
 
 def usable_cpus(cgroups: str = "/sys/fs/cgroup") -> int:

@@ -221,7 +221,9 @@ def worker_started(state: CoordinatorState, event: events.WorkerStarted) -> None
     bundle.device_order = event.device_order
     if not bundle.placed or bundle.node != event.node:
         state.cluster.place(bundle, event.node)
-    state.cluster.node(event.node).cpus = event.cpus
+    node = state.cluster.node(event.node)
+    node.cpus = event.cpus
+    node.requested_rank = event.node_rank
     state.cluster.set_state(worker, WorkerState.WARMING)
     state.cluster.set_suspect(event.node, suspect=False)
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raylaunch.errors import ConfigError
-from raylaunch.torchrun.identity import LaunchIdentity
+from raylaunch.job_cluster.identity import LaunchIdentity
 
 
 def identity(line, cwd, *, elsewhere=False):

@@ -1,0 +1,151 @@
+"""A follower: a launcher that adds its node to the head's cluster, and exits with the job's exit code.
+
+A stop signal means that the follower's machine is about to go away. The follower drains its node, so the run saves and
+continues elsewhere. If the head has received a stop signal too, as after `scancel`, the follower stays until the end.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import socket
+import time
+from collections import deque
+from collections.abc import Callable
+
+from raylaunch import ray_private
+from raylaunch.errors import ConfigError, signal_name
+from raylaunch.job_cluster import auth_token
+from raylaunch.job_cluster.board import Board, JobRecord, is_listening
+from raylaunch.job_cluster.identity import LaunchIdentity
+from raylaunch.job_cluster.job import Endpoint, Job
+from raylaunch.job_cluster.ray_node import RayNode, ray_node
+from raylaunch.job_cluster.waiting import StoppedBeforeStart, Wait
+
+#: The interval at which a follower reads the board during the job, in seconds.
+POLL_INTERVAL = 0.5
+
+
+def follow(job: Job, signals: deque[int], log: Callable[[str], None]) -> int:
+    """Join the job's cluster, and return the job's exit code when the job has ended. `take_part` lists the errors."""
+    endpoint = job.endpoint
+    assert endpoint is not None, "a job without an endpoint has only a head"
+    board, record = _wait_for_head(job, endpoint, Wait(signals, log))
+    _check_same_job(job, record, log)
+
+    options = [f"--address={endpoint}"]
+    if job.local_address is not None:
+        options.append(f"--node-ip-address={job.local_address}")
+
+    board.write_follower()
+    with ray_node(job, options, log) as node:
+        try:
+            exit_code = _start_node(board, node, Wait(signals, log))
+        except (ConnectionError, StoppedBeforeStart):
+            with contextlib.suppress(ConnectionError):
+                board.write_follower(has_failed=True)
+            raise
+
+        if exit_code is None:
+            exit_code = _wait_for_end(job, endpoint, board, node, signals=signals, log=log)
+        if is_listening(endpoint):
+            with contextlib.suppress(ConnectionError):
+                board.remove_follower()
+    return exit_code
+
+
+def _wait_for_head(job: Job, endpoint: Endpoint, wait: Wait) -> tuple[Board, JobRecord]:
+    """Wait until a head describes an active job at the endpoint."""
+    while wait.seconds < job.join_seconds:
+        is_reachable = is_listening(endpoint)
+        problem = "its host can't be reached" if is_reachable is None else "no job is active there"
+        if is_reachable:
+            auth_token.require_token()
+            ray_private.set_auth_mode("token")
+            try:
+                board = Board(endpoint)
+                record = board.read_job()
+            except PermissionError as error:
+                message = f"the cluster at {endpoint} rejects the token of {socket.gethostname()}"
+                raise ConfigError(
+                    f"{message}. {auth_token.ADVICE}. If another user's job has this port, choose another port"
+                ) from error
+            except ConnectionError:
+                problem = "the program that listens there doesn't answer as Ray does"
+            else:
+                # A record with an exit code belongs to the previous job, whose head is about to exit.
+                if record is not None and record.exit_code is None:
+                    return board, record
+        wait.pause(f"the job's head at {endpoint}: {problem}")
+
+    raise ConnectionError(
+        f"the job's head hasn't started at {endpoint} within {job.join_seconds:.0f} s. Start the same command on"
+        f" {endpoint.host}, and look at its output. If this machine is {endpoint.host}, add --rdzv-conf=is_host=1"
+    )
+
+
+def _check_same_job(job: Job, record: JobRecord, log: Callable[[str], None]) -> None:
+    """Raise `ConfigError` if the head belongs to another job, whose exit code would mean nothing for this launcher."""
+    advice = "Give each job its own port in --rdzv-endpoint. Under Slurm, leave that option out to get a port per job"
+    if record.id != job.id:
+        ids = f"the id of that job is {record.id!r}, and the id of this job is {job.id!r}"
+        raise ConfigError(f"another job uses the endpoint {job.endpoint}: {ids}. {advice}")
+    try:
+        warning = job.identity.check_may_follow(LaunchIdentity.from_json(record.identity.encode()))
+    except ConfigError as error:
+        raise ConfigError(f"{error}\n{advice}") from None
+    if warning:
+        log(warning)
+
+
+def _start_node(board: Board, node: RayNode, wait: Wait) -> int | None:
+    """Wait until the node has started. If the job ends first, return the job's exit code."""
+    while not node.cluster_address():
+        record = board.read_job()
+        if record is not None and record.exit_code is not None:
+            return record.exit_code
+        wait.pause_for_start(node)
+    board.write_follower(is_ready=True)
+    return None
+
+
+def _wait_for_end(
+    job: Job, endpoint: Endpoint, board: Board, node: RayNode, *, signals: deque[int], log: Callable[[str], None]
+) -> int:
+    """Wait until the job has ended, or until this node has left after a stop signal. Return the exit code."""
+    drain_deadline = math.inf
+    while True:
+        try:
+            record = board.read_job()
+        except ConnectionError:
+            record = None
+        if record is not None and record.exit_code is not None:
+            return record.exit_code
+
+        # If the head's host is only unreachable, the cut may heal. The raylet decides how long to wait for that.
+        is_head_gone = record is None and is_listening(endpoint) is False
+        if signals:
+            if drain_deadline == math.inf:
+                drain_deadline = time.monotonic() + job.stop_seconds
+                log(f"{signal_name(signals[0])}; {socket.gethostname()} leaves the job when its ranks have saved")
+                _drain(job, endpoint, node, log)
+            is_job_stopping = record is not None and record.is_stopping
+            is_drained = not node.is_alive() or time.monotonic() > drain_deadline
+            is_signal_repeated = len(signals) > 1
+            if is_head_gone or is_signal_repeated or (is_drained and not is_job_stopping):
+                return 128 + signals[0]
+        elif is_head_gone:
+            raise ConnectionError(f"the job's head at {endpoint} has ended without an exit code; was it killed?")
+        elif not node.is_alive():
+            with contextlib.suppress(ConnectionError):
+                board.remove_follower()
+            raise node.failure("has ended before the job" if record else f"has lost contact with {endpoint}")
+        time.sleep(POLL_INTERVAL)
+
+
+def _drain(job: Job, endpoint: Endpoint, node: RayNode, log: Callable[[str], None]) -> None:
+    """Tell Ray that the node will leave. The raylet exits as soon as the run has released the node."""
+    try:
+        ray_private.drain_node(str(endpoint), node.node_id(), job.stop_seconds)
+    except Exception as error:  # The node still stays until the deadline.
+        log(f"the run can't be told that {socket.gethostname()} is leaving: {error}")

@@ -1,0 +1,201 @@
+"""The head of a job: the launcher that starts the cluster, and runs the job's program in that cluster.
+
+The head takes these steps:
+
+1. It starts Ray's head node, and describes the job on the board.
+2. It waits for the nodes of the followers.
+3. It runs the program as a child process, and forwards signals to that program.
+4. It writes the program's exit code to the board, and waits briefly until the followers have read that code.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import psutil
+
+from raylaunch import ray_private
+from raylaunch.core.driver.placement import NODE_GROUP_LABEL
+from raylaunch.core.system.env import JOB_DIRECTORY
+from raylaunch.errors import ConfigError
+from raylaunch.job_cluster.auth_token import provide_token
+from raylaunch.job_cluster.board import Board, FollowerRecord, JobRecord, is_listening
+from raylaunch.job_cluster.job import Endpoint, Job
+from raylaunch.job_cluster.journal_copy import copying_journals
+from raylaunch.job_cluster.ray_node import RayNode, free_port, head_options, ray_node
+from raylaunch.job_cluster.waiting import POLL_INTERVAL, StoppedBeforeStart, Wait
+
+#: Once the minimum has arrived, the head waits this many seconds for the nodes that are known to be on their way.
+LAST_CALL_SECONDS = 30.0
+#: How long the head waits for a port in use, in seconds. The previous job may be freeing the port at this moment.
+PORT_TIMEOUT = 5.0
+#: How long the cluster remains after the program's exit for followers and subcommands to leave, in seconds.
+DEPARTURE_TIMEOUT = 5.0
+
+
+def lead(job: Job, signals: deque[int], log: Callable[[str], None]) -> int:
+    """Start the job's cluster, run the program, and return the program's exit code. `take_part` lists the errors."""
+    provide_token(has_followers=job.endpoint is not None)
+    ray_private.set_auth_mode("token")
+
+    endpoint = job.endpoint or Endpoint(host="localhost", port=free_port())
+    _wait_for_free_port(endpoint, Wait(signals, log))
+    address = job.local_address or endpoint.local_network_address()
+    options = head_options(endpoint.port, address)
+    if job.min_nodes is None:
+        # A run gives up after a short time on a cluster that is too small, unless this label promises more nodes.
+        options.append(f"--labels={NODE_GROUP_LABEL}=job")
+
+    with ray_node(job, options, log) as node:
+        # The GCS listens some seconds before `ray start` finishes. The followers start their nodes in the meantime.
+        start = Wait(signals, log)
+        own_endpoint = replace(endpoint, host=address or "localhost")
+        while not is_listening(own_endpoint):
+            start.pause_for_start(node)
+        board = Board(own_endpoint)
+        record = JobRecord(id=job.id, identity=job.identity.to_json().decode())
+        board.write_job(record)
+
+        exit_code = 1
+        try:
+            while not node.cluster_address():
+                start.pause_for_start(node)
+            _wait_for_followers(job, board, Wait(signals, log), log)
+            with copying_journals(node.directory, log):
+                exit_code = _run_program(
+                    job, node, signals, announce_stop=lambda: board.write_job(replace(record, is_stopping=True))
+                )
+        except StoppedBeforeStart as stop:
+            exit_code = stop.exit_code
+            raise
+        finally:
+            if node.is_alive():
+                _announce_end(board, replace(record, exit_code=exit_code))
+    return exit_code
+
+
+def _wait_for_free_port(endpoint: Endpoint, wait: Wait) -> None:
+    """Raise `ConfigError` if the endpoint's port stays in use. `ray start` would report only a timeout (Ray 2.60)."""
+    while True:
+        try:
+            socket.create_server(("", endpoint.port)).close()
+        except OSError as error:
+            if wait.seconds > PORT_TIMEOUT:
+                raise ConfigError(
+                    f"the job can't use the port of its endpoint {endpoint}: {os.strerror(error.errno or 0)}. Choose"
+                    " another port with --rdzv-endpoint=HOST:PORT"
+                ) from error
+            wait.pause(f"port {endpoint.port} to become free")
+        else:
+            return
+
+
+def _wait_for_followers(job: Job, board: Board, wait: Wait, log: Callable[[str], None]) -> None:
+    """Wait until the program can start. Raises `ConnectionError` if too few nodes arrive."""
+    minimum = job.min_nodes or 1
+    minimum_reached_at = None
+    while True:
+        followers = board.read_followers()
+        ready = 1 + sum(follower.is_ready for follower in followers)
+        failed = sum(follower.has_failed for follower in followers)
+        coming = max(1 + len(followers), job.expected_nodes or 0) - failed
+        wanted = max(minimum, min(coming, job.max_nodes or coming))
+        if ready >= wanted:
+            return
+
+        nodes = _describe_nodes(followers)
+        is_hopeless = failed > 0 and job.expected_nodes is not None and coming < minimum
+        if ready >= minimum:
+            minimum_reached_at = minimum_reached_at or wait.seconds
+            if wait.seconds - minimum_reached_at > LAST_CALL_SECONDS:
+                log(f"starting with {ready} of {wanted} nodes ({nodes}); the other nodes can join later")
+                return
+        elif is_hopeless or wait.seconds > job.join_seconds:
+            raise ConnectionError(
+                f"the job needs {minimum} nodes, but has only {ready} after {wait.seconds:.0f} s ({nodes}). Start the"
+                f" same command on each node, and check that the nodes can reach {job.endpoint}. The output of the"
+                " other launchers may show the reason"
+            )
+        wait.pause(f"{wanted - ready} of {wanted} nodes to join at {job.endpoint} ({nodes})")
+
+
+def _describe_nodes(followers: Sequence[FollowerRecord]) -> str:
+    ready_hosts = [socket.gethostname(), *sorted(follower.host for follower in followers if follower.is_ready)]
+    failed_hosts = sorted(follower.host for follower in followers if follower.has_failed)
+    text = f"ready: {', '.join(ready_hosts)}"
+    return f"{text}; Ray has failed to start: {', '.join(failed_hosts)}" if failed_hosts else text
+
+
+def _run_program(job: Job, node: RayNode, signals: deque[int], *, announce_stop: Callable[[], None]) -> int:
+    """Run the job's program until it exits, forward signals to it, and return its exit code as a shell would."""
+    environ = {**os.environ, "RAY_ADDRESS": node.cluster_address(), JOB_DIRECTORY: node.directory}
+    # The program inherits that SIGUSR1 is ignored, so that signal can't kill the program before or after its run.
+    try:
+        program = psutil.Popen(job.command, env=environ)
+    except OSError as error:
+        raise ConfigError(f"{job.command[0]} can't be started: {error.strerror}") from error
+    if signal.SIGUSR1 not in job.stop_signals:
+        signal.signal(signal.SIGUSR1, lambda number, _frame: _signal_tree(program, number))
+
+    stop_signal = None
+    stopping_processes: list[psutil.Process] = []
+    stop_deadline = 0.0
+    # A shell that has started the driver exits on a signal at once, but the driver needs time to stop its run.
+    while program.poll() is None or (_any_running(stopping_processes) and time.monotonic() < stop_deadline):
+        time.sleep(POLL_INTERVAL)
+        if signals:
+            stop_signal = signals.popleft()
+            stopping_processes += _signal_tree(program, stop_signal)
+            stop_deadline = time.monotonic() + job.stop_seconds + DEPARTURE_TIMEOUT
+            with contextlib.suppress(ConnectionError):
+                announce_stop()
+
+    code: int = program.returncode
+    if code == -signal.SIGKILL and not node.is_alive(
+        after=1.0
+    ):  # The keeper kills the program when the raylet has exited.
+        raise node.failure("has ended during the job")
+    # After SIGTERM, Ray's signal handler exits with the code 15 (Ray 2.60).
+    is_ended_by_signal = code < 0 or code == stop_signal == signal.SIGTERM
+    return 128 + abs(code) if is_ended_by_signal else code
+
+
+def _signal_tree(program: psutil.Process, signal_number: int) -> list[psutil.Process]:
+    """Send a signal to the program and its descendants, and return these processes. The ranks aren't among them."""
+    processes = []
+    with contextlib.suppress(psutil.Error):
+        processes = [program, *program.children(recursive=True)]
+    for process in processes:
+        with contextlib.suppress(psutil.Error):
+            process.send_signal(signal_number)
+    return processes
+
+
+def _any_running(processes: Sequence[psutil.Process]) -> bool:
+    for process in processes:
+        with contextlib.suppress(psutil.Error):
+            if process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
+                return True
+    return False
+
+
+def _announce_end(board: Board, record: JobRecord) -> None:
+    """Write the job's exit code, and wait until the followers and the subcommands have left.
+
+    With Ray 2.60, a subcommand that is still connected when the cluster ends hangs for a minute and crashes.
+    """
+    deadline = time.monotonic() + DEPARTURE_TIMEOUT
+    with contextlib.suppress(ConnectionError):
+        board.write_job(record)
+        while time.monotonic() < deadline:
+            has_followers = any(not follower.has_failed for follower in board.read_followers())
+            if not has_followers and not board.has_drivers():
+                return
+            time.sleep(POLL_INTERVAL)

@@ -1,0 +1,174 @@
+"""Starts and stops the Ray node of one launcher, with `ray start` under a keeper (`keeper.py`)."""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import importlib.util
+import os
+import shutil
+import socket
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from raylaunch.core.driver import discovery
+from raylaunch.core.node.helper_process import HelperError, read_log_tail, start_helper
+from raylaunch.core.node.processes import ProcessHandle
+from raylaunch.core.system.env import JOB_DIRECTORY, NODE_RANK_REQUEST
+from raylaunch.core.system.linux import usable_cpus
+from raylaunch.job_cluster import keeper, slurm
+from raylaunch.job_cluster.job import Job
+
+#: How long `ray start` may take, in seconds. Importing Ray from a busy network file system can take a minute.
+START_TIMEOUT = 180.0
+#: The share of the memory that Ray's object store may use, and the bounds of its size. All three are Ray 2.60's own.
+_OBJECT_STORE_SHARE = 0.3
+_MIN_OBJECT_STORE_BYTES = 75 << 20
+_MAX_OBJECT_STORE_BYTES = 200 * 10**9
+#: The user can override these settings of Ray. With them, ranks are treated as under torchrun: they keep the launcher's
+#: priority, and Ray doesn't kill them when other jobs fill the machine's memory.
+_RAY_DEFAULTS = {"RAY_worker_niceness": "0", "RAY_memory_monitor_refresh_ms": "0"}
+#: Runs the `ray` command of this Python, which needn't be on PATH. The working directory is removed from sys.path.
+_RAY_COMMAND = (sys.executable, "-c", "import sys; del sys.path[0]; from ray.scripts.scripts import main; main()")
+_KEEPER_NAME = "keeper"
+
+
+class RayNode:
+    """A Ray node that is starting or running.
+
+    Attributes:
+        directory: The node's private directory, which remains after the job, because it contains the logs.
+    """
+
+    def __init__(self, directory: str, keeper_handle: ProcessHandle) -> None:
+        self.directory = directory
+        self._keeper = keeper_handle
+
+    def is_alive(self, *, after: float = 0.0) -> bool:
+        """Return whether the node is still starting or running after the given number of seconds."""
+        return not self._keeper.wait(after)
+
+    def cluster_address(self) -> str:
+        """Return the address of the cluster, or "" until `ray start` has finished. Its last step writes this file."""
+        with contextlib.suppress(FileNotFoundError):
+            return Path(self.directory, "ray", "ray_current_cluster").read_text().strip()
+        return ""
+
+    def node_id(self) -> str:
+        """Return the node's id in Ray, or "" if the raylet isn't running."""
+        for raylet in discovery.raylets():
+            if raylet.is_own and raylet.has_ray_session_under(self.directory):
+                return raylet.node_id
+        return ""
+
+    def failure(self, problem: str) -> ConnectionError:
+        """Return the error for a node that has failed. `problem` completes the sentence "Ray ..."."""
+        message = f"Ray {problem} on {socket.gethostname()}. Its logs are in {self.directory}/ray/session_latest/logs"
+        if not self.cluster_address():
+            last_lines = read_log_tail(self.directory, _KEEPER_NAME).splitlines()[-10:]
+            message += "\n  ".join([". The output of `ray start` ends with:", *last_lines])
+        return ConnectionError(message)
+
+
+@contextlib.contextmanager
+def ray_node(job: Job, role_options: list[str], log: Callable[[str], None]) -> Iterator[RayNode]:
+    """Begin to start a Ray node, and kill all of its processes when the block exits.
+
+    Args:
+        job: The launcher's job.
+        role_options: The options of `ray start` that differ between the head and a follower.
+        log: Called with messages for the user.
+
+    Raises:
+        ConnectionError: The node's directory or its keeper can't be created.
+    """
+    directory = _make_directory()
+    command = (
+        *_RAY_COMMAND,
+        "start",
+        *role_options,
+        *_resource_options(job, log),
+        f"--temp-dir={directory}/ray",
+        # Port 0 selects a free port, so that jobs can share a machine. Ray's other ports are free ones by default.
+        "--min-worker-port=0",
+        "--max-worker-port=0",
+        "--dashboard-agent-listen-port=0",
+    )
+    environ = {**_RAY_DEFAULTS, **os.environ, JOB_DIRECTORY: directory}
+    environ.pop("RAY_ADDRESS", None)
+    if job.node_rank is not None:
+        environ[NODE_RANK_REQUEST] = str(job.node_rank)
+
+    settings = keeper.KeeperSettings(command=command, cwd=os.getcwd(), directory=directory)
+    try:
+        process, pipe = start_helper(_KEEPER_NAME, keeper.__name__, settings, directory, environ)
+    except (HelperError, OSError) as error:
+        raise ConnectionError(f"Ray can't start on {socket.gethostname()}: {error}") from error
+
+    with ProcessHandle(process) as handle:
+        try:
+            yield RayNode(directory, handle)
+        finally:
+            pipe.close()
+            handle.wait(keeper.KILL_TIMEOUT)
+            keeper.kill_processes(directory)  # The keeper itself may have been killed.
+
+
+def head_options(port: int, address: str | None) -> list[str]:
+    """Return the options of `ray start` for a head whose GCS listens on `port`."""
+    options = ["--head", f"--port={port}", "--include-dashboard=false", "--disable-usage-stats"]
+    if address is not None:
+        options.append(f"--node-ip-address={address}")
+    # If grpcio is installed, Ray 2.60 always starts a server for Ray Client, by default on a fixed port.
+    if importlib.util.find_spec("grpc") is not None:
+        options.append(f"--ray-client-server-port={free_port()}")
+    return options
+
+
+def free_port() -> int:
+    """Return a TCP port that is free at the moment."""
+    with socket.create_server(("", 0)) as server:
+        return int(server.getsockname()[1])
+
+
+def _make_directory() -> str:
+    """Create the node's private directory, with a path that is short enough for Ray's sockets."""
+    problems = []
+    for root in discovery.job_directory_roots():
+        try:
+            return tempfile.mkdtemp(prefix=discovery.JOB_DIRECTORY_PREFIX, dir=root)
+        except OSError as error:
+            problems.append(f"{root}: {error.strerror}")
+    raise ConnectionError(
+        f"Ray has no directory for its sockets and logs on {socket.gethostname()} ({'; '.join(problems)}). Set"
+        f" RAY_TMPDIR to a local directory whose path has at most {discovery.MAX_JOB_ROOT_LENGTH} characters"
+    )
+
+
+def _resource_options(job: Job, log: Callable[[str], None]) -> list[str]:
+    """Return the options of `ray start` that limit the node to the launcher's resources."""
+    allocation = slurm.allocation(os.environ)
+    # torchrun starts any number of workers on a node. Ray's CPUs are only counted, so the node can declare more.
+    cpus = max(allocation.cpus or usable_cpus(), job.min_cpus)
+    options = [f"--num-cpus={cpus}"]
+
+    if allocation.gpus is not None:
+        options.append(f"--num-gpus={allocation.gpus}")
+    if allocation.gpus == 0 and glob.glob("/dev/nvidia[0-9]*"):
+        log(
+            f"the job has none of the GPUs of {socket.gethostname()}. Request them with --gpus-per-node, or list them"
+            " in CUDA_VISIBLE_DEVICES if your Slurm doesn't allocate GPUs"
+        )
+
+    if allocation.memory_bytes is not None:
+        store_bytes = min(
+            int(allocation.memory_bytes * _OBJECT_STORE_SHARE),
+            shutil.disk_usage("/dev/shm").free // 2,  # noqa: S108 - the object store lives there
+            _MAX_OBJECT_STORE_BYTES,
+        )
+        store_bytes = max(store_bytes, _MIN_OBJECT_STORE_BYTES)
+        options.append(f"--object-store-memory={store_bytes}")
+        options.append(f"--memory={max(0, allocation.memory_bytes - store_bytes)}")
+    return options

@@ -1,0 +1,37 @@
+"""The main function of `raylaunch cluster`, which runs a program in a Ray cluster that the job's launchers form."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from collections.abc import Sequence
+
+from raylaunch.core.system.paths import working_directory
+from raylaunch.errors import ConfigError, printable
+from raylaunch.job_cluster.launcher import take_part
+from raylaunch.torchrun.failure import exit_code
+from raylaunch.torchrun.job_plan import job_for_cluster
+from raylaunch.torchrun.parser import parse_cluster_command
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Execute the arguments that follow `raylaunch cluster`, and return the exit code for the process."""
+
+    def log(text: str) -> None:
+        print(f"raylaunch cluster: {printable(text)}", file=sys.stderr, flush=True)  # noqa: T201 - a message
+
+    args = parse_cluster_command(arguments)
+    try:
+        cwd = working_directory()
+        if not cwd:
+            raise ConfigError("the working directory no longer exists: start the command in another one")
+        job = job_for_cluster(args, os.environ, cwd)
+        if shutil.which(job.command[0]) is None:
+            raise ConfigError(
+                f"there is no program {job.command[0]} that can be executed. For a script, name python too"
+            )
+        return take_part(job, log)
+    except (ConfigError, ConnectionError) as error:
+        log(f"error: {error}")
+        return exit_code(error)

@@ -1,0 +1,210 @@
+"""Turns a command line into a `Job`, for launchers that form their own Ray cluster (see `raylaunch/job_cluster/`).
+
+The launchers meet at the first of these endpoints:
+
+1. --rdzv-endpoint.
+2. --master-addr and --master-port, which is torchrun's static form.
+3. The first node of Slurm's step, with a port that is derived from the job's id.
+
+On a single Slurm node, the launcher needs no endpoint. It still forms a cluster in the same way, because Ray must then
+outlive Slurm's signals too, and must stay within the allocation.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from raylaunch.errors import ConfigError
+from raylaunch.job_cluster import slurm
+from raylaunch.job_cluster.identity import LaunchIdentity
+from raylaunch.job_cluster.job import Endpoint, Job
+from raylaunch.torchrun import rendezvous_options
+from raylaunch.torchrun.options import DEFAULT_STOP_SIGNALS, DefaultNumber, DefaultText
+from raylaunch.torchrun.plan import Plan, parse_bounds, parse_signals, shutdown_seconds
+
+#: torchrun's default for --master-port.
+DEFAULT_MASTER_PORT = 29500
+#: How long launchers wait for each other by default, in seconds. The first value is torch's `join_timeout`. The second
+#: value applies if Slurm has started all launchers at once, so that a longer wait would only waste the allocation.
+JOIN_SECONDS = 600.0
+SLURM_JOIN_SECONDS = 180.0
+
+
+def job_for_run(args: argparse.Namespace, plan: Plan, environ: Mapping[str, str], driver: Sequence[str]) -> Job | None:
+    """Return the job of `raylaunch run` where no cluster exists, or None if a private Ray instance is sufficient.
+
+    Args:
+        args: The parsed command line.
+        plan: The plan for that command line.
+        environ: The launcher's environment.
+        driver: The command with which the head executes the plan.
+    """
+    minimum, maximum = plan.bounds
+    per_node = plan.size_request.per_node
+    counts_nodes = per_node is not None
+    job = _job(
+        args,
+        environ,
+        command=driver,
+        identity=LaunchIdentity.of(program=args.training_script, args=args.training_script_args, cwd=plan.command.cwd),
+        min_nodes=minimum if counts_nodes else None,
+        max_nodes=1 if plan.standalone else maximum,
+    )
+    needs_other_nodes = counts_nodes and minimum > 1
+    if job.endpoint is None and (needs_other_nodes or not slurm.is_compute_node(environ)):
+        return None
+
+    if isinstance(per_node, int):
+        workers = per_node
+    elif counts_nodes:  # The node runs one worker for each GPU, if it has GPUs.
+        workers = slurm.allocation(environ).gpus or 1
+    else:  # With --num-workers, the workers are divided among the nodes, if the number of nodes is known.
+        workers = math.ceil(maximum / job.min_nodes) if job.min_nodes else 1
+    min_cpus = math.ceil(workers * plan.size_request.resources.get("CPU", 1.0))
+    return replace(job, min_cpus=min_cpus, stop_signals=plan.signals)
+
+
+def job_for_cluster(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Job:
+    """Return the job of `raylaunch cluster`, or raise `ConfigError`."""
+    # For `python train.py`, the launchers should compare the script, and not the interpreter.
+    program = next((word for word in args.program if word.endswith(".py")), args.program[0])
+    other_words = list(args.program)
+    other_words.remove(program)
+
+    has_bounds = not isinstance(args.nnodes, DefaultText)
+    minimum, maximum = parse_bounds("--nnodes", args.nnodes) if has_bounds else (None, None)
+    job = _job(
+        args,
+        environ,
+        command=args.program,
+        identity=LaunchIdentity.of(program=program, args=other_words, cwd=cwd),
+        min_nodes=minimum,
+        max_nodes=maximum,
+    )
+
+    step = slurm.current_step(environ)
+    if step is not None and step.tasks > step.nodes:
+        raise ConfigError(
+            f"srun has started {step.tasks} launchers on {step.nodes} nodes, but each node needs exactly one launcher."
+            " Add --ntasks-per-node=1, and request the node's CPUs with --cpus-per-task"
+        )
+    has_more_nodes = slurm.is_compute_node(environ) and environ.get("SLURM_JOB_NUM_NODES", "1") != "1"
+    if job.endpoint is None and maximum != 1 and (has_more_nodes or (minimum or 1) > 1):
+        raise ConfigError(
+            "the launchers of the other nodes can't find this launcher. Start the command with srun, or start it on"
+            " each node with the same --rdzv-endpoint=HOST:PORT. For a cluster of this node alone, add --nnodes=1"
+        )
+    return job
+
+
+def _job(
+    args: argparse.Namespace,
+    environ: Mapping[str, str],
+    *,
+    command: Sequence[str],
+    identity: LaunchIdentity,
+    min_nodes: int | None,
+    max_nodes: int | None,
+) -> Job:
+    """Return the job for the options that `raylaunch run` and `raylaunch cluster` have in common."""
+    conf = rendezvous_options.parse_conf(args.rdzv_conf)
+    join_seconds = rendezvous_options.parse_timeouts(conf, "--rdzv-conf ").get("placement")
+    job = Job(
+        endpoint=None,
+        may_lead=True,
+        id=args.rdzv_id,
+        command=tuple(command),
+        identity=identity,
+        min_nodes=1,
+        max_nodes=1,
+        expected_nodes=None,
+        join_seconds=JOIN_SECONDS,
+        stop_seconds=shutdown_seconds(args.shutdown_timeout, environ),
+        stop_signals=parse_signals(DEFAULT_STOP_SIGNALS),
+        local_address=args.local_addr,
+    )
+    if max_nodes == 1:
+        return job
+
+    step = slurm.current_step(environ)
+    node_rank = _static_node_rank(args)
+    endpoint = _named_endpoint(args, in_step=step is not None)
+    if endpoint is not None and endpoint.port == 0:  # torchrun chooses a free port, which no other launcher knows.
+        return job
+    if endpoint is not None:
+        may_lead = _may_lead(endpoint, node_rank, min_nodes, is_host=conf.get("is_host"))
+    elif step is not None:
+        if (min_nodes or 1) > step.tasks:
+            raise ConfigError(
+                f"--nnodes={args.nnodes} needs {min_nodes} launchers, but srun has started {step.tasks}. Request more"
+                " nodes, or give launchers from other steps the same --rdzv-endpoint=HOST:PORT"
+            )
+        endpoint = step.endpoint
+        may_lead = environ["SLURMD_NODENAME"] == endpoint.host
+        job = replace(job, id=f"{args.rdzv_id} in Slurm's step {step.name}")
+    else:
+        return job
+
+    if step is not None:
+        min_nodes = min_nodes or min(step.tasks, max_nodes or step.tasks)
+        has_all_launchers = step.tasks >= min_nodes
+        job = replace(job, expected_nodes=step.tasks)
+        if has_all_launchers:
+            job = replace(job, join_seconds=SLURM_JOIN_SECONDS)
+    if node_rank is None and may_lead:
+        node_rank = 0
+    return replace(
+        job,
+        endpoint=endpoint,
+        may_lead=may_lead,
+        min_nodes=min_nodes,
+        max_nodes=max_nodes,
+        node_rank=node_rank,
+        join_seconds=job.join_seconds if join_seconds is None else join_seconds,
+    )
+
+
+def _static_node_rank(args: argparse.Namespace) -> int | None:
+    """Return the value of --node-rank, or None if it is absent. torchrun ignores the option with the c10d backend."""
+    is_given = not isinstance(args.node_rank, DefaultNumber)
+    return int(args.node_rank) if is_given and args.rdzv_backend in ("", "static") else None
+
+
+def _named_endpoint(args: argparse.Namespace, *, in_step: bool) -> Endpoint | None:
+    """Return the endpoint that the options name, or None. --node-rank alone implies the default --master-addr."""
+    if args.rdzv_endpoint:
+        return Endpoint.parse(args.rdzv_endpoint)
+    has_master_addr = not isinstance(args.master_addr, DefaultText)
+    if has_master_addr or (_static_node_rank(args) is not None and not in_step):
+        return Endpoint(host=str(args.master_addr).strip("[]"), port=args.master_port or DEFAULT_MASTER_PORT)
+    return None
+
+
+def _may_lead(endpoint: Endpoint, node_rank: int | None, min_nodes: int | None, *, is_host: str | None) -> bool:
+    """Return whether this launcher may become the head of an endpoint that the user has named."""
+    if is_host is not None:  # torch's c10d backend has this setting for hosts that don't know their own name.
+        return is_host.lower() in ("1", "true", "t", "yes", "y")
+    # The address of node 0 may be unknown to that node, as a cloud machine's public address is. However, if all nodes
+    # had rank 0 by mistake, and one node were sufficient, each node would train alone.
+    if node_rank == 0 and (min_nodes or 1) > 1:
+        return True
+    return node_rank in (None, 0) and endpoint.is_this_host()
+
+
+def plan_for_head(plan: Plan, job: Job) -> Plan:
+    """Adapt a plan to the job's cluster, in which the head has started this process."""
+    # Each node inherits the environment of its own launcher, as under torchrun. Only OMP_NUM_THREADS needs a copy,
+    # because Ray overwrites that variable.
+    copy_env = ("OMP_NUM_THREADS", *(pattern for pattern in plan.options.copy_env if pattern != "*"))
+    is_port_taken = job.endpoint is not None and job.endpoint.port == plan.command.master_port
+    return replace(
+        plan,
+        address=os.environ["RAY_ADDRESS"],
+        standalone=False,
+        options=replace(plan.options, copy_env=copy_env),
+        command=replace(plan.command, master_port=0) if is_port_taken else plan.command,
+    )
