@@ -21,7 +21,7 @@ PYTEST := $(BIN)/pytest $(PARALLEL)
 FAST_TESTS := spec or not (story or heavy)
 ORDINARY_TESTS := not proof and not hosts
 
-.PHONY: help check demo examples test test-stories test-left-out test-all test-hosts test-cuda core soak proofs proofs-quick matrix bench bench-quick gpu-check lint types docs dist test-dist diagram recording clean
+.PHONY: help check demo examples test test-stories test-left-out test-all test-hosts test-slurm slurm-packages test-cuda core soak proofs proofs-quick matrix bench bench-quick gpu-check lint types docs dist test-dist diagram recording clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 12
@@ -84,11 +84,21 @@ test-left-out: $(PROOFS_READY) examples  ## only what CI leaves out; CONTRIBUTIN
 	$(BIN)/python -m benchmarks.scale --nodes 10 --json
 	$(BIN)/python -m benchmarks.gpu_check --fake 2
 
-test-all: test test-stories test-dist test-cuda test-hosts proofs-quick test-left-out  ## every test: needs root and gcc
+test-all: test test-stories test-dist test-cuda test-hosts test-slurm proofs-quick test-left-out  ## every test: needs root and gcc
 
 # One file at a time: the test of a lost host measures how long the recovery takes.
 test-hosts: $(READY)  ## tests on several hosts, simulated by network namespaces: needs root, under 6 minutes
 	$(BIN)/pytest -m hosts --durations=10 tests/hosts
+
+test-slurm: $(READY) slurm-packages  ## jobs on a real Slurm with two nodes in network namespaces: needs root, about 5 minutes
+	$(BIN)/pytest -m hosts --durations=10 tests/slurm
+
+# Only CI sets INSTALL_PACKAGES, because a contributor may not want these daemons installed without being asked.
+SLURM_INSTALLATION := apt-get install -qq --no-install-recommends slurmctld slurmd slurm-client munge iproute2
+slurm-packages:
+	@if command -v slurmctld >/dev/null && command -v slurmd >/dev/null && command -v munged >/dev/null; then :; \
+	elif [ -n "$(INSTALL_PACKAGES)" ]; then apt-get update -qq && DEBIAN_FRONTEND=noninteractive $(SLURM_INSTALLATION); \
+	else echo "Slurm is missing. On Debian or Ubuntu, run: $(SLURM_INSTALLATION)"; exit 1; fi
 
 test-cuda: $(CUDA_READY)  ## torch's CUDA build on simulated GPUs: needs gcc and 6 GB of disk, under 15 minutes
 	$(CUDA_VENV)/bin/pytest $(PARALLEL) tests/cuda

@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import argparse
 import importlib.util
-import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -114,51 +112,10 @@ def test_the_ray_job_starts_an_example(ray_job: Any, monkeypatch: pytest.MonkeyP
     check_entrypoint(shlex.split(spec["entrypoint"].replace("/app/", "examples/")), monkeypatch)
 
 
-#: Replaces Slurm: three nodes, and a step that only records its command.
-SCONTROL = "#!/bin/sh\nprintf 'n1\\nn2\\nn3\\n'\n"
-SRUN = """#!/bin/sh
-case "$*" in
-    *--nodelist=n1*hostname*) echo "10.0.0.1 fe80::1" ;;
-    *) printf '%s\\n' "$@" >"$NOTES" ;;
-esac
-"""
-
-
-def test_the_slurm_script_starts_an_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    script = EXAMPLES / "slurm.sh"
-    if shutil.which("shellcheck"):
-        subprocess.run(["shellcheck", str(script)], check=True)
-    for name, text in (("scontrol", SCONTROL), ("srun", SRUN), ("ray", "#!/bin/sh\n")):
-        (tmp_path / name).write_text(text)
-        (tmp_path / name).chmod(0o755)
-    allocation = {
-        "SLURM_JOB_NODELIST": "n[1-3]",
-        "SLURM_JOB_NUM_NODES": "3",
-        "SLURM_CPUS_PER_TASK": "8",
-        "SLURM_SUBMIT_DIR": "/shared/my project",
-    }
-    notes = tmp_path / "notes"
-    environment = {**os.environ, **allocation, "PATH": f"{tmp_path}:{os.environ['PATH']}", "NOTES": str(notes)}
-    subprocess.run(["bash", str(script)], check=True, env=environment)
-    words = notes.read_text().splitlines()
-    step, start = words[: words.index("ray")], words[words.index("symmetric-run") + 1 : words.index("--")]
-    assert step == ["--no-kill", "--nodes=3", "--ntasks=3"]
-    assert start == ["--address", "10.0.0.1:6379", "--min-nodes", "3", "--num-cpus=8", "--num-gpus=0"]
-    check_symmetric_run(start)
-    chosen = check_entrypoint(words[words.index("--") + 1 :], monkeypatch)
-    assert chosen.workers == (2, 3)
-    assert chosen.checkpoints == "/shared/my project/checkpoints"
-
-
-def check_symmetric_run(options: list[str]) -> None:
-    """Check the options with Ray's own parser, in its own process, because it reads sys.argv. It starts nothing."""
-    code = """
-import sys
-from ray.scripts.scripts import start
-from ray.scripts.symmetric_run import curate_and_validate_ray_start_args
-start.make_context("start", ["--head", "--port=1", *curate_and_validate_ray_start_args(sys.argv[1:])])
-"""
-    subprocess.run([sys.executable, "-c", code, *options], check=True)
+def test_the_slurm_script_starts_an_example(monkeypatch: pytest.MonkeyPatch) -> None:
+    """tests/slurm runs the script on a real Slurm, but with another program."""
+    command = re.findall(r"python -u .*", (EXAMPLES / "slurm.sh").read_text())[0]
+    check_entrypoint(shlex.split(command), monkeypatch)
 
 
 def check_entrypoint(words: list[str], monkeypatch: pytest.MonkeyPatch) -> argparse.Namespace:

@@ -158,9 +158,8 @@ def _run_program(job: Job, node: RayNode, signals: deque[int], *, announce_stop:
                 announce_stop()
 
     code: int = program.returncode
-    if code == -signal.SIGKILL and not node.is_alive(
-        after=1.0
-    ):  # The keeper kills the program when the raylet has exited.
+    # The keeper kills the program when the raylet has exited.
+    if code == -signal.SIGKILL and not node.is_alive(after=1.0):
         raise node.failure("has ended during the job")
     # After SIGTERM, Ray's signal handler exits with the code 15 (Ray 2.60).
     is_ended_by_signal = code < 0 or code == stop_signal == signal.SIGTERM

@@ -4,8 +4,8 @@ Ray must outlive the signals that stop a job, because the ranks need Ray while t
 process group, and Slurm's `proctrack/linuxproc` signals all descendants of a task. The keeper is therefore a daemon,
 which belongs to neither set. It is also a subreaper, so every process of the node remains its descendant.
 
-The keeper's stdin is a pipe from the launcher. The pipe closes however the launcher ends, even after SIGKILL. The keeper
-also exits if Ray fails to start, or if the raylet exits. The launcher learns of both events through the keeper's exit.
+The keeper's stdin is a pipe from the launcher. The pipe closes however the launcher ends, even after SIGKILL. The
+keeper also exits if Ray fails to start, or if the raylet exits. The launcher learns of both events through that exit.
 """
 
 from __future__ import annotations

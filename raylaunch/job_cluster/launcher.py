@@ -5,10 +5,17 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+import subprocess
+import time
+from collections import deque
 from collections.abc import Callable, Iterator
 
+from raylaunch.errors import ConfigError
+from raylaunch.job_cluster import slurm
 from raylaunch.job_cluster.job import Job
-from raylaunch.job_cluster.waiting import StoppedBeforeStart, record_signals
+from raylaunch.job_cluster.waiting import POLL_INTERVAL, StoppedBeforeStart, record_signals
+
+SCANCEL_TIMEOUT = 5.0
 
 
 def take_part(job: Job, log: Callable[[str], None]) -> int:
@@ -29,6 +36,28 @@ def take_part(job: Job, log: Callable[[str], None]) -> int:
         except StoppedBeforeStart as stop:
             log(str(stop))
             return stop.exit_code
+        except (ConfigError, ConnectionError):
+            _interrupt_waiting_launchers(job, signals)
+            raise
+
+
+def _interrupt_waiting_launchers(job: Job, signals: deque[int]) -> None:
+    """If Slurm's step can't run without this launcher, interrupt the other launchers, which would wait for minutes."""
+    step = slurm.current_step(os.environ)
+    if step is None or job.endpoint is None or step.tasks == 1:
+        return
+    is_whole_step = step.tasks <= (job.max_nodes or step.tasks)  # A larger step may contain other jobs too.
+    is_needed = job.may_lead or job.min_nodes == step.tasks
+    if not is_whole_step or not is_needed:
+        return
+
+    # SIGTERM would look like a preemption, after which a job script may requeue the job.
+    with contextlib.suppress(OSError, subprocess.SubprocessError):
+        subprocess.run(["scancel", "--signal=INT", step.name], timeout=SCANCEL_TIMEOUT, check=True)
+        # This launcher receives the signal too, and must still have its handler then.
+        deadline = time.monotonic() + SCANCEL_TIMEOUT
+        while not signals and time.monotonic() < deadline:
+            time.sleep(POLL_INTERVAL)
 
 
 @contextlib.contextmanager

@@ -29,8 +29,6 @@ class Step:
     endpoint: Endpoint
     nodes: int
     tasks: int
-    #: The index of this launcher among the tasks.
-    task: int
 
 
 @dataclass(frozen=True)
@@ -62,7 +60,6 @@ def current_step(environ: Mapping[str, str]) -> Step | None:
         endpoint=Endpoint(host=_first_node(node_list), port=port),
         nodes=_number(environ, "SLURM_STEP_NUM_NODES") or 1,
         tasks=tasks,
-        task=_number(environ, "SLURM_PROCID") or 0,
     )
 
 

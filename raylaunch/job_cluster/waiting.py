@@ -25,7 +25,10 @@ class StoppedBeforeStart(Exception):  # noqa: N818 - a stop isn't an error
     """A stop signal has arrived before the job's program has started."""
 
     def __init__(self, signal_number: int) -> None:
-        super().__init__(f"{signal.Signals(signal_number).name} before the job had started")
+        super().__init__(
+            f"{signal.Signals(signal_number).name} before the job had started. If you didn't send the signal, look"
+            " for an error in the output of the other launchers"
+        )
         self.exit_code = 128 + signal_number
 
 

@@ -7,12 +7,12 @@ import shutil
 import sys
 from collections.abc import Sequence
 
-from raylaunch.core.system.paths import working_directory
 from raylaunch.errors import ConfigError, printable
 from raylaunch.job_cluster.launcher import take_part
 from raylaunch.torchrun.failure import exit_code
 from raylaunch.torchrun.job_plan import job_for_cluster
 from raylaunch.torchrun.parser import parse_cluster_command
+from raylaunch.torchrun.run_command import checked_working_directory
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -23,15 +23,14 @@ def main(arguments: Sequence[str]) -> int:
 
     args = parse_cluster_command(arguments)
     try:
-        cwd = working_directory()
-        if not cwd:
-            raise ConfigError("the working directory no longer exists: start the command in another one")
-        job = job_for_cluster(args, os.environ, cwd)
-        if shutil.which(job.command[0]) is None:
-            raise ConfigError(
-                f"there is no program {job.command[0]} that can be executed. For a script, name python too"
-            )
+        job = job_for_cluster(args, os.environ, checked_working_directory())
+        _check_program_exists(job.command[0])
         return take_part(job, log)
     except (ConfigError, ConnectionError) as error:
         log(f"error: {error}")
         return exit_code(error)
+
+
+def _check_program_exists(program: str) -> None:
+    if shutil.which(program) is None:
+        raise ConfigError(f"there is no program {program} that can be executed. For a script, use `python {program}`")

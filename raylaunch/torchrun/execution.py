@@ -162,7 +162,7 @@ def launch(
 
 
 def has_cluster(plan: Plan) -> bool:
-    """Return whether the user has named a Ray cluster for a plan, or has a cluster on this host that the plan can use."""
+    """Return whether the user has named a Ray cluster for a plan, or has a suitable cluster on this host."""
     address = plan.address or "auto"
     if address == "auto":
         address = os.environ.get("RAY_ADDRESS") or "auto"

@@ -66,7 +66,7 @@ def _run_and_report_errors(arguments: Sequence[str], prog: str, *, launch_style:
     try:
         _check_utf8(arguments)
         args = parse(arguments, prog=prog, launch_style=launch_style)
-        run_plan = plan(args, os.environ, _working_directory(), for_head=for_head)
+        run_plan = plan(args, os.environ, checked_working_directory(), for_head=for_head)
         if for_head or not has_cluster(run_plan):
             job = job_for_run(args, run_plan, os.environ, _driver_command(arguments, prog, launch_style))
             if job is not None and not for_head:
@@ -151,7 +151,8 @@ def _check_utf8(arguments: Sequence[str]) -> None:
             raise ConfigError(f"{argument!a}: must be UTF-8, because Ray records the command line") from None
 
 
-def _working_directory() -> str:
+def checked_working_directory() -> str:
+    """Return the working directory, or raise `ConfigError` if it has been deleted."""
     try:
         return os.getcwd()
     except FileNotFoundError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import uuid
@@ -52,6 +53,16 @@ class Hosts:
         for host in range(1, self._count + 1):
             address = [f"{self.address(host)}/64", "nodad"] if ":" in net else [f"{self.address(host)}/24"]
             self.run(host, ["ip", "address", "add", *address, "dev", "eth0"])
+
+    def add_default_route(self, host: int) -> None:
+        """Give a host a default route, by which Ray finds the host's address. The route leads to no name server."""
+        self.run(host, ["ip", "route", "add", "default", "dev", "eth0"])
+        self.run(host, ["mount", "--bind", "/dev/null", "/etc/resolv.conf"])
+
+    def ray_processes(self, host: int) -> list[str]:
+        """Return the command lines of the processes of Ray, raylaunch and Python on a host."""
+        lines = self.run(host, ["sh", "-c", r'for p in /proc/[0-9]*; do tr "\0" " " <$p/cmdline; echo; done 2>&-'])
+        return [line for line in lines.splitlines() if re.search(r"ray|python|\.py", line)]
 
     def start_ray(
         self, host: int, *options: str, cpus: int = 2, head: int = 1, user: Sequence[str] = (), **environment: str

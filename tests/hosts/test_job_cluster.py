@@ -1,0 +1,89 @@
+"""Launchers on plain machines form a cluster for their job. tests/slurm has the tests under Slurm."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+
+import counted_steps
+from counted_steps import Progress
+from harness import eventually
+from several_hosts import Hosts
+
+PROGRAM = counted_steps.__file__
+
+
+def start(hosts: Hosts, host: int, *arguments: str, **environment: str) -> subprocess.Popen[str]:
+    """Start a launcher, which writes its pid to /tmp/launcher. The hosts share a home directory."""
+    command = ["sh", "-c", 'echo $$ >/tmp/launcher; exec raylaunch "$@"', "sh", *arguments]
+    return hosts.start(host, command, **{"HOME": str(hosts.shared), **environment})
+
+
+def signal_launcher(hosts: Hosts, host: int, number: signal.Signals) -> None:
+    hosts.run(host, ["sh", "-c", f"kill -{number.value} $(cat /tmp/launcher)"])
+
+
+def finish(launcher: subprocess.Popen[str]) -> tuple[int, str]:
+    output, _ = launcher.communicate(timeout=120)
+    return launcher.returncode, output
+
+
+def wait_for_ranks_on(progress: Progress, head: subprocess.Popen[str], *names: str) -> None:
+    known_steps = len(progress.steps())
+
+    def has_steps() -> bool:
+        assert head.poll() is None, head.communicate()[0]
+        return sum(step.hosts == names for step in progress.steps()[known_steps:]) >= 3
+
+    eventually(has_steps, f"steps on {names}", 180)
+
+
+def test_nodes_come_and_go_in_any_order(hosts, tmp_path):
+    machines = hosts(3)
+    progress = Progress(tmp_path / "training")
+    line = ("run", "--nnodes=1:3", "--max-restarts=1", "--rdzv-endpoint=h2:29400", PROGRAM, str(progress.folder))
+
+    early = start(machines, 1, *line)
+    assert "waiting for the job's head" in early.stdout.readline()
+    head = start(machines, 2, *line)
+    wait_for_ranks_on(progress, head, "h2", "h1")
+
+    wrong_token = finish(start(machines, 3, *line, RAY_AUTH_TOKEN="wrong"))
+    assert wrong_token[0] == 2, wrong_token
+    assert "auth_token" in wrong_token[1]
+
+    late = start(machines, 3, *line)
+    wait_for_ranks_on(progress, head, "h2", "h1", "h3")
+
+    # SIGTERM drains a node, without a lost step.
+    signal_launcher(machines, 1, signal.SIGTERM)
+    wait_for_ranks_on(progress, head, "h2", "h3")
+    assert finish(early)[0] == 143
+    assert not machines.ray_processes(1)
+    assert not progress.has_repeated_steps()
+
+    # SIGKILL is the loss of a node.
+    signal_launcher(machines, 3, signal.SIGKILL)
+    finish(late)
+    eventually(lambda: not machines.ray_processes(3), "the end of the killed launcher's processes", 10)
+    wait_for_ranks_on(progress, head, "h2")
+
+    signal_launcher(machines, 2, signal.SIGKILL)
+    eventually(lambda: not machines.ray_processes(2), "the end of the killed head's processes", 10)
+
+
+def test_the_static_form_keeps_the_node_ranks_and_each_nodes_environment(hosts, tmp_path):
+    machines = hosts(3)
+    progress = Progress(tmp_path / "training")
+    variables = {"PET_NNODES": "3", "PET_MASTER_ADDR": machines.address(3), "PET_MASTER_PORT": "29500"}
+    launchers = [
+        start(machines, host, "run", f"--node-rank={rank}", PROGRAM, str(progress.folder), COLOR=color, **variables)
+        for host, rank, color in ((3, 0, "red"), (1, 2, "blue"), (2, 1, "green"))
+    ]
+    wait_for_ranks_on(progress, launchers[0], "h3", "h2", "h1")
+
+    (progress.folder / "fail").touch()
+    codes, outputs = zip(*map(finish, launchers), strict=True)
+    assert codes == (7, 7, 7), outputs
+    assert "rank 2 has the job None and the color blue" in outputs[0]
+    assert not any(machines.ray_processes(host) for host in (1, 2, 3))

@@ -1,0 +1,143 @@
+"""A launcher derives its job from its command line and from Slurm's variables, without starting anything."""
+
+from __future__ import annotations
+
+import shlex
+import socket
+
+import pytest
+
+from raylaunch.errors import ConfigError
+from raylaunch.job_cluster import auth_token, slurm
+from raylaunch.job_cluster.job import Endpoint
+from raylaunch.job_cluster.slurm import Allocation
+from raylaunch.torchrun.job_plan import job_for_cluster, job_for_run
+from raylaunch.torchrun.parser import parse, parse_cluster_command
+from raylaunch.torchrun.plan import plan
+
+#: An address that is reserved for documentation, so no host has it (RFC 5737).
+OTHER_HOST = "192.0.2.1"
+BATCH_SCRIPT = {"SLURM_JOB_ID": "41", "SLURMD_NODENAME": "gpu07", "SLURM_JOB_NUM_NODES": "4"}
+FIRST_TASK = {
+    **BATCH_SCRIPT,
+    "SLURM_STEP_ID": "0",
+    "SLURM_STEP_NODELIST": "gpu[07-09],big1",
+    "SLURM_STEP_NUM_NODES": "4",
+    "SLURM_STEP_NUM_TASKS": "4",
+}
+OTHER_TASK = {**FIRST_TASK, "SLURMD_NODENAME": "big1"}
+
+
+def run_job(options, environ=None):
+    args = parse([*shlex.split(options), "train.py"])
+    return job_for_run(args, plan(args, environ or {}, "/"), environ or {}, driver=["driver"])
+
+
+def cluster_job(options, environ=None):
+    return job_for_cluster(parse_cluster_command([*shlex.split(options), "--", "python", "a.py"]), environ or {}, "/")
+
+
+@pytest.mark.parametrize(
+    ("options", "endpoint", "may_lead"),
+    [
+        ("--nnodes=1:2 --rdzv-endpoint=localhost", "localhost:29400", True),
+        (f"--nnodes=2 --rdzv-endpoint={socket.gethostname()}:1234", f"{socket.gethostname()}:1234", True),
+        (f"--nnodes=2 --rdzv-endpoint={OTHER_HOST}:1234", f"{OTHER_HOST}:1234", False),
+        (f"--nnodes=2 --rdzv-endpoint={OTHER_HOST} --rdzv-conf=is_host=1", f"{OTHER_HOST}:29400", True),
+        ("--nnodes=2 --rdzv-endpoint=[2001:db8::1]:1234", "[2001:db8::1]:1234", False),
+        (f"--nnodes=2 --master-addr={OTHER_HOST} --node-rank=0", f"{OTHER_HOST}:29500", True),
+        ("--nnodes=2 --node-rank=1 --master-port=1234", "127.0.0.1:1234", False),
+        # Job scripts often pass the same node rank to all nodes by mistake.
+        (f"--nnodes=2 --rdzv-backend=c10d --rdzv-endpoint={OTHER_HOST} --node-rank=0", f"{OTHER_HOST}:29400", False),
+        (f"--nnodes=1:2 --master-addr={OTHER_HOST} --node-rank=0", f"{OTHER_HOST}:29500", False),
+    ],
+)
+def test_the_endpoint_and_the_head(options, endpoint, may_lead):
+    job = run_job(options)
+    assert (str(job.endpoint), job.may_lead) == (endpoint, may_lead)
+
+
+@pytest.mark.parametrize(
+    "options", ["", "--nnodes=2", "--rdzv-endpoint=localhost", "--nnodes=1:2 --rdzv-endpoint=localhost:0"]
+)
+def test_a_launcher_without_peers_forms_no_cluster_outside_slurm(options):
+    assert run_job(options) is None
+
+
+@pytest.mark.parametrize("options", ["--nnodes=1:4", "--nnodes=4", "--num-workers=8"])
+def test_the_tasks_of_a_step_meet_on_its_first_node(options):
+    first = run_job(options, FIRST_TASK)
+    other = run_job(options, OTHER_TASK)
+    assert first.endpoint == other.endpoint
+    assert first.endpoint.host == "gpu07"
+    assert (first.may_lead, other.may_lead) == (True, False)
+
+
+def test_neighbouring_jobs_and_steps_have_different_ports():
+    steps = [
+        {**FIRST_TASK, "SLURM_JOB_ID": str(job), "SLURM_STEP_ID": str(step)} for job in range(500) for step in (0, 1)
+    ]
+    assert len({slurm.current_step(environ).endpoint.port for environ in steps}) == len(steps)
+
+
+@pytest.mark.parametrize("options", ["--standalone --nproc-per-node=8", "--nproc-per-node=8"])
+def test_a_single_slurm_node_has_a_cluster_of_its_own_with_room_for_its_workers(options):
+    job = run_job(options, OTHER_TASK)
+    assert (job.endpoint, job.may_lead, job.min_cpus) == (None, True, 8)
+
+
+def test_cluster_waits_for_all_tasks_unless_it_has_a_minimum():
+    assert cluster_job("", FIRST_TASK).min_nodes == 4
+    assert cluster_job("--nnodes=2:4", FIRST_TASK).min_nodes == 2
+
+
+@pytest.mark.parametrize(
+    ("make_job", "options", "environ", "advice"),
+    [
+        (run_job, "--nnodes=5", FIRST_TASK, "Request more nodes"),
+        (run_job, "--nnodes=2 --rdzv-endpoint=h1:99999", {}, "HOST:PORT"),
+        (cluster_job, "", BATCH_SCRIPT, "with srun"),
+        (cluster_job, "--nnodes=2", {}, "--rdzv-endpoint"),
+        (cluster_job, "", {**FIRST_TASK, "SLURM_STEP_NUM_TASKS": "32"}, "--ntasks-per-node=1"),
+    ],
+)
+def test_a_job_that_cannot_work_is_refused(make_job, options, environ, advice):
+    with pytest.raises(ConfigError, match=advice):
+        make_job(options, environ)
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        ({"SLURM_CPUS_ON_NODE": "4", "SLURM_MEM_PER_CPU": "1"}, Allocation(cpus=4, gpus=0, memory_bytes=4 << 20)),
+        ({"SLURM_CPUS_ON_NODE": "4", "SLURM_CPUS_PER_TASK": "2", "SLURM_MEM_PER_NODE": "0"}, Allocation(2, 0, None)),
+        (
+            {"SLURM_GPUS_ON_NODE": "2", "CUDA_VISIBLE_DEVICES": "2,3", "SLURM_MEM_PER_GPU": "1"},
+            Allocation(None, 2, 2 << 20),
+        ),
+        ({"SLURM_GPUS_ON_NODE": "2", "CUDA_VISIBLE_DEVICES": "3"}, Allocation(gpus=1)),
+        ({"CUDA_VISIBLE_DEVICES": "0,1"}, Allocation()),
+    ],
+)
+def test_the_allocation(variables, expected):
+    assert slurm.allocation({**BATCH_SCRIPT, **variables}) == expected
+
+
+def test_a_loopback_name_is_not_the_nodes_address():
+    assert Endpoint("localhost", 1).local_network_address() is None
+
+
+def test_the_token_is_private_and_is_never_replaced(tmp_path, monkeypatch):
+    monkeypatch.delenv("RAY_AUTH_TOKEN", raising=False)
+    monkeypatch.delenv("RAY_AUTH_TOKEN_PATH", raising=False)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr(auth_token, "FILE_TIMEOUT", 0.0)
+    with pytest.raises(ConfigError, match="RAY_AUTH_TOKEN"):
+        auth_token.require_token()
+
+    auth_token.provide_token(has_followers=True)
+    path = tmp_path / ".ray/auth_token"
+    token = path.read_text()
+    path.chmod(0o644)
+    auth_token.provide_token(has_followers=True)
+    assert (path.read_text(), path.stat().st_mode & 0o777) == (token, 0o600)

@@ -1,0 +1,152 @@
+"""Jobs on a real Slurm. `make test-slurm` runs these tests, which need root and Debian's packages of Slurm."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+from pathlib import Path
+
+import counted_steps
+import pytest
+from counted_steps import Progress
+from harness import eventually
+from real_slurm import FREEZER, NODES, Job, Slurm
+from several_hosts import AS_NOBODY
+
+pytestmark = pytest.mark.hosts
+
+PROGRAM = counted_steps.__file__
+EXAMPLE = Path(__file__).parents[2] / "examples" / "slurm.sh"
+
+
+@pytest.fixture
+def slurm(request, tmp_path):
+    """Start Slurm with the process tracker that the test's parameter names, by default `linuxproc`."""
+    tracker = getattr(request, "param", "linuxproc")
+    if os.geteuid():
+        pytest.skip("network namespaces need root")
+    if tracker == "cgroup" and not os.access(FREEZER, os.W_OK):
+        pytest.skip("proctrack/cgroup needs the freezer of cgroups v1 here")
+    slurm = Slurm(tmp_path, tracker)
+    try:
+        slurm.start()
+        yield slurm
+    finally:
+        slurm.stop()
+
+
+def wait_for_more_steps(job: Job, progress: Progress) -> None:
+    target = progress.last_step() + 3
+    job.wait_for(lambda: progress.last_step() >= target, f"step {target}")
+
+
+def assert_nodes_are_clean(slurm: Slurm) -> None:
+    for node in NODES:
+        eventually(lambda node=node: not slurm.hosts.ray_processes(node), f"the end of all processes on h{node}", 10)
+
+
+@pytest.mark.parametrize("slurm", ["cgroup", "linuxproc"], indirect=True)
+def test_the_example_loses_no_step_however_slurm_ends_it(slurm):
+    progress = Progress(slurm.folder / "training")
+    script = re.sub(r"examples/on_a_cluster\.py --.*", f"{PROGRAM} {progress.folder} 2 2", EXAMPLE.read_text())
+    job = slurm.submit(script)
+
+    def assert_is_requeued_with_current_step(restarts: int) -> None:
+        def is_pending_again() -> bool:
+            return job.field("Restarts") == str(restarts) and job.field("JobState") == "PENDING"
+
+        job.wait_for(is_pending_again, "the requeue")
+        assert progress.saved_step() == progress.last_step(), job.output()
+        assert_nodes_are_clean(slurm)
+
+    # `--signal=USR1@120` sends this signal. The training saves, and continues.
+    wait_for_more_steps(job, progress)
+    step_before_signal = progress.last_step()
+    slurm.run("scancel", "--signal=USR1", job.id)
+    job.wait_for(lambda: progress.saved_step() >= step_before_signal, "the checkpoint after SIGUSR1")
+    wait_for_more_steps(job, progress)
+
+    # The example's `--signal=TERM@120` sends this signal, and the job requeues itself.
+    slurm.run("scancel", "--signal=TERM", job.id)
+    assert_is_requeued_with_current_step(restarts=1)
+
+    # A preemption ends the job as `scontrol requeue` does.
+    wait_for_more_steps(job, progress)
+    urgent_job = slurm.submit("#!/bin/sh\n", "--partition=urgent", "--cpus-per-task=8")
+    assert_is_requeued_with_current_step(restarts=2)
+    assert urgent_job.wait_for_end()[0] == "COMPLETED"
+
+    wait_for_more_steps(job, progress)
+    slurm.run("scancel", job.id)
+    assert job.wait_for_end()[0] == "CANCELLED"
+    assert progress.saved_step() == progress.last_step(), job.output()
+    assert not progress.has_repeated_steps()
+    assert_nodes_are_clean(slurm)
+
+
+TORCHRUN_LINE = """#!/bin/bash
+export TMPDIR={tmpdir}
+srun raylaunch run --nnodes=1:2 --nproc-per-node=1 --rdzv-id=sweep --rdzv-backend=c10d --rdzv-endpoint=h1:29400 {program}
+"""
+SHOWS_RESOURCES = """#!/bin/bash
+srun --label bash -c 'raylaunch cluster -- python -c "$0"; echo "launcher exits with $?"; exit 3' '
+import json, sys, ray
+ray.init()
+print("resources:", json.dumps(ray.cluster_resources()))
+sys.exit(3)'
+"""
+
+
+def test_torchruns_line_trains_once_beside_another_job(slurm):
+    progress = Progress(slurm.folder / "training")
+    long_tmpdir = slurm.folder / ("long" * 20)
+    long_tmpdir.mkdir()
+    job = slurm.submit(TORCHRUN_LINE.format(tmpdir=long_tmpdir, program=f"{PROGRAM} {progress.folder}"))
+    wait_for_more_steps(job, progress)
+
+    # A second job on the same nodes has its own cluster, with only the resources of its allocation.
+    neighbour = slurm.submit(SHOWS_RESOURCES, "--cpus-per-task=3", "--mem=2000")
+    # A third job names the endpoint of the first job.
+    intruder = slurm.submit(TORCHRUN_LINE.format(tmpdir="/tmp", program=f"{PROGRAM} {slurm.folder}/other"))
+    assert intruder.wait_for_end()[0] == "FAILED"
+    assert "--rdzv-endpoint" in intruder.output()
+    assert neighbour.wait_for_end() == ("FAILED", "3:0")
+    assert neighbour.output().count("launcher exits with 3") == 2, neighbour.output()
+    resources = json.loads(re.findall(r"resources: (.*)", neighbour.output())[0])
+    assert resources["CPU"] == 6
+    assert resources["memory"] + resources["object_store_memory"] == pytest.approx(2 * 2000 * 2**20, rel=0.01)
+
+    # Another user can neither connect nor read the token.
+    connect = "import ray; ray._raylet.GcsClient(address='h1:29400').internal_kv_keys(b'', timeout=10)"
+    stranger = slurm.hosts.start(2, [*AS_NOBODY, sys.executable, "-c", connect], HOME="/nonexistent")
+    assert "AuthenticationError" in stranger.communicate(timeout=120)[0]
+    assert (slurm.folder / ".ray/auth_token").stat().st_mode & 0o077 == 0
+
+    assert f"rank 1 has the job {job.id}" in slurm.run("raylaunch", "logs", "--rank=1", host=1)
+    slurm.run("raylaunch", "stop", "sweep", host=1)
+    assert job.wait_for_end() == ("FAILED", "130:0")
+    assert {step.hosts for step in progress.steps()} == {("h1", "h2")}
+    assert progress.saved_step() == progress.last_step()
+    assert_nodes_are_clean(slurm)
+
+    status = json.loads(slurm.run("raylaunch", "status", "sweep", "--json", host=1))
+    assert status["state"] == "stopped"
+    # The login node can't see the first node's /tmp.
+    slurm.run("raylaunch", "replay", "sweep")
+
+
+def test_a_job_fails_quickly_if_ray_cannot_start(slurm):
+    for broken_host in ("h1", "h2"):
+        # `ray start` imports the class that this variable names.
+        job = slurm.submit(
+            "#!/bin/bash\n"
+            f"srun bash -c '[[ $SLURMD_NODENAME == {broken_host} ]] && export RAY_START_HOOK=no_such.module;"
+            " exec raylaunch cluster -- true'\n"
+        )
+        assert job.wait_for_end()[0] == "FAILED"
+        assert f"Ray has failed to start on {broken_host}" in job.output()
+        assert "no_such" in job.output()
+        assert job.field("RunTime") < "00:02:00", "the other launcher has waited for its timeout"
+    assert_nodes_are_clean(slurm)
