@@ -88,7 +88,7 @@ def test_the_example_loses_no_step_however_slurm_ends_it(slurm):
 
 TORCHRUN_LINE = """#!/bin/bash
 export TMPDIR={tmpdir}
-srun raylaunch run --nnodes=1:2 --nproc-per-node=1 --rdzv-id=sweep --rdzv-backend=c10d --rdzv-endpoint=h1:29400 {program}
+srun raylaunch run --nnodes=1:2 --rdzv-id=sweep --rdzv-backend=c10d --rdzv-endpoint=h1:29400 {program}
 """
 SHOWS_RESOURCES = """#!/bin/bash
 srun --label bash -c 'raylaunch cluster -- python -c "$0"; echo "launcher exits with $?"; exit 3' '
