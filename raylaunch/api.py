@@ -77,6 +77,7 @@ def run(
     backend: str | None = "auto",
     no_progress: int | None = 5,
     grow: bool = True,
+    spot: str | None = None,
     spares: int | str = "auto",
     preload: Sequence[str] = ("torch",),
     timeouts: Timeouts | None = None,
@@ -143,6 +144,8 @@ def run(
             largest size that fits the cluster, and grows only when a larger size fits. With this option you can omit
             `num_workers`. If you pass both, every size must lie within the bounds of `num_workers`.
         grow: Whether to re-form a running process group with more ranks when resources become available.
+        spot: The cloud whose preemption notices to watch: "aws", "gcp" or "azure". When a node receives a notice,
+            raylaunch drains that node, so that the ranks can save and move to other nodes.
         no_retry: Exception types that fail the run immediately, without a restart.
         no_progress: The run fails when this many consecutive generations have failed without passing the highest step
             so far. This stops a crash loop when `max_restarts` is large or unlimited. The check applies only to
@@ -203,6 +206,7 @@ def run(
         backend=backend,
         no_progress=no_progress,
         grow=grow,
+        spot=spot,
         spares=spares,
         preload=preload,
         timeouts=timeouts,
@@ -260,6 +264,7 @@ class Launcher:
         backend: str | None = "auto",
         no_progress: int | None = 5,
         grow: bool = True,
+        spot: str | None = None,
         spares: int | str = "auto",
         preload: Sequence[str] = ("torch",),
         timeouts: Timeouts | None = None,
@@ -290,6 +295,7 @@ class Launcher:
             no_progress: The number of consecutive failed generations without progress after which a run fails.
             grow: Whether a running process group may grow. Between runs, the launcher reserves newly available
                 resources even if this is false.
+            spot: The cloud whose preemption notices to watch: "aws", "gcp" or "azure".
             spares: The number of spare workers on each node.
             preload: The modules that each worker imports in advance.
             timeouts: The timeouts of each run.
@@ -319,6 +325,7 @@ class Launcher:
             backend=backend,
             no_progress=no_progress,
             grow=grow,
+            spot=spot,
             spares=spares,
             preload=preload,
             timeouts=timeouts,

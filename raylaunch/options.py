@@ -46,6 +46,8 @@ MAX_LISTED_SIZES = 4096
 AUTO_SPARES = -1
 PLACEMENT_STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 BACKENDS = ("gloo", "nccl", "mpi", "ucc", "xccl")
+#: The clouds whose preemption notices `plugins/spot/` can read.
+SPOT_CLOUDS = ("aws", "gcp", "azure")
 #: The syntax of a run id.
 RUN_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
@@ -455,6 +457,7 @@ class SharedOptions:
     backend: str | None = option(default="auto", check=_optional(_check_backend))
     no_progress: int | None = option(default=5, check=_optional(_integer_at_least(1, "None")))
     grow: bool = option(default=True, check=_check_boolean)
+    spot: str | None = option(default=None, check=_optional(_one_of(*SPOT_CLOUDS)))
     spares: int | str = option(
         default="auto",
         check=_must(

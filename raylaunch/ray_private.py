@@ -1,7 +1,7 @@
 """Wrappers for the private Ray APIs that raylaunch uses because there is no public equivalent.
 
-The driver, the command-line tools and `raylaunch.testing` call these functions. No other module may import Ray's
-private modules.
+The driver, the agents, the command-line tools and `raylaunch.testing` call these functions. No other module may import
+Ray's private modules.
 
 A new release of Ray may break any of these APIs. The affected wrapper then logs one warning and returns a fallback
 value, so that the run continues without that feature. A few functions patch Ray, for the reasons given in ADR 22. The
@@ -81,6 +81,26 @@ def _optional_feature(
 def draining_nodes() -> dict[str, int]:
     """Return the deadline of each draining node in milliseconds since the epoch, or 0 if the deadline is unknown."""
     return dict(ray._private.state.state.get_draining_nodes())
+
+
+def drain_node(address: str, node: str, seconds: float) -> None:
+    """Tell the cluster at `address` that a node will be preempted after the given number of seconds.
+
+    The undocumented `ray drain-node` subcommand does the same. This function has no fallback, so the caller must handle
+    any exception, including those from a change of Ray's private API.
+
+    Raises:
+        RuntimeError: Ray rejected the request.
+    """
+    from ray._raylet import GcsClient  # type: ignore[attr-defined]
+    from ray.core.generated import autoscaler_pb2
+
+    reason = autoscaler_pb2.DrainNodeReason.Value("DRAIN_NODE_REASON_PREEMPTION")
+    deadline = int((time.time() + seconds) * 1000)
+    message = "raylaunch has announced a preemption"
+    accepted, rejection_reason = GcsClient(address=address).drain_node(node, reason, message, deadline)
+    if not accepted:
+        raise RuntimeError(f"Ray refuses to drain node {node}: {rejection_reason}")
 
 
 @_optional_feature("read the free resources of each node", fallback=dict)
@@ -414,24 +434,6 @@ def hidden_workers() -> deque[tuple[str, int]]:
 
 
 # -- for raylaunch.testing -------------------------------------------------------------------------------------------
-
-
-def drain_node(address: str, node: str, seconds: float) -> None:
-    """Tell the cluster at `address` that a node will be preempted after the given number of seconds.
-
-    The undocumented `ray drain-node` subcommand does the same.
-
-    Raises:
-        RuntimeError: Ray rejected the request.
-    """
-    from ray._raylet import GcsClient  # type: ignore[attr-defined]
-    from ray.core.generated import autoscaler_pb2
-
-    reason = autoscaler_pb2.DrainNodeReason.Value("DRAIN_NODE_REASON_PREEMPTION")
-    deadline = int((time.time() + seconds) * 1000)
-    accepted, rejection_reason = GcsClient(address=address).drain_node(node, reason, "test", deadline)
-    if not accepted:
-        raise RuntimeError(f"Ray refuses to drain node {node}: {rejection_reason}")
 
 
 def raylets_of(node: Any) -> list[subprocess.Popen[bytes]]:

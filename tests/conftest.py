@@ -26,6 +26,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # their timeouts. All clusters that the tests start inherit this variable.
 os.environ.setdefault("RAY_worker_niceness", "0")
 
+# No test may contact a real cloud's metadata service. Nothing listens on this port.
+os.environ["RAYLAUNCH_METADATA_ADDRESS"] = "127.0.0.1:1"
+
 #: The clusters, in the order in which the tests on them run.
 CLUSTERS = ("one_node", "two_nodes", "changing_nodes", "gpu_node")
 STORIES = Path(__file__).with_name("stories")

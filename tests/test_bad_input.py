@@ -77,6 +77,7 @@ def refused(train_fn=trains, **arguments) -> str:
         # where
         ({"placement_strategy": "pack"}, "placement_strategy='pack': ... PACK, SPREAD, STRICT_PACK"),
         ({"label_selector": {"zone": 3}}, "label_selector={'zone': 3}: ... map"),
+        ({"spot": True}, "spot=True: ... aws, gcp, azure"),
         ({"topology_label": {"rack": "1"}}, "topology_label={'rack': '1'}: ... name of a node label"),
         ({"exclude_nodes": "gpu-12"}, "exclude_nodes='gpu-12': ... list"),
         ({"exclude_nodes": ["gpu-12", ""]}, "exclude_nodes=['gpu-12', '']: ... list"),

@@ -25,6 +25,7 @@ PLUGINS: tuple[str, ...] = (
     "reports",
     "scripts",
     "snapshots",
+    "spot",
     "starvation",
     "status",
 )

@@ -371,6 +371,12 @@ RAY = (
         repeatable=True,
     ),
     Option(
+        ("--spot",),
+        help="watch this cloud's preemption notices, and drain a node when it receives a notice",
+        choices=("aws", "gcp", "azure"),
+        passed_on=True,
+    ),
+    Option(
         ("--no-progress",),
         help="give up with exit code 94 when N consecutive generations have failed without passing the highest step"
         " so far (default: 5). 0 disables this check",

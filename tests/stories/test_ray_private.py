@@ -63,6 +63,8 @@ node = ray.get_runtime_context().get_node_id()
 ray.get(ray.util.placement_group([{"CPU": 1}]).ready())  # An idle node would end as soon as it is drained.
 assert ray_private.draining_nodes() == {}
 ray_private.drain_node(context.address_info["gcs_address"], node, 60.0)
+# The plugin `spot` may drain a node twice, and with a deadline that has passed.
+ray_private.drain_node(context.address_info["gcs_address"], node, -1.0)
 while list(ray_private.draining_nodes()) != [node]:
     time.sleep(0.05)
 

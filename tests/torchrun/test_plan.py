@@ -226,13 +226,14 @@ def test_ray_options_are_read(tmp_path):
     asked = planned(
         "--address 10.0.0.1:6379 --label-selector zone=a,gpu=h100 --spares 2 --preload torch,transformers"
         f" --runtime-env {tmp_path / 'env.yaml'} --rdzv-id job-7 --max-restarts 3 --virtual-local-rank --env PATH,HOME"
-        " --topology-label rack train.py",
+        " --topology-label rack --spot gcp train.py",
         PATH="/bin",
         HOME="/home/me",
     )
     assert asked.address == "10.0.0.1:6379"
     assert asked.options.label_selector == {"zone": "a", "gpu": "h100"}
     assert asked.options.topology_label == "rack"
+    assert asked.options.spot == "gcp"
     assert asked.options.spares == 2
     assert asked.options.preload == ("torch", "transformers")
     assert asked.options.runtime_env == {"env_vars": {"A": "1"}}

@@ -1,0 +1,58 @@
+"""The `spot` option on a real cluster, where each machine has its own stand-in for the metadata service."""
+
+from __future__ import annotations
+
+from metadata_server import MetadataServer
+from steps import step_and_save_until, steps_made, wait_for_steps
+
+from raylaunch import Timeouts, ray_private
+from raylaunch.plugins.spot.metadata import ADDRESS_VARIABLE
+from raylaunch.plugins.spot.watcher import FAILURES_BEFORE_WARNING
+
+
+def test_a_preemption_notice_costs_no_step(changing_nodes, start, tmp_path, monkeypatch, caplog):
+    """A node joins and is preempted. Then the driver's node, which has no agent, is preempted.
+
+    The first node with a rank can't reach any service, because it has the address that `conftest.py` sets.
+    """
+    drivers_node = changing_nodes.nodes[0]
+    checkpoint = tmp_path / "checkpoint"
+    enough = tmp_path / "enough"
+    with MetadataServer("aws") as drivers_service, MetadataServer("aws") as spot_service:
+        monkeypatch.setenv(ADDRESS_VARIABLE, drivers_service.address)
+        run = start(
+            step_and_save_until,
+            args=(enough,),
+            spot="aws",
+            num_workers=(1, 2),
+            resources_per_worker={"CPU": 2},
+            exclude_nodes=[drivers_node.node_id],
+            max_restarts=0,
+            isolation="process",
+            timeouts=Timeouts(min_generation_age=0),
+        )
+        wait_for_steps(run, tmp_path, ranks=1)
+        run.wait_until(lambda: "metadata service" in caplog.text, "the agent's warning")
+        drivers_service.is_available = False
+        enough_failures = drivers_service.requests + FAILURES_BEFORE_WARNING + 1
+
+        monkeypatch.setenv(ADDRESS_VARIABLE, spot_service.address)
+        spot_node = changing_nodes.add_node()
+        wait_for_steps(run, tmp_path, ranks=2)
+        spot_service.preempt(600)
+        wait_for_steps(run, tmp_path, ranks=1)
+        assert spot_node.node_id not in {member.node for member in run.running().members.values()}
+
+        run.wait_until(lambda: drivers_service.requests > enough_failures, "the driver's polls fail too")
+        saved = checkpoint.read_text()
+        drivers_service.preempt(600)
+        drivers_service.is_available = True
+        run.wait_until(lambda: checkpoint.read_text() not in ("", saved), "a checkpoint for the driver's node")
+        deadline_ms = ray_private.draining_nodes()[drivers_node.node_id]
+        assert abs(deadline_ms / 1000 - drivers_service.deadline) < 5
+        enough.touch()
+        result = run.result()
+
+    assert result.restarts == 0
+    assert steps_made(tmp_path) == list(range(1, result[0] + 1))
+    assert caplog.text.count("metadata service") == 1
