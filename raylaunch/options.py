@@ -116,8 +116,8 @@ class Timeouts:
     process_group: float = 300.0
     #: How long to wait for additional workers once the minimum number is ready. torchrun waits 30 s.
     last_call: float = 1.0
-    #: The grace period between SIGTERM and SIGKILL. For comparison, torchrun allows 30 s, and `ray job stop` allows the
-    #: driver 3 s.
+    #: The grace period between SIGTERM and SIGKILL. For comparison, torchrun allows 30 s. In a Ray job, a stop waits
+    #: for RAY_JOB_STOP_WAIT_TIME_S if that is longer, and `ray job stop` never waits longer than that variable.
     stop: float = 10.0
     #: A worker exits if it can't reach the coordinator for this long. The default is well above the 1.7 s that Ray
     #: needs to restart the coordinator.
@@ -494,6 +494,8 @@ class RunSpec(SharedOptions):
     borrowed: tuple[int, ...] = ()
     #: The names of the plugins that each process of the run loads.
     plugins: tuple[str, ...] = ()
+    #: The time from the signal of `ray job stop` until Ray kills the driver, or None outside a Ray job.
+    job_stop_seconds: int | None = None
 
     # The following options are declared again, because their resolved values have narrower types.
     num_workers: tuple[int, int] = field()
@@ -509,6 +511,11 @@ class RunSpec(SharedOptions):
         """The world sizes that are allowed."""
         min_workers, max_workers = self.num_workers
         return Bounds(min_workers, max_workers, unit=self.workers_per_node or 1, listed=self.world_sizes or ())
+
+    @property
+    def stop_seconds(self) -> float:
+        """How long a stop waits for the ranks. In a Ray job, raylaunch never kills the ranks sooner than Ray would."""
+        return max(self.timeouts.stop, self.job_stop_seconds or 0)
 
     def limited_to(self, units: int) -> RunSpec:
         """Return a copy whose world sizes all fit into `units` bundles. The smallest world size must fit."""

@@ -25,6 +25,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, ParamSpec, TypeVar
 
+import psutil
 import ray
 
 logger = logging.getLogger("raylaunch")
@@ -141,6 +142,24 @@ def in_worker() -> bool:
     The public `get_task_id()` could answer this too, but it logs a warning when it is called in a driver.
     """
     return bool(ray.get_runtime_context().worker.mode == ray.WORKER_MODE)
+
+
+def job_stop_seconds() -> int | None:
+    """Return how long `ray job stop` waits before it kills this process, or None if the process isn't in a Ray job.
+
+    In Ray 2.55 to 2.60, the job's supervisor reads the limit from its own environment. A value that the entry point
+    sets has no effect, so this process's environment may be misleading.
+    """
+    with contextlib.suppress(psutil.Error):
+        for ancestor in psutil.Process().parents():
+            if ancestor.name().startswith("ray::JobSupervisor"):
+                text = ancestor.environ().get("RAY_JOB_STOP_WAIT_TIME_S", "3")
+                try:
+                    return int(text)
+                except ValueError:
+                    logger.warning("RAY_JOB_STOP_WAIT_TIME_S=%s isn't an integer, so `ray job stop` won't wait", text)
+                    return 0
+    return None
 
 
 @_optional_feature("tell whether the driver has started the cluster", fallback=bool)

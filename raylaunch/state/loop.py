@@ -345,7 +345,7 @@ class TrainingLoop:
         self._outer_exception = sys.exc_info()[1]
         hook = torch_private.hidden_from_dynamo(self._current_step.after_optimizer_step)
         self._optimizer_hook = register_optimizer_step_post_hook(hook)
-        self._meter.begin(self.position.step, self._planned_steps)
+        self._meter.begin(self.position.step, self._planned_steps, has_storage=self._saver.has_storage)
 
     def _steps_per_epoch(self) -> int:
         if self._source is None:

@@ -524,7 +524,9 @@ class Saver:
         disabled_snapshot_store: SnapshotStore | None,
     ) -> None:
         """Write a checkpoint, and then free the snapshots of a disabled store. This runs in a background thread."""
+        started_at = time.monotonic()
         checkpoint_store.write(capture, chunks)
+        self._meter.record_checkpoint_duration(time.monotonic() - started_at)
         self._contents.saved_at = self._checkpoint_started_at
         self._meter.record_checkpoint(capture.step)
 

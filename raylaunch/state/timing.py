@@ -71,8 +71,8 @@ class CostMeter:
         #: How long saving has blocked training since the last step ended.
         self._blocked_seconds = 0.0
 
-    def begin(self, step: int, total: int | None) -> None:
-        """Record that a loop starts at `step`."""
+    def begin(self, step: int, total: int | None, *, has_storage: bool) -> None:
+        """Record that a loop starts at `step`, and whether the loop writes checkpoints."""
         # The page may still show the last snapshot and checkpoint of an earlier State in this process.
         self._page.snapshot = self._snapshot_step
         self._page.checkpoint = self._checkpoint_step
@@ -81,6 +81,7 @@ class CostMeter:
         self._blocked_seconds = 0.0
         if self._loop is not None and self._loop.is_rank_process:
             self._loop.loaded(step, total)
+            self._loop.stop_warning.has_storage = has_storage
 
     def record_snapshot(self, step: int) -> None:
         """Record the step of the last committed snapshot, or `NOT_SAVED`."""
@@ -91,6 +92,11 @@ class CostMeter:
         """Record the step of the last committed checkpoint, or `NOT_SAVED`."""
         self._checkpoint_step = step
         self._page.checkpoint = step
+
+    def record_checkpoint_duration(self, seconds: float) -> None:
+        """Record how long a checkpoint took to write. A stop must allow that much time."""
+        if self._loop is not None:
+            self._loop.stop_warning.checkpoint_seconds = seconds
 
     @contextlib.contextmanager
     def blocking(self) -> Iterator[None]:

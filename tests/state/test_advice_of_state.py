@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import time
 
 import pytest
 import torch
@@ -69,3 +70,34 @@ def test_ranks_with_different_folders_need_a_shared_one(cluster, tmp_path):
 
     assert "shared storage" in error_of(cluster.run("aa", in_its_own_folder, "run", agents=False))
     assert [cluster.run("aa", in_its_own_folder, "../run", agents=False) for _ in range(2)] == [[0, 0], [2, 2]]
+
+
+def test_a_slow_checkpoint_is_compared_with_the_time_of_a_stop(cluster, tmp_path):
+    def saves_slowly(path, limit, step_seconds):
+        os.environ["RAYLAUNCH_STOP_SECONDS"] = limit
+
+        def during(step, state):
+            time.sleep(step_seconds)
+            if step == 3:
+                state.save()
+
+        write = storage.CheckpointStore.write
+
+        def slow_write(*arguments):
+            time.sleep(1)
+            write(*arguments)
+
+        storage.CheckpointStore.write = slow_write
+        counts(path, 6, during=during)
+
+    def advised_limits():
+        return re.findall(r"timeouts.stop=(\d+)", " ".join(cluster.messages))
+
+    assert cluster.run("aa", saves_slowly, tmp_path / "warned", "1", 0) == [None, None]
+    (limit,) = advised_limits()
+    assert cluster.run("aa", saves_slowly, tmp_path / "advised", limit, 0) == [None, None]
+    assert not advised_limits()
+
+    # Without a path, a stop has nothing to save, however slow the steps are.
+    assert cluster.run("a", saves_slowly, None, "0.01", 0.02) == [None]
+    assert not advised_limits()

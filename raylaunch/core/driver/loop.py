@@ -199,12 +199,12 @@ class DriverLoop:
         if not is_scheduled:
             self._fail_remaining_runs()
 
-    def stop(self, run: RunHandle, reason: str, signal: int = SIGTERM) -> None:
+    def stop(self, run: RunHandle, reason: str, signal: int = SIGTERM, *, by_signal: bool = False) -> None:
         """Stop a run gracefully. A second call for the same run kills its workers.
 
         The ranks first receive a notice. Ranks that don't poll for notices receive `signal`.
         """
-        self._schedule(self._post_stop, run, reason, signal)
+        self._schedule(self._post_stop, run, reason, signal, by_signal)
 
     def announce_preemption(self) -> None:
         """Ask the ranks to save a checkpoint, because all nodes of the run are about to be preempted."""
@@ -247,14 +247,14 @@ class DriverLoop:
                 ray_start_seconds = connection.take_start_seconds()
                 self.post(events.RunRequested(spec=run.spec, ray_start_seconds=ray_start_seconds))
 
-    def _post_stop(self, run: RunHandle, reason: str, signal: int = SIGTERM) -> None:
+    def _post_stop(self, run: RunHandle, reason: str, signal: int = SIGTERM, by_signal: bool = False) -> None:
         if run is not self._current_run:
             return  # The run has already finished, and the request must not stop the next run.
 
         is_second_request = self._last_stopped_run is run
         self._executor.kill_immediately = is_second_request
         self._last_stopped_run = run
-        self.post(events.StopRequested(reason=reason, signal=signal))
+        self.post(events.StopRequested(reason=reason, signal=signal, by_signal=by_signal))
 
     def _post_preemption(self, reason: str) -> None:
         if self._current_run is not None:

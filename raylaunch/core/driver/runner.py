@@ -59,6 +59,7 @@ from raylaunch.core.driver.signals import (
     debounce_stop_signals,
     handle_preemption_signal,
     interrupt_deferred,
+    is_from_signal,
     signal_for_ranks,
 )
 from raylaunch.core.pickling.pickled_call import PickledCall
@@ -83,7 +84,7 @@ from raylaunch.version import versions
 
 logger = logging.getLogger("raylaunch")
 
-#: How long a stop may take in addition to `timeouts.stop`, in seconds.
+#: How long a stop may take in addition to `RunSpec.stop_seconds`, in seconds.
 STOP_SLACK_SECONDS = 20.0
 #: The environment variable that sets the number of generations whose log files each node keeps.
 LOG_GENERATIONS_VARIABLE = "RAYLAUNCH_LOG_GENERATIONS"
@@ -148,6 +149,7 @@ class Runner:
 
         self._has_working_dir = _has_working_dir(options)
         spec = replace(options.spec(name), versions=versions(), plugins=plugins)
+        spec = replace(spec, job_stop_seconds=ray_private.job_stop_seconds())
         placement.check_topology_label(spec)
         for node in placement.unknown_node_names(spec.exclude_nodes):
             logger.warning("exclude_nodes: no node is called %s; one that joins later will not be used", node)
@@ -252,15 +254,15 @@ class Runner:
                 raise
 
     def _stop(self, run: RunHandle, interrupt: BaseException) -> None:
-        """Stop a run, giving its ranks `timeouts.stop` seconds to exit. A second interrupt kills them immediately."""
+        """Stop a run, giving its ranks `RunSpec.stop_seconds` to exit. A second interrupt kills them immediately."""
         if run.future.cancel():  # The run was still in the queue.
             return
 
         reason = f"{type(interrupt).__name__} in the driver"
         try:
             _cancel_abort(interrupt)
-            self._loop.stop(run, reason, signal_for_ranks(interrupt))
-            ended = _wait_for_run(run, self._spec.timeouts.stop + STOP_SLACK_SECONDS)
+            self._loop.stop(run, reason, signal_for_ranks(interrupt), by_signal=is_from_signal(interrupt))
+            ended = _wait_for_run(run, self._spec.stop_seconds + STOP_SLACK_SECONDS)
         except (KeyboardInterrupt, SystemExit) as second:
             _cancel_abort(second)
             self._loop.stop(run, f"{reason}, once more")
@@ -280,7 +282,7 @@ class Runner:
         try:
             _cancel_abort(error)
             self._loop.release("the launcher was closed")
-            if not self._loop.wait(self._spec.timeouts.stop + STOP_SLACK_SECONDS):
+            if not self._loop.wait(self._spec.stop_seconds + STOP_SLACK_SECONDS):
                 logger.error("%s was not released in time; killing its workers", self._spec.run_id)
                 self._abandon()
         except (KeyboardInterrupt, SystemExit) as interrupt:

@@ -44,6 +44,11 @@ def with_forwarded_signal(interrupt: BaseException, number: int) -> BaseExceptio
     return interrupt
 
 
+def is_from_signal(interrupt: BaseException) -> bool:
+    """Return whether an exception is of a kind that the handlers of SIGINT and SIGTERM raise."""
+    return isinstance(interrupt, (KeyboardInterrupt, SystemExit)) or "forwarded_signal" in vars(interrupt)
+
+
 def signal_for_ranks(interrupt: BaseException) -> int:
     """Return the signal number that is attached to an exception, or SIGTERM if there is none."""
     return int(vars(interrupt).get("forwarded_signal", signal.SIGTERM))

@@ -131,6 +131,9 @@ class WorkerConfig:
         environ = self.process_env()
         environ["RAYLAUNCH_AGENT"] = self.directory
         environ["RAYLAUNCH_LEASE"] = str(self.spec.timeouts.lease)
+        environ["RAYLAUNCH_STOP_SECONDS"] = str(self.spec.timeouts.stop)
+        if self.spec.job_stop_seconds is not None:
+            environ["RAYLAUNCH_JOB_STOP_SECONDS"] = str(self.spec.job_stop_seconds)
         environ["RAYLAUNCH_WORLD_SIZES"] = encode_world_sizes(self.spec.bounds.sizes)
         if self.calls_function:
             environ.update(import_env(use_gpu=self.use_gpu))

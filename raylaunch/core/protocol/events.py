@@ -336,6 +336,8 @@ class StopRequested(Event):
     reason: str
     #: The signal for ranks that don't poll for notices. `raylaunch run` forwards the signal that it has received.
     signal: int = SIGTERM
+    #: Whether the driver has received a signal. In a Ray job, the sender is usually `ray job stop`.
+    by_signal: bool = False
 
 
 @dataclass(kw_only=True)

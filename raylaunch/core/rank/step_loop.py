@@ -33,10 +33,12 @@ import datetime as dt
 import multiprocessing
 import os
 import sys
+import time
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from raylaunch.core.protocol.control_page import ControlPage
+from raylaunch.core.rank.stop_warning import StopWarning
 
 #: Timeout of the all-reduce, in seconds. It is long because peers may be saving. A dead peer causes an error at once.
 AGREEMENT_TIMEOUT = 86_400.0
@@ -133,6 +135,7 @@ class StepLoop:
 
     def __init__(self, page: ControlPage) -> None:
         self.page = page
+        self.stop_warning = StopWarning()
         self._reducer = MaxReducer()
         self._last_handled_notice = 0
         #: The program's first report. It is kept until a second report allows `_refine_resumed_step` to use it.
@@ -226,6 +229,8 @@ class StepLoop:
             _check_same_step(result, world_size)
             if result.notice_code <= self._last_handled_notice:
                 self._reducer.start(cast_vote)
+                if rank == 0:
+                    self.stop_warning.before_step(time.monotonic(), world_size)
                 return True
 
             if save is not None:

@@ -54,8 +54,9 @@ class Story:
         self.cpus: int = spec.pop("cpus", 64)
         ray_start_seconds = spec.pop("ray_start_seconds", 0.0)
         versions, latest = spec.pop("versions", {}), spec.pop("latest", ())
+        job_stop_seconds = spec.pop("job_stop_seconds", None)
         self.spec = make_spec(num_workers=num_workers, timeouts=timeouts, **{"run_id": "story", **spec})
-        self.spec = replace(self.spec, versions=versions, latest=latest)
+        self.spec = replace(self.spec, versions=versions, latest=latest, job_stop_seconds=job_stop_seconds)
         self.runs = 0
         #: Whether the program asks for notices. The driver answers for one that doesn't.
         self.asks = False

@@ -229,6 +229,27 @@ def test_a_stop_that_interrupts_a_save_is_told():
 
 
 @pytest.mark.parametrize("asks", [True, False])
+@pytest.mark.parametrize(
+    ("job_limit", "by_signal", "announced", "killed_after"),
+    [(3, True, 3, 30), (3, False, 30, 30), (90, True, 90, 90), (90, False, 90, 90), (None, True, 30, 30)],
+)
+def test_a_stop_in_a_ray_job_announces_rays_limit_and_never_kills_sooner(
+    asks: bool, job_limit: int | None, by_signal: bool, announced: int, killed_after: int
+):
+    story = Story(2, timeouts={"stop": 30}, job_stop_seconds=job_limit)
+    story.asks = asks
+    story.run("a", "a")
+    story.send(e.StopRequested, "stop", by_signal=by_signal)
+    story.wait(killed_after - 1)
+    assert f" {announced} s " in story.logged()
+    assert [notice.seconds for notice in story.all(c.Notify)] == [announced]
+    assert [stop.seconds for stop in story.all(c.StopWorkers)] == ([] if asks else [killed_after])
+    assert story.phase is Phase.STOPPING
+    story.wait(2)
+    assert story.finish.outcome is Outcome.STOPPED
+
+
+@pytest.mark.parametrize("asks", [True, False])
 def test_a_save_that_fails_during_a_stop(asks: bool):
     """A program that gets SIGTERM may end as it likes."""
     story = Story(2)

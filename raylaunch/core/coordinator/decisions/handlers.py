@@ -84,18 +84,27 @@ def stop_requested(state: CoordinatorState, event: events.StopRequested) -> None
 
 def _begin_stopping(state: CoordinatorState, event: events.StopRequested) -> None:
     """Enter `Phase.STOPPING`, and ask the ranks to exit."""
-    timeout = state.spec.timeouts.stop
+    timeout = state.spec.stop_seconds
     if state.phase is Phase.FORMING:
         failures.collect_early_results(state)
     state.enter(Phase.STOPPING)
     state.run.stop(event.reason, deadline=state.now + timeout, signal=event.signal)
     if not state.keeps_groups:
         failures.kill_spares(state)
-    state.log(f"stopping: {event.reason}; the workers have {timeout:g} s to exit", Level.WARNING)
+
+    # Ray enforces the limit of `ray job stop` itself. A shorter deadline here would only harm a stop by `kill`.
+    seconds_left = timeout
+    condition = ""
+    if event.by_signal and state.spec.job_stop_seconds is not None:
+        seconds_left = state.spec.job_stop_seconds
+        condition = " after `ray job stop` (RAY_JOB_STOP_WAIT_TIME_S)"
+    state.log(f"stopping: {event.reason}; the workers have {seconds_left:g} s to exit{condition}", Level.WARNING)
 
     # Ranks that are already exiting must not receive a second SIGTERM while they save.
     if not state.generation.exiting:
-        graceful_exit.request_exit(state, f"the run is stopped: {event.reason}", signal_first=True, seconds=timeout)
+        reason = f"the run is stopped: {event.reason}"
+        state.generation.record_exit_request(reason, grace_seconds=timeout)
+        graceful_exit.send_notice(state, reason, then_exit=True, seconds=seconds_left)
 
 
 def release_requested(state: CoordinatorState, event: events.ReleaseRequested) -> None:

@@ -146,16 +146,18 @@ def settling(state: CoordinatorState) -> None:
 
 
 def stopping(state: CoordinatorState) -> None:
-    """Finish a stopped run when all ranks have exited, or when `timeouts.stop` has expired."""
+    """Finish a stopped run when all ranks have exited, or when `RunSpec.stop_seconds` have passed."""
     busy_workers = [worker for worker in state.members() if worker.state in BUSY_STATES]
     if busy_workers:
         if state.now < state.run.stop_deadline:
             state.output.wake_at(state.run.stop_deadline)
             return
         ranks = root_cause.format_ranks([worker.rank for worker in busy_workers if worker.rank is not None])
+        limit = f"timeouts.stop={state.spec.timeouts.stop:g} s (in `raylaunch run`: --shutdown-timeout)"
+        if state.spec.stop_seconds > state.spec.timeouts.stop:
+            limit = f"RAY_JOB_STOP_WAIT_TIME_S={state.spec.job_stop_seconds} s"
         state.log(
-            f"{ranks} did not exit within timeouts.stop={state.spec.timeouts.stop:g} s, and will be killed. If saving"
-            " takes longer, increase this timeout (in `raylaunch run`: --shutdown-timeout)",
+            f"{ranks} did not exit within {limit}, and will be killed. If saving takes longer, increase this timeout",
             Level.WARNING,
         )
     failures.finish_run(state, Outcome.STOPPED, f"run {state.spec.run_id} was stopped: {state.run.end_reason}")
