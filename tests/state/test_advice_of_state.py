@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import re
 import time
@@ -75,6 +76,7 @@ def test_ranks_with_different_folders_need_a_shared_one(cluster, tmp_path):
 def test_a_slow_checkpoint_is_compared_with_the_time_of_a_stop(cluster, tmp_path):
     def saves_slowly(path, limit, step_seconds):
         os.environ["RAYLAUNCH_STOP_SECONDS"] = limit
+        multiprocessing.parent_process = lambda: None  # Otherwise `between_steps` takes this fork for a loader.
 
         def during(step, state):
             time.sleep(step_seconds)
