@@ -41,8 +41,6 @@ def main() -> None:
         kwargs={"steps": options.steps, "path": options.checkpoints},
         num_workers=options.workers,
         workers_per_node=options.per_node,
-        # `ray job stop` kills this process after three seconds, so the ranks must stop sooner.
-        timeouts=raylaunch.Timeouts(stop=2),
     )
     accuracy = result[0]["accuracy"]
     print(f"{result.world_size} workers, {result.restarts} restarts, {accuracy:.1%} of the images recognised")

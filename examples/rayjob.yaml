@@ -3,7 +3,7 @@
 #     kubectl apply -f rayjob.yaml
 #
 # Requirements:
-# - KubeRay 1.6 or newer. If you remove authOptions, KubeRay 1.3 is sufficient.
+# - KubeRay 1.6 or newer. If you remove authOptions, KubeRay 1.4 is sufficient.
 # - An image with Ray, torch, raylaunch, and this directory's Python files in /app.
 #   docs/how-to/clusters.md has its Dockerfile.
 # - A PersistentVolumeClaim that all Pods can write to.
@@ -13,10 +13,15 @@ metadata:
   name: digits
 spec:
   entrypoint: python /app/on_a_cluster.py --workers 2:4 --checkpoints /shared/digits
-  # These variables apply to the driver and all workers. By default, `ray job stop` kills a job after three seconds.
+  # Deleting the RayJob stops the job and deletes its Pods at the same time. Three limits then apply, and each must be
+  # longer than the previous one:
+  # 1. RAY_JOB_STOP_WAIT_TIME_S, after which Ray kills the driver (3 s by default). Allow two steps and a checkpoint.
+  # 2. RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, after which Ray ends a Pod's processes (30 s by default, since Ray 2.57).
+  #    This is also the time that the ranks have to save when a worker Pod is evicted.
+  # 3. terminationGracePeriodSeconds, after which Kubernetes kills the Pod (30 s by default).
   runtimeEnvYAML: |
     env_vars:
-      RAY_JOB_STOP_WAIT_TIME_S: "30"
+      RAY_JOB_STOP_WAIT_TIME_S: "90"
   # raylaunch can't replace the head node, where the driver runs. Each retry creates a new cluster, and continues from
   # the last checkpoint.
   backoffLimit: 3
@@ -27,14 +32,19 @@ spec:
     rayVersion: "2.60.0" # This must match the version in the image.
     authOptions:
       mode: token
+    enableInTreeAutoscaling: true
+    autoscalerOptions:
+      version: v2 # With workers_per_node, a run asks for further nodes through label selectors, which v1 ignores.
     headGroupSpec:
       rayStartParams:
         num-cpus: "0" # Keep the ranks off the head node.
       template:
         spec:
+          terminationGracePeriodSeconds: &grace 120
           containers:
             - name: ray-head
               image: &image registry.example.com/training:1
+              env: &drain [{ name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "100" }]
               resources: &small
                 requests: { cpu: "2", memory: 8Gi }
                 limits: { cpu: "2", memory: 8Gi }
@@ -45,18 +55,19 @@ spec:
               persistentVolumeClaim: { claimName: shared }
     workerGroupSpecs:
       - groupName: workers
-        replicas: 4
-        minReplicas: 4
+        # KubeRay submits the job only when all `replicas` are running, so ask for the run's minimum. The autoscaler adds
+        # the other Pods, and the run grows when they have started.
+        replicas: 2
+        minReplicas: 2
         maxReplicas: 4
         rayStartParams: {}
         template:
           spec:
-            terminationGracePeriodSeconds: 120
+            terminationGracePeriodSeconds: *grace
             containers:
               - name: ray-worker
                 image: *image
-                # When the Pod is evicted, the ranks have this many seconds to save and exit (Ray's default is 30).
-                env: [{ name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "100" }]
+                env: *drain
                 # For GPUs, set limits: { nvidia.com/gpu: 8 }, and use_gpu=True in the script. NCCL and data loaders
                 # then need a larger /dev/shm: mount an emptyDir of medium Memory there.
                 resources: *small

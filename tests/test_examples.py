@@ -89,11 +89,13 @@ def test_the_ray_job_has_only_kuberays_fields(ray_job: Any) -> None:
 
 
 def test_ranks_may_save_before_their_pod_ends(ray_job: Any) -> None:
-    (workers,) = ray_job["spec"]["rayClusterSpec"]["workerGroupSpecs"]
-    pod = workers["template"]["spec"]
-    environment = {variable["name"]: variable["value"] for variable in pod["containers"][0]["env"]}
-    drains = int(environment["RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S"])
-    assert 30 < drains < pod["terminationGracePeriodSeconds"]
+    job_limit = int(yaml.safe_load(ray_job["spec"]["runtimeEnvYAML"])["env_vars"]["RAY_JOB_STOP_WAIT_TIME_S"])
+    cluster = ray_job["spec"]["rayClusterSpec"]
+    for group in (cluster["headGroupSpec"], *cluster["workerGroupSpecs"]):
+        pod = group["template"]["spec"]
+        environment = {variable["name"]: variable["value"] for variable in pod["containers"][0]["env"]}
+        drain_limit = int(environment["RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S"])
+        assert job_limit < drain_limit < pod["terminationGracePeriodSeconds"]
 
 
 def test_the_ray_job_names_the_tested_version(ray_job: Any) -> None:
@@ -109,7 +111,13 @@ def test_the_ray_job_starts_an_example(ray_job: Any, monkeypatch: pytest.MonkeyP
 
     spec = ray_job["spec"]
     RuntimeEnv(**yaml.safe_load(spec["runtimeEnvYAML"]))
-    check_entrypoint(shlex.split(spec["entrypoint"].replace("/app/", "examples/")), monkeypatch)
+    chosen = check_entrypoint(shlex.split(spec["entrypoint"].replace("/app/", "examples/")), monkeypatch)
+
+    # The job starts with the run's minimum, and the autoscaler can add Pods up to the run's maximum.
+    (workers,) = spec["rayClusterSpec"]["workerGroupSpecs"]
+    assert chosen.workers == (workers["minReplicas"], workers["maxReplicas"])
+    assert workers["replicas"] == workers["minReplicas"]
+    assert spec["rayClusterSpec"]["enableInTreeAutoscaling"]
 
 
 def test_the_slurm_script_starts_an_example(monkeypatch: pytest.MonkeyPatch) -> None:
