@@ -85,7 +85,7 @@ class CommandRun(Run):
         run_id, max_restarts = arguments.pop("run_id", random_id()), arguments.pop("max_restarts", 3)
         logs = arguments.pop("logs", Logs())
         return launch_command(
-            Options(copy_env=(), **arguments), run_id, max_restarts, train_fn(), logs, plugins=PLUGINS
+            Options(copy_env=("*",), **arguments), run_id, max_restarts, train_fn(), logs, plugins=PLUGINS
         )
 
 

@@ -33,15 +33,14 @@ def launch_command(
     The user's program initializes the process group itself. The value of each rank in the result is None, and the
     errors are the same as for `raylaunch.run`.
 
-    The ranks inherit the driver's environment, except for variables that apply only to the driver's process. On other
-    nodes, variables that describe the driver's host are omitted too, unless `copy_env` names them. The variables in
-    `runtime_env` override inherited variables, and `env` overrides both.
+    The ranks inherit the driver's variables that `copy_env` selects. The variables in `runtime_env` override inherited
+    variables, and `env` overrides both.
     """
     runtime_env = dict(options.runtime_env or {})
     env = {**(runtime_env.get("env_vars") or {}), **(options.env or {})}
     if "working_dir" in runtime_env:  # the ranks run in Ray's copy of that directory
         command = replace(command, cwd="")
-    options = replace(options, backend=None, env=env, copy_env=("*", *options.copy_env))
+    options = replace(options, backend=None, env=env)
     with Runner(options, run_id, for_launcher=False, plugins=plugins, command=command, logs=logs) as runner:
         _explain_slow_restarts(options, max_restarts, command)
         return runner.result(runner.request(None, run_id, max_restarts))
