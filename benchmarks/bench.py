@@ -74,16 +74,25 @@ def measure(options: argparse.Namespace) -> str:
     os.makedirs(folder)
     path = os.path.join(folder, "samples.jsonl")
     print(f"samples and outputs: {folder}")
+    scenarios = runnable(options.only)
     started = time.monotonic()
     with open(path, "w", encoding="ascii") as file:
         for number in range(1, 1 + (1 if options.quick else options.rounds)):
-            for name in options.only:
+            for name in scenarios:
                 for peer in turns(SCENARIOS[name], options.peers, number):
                     for sample in experiment(name, peer, number, folder, options):
                         file.write(sample.line() + "\n")
                         file.flush()
     print(f"{time.monotonic() - started:.0f} s in all")
     return path
+
+
+def runnable(chosen: Sequence[str]) -> list[str]:
+    """Return the scenarios that this user can run, and print which ones are skipped."""
+    skipped = [name for name in chosen if SCENARIOS[name].needs_root and os.geteuid() != 0]
+    for name in skipped:
+        print(f"skipping the scenario {name!r}, because its network namespaces need root")
+    return [name for name in chosen if name not in skipped]
 
 
 def turns(scenario: Scenario, chosen: Sequence[str], number: int) -> list[str]:

@@ -14,10 +14,12 @@ from benchmarks.scenarios import (
     COLD,
     COMMAND,
     FRAMEWORKS,
+    HOST_LAUNCHERS,
     LAUNCHED,
     PARALLEL,
     PROCESS,
     PROGRAMS,
+    RAY_START,
     RAY_TRAIN,
     SAVING,
     SCRIPTED,
@@ -68,6 +70,16 @@ LAUNCH_ROWS = (
         )
         for name, (title, _) in PROGRAMS.items()
     ),
+)
+HOST_ROWS = (
+    Row(
+        "hosts-start",
+        "launch -> first step on both hosts",
+        "s",
+        (*HOST_LAUNCHERS, RAY_START),
+        {COMMAND: (Goal(1.0, of=UNSHARED, plus=RAY_START),)},
+    ),
+    Row("hosts-loss", "SIGKILL of the second host's processes -> next step", "s", tuple(HOST_LAUNCHERS), {}),
 )
 LAUNCHER_ROWS = (
     Row(
@@ -188,7 +200,7 @@ STATE_ROWS = (
     Row("state-node", "FSDP2: one of two nodes killed -> the step count is back", "s", (OURS,), {}),
     Row("state-node-steps", "FSDP2: repeated after that", "steps", (OURS,), {}, digits=1),
 )
-ROWS = PROGRAM_ROWS + FRAMEWORK_ROWS + LAUNCH_ROWS + STATE_ROWS + LAUNCHER_ROWS
+ROWS = PROGRAM_ROWS + FRAMEWORK_ROWS + LAUNCH_ROWS + HOST_ROWS + STATE_ROWS + LAUNCHER_ROWS
 
 
 def write_pages(root: str, samples: Sequence[Sample]) -> None:
@@ -202,6 +214,8 @@ def write_pages(root: str, samples: Sequence[Sample]) -> None:
         write_between(os.path.join(root, "README.md"), "frameworks", summary_of_frameworks(frameworks))
     if launches := _samples_of(LAUNCH_ROWS, samples):
         write_between(page, "launches", report(launches))
+    if hosts := _samples_of(HOST_ROWS, samples):
+        write_between(page, "hosts", report(hosts))
     if state := _samples_of(STATE_ROWS, samples):
         write_between(page, "state", report(state))
     if launchers := _samples_of(LAUNCHER_ROWS, samples):

@@ -17,7 +17,8 @@ from functools import partial
 from typing import Any
 
 from benchmarks.experiment import ROOT, Experiment, Failed, NoEnd, Note, kill, tree
-from benchmarks.peers import Order
+from benchmarks.peers import Order, on_two_hosts
+from benchmarks.peers.with_torchrun import SHORT_WAITS
 from benchmarks.quiet import wait_until_quiet
 from benchmarks.table import OURS, Sample
 
@@ -74,6 +75,15 @@ STANDALONE = f"{OURS}/standalone"
 TORCHRUN, UNSHARED = "torchrun", "torchrun/own-store"
 RAY_TRAIN = "ray-train"
 ACTORS = "bare-actors"
+TUNED = "torchrun/short-waits"
+RAY_START = "ray-start"
+OWN_STORE = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+#: The launchers on two hosts, with their arguments for `python -m`.
+HOST_LAUNCHERS = {
+    COMMAND: ("raylaunch", "run"),
+    UNSHARED: ("torch.distributed.run",),
+    TUNED: ("torch.distributed.run", f"--rdzv-conf={SHORT_WAITS}"),
+}
 
 PEERS = {
     peer.name: peer
@@ -84,7 +94,7 @@ PEERS = {
         Peer(COMMAND, "benchmarks.peers.with_raylaunch_command"),
         Peer(STANDALONE, "benchmarks.peers.with_raylaunch_standalone"),
         Peer(TORCHRUN, "benchmarks.peers.with_torchrun"),
-        Peer(UNSHARED, "benchmarks.peers.with_torchrun", environ={"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}),
+        Peer(UNSHARED, "benchmarks.peers.with_torchrun", environ=OWN_STORE),
         Peer(
             RAY_TRAIN,
             "benchmarks.peers.with_ray_train",
@@ -94,6 +104,8 @@ PEERS = {
             kills=2,
         ),
         Peer(ACTORS, "benchmarks.peers.with_actors", kills=2),
+        Peer(TUNED, on_two_hosts.__name__, environ=OWN_STORE),
+        Peer(RAY_START, on_two_hosts.__name__),
     )
 }
 
@@ -299,6 +311,40 @@ def lose_node(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
             yield Sample("node", peer.name, number, None, str(failed))
 
 
+def lose_host(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
+    """Start a launcher on each of two hosts, and kill the second host's processes after `TRAINING_SECONDS`."""
+    if peer.name == RAY_START:
+        yield from _start_only_ray(peer, number, folder)
+        return
+    options = {"launcher": HOST_LAUNCHERS[peer.name]}
+    order = Order(folder, _script("ddp"), workers=(1, 2), nodes=2, restarts=RESTARTS_PER_KILL, options=options)
+    with Experiment(on_two_hosts.__name__, order, peer.environ) as experiment:
+        what = "hosts-start"
+        try:
+            group = experiment.wait_for_group("the first step on both hosts", size=2, seconds=START_SECONDS)
+            yield Sample(what, peer.name, number, max(note.at for note in group) - experiment.read("called"))
+            what = "hosts-loss"
+            time.sleep(TRAINING_SECONDS)
+            at = on_two_hosts.kill_second_host(folder)
+            (survivor,) = experiment.wait_for_group("the survivor's step", size=1, seconds=START_SECONDS, after=at)
+            if survivor.step == 1:
+                yield Sample(what, peer.name, number, None, "it didn't resume from a checkpoint")
+                return
+            yield Sample(what, peer.name, number, survivor.at - at)
+        except Failed as failed:
+            yield Sample(what, peer.name, number, None, str(failed))
+
+
+def _start_only_ray(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
+    """Measure `ray start --head`, the time that raylaunch is expected to add to torchrun's launch."""
+    with Experiment(peer.module, Order(folder, "none"), peer.environ) as experiment:
+        try:
+            experiment.finish(START_SECONDS)
+            yield Sample("hosts-start", peer.name, number, experiment.read("ended") - experiment.read("called"))
+        except Failed as failed:
+            yield Sample("hosts-start", peer.name, number, None, str(failed))
+
+
 def grow(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
     """Train with DDP on one node, and free a second node with as many CPUs."""
     order = Order(folder, "ddp", workers=(RANKS, EIGHT), nodes=2, options={**peer.options, "grow": True})
@@ -401,9 +447,10 @@ class Scenario:
     what: tuple[str, ...]
     rounds: int = 1_000_000
     kills: int = 0
+    needs_root: bool = False
 
 
-ALL = tuple(peer for peer in PEERS if peer not in (COMMAND, STANDALONE))
+ALL = tuple(peer for peer in PEERS if peer not in (COMMAND, STANDALONE, TUNED, RAY_START))
 LAUNCHED = (OURS, PROCESS, TORCHRUN)
 SCRIPTED = (COMMAND, UNSHARED)
 SAVING = (OURS, UNSHARED, RAY_TRAIN)
@@ -445,6 +492,7 @@ SCENARIOS = {
     "grow": Scenario(grow, (OURS, PROCESS), ("grow",)),
     "true": Scenario(end_at_once, (COMMAND, TORCHRUN), ("true",), rounds=2),
     "node": Scenario(lose_node, (OURS, TORCHRUN, UNSHARED, RAY_TRAIN), ("node",), rounds=2),
+    "hosts": Scenario(lose_host, (*HOST_LAUNCHERS, RAY_START), ("hosts-start", "hosts-loss"), needs_root=True),
     **{
         f"state-{name}": Scenario(
             partial(lose_work, what=f"state-{name}", parallel=name),

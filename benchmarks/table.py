@@ -29,11 +29,15 @@ class Sample:
 
 @dataclass(frozen=True)
 class Goal:
-    """A limit for raylaunch's median. `of`: the bound is a ratio to that peer's median. `least`: a lower bound."""
+    """A limit for raylaunch's median. `of`: the bound is a ratio to that peer's median. `least`: a lower bound.
+
+    `plus`: a second peer, whose median is added to the median of `of`.
+    """
 
     bound: float
     of: str = ""
     least: bool = False
+    plus: str = ""
 
 
 @dataclass(frozen=True)
@@ -96,13 +100,15 @@ def _cells(row: Row, peer: str, samples: list[Sample], medians: dict[str, float]
 
 
 def _goal(row: Row, peer: str, goal: Goal, medians: dict[str, float]) -> str:
-    if peer not in medians or (goal.of and goal.of not in medians):
-        return f"{goal.of or goal.bound}: can't tell"
-    reached = medians[peer] / medians[goal.of] if goal.of else medians[peer] * row.factor
+    others = [other for other in (goal.of, goal.plus) if other]
+    basis = f"({goal.of} + {goal.plus})" if goal.plus else goal.of
+    if any(name not in medians for name in (peer, *others)):
+        return f"{basis or goal.bound}: can't tell"
+    reached = medians[peer] / sum(medians[other] for other in others) if others else medians[peer] * row.factor
     holds = reached >= goal.bound if goal.least else reached <= goal.bound
     verdict = "reached" if holds else "**missed**"
     sign = ">=" if goal.least else "<="
-    return f"{sign} {goal.bound:.3g}" + (f" x {goal.of} ({reached:.2f})" if goal.of else "") + f": {verdict}"
+    return f"{sign} {goal.bound:.3g}" + (f" x {basis} ({reached:.2f})" if others else "") + f": {verdict}"
 
 
 def failures(samples: Iterable[Sample]) -> str:

@@ -124,7 +124,8 @@ def note(folder: str, step: int = 0) -> None:
         "step": step,
         "at": now,
     }
-    write(os.path.join(folder, f"note-{os.getpid()}.json"), found)
+    # Ranks on different hosts can have the same pid.
+    write(os.path.join(folder, f"note-{dist.get_rank()}-{os.getpid()}.json"), found)
 
 
 def _form() -> None:

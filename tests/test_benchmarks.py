@@ -54,6 +54,14 @@ def test_the_lowest_rate_is_the_worst() -> None:
     assert ours[7] == ">= 0.98 x torchrun (0.98): reached"
 
 
+def test_an_expectation_can_be_the_sum_of_two_peers() -> None:
+    goal = Goal(1.0, of="torchrun", plus="ray-start")
+    row = Row("kill", "a launch", "s", ("raylaunch", "torchrun", "ray-start"), {"raylaunch": (goal,)})
+    launchers = samples("raylaunch", 9.0) + samples("torchrun", 6.0)
+    assert "(0.90): reached" in table([row], launchers + samples("ray-start", 4.0))
+    assert "can't tell" in table([row], launchers + samples("ray-start", None))
+
+
 def test_every_sample_has_its_row() -> None:
     assert {what for scenario in SCENARIOS.values() for what in scenario.what} == {row.what for row in ROWS}
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import json
 import os
+import uuid
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
@@ -69,6 +70,7 @@ class Order:
 
 def write(path: str, value: Any) -> None:
     """Write a JSON file atomically."""
-    with open(f"{path}.{os.getpid()}", "w", encoding="ascii") as file:
+    temporary = f"{path}.{uuid.uuid4().hex}"  # a pid isn't unique across hosts
+    with open(temporary, "w", encoding="ascii") as file:
         json.dump(value, file)
-    os.replace(f"{path}.{os.getpid()}", path)
+    os.replace(temporary, path)
