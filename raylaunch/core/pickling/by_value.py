@@ -10,11 +10,13 @@ to fill it in. This module wraps those two calls, and never looks inside `argume
 
 from __future__ import annotations
 
+import dataclasses
 import functools
+import importlib
 import sys
 import typing
 from collections.abc import Callable
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from raylaunch.core.pickling import deferred_annotations
@@ -24,18 +26,18 @@ CachedFunction = type(functools.cache(len))
 _FULL_REDUCE_LENGTH = 6
 
 
-def is_reachable_by_name(definition: Any) -> bool:
-    """Return whether looking up the qualified name of a class or function in its module yields this very object."""
+def look_up_name(definition: Any) -> Any:
+    """Return the object to which the qualified name of a class or function currently refers, or None."""
     outer_name, *inner_names = getattr(definition, "__qualname__", "").split(".")
     namespace = getattr(sys.modules.get(definition.__module__), "__dict__", {})
     target = namespace.get(outer_name)
     for name in inner_names:
         target = getattr(target, name, None)
-    return target is definition
+    return target
 
 
 class ByValueMixin:
-    """A pickler mixin that adds support for `functools`' caches, `typing.NewType` and deferred annotations.
+    """A pickler mixin that adds support for `functools`' caches, deferred annotations and some other objects.
 
     The mixin also leaves a class unchanged if the receiver already has that class. cloudpickle would replace the
     class's methods with copies that use the sender's global variables.
@@ -59,12 +61,16 @@ class ByValueMixin:
             return _make_code, (constructor, arguments, value.co_filename)
         if value_type is FunctionType:
             return deferred_annotations.reduce_function(value, reduce)
-        if value_type is CachedFunction and (value.__module__ == "__main__" or not is_reachable_by_name(value)):
+        if value_type is CachedFunction and (value.__module__ == "__main__" or look_up_name(value) is not value):
             return _make_cached_function, (value.__wrapped__, value.cache_parameters()), vars(value)
         if value_type is functools.cached_property:  # contains an unpicklable lock before Python 3.12
             return value_type, (value.func,), {"attrname": value.attrname}
         if value_type is typing.NewType and value.__module__ == "__main__":
             return value_type, (value.__name__, value.__supertype__), vars(value)
+        if value is dataclasses.MISSING:  # A copy would become the default value of a dataclass's fields.
+            return getattr, (dataclasses, "MISSING")
+        if _is_custom_module(value):  # cloudpickle rejects such a module
+            return importlib.import_module, (value.__name__,)
 
         reduce_tuple = reduce(value)
         is_reduced_class = issubclass(value_type, type) and reduce_tuple is not NotImplemented
@@ -75,6 +81,12 @@ class ByValueMixin:
         make_arguments = (new_classes, value.__base__, value.__qualname__, constructor, arguments)
         fill_arguments = (new_classes, set_state, state, deferred_annotations.of_class(value))
         return _make_class, make_arguments, fill_arguments, None, None, _fill_class
+
+
+def _is_custom_module(value: Any) -> bool:
+    """Return whether `value` is an imported module with a class of its own, such as `torch.backends.cudnn`."""
+    has_own_class = issubclass(type(value), ModuleType) and type(value) is not ModuleType
+    return has_own_class and sys.modules.get(value.__name__) is value
 
 
 def _make_code(constructor: Callable[..., CodeType], arguments: tuple[Any, ...], filename: str) -> CodeType:

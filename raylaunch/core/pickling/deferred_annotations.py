@@ -33,17 +33,19 @@ def of_class(cls: Any) -> dict[str, Any]:
 
 
 def reduce_annotation_object(value: Any) -> Any:
-    """Return the reduce tuple for an annotate function or a forward reference, or None for any other object.
+    """Return the reduce tuple for an annotate function, a forward reference or a type alias, and otherwise None.
 
-    Both kinds of object refer to their whole enclosing scope, which often can't be pickled, so they are sent without
-    it. The pickler encounters them because `functools.wraps` copies annotate functions, and because the fields of a
-    dataclass contain forward references.
+    These objects refer to their whole enclosing scope, which often can't be pickled, so they are sent without it. The
+    pickler encounters them because `functools.wraps` copies annotate functions, and because the fields of a dataclass
+    contain forward references. An alias from a `type` statement of the script becomes a forward reference to its name.
     """
     if _DEFERRED and type(value) is FunctionType and value.__name__ == "__annotate__":
         return functools.partial, (_return_annotations, _evaluate(value))
     if _DEFERRED and type(value) is typing.ForwardRef:
         constructor = functools.partial(typing.ForwardRef, module=value.__forward_module__)
         return constructor, (value.__forward_arg__,)
+    if _DEFERRED and type(value) is vars(typing)["TypeAliasType"] and value.__module__ == "__main__":
+        return typing.ForwardRef, (value.__name__,)
     return None
 
 

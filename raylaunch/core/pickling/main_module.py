@@ -22,7 +22,7 @@ import weakref
 from types import FunctionType
 from typing import Any, NoReturn
 
-from raylaunch.core.pickling.by_value import ByValueMixin, CachedFunction, is_reachable_by_name
+from raylaunch.core.pickling.by_value import ByValueMixin, CachedFunction, look_up_name
 
 #: The script's definitions that this process has received, by qualified name.
 bound_definitions: dict[str, Any] = {}
@@ -49,10 +49,8 @@ class ScriptMixin(ByValueMixin):
         reduce_tuple = super().reducer_override(value)
         if reduce_tuple is not NotImplemented and issubclass(type(value), type):
             self.classes[uuid.uuid4().hex] = value
-        # Several objects can have the same name, such as a function and its decorator's wrapper, or the classes from
-        # two executions of a notebook cell. Prefer the object to which the name currently refers.
-        if is_script_definition(value) and (value.__qualname__ not in self.definitions or is_reachable_by_name(value)):
-            self.definitions[value.__qualname__] = value
+        if is_script_definition(value) and not _has_lost_its_name(value):
+            self.definitions.setdefault(value.__qualname__, value)
         return reduce_tuple
 
     def dump_call(self, call: Any) -> None:
@@ -80,12 +78,25 @@ class ReturnValueMixin(ByValueMixin):
 
 def is_script_definition(value: Any) -> bool:
     """Return whether `value` is a class or function of the script that `pickle` would save by its name."""
-    is_definition = type(value) in (FunctionType, CachedFunction) or issubclass(type(value), type)
-    if not is_definition or value.__module__ != "__main__":
+    if not _is_definition(value) or value.__module__ != "__main__":
         return False
     # The names of lambdas and of local definitions contain "<lambda>" or "<locals>".
     name = getattr(value, "__qualname__", "<unnamed>")
     return "<" not in name and not name.endswith("__annotate__")
+
+
+def _is_definition(value: Any) -> bool:
+    return type(value) in (FunctionType, CachedFunction) or issubclass(type(value), type)
+
+
+def _has_lost_its_name(definition: Any) -> bool:
+    """Return whether the name of a definition now refers to another class or function.
+
+    A decorator causes this, and so does running a notebook cell again. If the receiver bound the older definition, the
+    same name in a pickle would mean different things in the two processes.
+    """
+    current = look_up_name(definition)
+    return current is not definition and _is_definition(current)
 
 
 def script_names() -> set[str]:
@@ -130,7 +141,11 @@ def _explain_missing_attribute(name: str) -> NoReturn:
     """Act as `__main__.__getattr__` (PEP 562), which Python calls if an attribute is missing."""
     if name in _script_names:
         raise ImportError(_describe_missing(name))  # `pickle` would replace the message of an AttributeError.
-    raise AttributeError(f"module '__main__' has no attribute {name!r}")
+    # If a library's module calls the script's code, `torch.compile` looks for the global variables here (torch 2.13).
+    raise AttributeError(
+        f"module '__main__' has no attribute {name!r}. In a rank, `__main__` lacks the script's imports and variables."
+        " If torch.compile or other code looks for them there, move the code that uses them into a module"
+    )
 
 
 def _describe_missing(name: str) -> str:

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import threading
 import traceback
+import types
 import typing
 
 import cloudpickle
@@ -196,6 +197,53 @@ def case_a_class_that_is_defined_again_during_the_run():
     packed, first = pack(Redefined), globals().pop("Redefined")
     globals()["Redefined"] = type("Redefined", (), {})
     assert type(execute(packed)) is first
+
+
+class Replaced:
+    pass
+
+
+OUTDATED = Replaced()
+
+
+class Replaced:
+    """Has the same name as the class above, as if a notebook cell had run again."""
+
+
+def case_a_name_never_leads_to_an_outdated_class():
+    saved = pickle.dumps(Replaced())
+    assert isinstance(in_rank(lambda _: pickle.loads(saved), OUTDATED), ImportError)
+    returned = in_rank(lambda old, _: (old, pickle.loads(saved)), OUTDATED, Replaced)
+    assert [type(one) for one in returned] == [type(OUTDATED), Replaced]
+
+
+@dataclasses.dataclass
+class WithFactory:
+    items: list = dataclasses.field(default_factory=list)
+
+
+def case_a_rank_can_extend_a_dataclass():
+    def train():
+        @dataclasses.dataclass
+        class Extended(WithFactory):
+            size: int = 1
+
+        return dataclasses.asdict(Extended())
+
+    assert in_rank(train) == {"items": [], "size": 1}
+
+
+def case_a_module_with_its_own_class():
+    """`torch.backends.cudnn` is such a module."""
+    import colorsys
+
+    colorsys.__class__ = type("CustomModule", (types.ModuleType,), {})
+    assert in_rank(lambda: colorsys is sys.modules["colorsys"]) is True
+
+
+def case_a_variable_that_is_looked_up_in_main_is_explained():
+    """`torch.compile` does such lookups."""
+    assert "into a module" in str(in_rank(lambda: sys.modules["__main__"].SCALE))
 
 
 class LoadsOnlyInTheRank:
@@ -411,11 +459,17 @@ class Pair(typing.NamedTuple):
 class Settings(typing.TypedDict):
     rate: float
 
+type Tree[T] = T | list[Tree[T]]
+
+class Forest:
+    trees: Tree[int] | None
+
 def train_with_annotations(node: Node, pair: OnlyForTypeChecking, *, scale: float = 2) -> OnlyForTypeChecking:
     class Local:
         error: DivergedError
 
     assert typing.get_type_hints(Local)["error"].__name__ == "DivergedError"
+    assert list(Forest.__annotations__) == ["trees"]
     assert typing.get_type_hints(Settings) == {"rate": float}
     assert list(Node.__annotations__) == [field.name for field in dataclasses.fields(node)] == ["parent", "tensor"]
     return pickle.loads(pickle.dumps(Node(node, scale * pair.left)))
