@@ -47,6 +47,13 @@ def test_the_newest_run_is_the_one_that_ended_last():
     assert "long" in format_table(statuses, 100.0)
 
 
+def test_several_active_runs_need_an_id():
+    """Otherwise, `raylaunch stop` could stop the wrong run."""
+    known = [FoundRun(make_status(run), FoundCluster()) for run in ("first", "second")]
+    with pytest.raises(ConfigError, match="first, second"):
+        choose(known, None)
+
+
 def test_clusters_may_have_runs_with_the_same_id():
     first, second = (FoundRun(make_status("job"), FoundCluster(f"here:{port}")) for port in (1, 2))
     assert choose([first, FoundRun(make_status("job", Activity.FAILED), FoundCluster())], "job", ended=True) is first

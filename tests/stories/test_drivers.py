@@ -185,6 +185,8 @@ def test_runs_at_once_do_not_disturb_each_other(one_node, start, gate):
     other = start(wait_for_file, args=(gate("enough"),), **NO_GROUP)
     failing.running()
     other.running()
+    with pytest.raises(raylaunch.RunInUseError, match=other.id):
+        raylaunch.run(print, run_id=other.id, log_dir=other.journal.parents[1], **NO_GROUP)
     one_node.kill_worker(failing, 0)
     failing.running(generation=2)
     gate("enough").touch()

@@ -23,7 +23,7 @@ from raylaunch import ConfigError
 def launcher(one_node, tmp_path_factory):
     """A launcher of two forked ranks."""
     logs = tmp_path_factory.mktemp("runs")
-    with raylaunch.Launcher(num_workers=2, log_dir=logs, isolation="process") as launcher:
+    with raylaunch.Launcher(num_workers=2, log_dir=logs, isolation="process", no_progress=1) as launcher:
         yield launcher
     nothing_is_left(logs)
 
@@ -70,6 +70,16 @@ def test_each_run_has_its_own_budget(launcher):
     assert result.restarts == 1
     (recovery,) = result.recoveries
     assert re.search("rank 1.*killed by SIGKILL", recovery.cause)
+
+
+def test_a_run_without_progress_ends_although_its_budget_is_unlimited(launcher):
+    def diverge_at_step_7():
+        raylaunch.get_context().progress(7)
+        diverge()
+
+    with pytest.raises(raylaunch.NoProgressError) as raised:
+        launcher.run(diverge_at_step_7, max_restarts=-1)
+    assert isinstance(raised.value, Diverged)
 
 
 def surroundings() -> tuple[list[str], str, int]:
