@@ -73,7 +73,7 @@ def test_chosen_gpus_are_taken_from_a_node_where_they_are_free(on_gpus, gpu_node
 def test_growth_holds_a_chosen_gpu_that_two_ranks_share(gpu_nodes, tmp_path):
     """The minimum is one node, and the group is re-formed when the other node joins."""
     timeouts = Timeouts(last_call=0, min_generation_age=0)
-    run_options = {**NO_SPARES, "isolation": "process", "timeouts": timeouts}
+    run_options = {**NO_SPARES, "timeouts": timeouts}
     launcher = ElasticLauncher("cuda:3,3", nnodes="1:2", log_dir=str(tmp_path), run_options=run_options)
     values = launcher(what_it_gets_on_two_nodes, launcher)
     assert values == [(local_rank, "cuda:0", ["cuda:0", "cuda:0"], [3]) for local_rank in (0, 1, 0, 1)]

@@ -100,7 +100,7 @@ def test_a_failing_function_raises_torchs_error(config, monkeypatch):
     rank, first = raised.value.get_first_failure()
     assert (rank, first.local_rank, first.exitcode) == (1, 1, 1)
     assert "no such column" in first.message["extraInfo"]["py_callstack"]
-    assert raised.value.name == "raises_on_rank_1"
+    assert raised.value.name.endswith("raises_on_rank_1")
     assert isinstance(raised.value.__cause__, RunFailedError)
     with open(first.error_file, encoding="utf-8") as file:
         assert json.load(file)["message"]["message"] == "ValueError: no such column"

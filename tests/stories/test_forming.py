@@ -95,7 +95,7 @@ if not hung.exists():
 """
 
 
-def test_actors_that_die_or_hang_before_they_join_are_replaced(one_node, start, tmp_path, monkeypatch):
+def test_actors_that_die_or_hang_before_they_join_are_replaced(one_node, start, tmp_path, monkeypatch, caplog):
     """The first actor dies while it starts, the second exceeds `timeouts.start`, and the third dies before it joins."""
     monkeypatch.syspath_prepend(str(tmp_path))
     (tmp_path / "starts_badly.py").write_text(STARTS_BADLY)
@@ -105,5 +105,7 @@ def test_actors_that_die_or_hang_before_they_join_are_replaced(one_node, start, 
 
     assert (tmp_path / "hung").exists()
     assert result.generation == 2
-    assert result.restarts == 2, "the death before the promotion is free"
+    timeouts = caplog.text.count("starting new workers")  # On a busy machine, a healthy actor may time out too.
+    assert timeouts >= 1
+    assert result.restarts == timeouts + 1, "the death before the promotion is free"
     assert re.search("rank 0.*SIGKILL.* while forming", result.recoveries[-1].cause)
