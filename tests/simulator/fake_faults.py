@@ -390,6 +390,17 @@ class FakeFaults:
         self.clock.after(fault.amount, self._drained, node)
         return True
 
+    def drain_beside_idle_node(self, fault: Fault) -> bool:
+        """Drain a node, and add a node that can replace it. A quarter of these drains announce no deadline."""
+        node = self._node(fault)
+        if node is None or node.draining:
+            return False
+        node.draining = True
+        self.cluster.placement.add_node(4 * self.cluster.spec.bounds.unit)
+        self.clock.post(0.01, e.NodeDraining, node.name, "Pod evicted", fault.amount if fault.target < 48 else None)
+        self.clock.after(fault.amount, self._drained, node)
+        return True
+
     def _drained(self, node: FakeNode) -> None:
         if node.alive:
             self._lose(node, gracefully=True, declared=0.0)

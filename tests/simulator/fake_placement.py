@@ -157,9 +157,10 @@ class FakePlacement:
     def units(self) -> int:
         """Return how many bundles the run could use: those that it holds on good nodes, and those that would fit.
 
-        A bundle on a node that is draining or silent counts towards the run's maximum until that node is gone.
+        A bundle on a node that is silent counts towards the run's maximum until that node is gone.
         """
         placed = [name for group in self.groups.values() for name in group.nodes if name]
+        placed = [name for name in placed if not self.nodes[name].draining]
         held = [name for name in placed if self.nodes[name].usable]
         strategy = self.spec.placement_strategy
         unit = self.spec.bounds.unit

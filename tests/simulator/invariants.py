@@ -22,11 +22,10 @@ def check(coordinator: Coordinator) -> None:
     _check_bundles(cluster)
     _check_workers(coordinator)
     _check_members(coordinator)
-    # Bundles of the minimum on unhealthy nodes stay reserved, and others are requested in their place.
-    spare = (
-        spec.bounds.min_units if any(node.unhealthy_reason or node.exclusions for node in cluster.nodes.values()) else 0
-    )
-    allowed = spec.bounds.max_units + spare
+    # Bundles of the minimum on unhealthy or draining nodes stay reserved, and others are requested in their place.
+    has_bad_node = any(node.unhealthy_reason or node.exclusions or node.draining for node in cluster.nodes.values())
+    allowed = spec.bounds.max_units + (spec.bounds.min_units if has_bad_node else 0)
+    allowed += sum(bundle.node in cluster.draining_nodes for bundle in cluster.growth_bundles())
     assert cluster.requested <= allowed, f"{cluster.requested} bundles asked for, {allowed} allowed"
     minimum = [group for group in cluster.groups.values() if group.minimum]
     assert len(minimum) <= 1, "two groups hold the minimum"
@@ -36,6 +35,8 @@ def check(coordinator: Coordinator) -> None:
     ), "the budget is overdrawn"
     assert phase is Phase.PINGING or not coordinator.pings.unanswered, "a ping is open outside its phase"
     assert phase is not Phase.SETTLING or coordinator.run.incidents.newest is not None, "there is no incident to settle"
+    if phase is Phase.RUNNING and coordinator.generation.exit_request is None:
+        _check_drained_nodes_are_released(cluster)
     if phase is Phase.DONE:
         assert not cluster.groups, f"groups {sorted(cluster.groups)} are held after the end"
     if phase is Phase.HELD:
@@ -45,6 +46,13 @@ def check(coordinator: Coordinator) -> None:
         assert all(worker.state is WorkerState.DYING for worker in cluster.workers.values()), (
             "a worker outlives the run"
         )
+
+
+def _check_drained_nodes_are_released(cluster: ClusterState) -> None:
+    """Check that no unused placement group lies entirely on draining nodes, which it would keep from terminating."""
+    for group in cluster.groups.values():
+        is_useless = all(bundle.node in cluster.draining_nodes and not bundle.occupied for bundle in group.bundles)
+        assert not is_useless, f"group {group.id} keeps a draining node busy"
 
 
 def _check_bundles(cluster: ClusterState) -> None:

@@ -20,12 +20,12 @@ from unittest import mock
 
 from specs import make_event
 
-from raylaunch.core.coordinator.cluster_state import BundleState
+from raylaunch.core.coordinator.cluster_state import BundleState, WorkerState
 from raylaunch.core.coordinator.decisions import exclusion, spares
 from raylaunch.core.coordinator.machine import Coordinator, Decision
 from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import events as e
-from raylaunch.core.protocol.commands import Command, Finish, Outcome, Promote, WakeAt
+from raylaunch.core.protocol.commands import Command, Finish, Notify, Outcome, Promote, WakeAt
 from raylaunch.plugins.hangs.events import RankIdle
 from simulator.fake_cluster import FakeCluster
 from simulator.fake_faults import FakeFaults
@@ -56,7 +56,9 @@ _OF_ONE_RUN = frozenset(
     {"kill", "raise_error", "raise_everywhere", "fatal", "exit", "return_early", "stop", "stop_now"}
 )
 #: After these, nodes with room are not used.
-_BLOCKS = frozenset({"cannot_work", "drain"})
+_BLOCKS = frozenset({"cannot_work", "drain", "drain_beside_idle_node"})
+#: These don't keep a run from replacing a draining node in time.
+_ALLOWS_REPLACEMENT = frozenset({"add_node", "repeat", "coordinator_dies", "preempt"})
 
 #: Only these events can tell of a failure while a generation runs.
 _FAILURES = (
@@ -153,6 +155,8 @@ class _Run:
         self.fired_before = 0
         #: How many bad starts were still to come when the newest generation was ended in order to grow.
         self.bad_starts = 0
+        #: The running generation whose node was drained last: its number, its world size, and that node.
+        self.drained: tuple[int, int, str] | None = None
         #: How the runs so far ended.
         self.finishes: list[Finish] = []
         #: How many faults had hit something when the newest run was requested.
@@ -283,6 +287,7 @@ class _Run:
             explained = self.faults.harm + self.hung_starts
             assert charged <= explained, f"{charged} restarts were charged, but the faults so far explain {explained}"
         self._watch_growth()
+        self._watch_drain(event, decision)
         if decision.generation > before:
             self._check_spread(decision)
             self._judge_growth()
@@ -292,6 +297,31 @@ class _Run:
 
     def _members(self) -> list[FakeWorker]:
         return [self.cluster.workers[worker] for worker in self.coordinator.generation.members.values()]
+
+    def _watch_drain(self, event: e.Event, decision: Decision) -> None:
+        """Check that ranks save at a drain's notice, and move to an idle node in one change before their node ends."""
+        machine = self.coordinator
+        generation = machine.generation
+        if isinstance(event, e.NodeDraining) and decision.before is decision.after is Phase.RUNNING:
+            node = machine.cluster.nodes[event.node]
+            is_training = all(worker.state is WorkerState.RUNNING for worker in machine.members())
+            is_first_notice = sum(isinstance(x, e.NodeDraining) and x.node == node.id for x, _ in self.steps) == 1
+            if is_first_notice and node.occupied and is_training and not generation.exiting:
+                assert any(isinstance(command, Notify) for command in decision.commands), "no save at a drain's notice"
+                self.drained = generation.number, generation.world_size, node.id
+        if self.drained is None:
+            return
+
+        number, world_size, node_id = self.drained
+        kinds = [fault.kind for fault in self.faults.fired if fault.kind not in _ALLOWS_REPLACEMENT]
+        can_move = kinds == ["drain_beside_idle_node"] and self.schedule.spec.placement_strategy != "STRICT_PACK"
+        if not can_move or not self.witness.running:
+            self.drained = None
+        elif generation.number > number:
+            assert generation.world_size >= world_size, f"the run shrinks beside an idle node; {self._waiting()}"
+            self.drained = None
+        elif generation.members and not generation.collected:
+            assert self.cluster.placement.nodes[node_id].alive, f"the run stays beside an idle node; {self._waiting()}"
 
     def _watch_growth(self) -> None:
         """Check that a run that is smaller than allowed grows soon after there is room."""

@@ -250,9 +250,8 @@ class Witness:
         self.all_groups.add(command.group)
         self.groups[command.group] = command.bundles
         total = sum(self.groups.values())
-        allowed = (
-            bounds.max_units + bounds.min_units
-        )  # others may be requested in the place of those on unhealthy nodes
+        # Others may be requested in the place of those on unhealthy or draining nodes.
+        allowed = bounds.max_units + bounds.min_units + (bounds.max_units if self.draining else 0)
         assert total <= allowed, f"{total} bundles asked for, {allowed} allowed"
 
     def _see_ReleaseBundles(self, command: c.ReleaseBundles, _: e.Event) -> None:

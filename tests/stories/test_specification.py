@@ -129,10 +129,24 @@ def test_a_run_shrinks_when_a_node_is_lost_and_grows_when_a_node_joins(two_nodes
     assert steps_made(tmp_path, since_generation=2) == list(range(1, result[0] + 1)), "growth has lost no step"
 
 
+def live_node_ids() -> set[str]:
+    return {node["NodeID"] for node in ray.nodes() if node["Alive"]}
+
+
 def test_a_run_leaves_a_drained_node_without_losing_a_step(two_nodes, start, tmp_path):
+    """An idle node replaces the first drained node. No node is left to replace the second drained node."""
     enough = tmp_path / "enough"
     run = start(step_and_save_until, args=(enough,), max_restarts=0, **ELASTIC)
-    staying, drained = two_nodes.nodes
+    staying, replaced = two_nodes.nodes
+    first = wait_for_steps(run, tmp_path, ranks=2)
+    drained = two_nodes.add_node()
+
+    two_nodes.drain_node(replaced, seconds=600)
+
+    moved = run.running(generation=first.generation + 1)
+    assert nodes_of(moved) == {staying.node_id, drained.node_id}
+    eventually(lambda: replaced.node_id not in live_node_ids(), "the run releases the node, so that Ray terminates it")
+    two_nodes.kill_node(replaced)
     wait_for_steps(run, tmp_path, ranks=2)
     spares = run.wait_for_spares(2)
 

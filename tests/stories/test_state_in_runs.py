@@ -176,8 +176,7 @@ def test_with_a_path_the_state_follows_a_run_to_another_node_and_is_saved_at_a_s
 def test_without_a_path_the_state_survives_each_change_that_keeps_a_node(changing_nodes, start, tmp_path, caplog):
     """A node is lost, and another node joins and is drained. At last the run leaves the only node with the state."""
     enough = tmp_path / "enough"
-    # Bundles on drained nodes count towards the maximum, so the last move needs room for a third bundle.
-    run = start(count_until, args=(enough,), kwargs={"overhead": 1.0}, num_workers=(1, 3), **ELASTIC)
+    run = start(count_until, args=(enough,), kwargs={"overhead": 1.0}, num_workers=(1, 2), **ELASTIC)
     wait_for_steps(run, tmp_path, ranks=2, steps=5)
 
     changing_nodes.kill_node(changing_nodes.nodes[1])

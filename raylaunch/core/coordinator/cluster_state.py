@@ -209,6 +209,8 @@ class Node:
     #: The number of CPUs that the node's processes may use, or None if the number is unknown.
     cpus: int | None = None
     draining: bool = False
+    #: When the drain was announced.
+    draining_since: float = 0.0
     #: When a draining node will terminate, or None if the time is unknown.
     terminates_at: float | None = None
     #: The number of checkpoints that were requested because this node is draining.

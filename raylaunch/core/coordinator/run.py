@@ -147,6 +147,8 @@ class Progress:
     steps: StepStatistics = field(default_factory=StepStatistics)
     #: Whether raylaunch has observed a step in any generation.
     makes_steps: bool = False
+    #: Whether a rank has ever saved and exited because of a notice.
+    exits_on_notice: bool = False
     #: The user is warned if training starts over at step 0. This is the last generation that caused a warning, if any.
     started_over_in: int | None = None
     #: The node that caused each incident since the last progress. A node appears once per incident.
@@ -165,6 +167,10 @@ class Progress:
     def record_first_step(self) -> None:
         """Record that raylaunch can observe the program's steps."""
         self.makes_steps = True
+
+    def record_exit_on_notice(self) -> None:
+        """Record that the program saves and exits when a notice asks for that."""
+        self.exits_on_notice = True
 
     def record_start_over(self, generation: int) -> None:
         """Record that a generation has begun at step 0 after a restart."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from story_driver import CLOSED, NODE_LOST, RAISED, SIGKILL, Story
 
+from raylaunch.core.coordinator.decisions.scaling import BATCH_SECONDS
 from raylaunch.core.coordinator.run import SAVE_SECONDS
 from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import commands as c
@@ -37,9 +38,9 @@ def test_ranks_have_time_to_save():
     story = on_three_nodes(asks=True)
     story.send(e.NodeDraining, "c", "spot", 120.0)
     story.wait(100)
-    (notice,) = story.new(c.Notify)
+    notice = story.new(c.Notify)[-1]
     assert notice.leaves
-    assert notice.seconds == 120.0
+    assert notice.seconds == pytest.approx(120.0 - BATCH_SECONDS)
     assert (story.generation, story.killed()) == (1, set())
     leave(story)
     assert story.generation == 2
@@ -64,7 +65,7 @@ def test_slow_spares_can_not_delay_the_others():
     story.wait(1)
     story.send(e.NodeDraining, "c", "spot", 30.0)
     story.wait(16)
-    assert [notice.leaves for notice in story.new(c.Notify)] == [True]
+    assert [notice.leaves for notice in story.new(c.Notify)] == [False, True]
 
 
 def test_one_rank_can_not_delay_the_others():
@@ -82,7 +83,8 @@ def test_other_programs_get_sigterm_before_a_node_goes():
     story = on_three_nodes(asks=False)
     members = tuple(story.rank(rank) for rank in range(3))
     story.send(e.NodeDraining, "c", "spot", 30.0)
-    assert story.new(c.StopWorkers) == [c.StopWorkers(workers=members, seconds=30.0)]
+    story.wait(BATCH_SECONDS + 0.1)
+    assert story.new(c.StopWorkers) == [c.StopWorkers(workers=members, seconds=pytest.approx(30.0 - BATCH_SECONDS))]
     story.send(e.WorkerReturned, members[0], 1)
     story.lose(members[1], SIGTERM)
     assert story.generation == 1
@@ -126,7 +128,7 @@ def test_a_needed_node_ends_after_sigterm():
         story.send(e.WorkerReturned, worker, 1)
     assert story.phase is Phase.RENDEZVOUS
     story.send(e.NodeLost, "b")
-    assert not story.new(c.ReleaseBundles), "Ray moves the lost bundle, and the others are kept"
+    assert 1 in story.witness.groups, "Ray moves the lost bundle, and the others are kept"
     story.move(1, 1, "c")
     story.wait(1)
     story.start()
@@ -138,6 +140,7 @@ def test_a_stop_does_not_interrupt_a_save():
     """Programs may end at once at a second SIGTERM."""
     story = on_three_nodes(asks=False)
     story.send(e.NodeDraining, "c", "spot", 60.0)
+    story.wait(BATCH_SECONDS + 0.1)
     story.send(e.StopRequested, "Ctrl-C")
     assert len(story.new(c.StopWorkers)) == 1
     story.wait(11)
@@ -209,8 +212,10 @@ def test_a_request_to_save_keeps_no_rank():
     """A newer notice replaces an older one."""
     story = on_three_nodes(asks=True)
     story.send(e.NodeDraining, "c")
+    story.wait(BATCH_SECONDS + 0.1)
+    story.mark()
     story.send(e.PreemptionAnnounced, "SIGUSR1")
-    assert [notice.leaves for notice in story.new(c.Notify)] == [True]
+    assert not story.new(c.Notify)
     leave(story)
     story.join()
     assert saves(story) == [2]

@@ -126,4 +126,5 @@ def test_a_planned_change_starts_all_spares_at_once(change):
         story.send(e.NodeDraining, "b")
     assert [story.starts[spare].node for spare in story.due()].count("a") == 2
     story.start()
+    story.wait(3)
     assert story.phase is not Phase.RUNNING or story.coordinator.generation.exit_request

@@ -970,7 +970,7 @@ def test_spares_on_a_draining_node_are_not_awaited():
     story.send(e.NodeDraining, "b")
     (staying,) = [worker for worker in story.due() if story.starts[worker].node == "a"]
     story.start(staying)
-    story.wait(story.spec.timeouts.stop)
+    story.wait(3 + story.spec.timeouts.stop)
     assert story.generation == 2
     assert [node for node, *_ in story.ranks()] == ["a"]
 
@@ -996,35 +996,6 @@ def test_a_needed_draining_node_stays_in_use():
     story.join()
     finish = story.succeed()
     assert (finish.outcome, finish.restarts) == (Outcome.SUCCEEDED, 0)
-
-
-def test_bundles_on_draining_nodes_count_towards_the_maximum_until_the_nodes_end():
-    """Ray can't release one bundle of the minimum, so a replacement would leave the run above its maximum."""
-    story = Story((1, 2), max_restarts=0)
-    story.place(1, "a")
-    story.place(2, "b")
-    story.start()
-    story.join()
-    story.warm()
-    story.send(e.NodeDraining, "a")
-    story.wait(3 + story.spec.timeouts.stop)
-    story.join()
-    assert [node for node, *_ in story.ranks()] == ["b"]
-
-    story.mark()
-    story.send(e.NodeDraining, "b")
-    story.wait(60)
-    assert not story.new(c.RequestBundles)
-    assert [notice.leaves for notice in story.new(c.Notify)] == [False]  # the rank saves, and stays
-
-    story.send(e.NodeLost, "a")
-    story.move(1, 0, "c")
-    story.wait(2)
-    story.start(*[worker for worker in story.due() if story.starts[worker].group == 1])
-    story.wait(3 + story.spec.timeouts.stop)
-    story.join()
-    assert [node for node, *_ in story.ranks()] == ["c"]
-    assert story.succeed().restarts == 0
 
 
 @pytest.mark.parametrize("ending", [NODE_LOST, SIGKILL])

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 
-from raylaunch.core.coordinator.cluster_state import BundleState, Node
+from raylaunch.core.coordinator.cluster_state import Node
 from raylaunch.core.coordinator.decisions import spares
 from raylaunch.core.coordinator.generation import Shortage
 from raylaunch.core.coordinator.root_cause import Incident
@@ -103,27 +103,3 @@ def review_exclusions(state: CoordinatorState) -> None:
 
     for node in excluded_nodes(state):
         state.output.wake_at(node.unhealthy_until)
-
-
-def release_surplus_replacements(state: CoordinatorState) -> None:
-    """Release unused growth groups beyond the run's maximum size. Readmitting a replaced node creates this surplus."""
-    bounds = state.spec.bounds
-    occupied_count = len(state.generation.members) // bounds.unit
-    surplus = occupied_count + state.cluster.unoccupied[BundleState.USABLE] - bounds.max_units
-    if surplus <= 0:
-        return
-    bundles = state.cluster.growth_bundles()
-    unused_groups = [bundle.group for bundle in bundles if bundle.state is BundleState.USABLE and not bundle.occupied]
-    state.release_groups(unused_groups[-surplus:])
-
-
-def count_bundles_to_replace(state: CoordinatorState) -> int:
-    """Return the number of bundles that need a replacement, because they sit unused on unhealthy nodes."""
-    if state.spec.placement_strategy == "STRICT_PACK":  # A replacement would have to be on the same node.
-        return 0
-    count = 0
-    for node_id in state.cluster.unhealthy_nodes:
-        for bundle in state.cluster.nodes[node_id].bundles.values():
-            if not bundle.occupied:
-                count += 1
-    return count

@@ -305,6 +305,8 @@ def worker_returned(state: CoordinatorState, event: events.WorkerReturned) -> No
     if worker is None:
         return
     state.cluster.set_state(worker, WorkerState.RETURNED)
+    if event.left:
+        state.run.progress.record_exit_on_notice()
     if event.left or state.generation.exiting:
         # The rank has returned early, because of a notice or of SIGTERM.
         graceful_exit.record_rank_exit(state)
@@ -498,6 +500,7 @@ def node_draining(state: CoordinatorState, event: events.NodeDraining) -> None:
     if node.draining:
         return
     node.draining = True
+    node.draining_since = state.now
     node.terminates_at = None if event.seconds is None else state.now + event.seconds
     state.cluster.draining_nodes.add(node.id)
     state.cluster.refresh_node(node)

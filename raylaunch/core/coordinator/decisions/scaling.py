@@ -27,8 +27,17 @@ A process group can't be resized, so adding or removing nodes takes a restart. U
 A planned change doesn't count against `max_restarts`. Users can make growth less frequent with
 `timeouts.min_generation_age`, or disable it with `grow=False`.
 
-If the run would fall below its minimum size without a draining node, it keeps training there for as long as it can,
-and only asks the ranks to save checkpoints.
+Drains
+------
+
+The bundles on a draining node don't count towards the maximum size, so the growth requests also ask for their
+replacements. The ranks save a checkpoint and keep training, and one planned change moves them when the replacements are
+ready. The run shrinks instead if no replacement is in sight, or if half of the warning has passed. If the run would
+fall below its minimum size, it keeps training on the draining node for as long as it can.
+
+Ray 2.60 can't release a single bundle of the minimum group. While ranks use other bundles of that group, the bundle
+stays on the draining node, and Ray places it again after that node has terminated. The run then has more bundles than
+it can use. A further planned change moves the ranks back into the minimum group, and releases the replacement.
 """
 
 from __future__ import annotations
@@ -38,6 +47,7 @@ from raylaunch.core.coordinator.decisions import exclusion, failures, formation,
 from raylaunch.core.coordinator.generation import PlannedChange
 from raylaunch.core.coordinator.state import CoordinatorState, NodeConstraints, Phase
 from raylaunch.core.protocol.commands import Level
+from raylaunch.core.protocol.events import Growth
 from raylaunch.errors import short_id
 
 #: How long a planned change waits for further new bundles that are starting, so that one restart can add them all.
@@ -48,6 +58,10 @@ MAX_PENDING_GROWTH = 16
 MAX_LISTED_GROUPS = 8
 #: The `Notice.reason` that the ranks receive before the run grows.
 GROWTH_REASON = "new resources are available"
+#: The `Notice.reason` that the ranks receive before they move back into the minimum group.
+SURPLUS_REASON = "the run has reserved more resources than it can use"
+#: An autoscaler is given time to add a node only if a drain's warning is at least this long. The value is chosen.
+LONG_WARNING_SECONDS = 60.0
 
 
 # -- requesting resources --------------------------------------------------------------------------------------------
@@ -59,8 +73,9 @@ def update_placement_groups(state: CoordinatorState) -> None:
     if _is_fully_placed(state):
         return
     exclusion.review_exclusions(state)
-    exclusion.release_surplus_replacements(state)
+    _release_surplus_replacements(state)
     _release_bundles_on_bad_nodes(state)
+    _release_drained_minimum_group(state)
     _release_leftover_bundles(state)
     _retry_minimum_group(state)
     _update_growth_requests(state)
@@ -96,12 +111,14 @@ def _update_growth_requests(state: CoordinatorState) -> None:
     """Withdraw pending growth groups that are unwanted or outdated, and request new ones up to the maximum size."""
     cluster = state.cluster
     placement = state.placement
-    may_request = _may_request_growth(state)
+    missing_count = state.spec.bounds.max_units - cluster.reserved + _count_bundles_to_replace(state)
+    may_request = _may_request_growth(state, missing_count)
     constraints = _growth_constraints(state) if cluster.nodes_changed else placement.growth_constraints
 
     # Ray can't change the constraints of a placement group, so outdated requests have to be replaced.
     are_outdated = constraints != placement.growth_constraints
-    if cluster.growth_pending and (are_outdated or not may_request):
+    are_unwanted = not may_request or cluster.growth_pending > missing_count
+    if cluster.growth_pending and (are_outdated or are_unwanted):
         state.release_groups([bundle.group for bundle in cluster.growth_bundles() if not bundle.placed])
     placement.constrain_growth(constraints)
     cluster.clear_nodes_changed()
@@ -110,21 +127,42 @@ def _update_growth_requests(state: CoordinatorState) -> None:
 
     # STRICT_SPREAD applies only within a placement group, so two pending groups could land on the same node.
     max_pending = 1 if state.spec.placement_strategy == "STRICT_SPREAD" else MAX_PENDING_GROWTH
-    missing_count = state.spec.bounds.max_units - cluster.requested + exclusion.count_bundles_to_replace(state)
-    request_count = min(missing_count, max_pending - cluster.growth_pending)
+    request_count = min(missing_count, max_pending) - cluster.growth_pending
     if request_count > 0:
         for _ in range(request_count):
             state.request_group(bundles=1, minimum=False, avoid=constraints.avoid, only=constraints.only)
         state.rendezvous.record_growth_request(state.now)
 
 
-def _may_request_growth(state: CoordinatorState) -> bool:
-    """Return whether the run may have pending growth groups now."""
-    minimum_is_missing = state.cluster.minimum_pending or state.placement.retry_at is not None
-    if minimum_is_missing or state.placement.others_waiting:
+def _count_bundles_to_replace(state: CoordinatorState) -> int:
+    """Return the number of bundles that are on draining nodes, or that sit unused on unhealthy nodes."""
+    if state.spec.placement_strategy == "STRICT_PACK":  # A replacement would have to be on the same node.
+        return 0
+    cluster = state.cluster
+    is_pinned_to_nodes = "ray.io/node-id" in (state.spec.label_selector or {})
+    draining_ids = set() if is_pinned_to_nodes else cluster.draining_nodes
+    count = 0
+    for node_id in draining_ids | cluster.unhealthy_nodes:
+        for bundle in cluster.nodes[node_id].bundles.values():
+            if node_id in draining_ids or not bundle.occupied:
+                count += 1
+    return count
+
+
+def _may_request_growth(state: CoordinatorState, missing_count: int) -> bool:
+    """Return whether the run, which lacks `missing_count` bundles for its maximum size, may have growth requests."""
+    cluster = state.cluster
+    # Ray places the lost bundles of the minimum group all at once. If some of these bundles have been replaced, the run
+    # needs fewer resources than Ray is waiting for.
+    awaits_minimum_group = 0 < cluster.minimum_pending <= missing_count or state.placement.retry_at is not None
+    # A run that has released its minimum group depends on growth groups even for its minimum size.
+    has_minimum = cluster.reserved + cluster.minimum_pending >= state.spec.bounds.min_units
+    gives_way = state.placement.others_waiting and has_minimum
+    if awaits_minimum_group or gives_way:
         return False
-    # Even with `grow=False`, a new generation starts as large as it can.
-    return state.spec.grow or state.phase in (Phase.RENDEZVOUS, Phase.HELD)
+    # Even with `grow=False`, a new generation starts as large as it can, and a drain leads to a new generation.
+    expects_generation = state.phase in (Phase.RENDEZVOUS, Phase.HELD) or bool(_draining_nodes_with_ranks(state))
+    return state.spec.grow or expects_generation
 
 
 def log_blocked_growth(state: CoordinatorState) -> None:
@@ -150,6 +188,19 @@ def _nodes_to_avoid(state: CoordinatorState) -> set[str]:
     return {node.id for node in state.cluster.nodes.values() if not node.lost and not node.accepts_ranks}
 
 
+def _release_surplus_replacements(state: CoordinatorState) -> None:
+    """Release unused growth groups beyond the run's maximum size. They are left over when a replaced bundle returns."""
+    if state.phase is Phase.RENDEZVOUS and state.run.progress.steps.saved() is not None:
+        return  # The next generation may need the snapshot of `State` on the nodes of these groups.
+    cluster = state.cluster
+    surplus = _staying_bundle_count(state) + cluster.unoccupied[BundleState.USABLE] - state.spec.bounds.max_units
+    if surplus <= 0:
+        return
+    bundles = cluster.growth_bundles()
+    unused_groups = [bundle.group for bundle in bundles if bundle.state is BundleState.USABLE and not bundle.occupied]
+    state.release_groups(unused_groups[-surplus:])
+
+
 def _release_bundles_on_bad_nodes(state: CoordinatorState) -> None:
     """Release unused growth groups on unhealthy or draining nodes. A draining node can then terminate sooner."""
     cluster = state.cluster
@@ -158,6 +209,18 @@ def _release_bundles_on_bad_nodes(state: CoordinatorState) -> None:
         bundles = cluster.nodes[node_id].bundles.values()
         groups += [bundle.group for bundle in bundles if not bundle.group.minimum and not bundle.occupied]
     state.release_groups(groups)
+
+
+def _release_drained_minimum_group(state: CoordinatorState) -> None:
+    """Release the minimum group if only draining nodes have its bundles, and growth groups have taken its place."""
+    cluster = state.cluster
+    if not cluster.draining_nodes or state.phase is Phase.RENDEZVOUS:
+        return
+    bundles = [bundle for bundle in cluster.bundles() if bundle.group.minimum and bundle.placed]
+    is_drained = all(bundle.node in cluster.draining_nodes and not bundle.occupied for bundle in bundles)
+    is_replaced = cluster.reserved - len(bundles) >= state.spec.bounds.min_units
+    if bundles and is_drained and is_replaced:
+        state.release_groups([bundles[0].group])
 
 
 def _release_leftover_bundles(state: CoordinatorState) -> None:
@@ -212,10 +275,13 @@ def advance_planned_change(state: CoordinatorState) -> None:
             _log_unused_workers(state)
             _continue_unchanged(state)
             return
-        plan = _plan_change(state, drain_reason or GROWTH_REASON, is_drain=is_drain)
+        growth_reason = SURPLUS_REASON if _may_give_up_surplus(state) else GROWTH_REASON
+        plan = _plan_change(state, drain_reason or growth_reason, is_drain=is_drain)
 
-    if is_drain or _allows_larger_size(state, _unused_bundle_count(state)):
-        _request_exit_when_ready(state, plan, is_drain=is_drain)
+    if is_drain:
+        _advance_drain(state, plan)
+    elif _allows_larger_size(state, _unused_bundle_count(state)) or _may_give_up_surplus(state):
+        _request_exit_when_ready(state, plan, is_drain=False)
     else:  # The reason for the change no longer applies.
         _continue_unchanged(state)
 
@@ -301,8 +367,12 @@ def restart(state: CoordinatorState) -> None:
     """Complete a planned change after the ranks have exited, by ending the generation and beginning a rendezvous."""
     assert state.generation.exit_request is not None
     expected_bundles = _next_bundle_count(state)
-    message = _describe_restart(state, state.generation.exit_request.reason, expected_bundles)
+    reason = state.generation.exit_request.reason
+    message = _describe_restart(state, reason, expected_bundles)
     failures.end_generation(state)
+    surplus = _unused_bundle_count(state) - state.spec.bounds.max_units
+    if reason == SURPLUS_REASON and surplus > 0:
+        state.release_groups([bundle.group for bundle in state.cluster.growth_bundles()[-surplus:]])
     state.log(message, Level.WARNING)
     formation.begin_rendezvous(state, expected_bundles=expected_bundles)
 
@@ -322,10 +392,12 @@ def _describe_restart(state: CoordinatorState, reason: str, expected_bundles: in
 
 
 def _poll_growth(state: CoordinatorState) -> bool:
-    """Return whether the run should grow now. Request a `Tick` if growth must wait for `min_generation_age`."""
-    if not state.spec.grow or not _allows_larger_size(state, state.cluster.unoccupied[BundleState.USABLE]):
+    """Return whether the run should restart now to use new bundles. Request a `Tick` for `min_generation_age`."""
+    if not state.spec.grow:
         return False
-    if _next_bundle_count(state) <= _current_bundle_count(state):
+    has_new_bundles = _allows_larger_size(state, state.cluster.unoccupied[BundleState.USABLE])
+    would_grow = has_new_bundles and _next_bundle_count(state) > _current_bundle_count(state)
+    if not would_grow and not _may_give_up_surplus(state):
         return False
 
     progress = state.run.progress
@@ -340,6 +412,23 @@ def _poll_growth(state: CoordinatorState) -> bool:
         state.output.wake_at(earliest_time)
         return False
     return True
+
+
+def _may_give_up_surplus(state: CoordinatorState) -> bool:
+    """Return whether a run of maximum size has unused bundles, and can move into them without losing a step.
+
+    These bundles belong to the minimum group, because `_release_surplus_replacements` has released any others.
+    """
+    cluster = state.cluster
+    if not cluster.unoccupied[BundleState.USABLE] or _staying_bundle_count(state) < state.spec.bounds.max_units:
+        return False
+    progress = state.run.progress
+    saved = progress.steps.saved()
+    is_only_in_memory = saved is not None and saved.checkpoint_step is None
+    if not progress.exits_on_notice or is_only_in_memory:
+        return False
+    unused_bundles = [bundle for bundle in cluster.usable_bundles.values() if not bundle.occupied]
+    return any(not cluster.nodes[bundle.node].exclusions for bundle in unused_bundles)
 
 
 def _current_bundle_count(state: CoordinatorState) -> int:
@@ -402,6 +491,13 @@ def _draining_nodes_with_ranks(state: CoordinatorState) -> list[Node]:
     return [node for node in nodes if node.occupied]
 
 
+def _staying_bundle_count(state: CoordinatorState) -> int:
+    """Return the number of bundles that contain ranks, and aren't on a draining node."""
+    occupied_count = state.cluster.requested - state.cluster.unoccupied.total()
+    nodes = _draining_nodes_with_ranks(state)
+    return occupied_count - sum(bundle.occupied for node in nodes for bundle in node.bundles.values())
+
+
 def _seconds_until_termination(state: CoordinatorState) -> float | None:
     """Return the seconds until the first draining node with ranks terminates, or None if no such time is known."""
     times = [node.terminates_at for node in _draining_nodes_with_ranks(state) if node.terminates_at is not None]
@@ -418,11 +514,49 @@ def _reason_to_vacate_nodes(state: CoordinatorState) -> str | None:
     nodes = _draining_nodes_with_ranks(state)
     if not nodes:
         return None
-    draining_bundles = [bundle for node in nodes for bundle in node.bundles.values() if bundle.occupied]
-    remaining_count = _current_bundle_count(state) - len(draining_bundles)
-    if remaining_count + state.cluster.unoccupied[BundleState.USABLE] < state.spec.bounds.min_units:
+    if _staying_bundle_count(state) + state.cluster.unoccupied[BundleState.USABLE] < state.spec.bounds.min_units:
         return None
     return f"node {', '.join(short_id(node.id) for node in nodes)} is being drained"
+
+
+def _advance_drain(state: CoordinatorState, plan: PlannedChange) -> None:
+    """Ask the ranks to exit if the next generation is prepared. Otherwise ask them to save while they wait."""
+    if not _awaits_replacement(state, plan):
+        _request_exit_when_ready(state, plan, is_drain=True)
+    if state.generation.exit_request is None:
+        for node in _draining_nodes_with_ranks(state):
+            _request_save(state, node, due_saves=1)
+
+
+def _awaits_replacement(state: CoordinatorState, plan: PlannedChange) -> bool:
+    """Return whether a drain should wait for further bundles, so that the run shrinks less. If so, request a `Tick`."""
+    cluster = state.cluster
+    bounds = state.spec.bounds
+    staying_count = _staying_bundle_count(state)
+    ready_count = bounds.fitting_units(staying_count + cluster.unoccupied[BundleState.USABLE])
+    if ready_count >= _current_bundle_count(state):
+        return False
+
+    nodes = _draining_nodes_with_ranks(state)
+    warnings = {node: node.terminates_at - node.draining_since for node in nodes if node.terminates_at is not None}
+    # The ranks need the second half of a warning to save a checkpoint.
+    halfway_times = [node.draining_since + seconds / 2 for node, seconds in warnings.items()]
+    deadline = min([plan.deadline, *halfway_times])
+
+    is_starting = bounds.fitting_units(staying_count + _unused_bundle_count(state)) > ready_count
+    if not is_starting:
+        if not cluster.bundle_states[BundleState.PENDING]:
+            return False
+        capacity = state.placement.capacity
+        may_have_autoscaler = capacity is not None and capacity.growth is Growth.MANAGED
+        has_long_warning = min(warnings.values(), default=0.0) >= LONG_WARNING_SECONDS
+        if not (may_have_autoscaler and has_long_warning):
+            deadline = min(deadline, plan.batch_until)  # Ray places a bundle on an idle node within milliseconds.
+
+    if state.now >= deadline:
+        return False
+    state.output.wake_at(deadline)
+    return True
 
 
 def _save_before_termination(state: CoordinatorState) -> None:
@@ -432,18 +566,23 @@ def _save_before_termination(state: CoordinatorState) -> None:
     that ignores notices receives SIGTERM instead of the second request.
     """
     for node in _draining_nodes_with_ranks(state):
-        reason = f"node {short_id(node.id)} is being drained"
         due_saves = 1
         if node.terminates_at is not None:
             final_save_at = node.terminates_at - state.spec.timeouts.stop
             if state.now < final_save_at:
                 state.output.wake_at(final_save_at)
             elif state.generation.ignores_notices and not state.generation.collected:
+                reason = f"node {short_id(node.id)} is being drained"
                 graceful_exit.request_exit(state, reason, signal_first=True, seconds=_seconds_until_termination(state))
                 return
             else:
                 due_saves = 2
+        _request_save(state, node, due_saves=due_saves)
 
-        if node.requested_saves < due_saves:
-            node.requested_saves = due_saves
-            graceful_exit.send_notice(state, reason, then_exit=False, seconds=_seconds_until_termination(state))
+
+def _request_save(state: CoordinatorState, node: Node, *, due_saves: int) -> None:
+    """Ask the ranks to save and keep training, unless this node's drain has already caused `due_saves` requests."""
+    if node.requested_saves < due_saves:
+        node.requested_saves = due_saves
+        reason = f"node {short_id(node.id)} is being drained"
+        graceful_exit.send_notice(state, reason, then_exit=False, seconds=_seconds_until_termination(state))
