@@ -35,7 +35,9 @@ def check(coordinator: Coordinator) -> None:
     ), "the budget is overdrawn"
     assert phase is Phase.PINGING or not coordinator.pings.unanswered, "a ping is open outside its phase"
     assert phase is not Phase.SETTLING or coordinator.run.incidents.newest is not None, "there is no incident to settle"
-    if phase is Phase.RUNNING and coordinator.generation.exit_request is None:
+    generation = coordinator.generation
+    is_training = generation.first_step_at is not None or not coordinator.run.progress.makes_steps
+    if phase is Phase.RUNNING and is_training and generation.exit_request is None:
         _check_drained_nodes_are_released(cluster)
     if phase is Phase.DONE:
         assert not cluster.groups, f"groups {sorted(cluster.groups)} are held after the end"

@@ -146,7 +146,7 @@ def test_a_run_leaves_a_drained_node_without_losing_a_step(two_nodes, start, tmp
     moved = run.running(generation=first.generation + 1)
     assert nodes_of(moved) == {staying.node_id, drained.node_id}
     eventually(lambda: replaced.node_id not in live_node_ids(), "the run releases the node, so that Ray terminates it")
-    two_nodes.kill_node(replaced)
+    two_nodes.forget_node(replaced)
     wait_for_steps(run, tmp_path, ranks=2)
     spares = run.wait_for_spares(2)
 

@@ -107,7 +107,11 @@ def test_a_program_that_ignores_notices_gets_sigterm_when_the_replacement_is_rea
 @FIXED_AND_ELASTIC
 def test_all_nodes_are_replaced_and_released(num_workers):
     story = training(num_workers, "ab")
+    story.send(e.FirstStep, 1)
+    story.get_ready(story.spare_of(0), story.spare_of(1))
     assert replace(story, "ab", "cd") == "cd"
+    assert "a" in reserved_nodes(story)
+    story.send(e.FirstStep, 2)
     assert reserved_nodes(story) == "cd"
     assert not pending(story)
 

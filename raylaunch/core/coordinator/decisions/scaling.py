@@ -43,7 +43,7 @@ it can use. A further planned change moves the ranks back into the minimum group
 from __future__ import annotations
 
 from raylaunch.core.coordinator.cluster_state import PREPARING_STATES, BundleState, Node, Worker
-from raylaunch.core.coordinator.decisions import exclusion, failures, formation, graceful_exit, spares
+from raylaunch.core.coordinator.decisions import exclusion, failures, formation, graceful_exit, recovery, spares
 from raylaunch.core.coordinator.generation import PlannedChange
 from raylaunch.core.coordinator.state import CoordinatorState, NodeConstraints, Phase
 from raylaunch.core.protocol.commands import Level
@@ -212,9 +212,13 @@ def _release_bundles_on_bad_nodes(state: CoordinatorState) -> None:
 
 
 def _release_drained_minimum_group(state: CoordinatorState) -> None:
-    """Release the minimum group if only draining nodes have its bundles, and growth groups have taken its place."""
+    """Release the minimum group if only draining nodes have its bundles, and growth groups have taken its place.
+
+    Ray then terminates these nodes, so a run releases the group only when its move is complete, after the first step.
+    """
     cluster = state.cluster
-    if not cluster.draining_nodes or state.phase is Phase.RENDEZVOUS:
+    has_moved = state.phase is Phase.HELD or (state.phase is Phase.RUNNING and not recovery.is_setting_up(state))
+    if not cluster.draining_nodes or not has_moved:
         return
     bundles = [bundle for bundle in cluster.bundles() if bundle.group.minimum and bundle.placed]
     is_drained = all(bundle.node in cluster.draining_nodes and not bundle.occupied for bundle in bundles)
