@@ -12,7 +12,7 @@ import uuid
 from dataclasses import asdict, dataclass
 
 from raylaunch import ray_private
-from raylaunch.job_cluster.job import Endpoint
+from raylaunch.job_cluster.job import Endpoint, Job
 
 _NAMESPACE = b"raylaunch-job"
 _JOB_KEY = b"job"
@@ -23,13 +23,22 @@ _FOLLOWER_PREFIX = b"follower/"
 class JobRecord:
     """The head's entry."""
 
-    id: str
+    #: The next three fields are those of the head's `Job`.
+    id: str | None
+    slurm_job: str | None
+    size_options: str
     #: The head's `LaunchIdentity`, as JSON.
     identity: str
     #: Whether the head has received a stop signal.
     is_stopping: bool = False
     #: The exit code of the job, or None until the job has ended.
     exit_code: int | None = None
+
+    @classmethod
+    def of(cls, job: Job) -> JobRecord:
+        """Return the entry of a job that is starting."""
+        identity = job.identity.to_json().decode()
+        return cls(id=job.id, slurm_job=job.slurm_job, size_options=job.size_options, identity=identity)
 
 
 @dataclass(frozen=True)

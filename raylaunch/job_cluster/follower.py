@@ -18,7 +18,7 @@ from raylaunch.errors import ConfigError, signal_name
 from raylaunch.job_cluster import auth_token
 from raylaunch.job_cluster.board import Board, JobRecord, is_listening
 from raylaunch.job_cluster.identity import LaunchIdentity
-from raylaunch.job_cluster.job import Endpoint, Job
+from raylaunch.job_cluster.job import Endpoint, Job, NodeEndedError
 from raylaunch.job_cluster.ray_node import RayNode, ray_node
 from raylaunch.job_cluster.waiting import StoppedBeforeStart, Wait
 
@@ -31,7 +31,7 @@ def follow(job: Job, signals: deque[int], log: Callable[[str], None]) -> int:
     endpoint = job.endpoint
     assert endpoint is not None, "a job without an endpoint has only a head"
     board, record = _wait_for_head(job, endpoint, Wait(signals, log))
-    _check_same_job(job, record, log)
+    check_same_job(job, record, log)
 
     options = [f"--address={endpoint}"]
     if job.local_address is not None:
@@ -84,12 +84,26 @@ def _wait_for_head(job: Job, endpoint: Endpoint, wait: Wait) -> tuple[Board, Job
     )
 
 
-def _check_same_job(job: Job, record: JobRecord, log: Callable[[str], None]) -> None:
+def check_same_job(job: Job, record: JobRecord, log: Callable[[str], None]) -> None:
     """Raise `ConfigError` if the head belongs to another job, whose exit code would mean nothing for this launcher."""
     advice = "Give each job its own port in --rdzv-endpoint. Under Slurm, leave that option out to get a port per job"
     if record.id != job.id:
         ids = f"the id of that job is {record.id!r}, and the id of this job is {job.id!r}"
         raise ConfigError(f"another job uses the endpoint {job.endpoint}: {ids}. {advice}")
+
+    # The jobs of a Slurm array have the same command. A user may also submit a job on purpose, to add nodes to a run.
+    is_other_slurm_job = None not in (job.slurm_job, record.slurm_job) and job.slurm_job != record.slurm_job
+    only_adds_nodes = job.id is not None and not job.may_lead and not job.has_all_nodes
+    if is_other_slurm_job and not only_adds_nodes:
+        raise ConfigError(f"Slurm's job {record.slurm_job} uses the endpoint {job.endpoint}. {advice}")
+
+    if job.size_options != record.size_options:
+        raise ConfigError(
+            f"the head at {job.endpoint} has the size `{record.size_options}`, and this launcher has the size"
+            f" `{job.size_options}`. All nodes of a job need the same options. For nodes with different numbers of"
+            " GPUs, give all launchers --num-workers instead"
+        )
+
     try:
         warning = job.identity.check_may_follow(LaunchIdentity.from_json(record.identity.encode()))
     except ConfigError as error:
@@ -135,7 +149,7 @@ def _wait_for_end(
             if is_head_gone or is_signal_repeated or (is_drained and not is_job_stopping):
                 return 128 + signals[0]
         elif is_head_gone:
-            raise ConnectionError(f"the job's head at {endpoint} has ended without an exit code; was it killed?")
+            raise NodeEndedError(f"the job's head at {endpoint} has ended without an exit code; was it killed?")
         elif not node.is_alive():
             with contextlib.suppress(ConnectionError):
                 board.remove_follower()

@@ -38,15 +38,17 @@ class Endpoint:
     def is_this_host(self) -> bool:
         """Return whether the endpoint names this host."""
         # In Kubernetes, a Pod's own name may not resolve until the Pod is ready.
-        return self.host == socket.gethostname() or bool(self._local_addresses())
+        has_own_name = socket.gethostname() in (self.host, self.host.partition(".")[0])
+        return has_own_name or bool(self._local_addresses())
 
     def local_network_address(self) -> str | None:
         """Return this host's address in the endpoint's network, or None if the endpoint doesn't tell that address.
 
-        Debian resolves a host's own name to 127.0.1.1, which other hosts can't use.
+        Debian resolves a host's own name to 127.0.1.1, and users give 0.0.0.0. Other hosts can't use either.
         """
         for address in self._local_addresses():
-            if not ipaddress.ip_address(address).is_loopback:
+            parsed = ipaddress.ip_address(address)
+            if not parsed.is_loopback and not parsed.is_unspecified:
                 return address
         return None
 
@@ -73,8 +75,10 @@ class Job:
     endpoint: Endpoint | None
     #: Whether this launcher may become the head. Of several such launchers on one host, the first becomes the head.
     may_lead: bool
-    #: Distinguishes the job from other jobs that use the same endpoint by mistake.
-    id: str
+    #: The value of --rdzv-id, or None. The id distinguishes jobs that use the same endpoint by mistake.
+    id: str | None
+    #: The id of the launcher's job in Slurm, or None outside Slurm.
+    slurm_job: str | None
     #: The command that the head runs in the cluster.
     command: tuple[str, ...]
     #: The user's program and its arguments, which the head and the followers compare.
@@ -83,7 +87,7 @@ class Job:
     min_nodes: int | None
     #: The number of nodes at which the head stops waiting, or None if there is no such number.
     max_nodes: int | None
-    #: The number of launchers that Slurm has started, or None outside Slurm.
+    #: The number of nodes on which Slurm has started launchers, or None outside Slurm.
     expected_nodes: int | None
     #: How long the launchers wait for each other, in seconds.
     join_seconds: float
@@ -96,3 +100,14 @@ class Job:
     local_address: str | None = None
     #: The number of CPUs that the node's workers reserve. The node declares at least this many CPUs to Ray.
     min_cpus: int = 0
+    #: The options that determine the run's size. Only the head's options take effect, so all launchers must agree.
+    size_options: str = ""
+
+    @property
+    def has_all_nodes(self) -> bool:
+        """Whether Slurm has started as many launchers as the job can use, so that no further node will come."""
+        return self.expected_nodes is not None and self.expected_nodes >= (self.max_nodes or 0)
+
+
+class NodeEndedError(ConnectionError):
+    """The launcher's Ray node or the job's head has ended after a successful start."""

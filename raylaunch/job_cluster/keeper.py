@@ -21,11 +21,14 @@ from typing import NamedTuple
 import psutil
 
 from raylaunch.core.node.helper_process import detach, report_started
+from raylaunch.core.node.processes import is_shared_memory_cleaner
 from raylaunch.core.system.env import JOB_DIRECTORY
 from raylaunch.core.system.linux import become_subreaper
 
 #: How long killed processes may take to exit, in seconds. Freeing the memory of a GPU takes several seconds.
 KILL_TIMEOUT = 30.0
+#: How long the processes that remove the ranks' files from /dev/shm may take, in seconds.
+CLEANER_SECONDS = 3.0
 POLL_INTERVAL = 0.2
 
 
@@ -87,9 +90,9 @@ def kill_processes(directory: str, *, parent: psutil.Process | None = None) -> N
 
     The other processes, such as the job's program, have `directory` in their variable `JOB_DIRECTORY`.
     """
-    deadline = time.monotonic() + KILL_TIMEOUT
+    started_at = time.monotonic()
     # The search is repeated, because a process may fork just before it is killed.
-    while time.monotonic() < deadline:
+    while (elapsed := time.monotonic() - started_at) < KILL_TIMEOUT:
         processes = _marked_processes(directory)
         if parent is not None:
             _reap_children()
@@ -97,6 +100,8 @@ def kill_processes(directory: str, *, parent: psutil.Process | None = None) -> N
         if not processes:
             return
         for process in processes:
+            if elapsed < CLEANER_SECONDS and is_shared_memory_cleaner(process.pid):
+                continue
             with contextlib.suppress(psutil.Error):
                 process.kill()
         time.sleep(0.02)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 
 from raylaunch.errors import ConfigError
 from raylaunch.job_cluster import slurm
-from raylaunch.job_cluster.job import Job
+from raylaunch.job_cluster.job import Job, NodeEndedError
 from raylaunch.job_cluster.waiting import POLL_INTERVAL, StoppedBeforeStart, record_signals
 
 SCANCEL_TIMEOUT = 5.0
@@ -25,24 +25,32 @@ def take_part(job: Job, log: Callable[[str], None]) -> int:
         ConfigError: The token is missing or wrong, or the endpoint belongs to another job.
         ConnectionError: Ray has failed to start or has ended, or the other launchers haven't arrived.
     """
+
+    def log_if_possible(text: str) -> None:
+        # The signal that stops a job may also have ended the terminal, or the `tee` behind the launcher.
+        with contextlib.suppress(OSError):
+            log(text)
+
     with record_signals(job.stop_signals) as signals, _claim_endpoint(job) as is_head:
-        os.environ["RAY_AUTH_MODE"] = "token"
         # These modules import Ray, which takes a second. The signal handlers must be installed first.
         from raylaunch.job_cluster.follower import follow
         from raylaunch.job_cluster.head import lead
 
+        role = lead if is_head else follow
         try:
-            return lead(job, signals, log) if is_head else follow(job, signals, log)
+            return role(job, signals, log_if_possible)
         except StoppedBeforeStart as stop:
-            log(str(stop))
+            log_if_possible(str(stop))
             return stop.exit_code
+        except NodeEndedError:  # The run decides whether it can continue without this node.
+            raise
         except (ConfigError, ConnectionError):
             _interrupt_waiting_launchers(job, signals)
             raise
 
 
 def _interrupt_waiting_launchers(job: Job, signals: deque[int]) -> None:
-    """If Slurm's step can't run without this launcher, interrupt the other launchers, which would wait for minutes."""
+    """If Slurm's step can't start without this launcher, interrupt the other launchers, which would wait for minutes."""
     step = slurm.current_step(os.environ)
     if step is None or job.endpoint is None or step.tasks == 1:
         return

@@ -19,7 +19,7 @@ from raylaunch.core.node.processes import ProcessHandle
 from raylaunch.core.system.env import JOB_DIRECTORY, NODE_RANK_REQUEST
 from raylaunch.core.system.linux import usable_cpus
 from raylaunch.job_cluster import keeper, slurm
-from raylaunch.job_cluster.job import Job
+from raylaunch.job_cluster.job import Job, NodeEndedError
 
 #: How long `ray start` may take, in seconds. Importing Ray from a busy network file system can take a minute.
 START_TIMEOUT = 180.0
@@ -27,9 +27,14 @@ START_TIMEOUT = 180.0
 _OBJECT_STORE_SHARE = 0.3
 _MIN_OBJECT_STORE_BYTES = 75 << 20
 _MAX_OBJECT_STORE_BYTES = 200 * 10**9
-#: The user can override these settings of Ray. With them, ranks are treated as under torchrun: they keep the launcher's
-#: priority, and Ray doesn't kill them when other jobs fill the machine's memory.
-_RAY_DEFAULTS = {"RAY_worker_niceness": "0", "RAY_memory_monitor_refresh_ms": "0"}
+#: The user can override these settings of Ray 2.60.
+_RAY_DEFAULTS = {
+    # As under torchrun, ranks keep the launcher's priority, and aren't killed when other jobs fill the memory.
+    "RAY_worker_niceness": "0",
+    "RAY_memory_monitor_refresh_ms": "0",
+    # The default of 30 s is too short on a busy machine.
+    "RAY_raylet_start_wait_time_s": "120",
+}
 #: Runs the `ray` command of this Python, which needn't be on PATH. The working directory is removed from sys.path.
 _RAY_COMMAND = (sys.executable, "-c", "import sys; del sys.path[0]; from ray.scripts.scripts import main; main()")
 _KEEPER_NAME = "keeper"
@@ -66,10 +71,10 @@ class RayNode:
     def failure(self, problem: str) -> ConnectionError:
         """Return the error for a node that has failed. `problem` completes the sentence "Ray ..."."""
         message = f"Ray {problem} on {socket.gethostname()}. Its logs are in {self.directory}/ray/session_latest/logs"
-        if not self.cluster_address():
-            last_lines = read_log_tail(self.directory, _KEEPER_NAME).splitlines()[-10:]
-            message += "\n  ".join([". The output of `ray start` ends with:", *last_lines])
-        return ConnectionError(message)
+        if self.cluster_address():
+            return NodeEndedError(message)
+        last_lines = read_log_tail(self.directory, _KEEPER_NAME).splitlines()[-10:]
+        return ConnectionError("\n  ".join([f"{message}. The output of `ray start` ends with:", *last_lines]))
 
 
 @contextlib.contextmanager
@@ -156,7 +161,7 @@ def _resource_options(job: Job, log: Callable[[str], None]) -> list[str]:
 
     if allocation.gpus is not None:
         options.append(f"--num-gpus={allocation.gpus}")
-    if allocation.gpus == 0 and glob.glob("/dev/nvidia[0-9]*"):
+    if allocation.gpus == 0 and glob.glob(slurm.GPU_DEVICE_FILES):
         log(
             f"the job has none of the GPUs of {socket.gethostname()}. Request them with --gpus-per-node, or list them"
             " in CUDA_VISIBLE_DEVICES if your Slurm doesn't allocate GPUs"

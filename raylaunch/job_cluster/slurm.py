@@ -5,6 +5,7 @@ The variables are documented under "Output environment variables" in https://slu
 
 from __future__ import annotations
 
+import glob
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ _PORTS = range(20000, 29000)
 #: The distance between the default ports of a job's steps. Jobs with neighbouring ids often share a node.
 _PORTS_BETWEEN_STEPS = 997
 _BYTES_PER_MEGABYTE = 1 << 20
+GPU_DEVICE_FILES = "/dev/nvidia[0-9]*"
 _GPU_MASKS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 
 
@@ -80,11 +82,11 @@ def allocation(environ: Mapping[str, str]) -> Allocation:
     cpus = _number(environ, "SLURM_CPUS_PER_TASK") or _number(environ, "SLURM_CPUS_ON_NODE")
 
     gpus = _number(environ, "SLURM_GPUS_ON_NODE")
-    masks = [environ[name] for name in _GPU_MASKS if name in environ]
-    if not masks:
+    masked_gpus = _count_masked_gpus(environ)
+    if masked_gpus is None:
         gpus = gpus or 0
     elif gpus is not None:  # The job's script may have narrowed Slurm's mask.
-        gpus = min(gpus, len([device for device in masks[0].split(",") if device]))
+        gpus = min(gpus, masked_gpus)
 
     # With `--mem=0`, the job has all of the node's memory, and the variable is 0.
     megabytes = (
@@ -93,6 +95,21 @@ def allocation(environ: Mapping[str, str]) -> Allocation:
         or (_number(environ, "SLURM_MEM_PER_GPU") or 0) * (gpus or 0)
     )
     return Allocation(cpus=cpus, gpus=gpus, memory_bytes=megabytes * _BYTES_PER_MEGABYTE or None)
+
+
+def count_gpus(environ: Mapping[str, str]) -> int:
+    """Return the number of GPUs that this launcher may use, also outside Slurm, without initializing a driver."""
+    allocated_gpus = allocation(environ).gpus
+    if allocated_gpus is not None:
+        return allocated_gpus
+    masked_gpus = _count_masked_gpus(environ)
+    return len(glob.glob(GPU_DEVICE_FILES)) if masked_gpus is None else masked_gpus
+
+
+def _count_masked_gpus(environ: Mapping[str, str]) -> int | None:
+    """Return the number of GPUs in the launcher's GPU mask, or None if there is no mask."""
+    masks = [environ[name] for name in _GPU_MASKS if name in environ]
+    return len([device for device in masks[0].split(",") if device]) if masks else None
 
 
 def _number(environ: Mapping[str, str], name: str) -> int | None:

@@ -32,6 +32,8 @@ DEFAULT_MASTER_PORT = 29500
 #: value applies if Slurm has started all launchers at once, so that a longer wait would only waste the allocation.
 JOIN_SECONDS = 600.0
 SLURM_JOIN_SECONDS = 180.0
+#: How long a run that has lost too many nodes waits if no further node will come, in seconds. A cut link may heal.
+SLURM_PLACEMENT_SECONDS = 90.0
 
 
 def job_for_run(args: argparse.Namespace, plan: Plan, environ: Mapping[str, str], driver: Sequence[str]) -> Job | None:
@@ -51,7 +53,7 @@ def job_for_run(args: argparse.Namespace, plan: Plan, environ: Mapping[str, str]
         environ,
         command=driver,
         identity=LaunchIdentity.of(program=args.training_script, args=args.training_script_args, cwd=plan.command.cwd),
-        min_nodes=minimum if counts_nodes else None,
+        min_nodes=minimum if counts_nodes else 1,
         max_nodes=1 if plan.standalone else maximum,
     )
     needs_other_nodes = counts_nodes and minimum > 1
@@ -61,11 +63,14 @@ def job_for_run(args: argparse.Namespace, plan: Plan, environ: Mapping[str, str]
     if isinstance(per_node, int):
         workers = per_node
     elif counts_nodes:  # The node runs one worker for each GPU, if it has GPUs.
-        workers = slurm.allocation(environ).gpus or 1
+        workers = slurm.count_gpus(environ) or 1
     else:  # With --num-workers, the workers are divided among the nodes, if the number of nodes is known.
-        workers = math.ceil(maximum / job.min_nodes) if job.min_nodes else 1
+        nodes = 1 if job.endpoint is None else job.expected_nodes
+        workers = math.ceil(maximum / nodes) if nodes else slurm.count_gpus(environ)
     min_cpus = math.ceil(workers * plan.size_request.resources.get("CPU", 1.0))
-    return replace(job, min_cpus=min_cpus, stop_signals=plan.signals)
+    bounds = f"{minimum}:{maximum}"
+    size_options = f"--nnodes={bounds} --nproc-per-node={per_node}" if counts_nodes else f"--num-workers={bounds}"
+    return replace(job, min_cpus=min_cpus, size_options=size_options, stop_signals=plan.signals)
 
 
 def job_for_cluster(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Job:
@@ -116,7 +121,8 @@ def _job(
     job = Job(
         endpoint=None,
         may_lead=True,
-        id=args.rdzv_id,
+        id=rendezvous_options.run_id_for(args.rdzv_id),
+        slurm_job=environ.get("SLURM_JOB_ID"),
         command=tuple(command),
         identity=identity,
         min_nodes=1,
@@ -127,10 +133,11 @@ def _job(
         stop_signals=parse_signals(DEFAULT_STOP_SIGNALS),
         local_address=args.local_addr,
     )
+    step = slurm.current_step(environ)
     if max_nodes == 1:
+        _refuse_to_train_alone(args, step)
         return job
 
-    step = slurm.current_step(environ)
     node_rank = _static_node_rank(args)
     endpoint = _named_endpoint(args, in_step=step is not None)
     if endpoint is not None and endpoint.port == 0:  # torchrun chooses a free port, which no other launcher knows.
@@ -145,14 +152,13 @@ def _job(
             )
         endpoint = step.endpoint
         may_lead = environ["SLURMD_NODENAME"] == endpoint.host
-        job = replace(job, id=f"{args.rdzv_id} in Slurm's step {step.name}")
     else:
         return job
 
     if step is not None:
         min_nodes = min_nodes or min(step.tasks, max_nodes or step.tasks)
         has_all_launchers = step.tasks >= min_nodes
-        job = replace(job, expected_nodes=step.tasks)
+        job = replace(job, expected_nodes=step.nodes)
         if has_all_launchers:
             job = replace(job, join_seconds=SLURM_JOIN_SECONDS)
     if node_rank is None and may_lead:
@@ -166,6 +172,18 @@ def _job(
         node_rank=node_rank,
         join_seconds=job.join_seconds if join_seconds is None else join_seconds,
     )
+
+
+def _refuse_to_train_alone(args: argparse.Namespace, step: slurm.Step | None) -> None:
+    """Raise `ConfigError` if a job for one node has been started on several nodes that were meant to meet."""
+    if step is None or step.nodes == 1 or not args.rdzv_endpoint or getattr(args, "standalone", False):
+        return
+    if args.rdzv_endpoint.partition(":")[0] not in ("localhost", "127.0.0.1"):
+        raise ConfigError(
+            f"srun has started the command on {step.nodes} nodes with --rdzv-endpoint={args.rdzv_endpoint}, but the"
+            f" command allows only one node, so each node would train alone. Add --nnodes={step.nodes}, or remove"
+            " --rdzv-endpoint for independent runs"
+        )
 
 
 def _static_node_rank(args: argparse.Namespace) -> int | None:
@@ -201,10 +219,13 @@ def plan_for_head(plan: Plan, job: Job) -> Plan:
     # because Ray overwrites that variable.
     copy_env = ("OMP_NUM_THREADS", *(pattern for pattern in plan.options.copy_env if pattern != "*"))
     is_port_taken = job.endpoint is not None and job.endpoint.port == plan.command.master_port
+    timeouts = plan.options.timeouts
+    if job.has_all_nodes and timeouts.placement is None:
+        timeouts = replace(timeouts, placement=SLURM_PLACEMENT_SECONDS)
     return replace(
         plan,
         address=os.environ["RAY_ADDRESS"],
         standalone=False,
-        options=replace(plan.options, copy_env=copy_env),
+        options=replace(plan.options, copy_env=copy_env, timeouts=timeouts),
         command=replace(plan.command, master_port=0) if is_port_taken else plan.command,
     )

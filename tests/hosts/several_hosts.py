@@ -109,7 +109,8 @@ class Hosts:
         """End everything."""
         self._do("down")
         for process in self._started:
-            process.communicate()
+            with process:  # This closes the pipe, and waits for the process.
+                pass
 
     def _do(self, *what: Any) -> None:
         subprocess.run([HOSTS, *what], env=self._environment, check=True)

@@ -55,10 +55,11 @@ def test_nodes_come_and_go_in_any_order(hosts, tmp_path):
     late = start(machines, 3, *line)
     wait_for_ranks_on(progress, head, "h2", "h1", "h3")
 
-    # SIGTERM drains a node, without a lost step.
+    # SIGTERM drains a node without a lost step, even if the signal has ended the reader of the launcher's output.
+    early.stdout.close()
     signal_launcher(machines, 1, signal.SIGTERM)
     wait_for_ranks_on(progress, head, "h2", "h3")
-    assert finish(early)[0] == 143
+    assert early.wait(timeout=120) == 143
     assert not machines.ray_processes(1)
     assert not progress.has_repeated_steps()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shlex
 import socket
 
@@ -9,6 +10,8 @@ import pytest
 
 from raylaunch.errors import ConfigError
 from raylaunch.job_cluster import auth_token, slurm
+from raylaunch.job_cluster.board import JobRecord
+from raylaunch.job_cluster.follower import check_same_job
 from raylaunch.job_cluster.job import Endpoint
 from raylaunch.job_cluster.slurm import Allocation
 from raylaunch.torchrun.job_plan import job_for_cluster, job_for_run
@@ -96,6 +99,7 @@ def test_cluster_waits_for_all_tasks_unless_it_has_a_minimum():
     [
         (run_job, "--nnodes=5", FIRST_TASK, "Request more nodes"),
         (run_job, "--nnodes=2 --rdzv-endpoint=h1:99999", {}, "HOST:PORT"),
+        (run_job, "--rdzv-endpoint=gpu07:29400", OTHER_TASK, "--nnodes=4"),
         (cluster_job, "", BATCH_SCRIPT, "with srun"),
         (cluster_job, "--nnodes=2", {}, "--rdzv-endpoint"),
         (cluster_job, "", {**FIRST_TASK, "SLURM_STEP_NUM_TASKS": "32"}, "--ntasks-per-node=1"),
@@ -123,8 +127,38 @@ def test_the_allocation(variables, expected):
     assert slurm.allocation({**BATCH_SCRIPT, **variables}) == expected
 
 
-def test_a_loopback_name_is_not_the_nodes_address():
-    assert Endpoint("localhost", 1).local_network_address() is None
+def test_there_is_a_cpu_for_each_gpu_even_if_slurm_does_not_allocate_gpus():
+    environ = {**FIRST_TASK, "SLURM_CPUS_ON_NODE": "2", "CUDA_VISIBLE_DEVICES": "0,1,2,3"}
+    assert run_job("--nnodes=4 --nproc-per-node=gpu", environ).min_cpus == 4
+
+
+def test_a_number_of_workers_needs_no_particular_number_of_nodes():
+    job = run_job("--num-workers=2:8", FIRST_TASK)
+    assert (job.min_nodes, job.expected_nodes, job.min_cpus) == (1, 4, 2)
+
+
+@pytest.mark.parametrize("host", ["localhost", "0.0.0.0"])
+def test_an_address_that_other_hosts_cannot_use_is_not_the_nodes_address(host):
+    assert Endpoint(host, 1).local_network_address() is None
+
+
+@pytest.mark.parametrize(
+    ("head_options", "own_options", "own_slurm_job", "is_refused"),
+    [
+        ("--nnodes=4", "--nnodes=4:4", "41", False),
+        ("--nnodes=4", "--nnodes=4", "42", True),
+        ("--nnodes=4 --rdzv-id=a", "--nnodes=4 --rdzv-id=a", "42", True),
+        ("--nnodes=4:8", "--nnodes=4:8", "42", True),
+        ("--nnodes=4:8 --rdzv-id=a", "--nnodes=4:8 --rdzv-id=a", "42", False),
+        ("--nnodes=4 --rdzv-id=a", "--nnodes=4 --rdzv-id=b", "41", True),
+        ("--nnodes=4 --nproc-per-node=1", "--nnodes=4 --nproc-per-node=2", "41", True),
+    ],
+)
+def test_a_follower_joins_only_its_own_job(head_options, own_options, own_slurm_job, is_refused):
+    head = run_job(f"{head_options} --rdzv-endpoint={OTHER_HOST}", FIRST_TASK)
+    follower = run_job(f"{own_options} --rdzv-endpoint={OTHER_HOST}", {**OTHER_TASK, "SLURM_JOB_ID": own_slurm_job})
+    with pytest.raises(ConfigError) if is_refused else contextlib.nullcontext():
+        check_same_job(follower, JobRecord.of(head), log=pytest.fail)
 
 
 def test_the_token_is_private_and_is_never_replaced(tmp_path, monkeypatch):

@@ -101,7 +101,7 @@ def _retry_start(state: CoordinatorState, worker: Worker, failure: Failure) -> N
             if is_new_reason:  # Many workers may fail for the same reason.
                 state.log(f"{failure.describe()}; starting another worker", Level.WARNING)
         if slot.failed_starts == MAX_FAILED_STARTS and failure.node and not slot.bundle.occupied:
-            _exclude_failing_node(state, state.cluster.node(failure.node))
+            _exclude_failing_node(state, state.cluster.node(failure.node), failure)
 
     if slot.bundle.group.id in state.cluster.groups:
         attempt = min(slot.failed_starts, len(RETRY_SECONDS))
@@ -123,9 +123,10 @@ def _fail_before_first_generation(state: CoordinatorState, worker: Worker, failu
     failures.fail_run(state, reason)
 
 
-def _exclude_failing_node(state: CoordinatorState, node: Node) -> None:
+def _exclude_failing_node(state: CoordinatorState, node: Node, last_failure: Failure) -> None:
     """Exclude a node on which workers keep failing to start."""
     # Mark all of the node's slots as exhausted, so that they don't each trigger another exclusion.
     for slot in node.slots():
         slot.failed_starts = max(slot.failed_starts, MAX_FAILED_STARTS)
-    exclusion.exclude(state, node, reason=f"has failed to start a worker {MAX_FAILED_STARTS} times in a row")
+    reason = f"has failed to start a worker {MAX_FAILED_STARTS} times in a row ({last_failure.ending.describe()})"
+    exclusion.exclude(state, node, reason=reason)
