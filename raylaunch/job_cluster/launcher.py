@@ -50,7 +50,7 @@ def take_part(job: Job, log: Callable[[str], None]) -> int:
 
 
 def _interrupt_waiting_launchers(job: Job, signals: deque[int]) -> None:
-    """If Slurm's step can't start without this launcher, interrupt the other launchers, which would wait for minutes."""
+    """If Slurm's step can't start without this launcher, interrupt the others, which would wait for minutes."""
     step = slurm.current_step(os.environ)
     if step is None or job.endpoint is None or step.tasks == 1:
         return

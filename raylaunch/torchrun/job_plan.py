@@ -22,6 +22,7 @@ from raylaunch.errors import ConfigError
 from raylaunch.job_cluster import slurm
 from raylaunch.job_cluster.identity import LaunchIdentity
 from raylaunch.job_cluster.job import Endpoint, Job
+from raylaunch.options import Timeouts
 from raylaunch.torchrun import rendezvous_options
 from raylaunch.torchrun.options import DEFAULT_STOP_SIGNALS, DefaultNumber, DefaultText
 from raylaunch.torchrun.plan import Plan, parse_bounds, parse_signals, shutdown_seconds
@@ -219,7 +220,7 @@ def plan_for_head(plan: Plan, job: Job) -> Plan:
     # because Ray overwrites that variable.
     copy_env = ("OMP_NUM_THREADS", *(pattern for pattern in plan.options.copy_env if pattern != "*"))
     is_port_taken = job.endpoint is not None and job.endpoint.port == plan.command.master_port
-    timeouts = plan.options.timeouts
+    timeouts = plan.options.timeouts or Timeouts()
     if job.has_all_nodes and timeouts.placement is None:
         timeouts = replace(timeouts, placement=SLURM_PLACEMENT_SECONDS)
     return replace(

@@ -262,7 +262,8 @@ def parse_cluster_command(arguments: Sequence[str]) -> argparse.Namespace:
     for option in (*MEETING, *shared_options):
         parser.add_argument(
             *option.all_names,
-            type=int if option.parse is int else None,
+            # `str` would turn a `DefaultText` into an ordinary string.
+            type=int if option.parse is int else lambda text: text,
             default=os.environ.get(option.variable, option.default),
             metavar=option.metavar,
             help=option.help,
