@@ -23,7 +23,8 @@ set -uo pipefail
 export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1}
 
 # The launchers form a Ray cluster, and the first node runs the program. The checkpoints must be on shared storage.
-# For a script of torchrun, use this line instead: srun --no-kill raylaunch run --nnodes=2:4 --nproc-per-node=8 train.py
+# For a script of torchrun, use this line instead:
+#     srun --no-kill raylaunch run --nnodes=2:4 --nproc-per-node=8 --max-restarts=3 train.py
 srun --no-kill raylaunch cluster --nnodes=2:4 -- \
     python -u examples/on_a_cluster.py --workers 2:4 --checkpoints "$SLURM_SUBMIT_DIR/checkpoints"
 code=$?

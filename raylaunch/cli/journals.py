@@ -10,6 +10,7 @@ import dataclasses
 import glob
 import os
 import pwd
+import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -29,6 +30,7 @@ from raylaunch.text import plural
 
 #: Timeout for fetching a journal from the driver's node.
 NODE_TIMEOUT = 60.0
+MAX_LISTED_JOURNALS = 10
 
 #: The event fields that `raylaunch replay` prints.
 _PRINTED_FIELDS = ("worker", "generation", "group", "node", "waiting", "silent", "step")
@@ -79,6 +81,10 @@ def journal_of(run: str | None) -> Iterator[str]:
             raise ConfigError(_describe_access_error(status, access_error))
         yield status.journal
     elif journals := _journals_on_disk(run):
+        if run is not None and len(journals) > 1:  # Each start of a requeued job has the same --rdzv-id.
+            earlier_journals = "".join(f"\n  {path}" for path in journals[:-1][-MAX_LISTED_JOURNALS:])
+            note = f"{run}: showing the latest run of this id. For an earlier run, give its journal:{earlier_journals}"
+            print(printable(note), file=sys.stderr)  # noqa: T201 - a message, not the command's output
         yield journals[-1]
     else:
         subject = "no run is known here" if run is None else f"{run}: neither a journal nor a run that is known here"
@@ -182,7 +188,12 @@ def _journals_on_disk(run: str | None) -> list[str]:
         journals = [
             path for path in launcher_journals if f'"run_id":"{run}"'.encode() in shared_folders.read_bytes(path)
         ]
-    return sorted(journals, key=os.path.getmtime)
+    # On a job's first node, a journal and its copy both exist. Both paths contain the name of Ray's session.
+    unique_journals: dict[str, str] = {}
+    for path in journals:
+        _, _, name = path.replace("/logs/raylaunch/", "/").rpartition("/session_")
+        unique_journals.setdefault(name, path)
+    return sorted(unique_journals.values(), key=os.path.getmtime)
 
 
 # -- `raylaunch replay` ------------------------------------------------------------------------------------------------

@@ -21,13 +21,14 @@ import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raylaunch import ray_private
 from raylaunch.cli.clusters import FoundCluster
 from raylaunch.cli.runs import RunFinder
 from raylaunch.cli.status import last_event
 from raylaunch.core.coordinator.root_cause import format_ranks
 from raylaunch.core.node.rank_output import Followers, Output, Source
 from raylaunch.core.system import shared_folders
-from raylaunch.core.system.paths import rank_folder
+from raylaunch.core.system.paths import log_root, rank_folder
 from raylaunch.errors import ConfigError, short_id
 from raylaunch.plugins.status.coordinator import ENDED, RunStatus
 
@@ -244,7 +245,9 @@ class LogReader:
     """Reads the output of ranks on one node: in a Ray actor, or in the command's process."""
 
     def __init__(self, root: str, run: str, pattern: str, since: float) -> None:
-        self._root = root
+        # The default root is in Ray's session directory, whose path may differ between the nodes.
+        is_default_root = "/session_" in root and root.endswith("/logs/raylaunch")
+        self._root = log_root() if is_default_root and ray.is_initialized() and ray_private.in_worker() else root
         self._run = run
         self._since = since
         self._pattern = re.compile(pattern.encode()) if pattern else None

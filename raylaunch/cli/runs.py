@@ -79,7 +79,8 @@ class RunFinder(contextlib.ExitStack):
                 raise ConfigError("; ".join(self.cluster_errors))
             message = (
                 f"{NO_CLUSTER}, and none has left a run here: run this command on a node of your cluster. If the run"
-                " was started with RAY_TMPDIR or TMPDIR, set that variable to the same value"
+                " was started with RAY_TMPDIR or TMPDIR, set that variable to the same value. For a job of Slurm, use"
+                " `srun --jobid=JOB --overlap --nodes=1 --ntasks=1 raylaunch ...`, or afterwards `raylaunch report`"
             )
             raise ConfigError(with_other_users_clusters(message))
         return sorted(runs, key=lambda candidate: candidate.status.started)

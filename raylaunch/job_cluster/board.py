@@ -29,16 +29,20 @@ class JobRecord:
     size_options: str
     #: The head's `LaunchIdentity`, as JSON.
     identity: str
+    #: The directory of the head's node.
+    directory: str
     #: Whether the head has received a stop signal.
     is_stopping: bool = False
     #: The exit code of the job, or None until the job has ended.
     exit_code: int | None = None
 
     @classmethod
-    def of(cls, job: Job) -> JobRecord:
+    def of(cls, job: Job, directory: str) -> JobRecord:
         """Return the entry of a job that is starting."""
         identity = job.identity.to_json().decode()
-        return cls(id=job.id, slurm_job=job.slurm_job, size_options=job.size_options, identity=identity)
+        return cls(
+            id=job.id, slurm_job=job.slurm_job, size_options=job.size_options, identity=identity, directory=directory
+        )
 
 
 @dataclass(frozen=True)

@@ -38,7 +38,7 @@ def follow(job: Job, signals: deque[int], log: Callable[[str], None]) -> int:
         options.append(f"--node-ip-address={job.local_address}")
 
     board.write_follower()
-    with ray_node(job, options, log) as node:
+    with ray_node(job, options, log, head_directory=record.directory) as node:
         try:
             exit_code = _start_node(board, node, Wait(signals, log))
         except (ConnectionError, StoppedBeforeStart):

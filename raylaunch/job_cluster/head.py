@@ -60,7 +60,7 @@ def lead(job: Job, signals: deque[int], log: Callable[[str], None]) -> int:
         while not is_listening(own_endpoint):
             start.pause_for_start(node)
         board = Board(own_endpoint)
-        record = JobRecord.of(job)
+        record = JobRecord.of(job, node.directory)
         board.write_job(record)
 
         exit_code = 1

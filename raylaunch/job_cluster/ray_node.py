@@ -78,18 +78,21 @@ class RayNode:
 
 
 @contextlib.contextmanager
-def ray_node(job: Job, role_options: list[str], log: Callable[[str], None]) -> Iterator[RayNode]:
+def ray_node(
+    job: Job, role_options: list[str], log: Callable[[str], None], *, head_directory: str = ""
+) -> Iterator[RayNode]:
     """Begin to start a Ray node, and kill all of its processes when the block exits.
 
     Args:
         job: The launcher's job.
         role_options: The options of `ray start` that differ between the head and a follower.
         log: Called with messages for the user.
+        head_directory: For a follower, the directory of the head's node.
 
     Raises:
         ConnectionError: The node's directory or its keeper can't be created.
     """
-    directory = _make_directory()
+    directory = _make_directory(head_directory)
     command = (
         *_RAY_COMMAND,
         "start",
@@ -138,8 +141,16 @@ def free_port() -> int:
         return int(server.getsockname()[1])
 
 
-def _make_directory() -> str:
-    """Create the node's private directory, with a path that is short enough for Ray's sockets."""
+def _make_directory(head_directory: str) -> str:
+    """Create the node's private directory, with a path that is short enough for Ray's sockets.
+
+    A follower prefers the head's path, because the driver's messages give the paths of log files on other nodes.
+    """
+    if os.path.dirname(head_directory) in discovery.job_directory_roots():
+        with contextlib.suppress(OSError):  # The directory exists if the head is on this host.
+            os.mkdir(head_directory, mode=0o700)
+            return head_directory
+
     problems = []
     for root in discovery.job_directory_roots():
         try:

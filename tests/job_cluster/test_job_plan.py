@@ -158,7 +158,7 @@ def test_a_follower_joins_only_its_own_job(head_options, own_options, own_slurm_
     head = run_job(f"{head_options} --rdzv-endpoint={OTHER_HOST}", FIRST_TASK)
     follower = run_job(f"{own_options} --rdzv-endpoint={OTHER_HOST}", {**OTHER_TASK, "SLURM_JOB_ID": own_slurm_job})
     with pytest.raises(ConfigError) if is_refused else contextlib.nullcontext():
-        check_same_job(follower, JobRecord.of(head), log=pytest.fail)
+        check_same_job(follower, JobRecord.of(head, directory=""), log=pytest.fail)
 
 
 def test_the_token_is_private_and_is_never_replaced(tmp_path, monkeypatch):

@@ -85,6 +85,10 @@ class Slurm:
         """Run a command that must succeed, and return its output."""
         return self.hosts.run(host, [str(word) for word in command], **self._environment)
 
+    def raylaunch(self, *arguments: str, host: int) -> str:
+        """Run a subcommand. Jobs inherit RAY_AUTH_MODE=disabled from `Hosts`, unlike a user's shell."""
+        return self.run("env", "--unset=RAY_AUTH_MODE", "raylaunch", *arguments, host=host)
+
     def submit(self, script: str, *options: str) -> Job:
         """Submit a job's script, for two nodes with two CPUs each."""
         path = self.folder / f"{uuid.uuid4().hex[:8]}.sh"

@@ -12,7 +12,7 @@ import counted_steps
 import pytest
 from counted_steps import Progress
 from harness import eventually
-from real_slurm import FREEZER, NODES, Job, Slurm
+from real_slurm import FREEZER, LOGIN, NODES, Job, Slurm
 from several_hosts import AS_NOBODY
 
 pytestmark = pytest.mark.hosts
@@ -124,17 +124,17 @@ def test_torchruns_line_trains_once_beside_another_job(slurm):
     assert "AuthenticationError" in stranger.communicate(timeout=120)[0]
     assert (slurm.folder / ".ray/auth_token").stat().st_mode & 0o077 == 0
 
-    assert f"rank 1 has the job {job.id}" in slurm.run("raylaunch", "logs", "--rank=1", host=1)
-    slurm.run("raylaunch", "stop", "sweep", host=1)
+    assert f"rank 1 has the job {job.id}" in slurm.raylaunch("logs", "--rank=1", host=1)
+    slurm.raylaunch("stop", "sweep", host=1)
     assert job.wait_for_end() == ("FAILED", "130:0")
     assert {step.hosts for step in progress.steps()} == {("h1", "h2")}
     assert progress.saved_step() == progress.last_step()
     assert_nodes_are_clean(slurm)
 
-    status = json.loads(slurm.run("raylaunch", "status", "sweep", "--json", host=1))
+    status = json.loads(slurm.raylaunch("status", "sweep", "--json", host=1))
     assert status["state"] == "stopped"
     # The login node can't see the first node's /tmp.
-    slurm.run("raylaunch", "replay", "sweep")
+    slurm.raylaunch("replay", "sweep", host=LOGIN)
 
 
 def test_a_job_fails_quickly_if_ray_cannot_start(slurm):

@@ -77,7 +77,7 @@ from raylaunch.core.system.paths import (
     working_directory,
 )
 from raylaunch.core.system.user_env import copied_env, machine_env
-from raylaunch.errors import ConfigError
+from raylaunch.errors import ConfigError, signal_name
 from raylaunch.options import Options, RunOptions, RunSpec, plain
 from raylaunch.result import Report, RunResult
 from raylaunch.version import versions
@@ -258,7 +258,9 @@ class Runner:
         if run.future.cancel():  # The run was still in the queue.
             return
 
-        reason = f"{type(interrupt).__name__} in the driver"
+        is_signal_exit = isinstance(interrupt, SystemExit) and "forwarded_signal" in vars(interrupt)
+        cause = signal_name(signal_for_ranks(interrupt)) if is_signal_exit else type(interrupt).__name__
+        reason = f"{cause} in the driver"
         try:
             _cancel_abort(interrupt)
             self._loop.stop(run, reason, signal_for_ranks(interrupt), by_signal=is_from_signal(interrupt))
