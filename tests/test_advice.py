@@ -16,9 +16,10 @@ from raylaunch import ConfigError
 from raylaunch.cli.commands import main
 from raylaunch.options import Options, RunOptions
 
-#: Options of other programs: Ray, Docker, nvidia-smi, torch.distributed.launch and the user's script.
+#: Options of other programs: Ray, Slurm, Docker, nvidia-smi, torch.distributed.launch and the user's script.
 FOREIGN = {"--head", "--labels", "--node-ip-address", "--working-dir", "--shm-size", "--ulimit", "--use-env"}
 FOREIGN |= {"--resume", "--local-rank", "--temp-dir"}
+FOREIGN |= {"--cpus-per-task", "--gpus-per-node", "--jobid", "--nodes", "--ntasks", "--ntasks-per-node", "--overlap"}
 
 
 def sentences() -> list[str]:
