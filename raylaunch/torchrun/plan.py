@@ -286,7 +286,7 @@ def _ignored_settings(args: argparse.Namespace, command: RankCommand, *, for_hea
     if for_head:  # The usual line of a job script names a backend, which is not worth a message.
         options = [option for option in WITHOUT_EFFECT if option.name != "--rdzv-backend"]
     else:
-        options = [*MEETING, *WITHOUT_EFFECT]
+        options = [*WITHOUT_EFFECT, *MEETING]
     names = [option.name for option in options if _differs_from_default(args, option.dest)]
     if args.master_port and not command.master_port:
         names.append("--master-port")
