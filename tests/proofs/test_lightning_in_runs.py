@@ -58,7 +58,7 @@ def train_with_disturbances(folder):
             return
         if context.generation == 3:
             (folder / "waiting").touch()
-            while not context._loop.page.notice:
+            while not context._loop.page.leaves:  # The first notice of a drain only asks for a checkpoint.
                 time.sleep(0.01)
         elif context.rank == context.generation - 1:
             os.kill(os.getpid(), signal.SIGKILL)

@@ -29,7 +29,7 @@ class Disturbances(TrainerCallback):
                 file.write(f"{context.restart_count} {args.world_size} {state.global_step}\n")
         if state.global_step == 5 and args.world_size == 2:
             (self.folder / f"waits-{context.rank}").touch()
-            while not context._loop.page.notice:
+            while not context._loop.page.leaves:  # The first notice of a drain only asks for a checkpoint.
                 time.sleep(0.01)
 
     def on_prediction_step(self, *_: Any, **__: Any) -> None:
