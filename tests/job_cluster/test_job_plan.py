@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shlex
 import socket
+import subprocess
+import sys
 
 import pytest
 
@@ -14,7 +17,7 @@ from raylaunch.job_cluster.board import JobRecord
 from raylaunch.job_cluster.follower import check_same_job
 from raylaunch.job_cluster.job import Endpoint
 from raylaunch.job_cluster.slurm import Allocation
-from raylaunch.torchrun.job_plan import job_for_cluster, job_for_run
+from raylaunch.torchrun.job_plan import job_for_cluster, job_for_run, plan_for_head
 from raylaunch.torchrun.parser import parse, parse_cluster_command
 from raylaunch.torchrun.plan import plan
 
@@ -175,3 +178,26 @@ def test_the_token_is_private_and_is_never_replaced(tmp_path, monkeypatch):
     path.chmod(0o644)
     auth_token.provide_token(has_followers=True)
     assert (path.read_text(), path.stat().st_mode & 0o777) == (token, 0o600)
+
+
+@pytest.mark.parametrize(("nnodes", "waits_long"), [("4", False), ("4:8", True)])
+def test_a_run_waits_long_for_nodes_only_if_further_nodes_can_come(nnodes, waits_long, monkeypatch):
+    monkeypatch.setenv("RAY_ADDRESS", "head:1")
+    run_plan = plan(parse([f"--nnodes={nnodes}", "train.py"]), FIRST_TASK, "/")
+    timeouts = plan_for_head(run_plan, run_job(f"--nnodes={nnodes}", FIRST_TASK)).options.timeouts
+    assert (timeouts.longest_placement == run_plan.options.timeouts.longest_placement) == waits_long
+
+
+@pytest.mark.heavy
+def test_elastic_launch_does_not_train_alone(tmp_path):
+    program = (
+        "from raylaunch.torchrun import LaunchConfig, elastic_launch\n"
+        f"config = LaunchConfig(min_nodes=1, max_nodes=2, nproc_per_node=1, rdzv_endpoint='{OTHER_HOST}:29400')\n"
+        "elastic_launch(config, 'true')()"
+    )
+    environment = {**os.environ, "RAY_TMPDIR": str(tmp_path), "RAY_ADDRESS": ""}
+    process = subprocess.run(
+        [sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=False
+    )
+    assert process.returncode != 0
+    assert f"raylaunch cluster --rdzv-endpoint={OTHER_HOST}:29400" in process.stderr

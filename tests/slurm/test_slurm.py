@@ -150,3 +150,15 @@ def test_a_job_fails_quickly_if_ray_cannot_start(slurm):
         assert "no_such" in job.output()
         assert job.field("RunTime") < "00:02:00", "the other launcher has waited for its timeout"
     assert_nodes_are_clean(slurm)
+
+
+def test_an_elastic_job_continues_when_ray_dies_on_another_node(slurm):
+    progress = Progress(slurm.folder / "training")
+    job = slurm.submit(f"#!/bin/bash\nsrun raylaunch cluster -- python {PROGRAM} {progress.folder} 1 2\n")
+    job.wait_for(lambda: any(len(step.hosts) == 2 for step in progress.steps()), "a step on both nodes")
+
+    kill_raylet = "import psutil; [p.kill() for p in psutil.process_iter(['name']) if p.info['name'] == 'raylet']"
+    slurm.run(sys.executable, "-c", kill_raylet, host=2)
+    job.wait_for(lambda: "Ray has ended" in job.output(), "the error of the second launcher")
+    job.wait_for(lambda: progress.steps()[-1].hosts == ("h1",), "a step on the first node alone")
+    wait_for_more_steps(job, progress)
