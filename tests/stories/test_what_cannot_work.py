@@ -93,6 +93,17 @@ def test_a_missing_preload_module_is_named(one_node, start):
     assert "No module named 'no_such_module'" in str(error)
 
 
+def test_a_function_that_creates_the_process_group_is_told_about_backend_none(one_node, start):
+    def train():
+        import torch.distributed as dist
+
+        dist.init_process_group("gloo")
+
+    run = start(train, spares=0)
+    assert "backend=None" in str(run.error())
+    assert len(run.events("WorkerJoined")) == 1
+
+
 def test_a_missing_interface_is_named(one_node, start, gate):
     error = fails_at_once(start(gate("called").touch, env={"GLOO_SOCKET_IFNAME": "eht0"}))
     assert re.search("gloo.*eht0", str(error))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import io
 import os
 import pickle
+import sys
 from typing import Any
 
 import cloudpickle
@@ -29,6 +30,18 @@ SHARED_BYTES = 2**20
 #: shared only if they add up to at least `MEDIUM_TOTAL_BYTES`. These values were chosen, not measured.
 MEDIUM_BYTES = 2**10
 MEDIUM_TOTAL_BYTES = 2**24
+#: Classes whose constructors determine the process's rank, world size and device, with the modules that export them.
+#: If the driver constructs such an object, each rank's copy believes that it is rank 0 of 1. The objects that
+#: `Accelerator.prepare` returns contain an `AcceleratorState` or a `GradientState`.
+_RANK_BOUND_CLASSES = {
+    "accelerate.accelerator": ("Accelerator",),
+    "accelerate.state": ("PartialState", "AcceleratorState", "GradientState"),
+    "transformers.training_args": ("TrainingArguments",),
+    "lightning.fabric": ("Fabric",),
+    "lightning.pytorch": ("Trainer",),
+    "lightning_fabric": ("Fabric",),
+    "pytorch_lightning": ("Trainer",),
+}
 
 
 def pack(call: RunOptions, isolation: str, *, share_arrays: bool = True) -> PickledCall:
@@ -39,8 +52,9 @@ def pack(call: RunOptions, isolation: str, *, share_arrays: bool = True) -> Pick
     until the result is put into the object store.
 
     Raises:
-        ConfigError: the call can't be pickled, or it needs Ray (for an ObjectRef, an actor handle or `datasets`)
-            although the ranks aren't actors.
+        ConfigError: the call can't be pickled, contains an object that each rank must create itself (such as an
+            `Accelerator`), or needs Ray (for an ObjectRef, an actor handle or `datasets`) although the ranks aren't
+            actors.
     """
     uses_actors = isolation == "actor"
     if call.datasets and not uses_actors:
@@ -94,7 +108,28 @@ def _wrap_buffers(buffers: list[memoryview]) -> tuple[Any, ...]:
     return tuple(wrappers)
 
 
-class _RayReferenceMixin(ScriptMixin):
+class _RankBoundMixin(ScriptMixin):
+    """A pickler mixin that refuses the instances of `_RANK_BOUND_CLASSES`. It imports none of their libraries."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._rank_bound_classes = tuple(
+            getattr(sys.modules[module], name)
+            for module, names in _RANK_BOUND_CLASSES.items()
+            for name in names
+            if hasattr(sys.modules.get(module), name)
+        )
+
+    def reducer_override(self, value: Any) -> Any:
+        if issubclass(type(value), self._rank_bound_classes):
+            raise pickle.PicklingError(
+                f"the driver has created an instance of {type(value).__name__}, which has thereby determined its rank,"
+                " world size and device. With a copy of this instance, each rank would train alone as rank 0"
+            )
+        return super().reducer_override(value)
+
+
+class _RayReferenceMixin(_RankBoundMixin):
     """A pickler mixin that moves ObjectRefs and actor handles into `references`, and pickles only their indices.
 
     If such a reference is pickled outside of Ray's own serialization, Ray never releases it.

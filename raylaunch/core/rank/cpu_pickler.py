@@ -1,12 +1,14 @@
-"""Pickles a rank's return value or exception so that its tensors are loaded on the CPU.
+"""Pickles a rank's return value or exception so that the driver can load it.
 
-The driver may have no GPU at all. Even if it has GPUs, `cuda:1` on the driver isn't the rank's `cuda:1`.
+The driver may have no GPU at all. Even if it has GPUs, `cuda:1` on the driver isn't the rank's `cuda:1`. So tensors are
+loaded on the CPU. The driver has no process group either, so a `DistributedDataParallel` is replaced by its module.
 """
 
 from __future__ import annotations
 
 import functools
 import io
+import operator
 import pickle
 import sys
 from types import ModuleType
@@ -14,13 +16,24 @@ from typing import IO, Any
 
 from raylaunch.core.pickling.main_module import ReturnValueMixin
 
+_SHARDED_MODEL_MESSAGE = (
+    "a rank has only its shards of an FSDP model. On all ranks, return get_model_state_dict(model,"
+    " options=StateDictOptions(full_state_dict=True, cpu_offload=True)) of torch.distributed.checkpoint.state_dict"
+)
+
 
 def dump(pickler: ModuleType, value: Any, file: IO[bytes]) -> None:
     """Pickle a value into a file. `pickler` is the module `cloudpickle` or `ray.cloudpickle`."""
     torch: Any = sys.modules.get("torch")
+    fsdp: Any = sys.modules.get("torch.distributed.fsdp")
 
     class ResultPickler(ReturnValueMixin, pickler.CloudPickler):  # type: ignore[misc, name-defined]
-        pass
+        def reducer_override(self, obj: Any) -> Any:
+            if torch is not None and issubclass(type(obj), torch.nn.parallel.DistributedDataParallel):
+                return operator.getitem, ((obj.module,), 0)
+            if fsdp is not None and issubclass(type(obj), (fsdp.FSDPModule, fsdp.FullyShardedDataParallel)):
+                raise pickle.PicklingError(_SHARDED_MODEL_MESSAGE)
+            return super().reducer_override(obj)
 
     if torch is None or not torch.cuda.is_initialized():
         ResultPickler(file).dump(value)

@@ -60,6 +60,8 @@ from raylaunch.exception_pickling import pickle_exception
 
 #: Warn the user if train_fn's threads are still running this many seconds after it has returned.
 THREAD_WARNING_SECONDS = 10.0
+#: The message of the error that a second call of `init_process_group` raises (torch 2.13).
+_SECOND_JOIN = "initialize the default process group twice"
 
 
 class FunctionRank(WorkerProcess):
@@ -193,7 +195,7 @@ class FunctionRank(WorkerProcess):
                 timeout=config.spec.timeouts.process_group,
             )
         except BaseException as error:
-            return ending_from_setup_error(error)
+            return self._explain_second_join(ending_from_setup_error(error))
 
         # The agent calls `run` even if joining has failed, so train_fn becomes available only on success.
         self._call = call
@@ -211,7 +213,7 @@ class FunctionRank(WorkerProcess):
         self._value = outcome.value
         self._is_training = False
 
-        ending = outcome.ending
+        ending = self._explain_second_join(outcome.ending)
         if ending.traceback:
             _print_to_log(ending.traceback)
         # If train_fn called os.fork, the child process arrives here too. Only the rank may reply to the agent.
@@ -220,6 +222,16 @@ class FunctionRank(WorkerProcess):
                 os._exit(0)
             os._exit(ending.exit_code or 1)
         return ending, outcome.pickled_exception
+
+    def _explain_second_join(self, ending: Ending) -> Ending:
+        """Return `ending`, or a fatal `Ending` with advice if the program has initialized a second process group."""
+        if self._config.spec.backend is None or _SECOND_JOIN not in ending.message:
+            return ending
+        message = (
+            "the program calls init_process_group, but raylaunch has already created the process group. Remove that"
+            " call, or pass backend=None to keep it"
+        )
+        return Ending(EndKind.CANNOT_WORK, message=message, traceback=ending.traceback, fatal=True)
 
     def _dump_value(self, file: IO[bytes]) -> Ending | None:
         """Wait for train_fn's non-daemon threads, and then pickle its return value into a file.

@@ -21,11 +21,13 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import cloudpickle
 import torch
 import torch.distributed as dist
 
 from raylaunch.context import Context
 from raylaunch.core.protocol.commands import Assignment
+from raylaunch.core.rank import cpu_pickler
 from raylaunch.core.rank.collateral import JoinError, is_collateral
 from raylaunch.core.rank.function_rank import run_function
 from raylaunch.core.rank.process_group import join, leave, open_store
@@ -325,6 +327,17 @@ def steps(gang: Gang) -> dict[str, Any]:
     return result
 
 
+def returns_models(gang: Gang) -> dict[str, Any]:
+    """Pickle a result that contains a DDP model, and then a result that contains an FSDP2 model."""
+    from torch.distributed.fsdp import fully_shard
+
+    gang.form()
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+    pickled = cpu_pickler.dumps(cloudpickle, {"model": model, "weight": model.module.weight})
+    sharded_model = fully_shard(torch.nn.Linear(2, 1))
+    return {"ddp": pickled.hex(), "fsdp": join_outcome(lambda: cpu_pickler.dumps(cloudpickle, [sharded_model]))}
+
+
 SCENARIOS: dict[str, tuple[int, Callable[[Gang], dict[str, Any]]]] = {
     "forms": (4, forms),
     "patience": (2, patience),
@@ -339,6 +352,7 @@ SCENARIOS: dict[str, tuple[int, Callable[[Gang], dict[str, Any]]]] = {
     "own_faults": (1, own_faults),
     "hanging_gpu": (1, hanging_gpu),
     "steps": (3, steps),
+    "returns_models": (1, returns_models),
 }
 
 

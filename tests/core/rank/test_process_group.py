@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import re
 import socket
 
@@ -92,6 +93,16 @@ def test_own_errors_are_raised_unchanged(play):
     assert result["remote"]
     assert not result["duplicate_gpu"]
     assert not result["out_of_memory"]
+
+
+def test_a_returned_ddp_model_loads_without_a_process_group(play):
+    import torch
+
+    (result,) = play("returns_models")
+    returned = pickle.loads(bytes.fromhex(result["ddp"]))
+    assert type(returned["model"]) is torch.nn.Linear
+    assert returned["model"].weight is returned["weight"]
+    assert "full_state_dict=True" in result["fsdp"]["text"]
 
 
 def test_without_torch_nothing_is_collateral(python):
