@@ -21,7 +21,7 @@ PYTEST := $(BIN)/pytest $(PARALLEL)
 FAST_TESTS := spec or not (story or heavy)
 ORDINARY_TESTS := not proof and not hosts
 
-.PHONY: help check demo examples test test-stories test-left-out test-all test-hosts test-slurm slurm-packages test-cuda core soak proofs proofs-quick matrix bench bench-quick gpu-check lint types docs dist test-dist diagram recording clean
+.PHONY: help check demo examples test test-stories test-left-out test-all test-hosts test-slurm slurm-packages test-cuda core soak proofs proofs-quick matrix bench bench-quick chaos gpu-check lint types docs dist test-dist diagram recording clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 12
@@ -123,6 +123,12 @@ bench: $(BENCH_READY)  ## compare raylaunch with torchrun, Ray Train and bare ac
 
 bench-quick: $(BENCH_READY)  ## one short round of the benchmarks, to check that they work
 	$(BIN)/python -m benchmarks.bench --quick
+
+MINUTES ?= 15
+SEED ?= 0
+FAULTS ?= 0
+chaos: $(READY)  ## random faults hit a training for MINUTES=15, from SEED=0; FAULTS=100 continues until that count
+	$(BIN)/python -m benchmarks.chaos --minutes $(MINUTES) --seed $(SEED) --faults $(FAULTS)
 
 # Uses the system's Python, because its torch matches the GPU driver.
 gpu-check:  ## test raylaunch on this machine's GPUs: needs torch and Ray, under 10 minutes
