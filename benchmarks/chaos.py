@@ -42,7 +42,10 @@ MEMORY_SAMPLES = 5
 #: How much a process may grow after the warm-up, in MB. The allowance doesn't depend on the number of faults.
 ALLOWED_GROWTH = 10.0
 
-TRAINING, CHECKPOINT, RECOVERY = MOMENTS = ("during training", "during a checkpoint", "during a recovery")
+TRAINING = "during training"
+CHECKPOINT = "during a checkpoint"
+RECOVERY = "during a recovery"
+MOMENTS = (TRAINING, CHECKPOINT, RECOVERY)
 #: All processes of the cluster inherit this environment variable, so it also identifies orphans.
 MARKER_VARIABLE = "CHAOS_DIRECTORY"
 #: Parts of the command lines of the processes that an idle cluster has, apart from this program's own children.
