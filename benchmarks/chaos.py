@@ -178,9 +178,10 @@ class Chaos:
         agents = [self.find_actor(node, "NodeAgent") for node in self.cluster.nodes[1:]]
         self.count("read-outage")
         with self.storage_outage():
+            self.files.loading_notice.unlink()
             self.expect_new_generation()
             self.kill(*agents)
-            self.run.running(generation=self.generation, seconds=TIMEOUT)
+            self.wait_until(self.files.loading_notice.exists, "attempt to load the state")
             time.sleep(self.random.uniform(*OUTAGE_SECONDS))
             if self.has_resumed():
                 raise AssertionError("training resumed during the outage, so the ranks didn't need the storage")

@@ -53,6 +53,11 @@ class Files:
     def stop_request(self) -> Path:
         return self.directory / "stop"
 
+    @property
+    def loading_notice(self) -> Path:
+        """The file that the ranks create just before their State loads."""
+        return self.directory / "loading"
+
     def nan_request(self, rank: int) -> Path:
         return self.directory / f"nan-{rank}"
 
@@ -81,6 +86,7 @@ def train(files: Files, last_step: int | None = None) -> tuple[int, dict[str, to
     torch.manual_seed(context.rank)
 
     entries = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
+    files.loading_notice.touch()
     with raylaunch.State(entries, path=files.storage / "checkpoints", save_every=SAVE_EVERY) as state:
         first_step = state.step
         # The loader's worker gives each rank a child process, which must not outlive the run either.
