@@ -25,7 +25,7 @@ import psutil
 import torch
 
 import raylaunch
-from benchmarks.chaos_training import SAVE_EVERY, Files, train
+from benchmarks.chaos_training import SAVE_EVERY, Files, Progress, train
 from raylaunch.testing import LocalCluster
 
 NODES = 3
@@ -68,6 +68,7 @@ class Chaos:
         self.memory: dict[str, list[float]] = {}
         #: The earliest generation that no fault has ended.
         self.generation = 1
+        self.highest_step = 0
         #: The checkpoints that existed before the current round.
         self.old_checkpoints: set[Path] = set()
 
@@ -102,12 +103,13 @@ class Chaos:
             time.sleep(self.random.uniform(0, 1))
         kind.inject(self)
 
-        highest_step = self.files.read_progress().step
+        # Only a new highest step refills the restart budget. Polling may have missed a generation's last step.
         self.wait_until(self.has_resumed, f"step in generation {self.generation} or later")
-        self.wait_until(lambda: self.files.read_progress().step > highest_step, f"step beyond {highest_step}")
+        new_step = self.highest_step + 2
+        self.wait_until(lambda: self.progress().step >= new_step, f"step {new_step}")
 
         # A training that begins again at step 0 reaches the right weights too, so the weights can't show lost work.
-        progress = self.files.read_progress()
+        progress = self.progress()
         if progress.generation > status.generation and progress.first_step < saved_step:
             self.violate(f"training resumed at step {progress.first_step}, although step {saved_step} was saved")
         restarts = self.run.running(seconds=TIMEOUT).restarts - status.restarts
@@ -125,7 +127,7 @@ class Chaos:
         else:
             moment = TRAINING
         self.counts[kind, moment] += 1
-        narrate(f"fault {self.counts.total()}: {kind}, {moment}, at step {self.files.read_progress().step}")
+        narrate(f"fault {self.counts.total()}: {kind}, {moment}, at step {self.progress().step}")
 
     def violate(self, violation: str) -> None:
         self.violations.append(f"after fault {self.counts.total()}: {violation}")
@@ -221,7 +223,7 @@ class Chaos:
 
     def expect_new_generation(self) -> None:
         """Require that the generation which has last finished a step is replaced before the round ends."""
-        self.generation = max(self.generation, self.files.read_progress().generation + 1)
+        self.generation = max(self.generation, self.progress().generation + 1)
 
     # -- observing ---------------------------------------------------------------------------------------------------
 
@@ -249,8 +251,13 @@ class Chaos:
         new_checkpoints = set(self.checkpoints.glob("step-*")) - self.old_checkpoints
         return any(not (checkpoint / ".metadata").exists() for checkpoint in new_checkpoints)
 
+    def progress(self) -> Progress:
+        progress = self.files.read_progress()
+        self.highest_step = max(self.highest_step, progress.step)
+        return progress
+
     def has_resumed(self) -> bool:
-        return self.files.read_progress().generation >= self.generation
+        return self.progress().generation >= self.generation
 
     def saved_step(self) -> int:
         saved = raylaunch.State.peek(self.checkpoints)
