@@ -32,6 +32,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import logging
+import os
 import sys
 import weakref
 from collections.abc import Callable, Iterator
@@ -42,6 +43,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from raylaunch import torch_private
 from raylaunch.context import STEPS_LIMIT, Context
+from raylaunch.core.system.env import FOLLOWS_EXCEPTION
 from raylaunch.errors import PlannedExit, StateError, StateUsageError
 from raylaunch.state.data import BatchSource, DataOrder
 from raylaunch.state.entries.contents import StateContents
@@ -169,6 +171,9 @@ class TrainingLoop:
         self._optimizer_hook: Any = None
         #: The timeout of a `save` call that is deferred to the next boundary, or None if there is no such call.
         self._deferred_save_timeout: float | None = None
+        #: Whether the first boundary writes the loaded state as a checkpoint. The exception that has caused the restart
+        #: may recur and end the run, which frees the snapshots.
+        self._saves_loaded_state = saver.has_loaded_unwritten_steps and FOLLOWS_EXCEPTION in os.environ
         self._has_planned_exit = False
         #: The exception that was already being handled when the loop started, if any.
         self._outer_exception: BaseException | None = None
@@ -419,6 +424,9 @@ class TrainingLoop:
         self._require_open()
         try:
             self._contents.seed_loaders(self.position.step)
+            if self._saves_loaded_state:
+                self._saves_loaded_state = False
+                self._save_between_steps()
             if self._deferred_save_timeout is not None:
                 self._require_same_step("call state.save()", self._deferred_save_timeout)
                 self._deferred_save_timeout = None

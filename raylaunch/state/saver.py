@@ -12,7 +12,8 @@ background, and act on the result one snapshot later:
 2. A background thread holds a *vote*, which is a single all-reduce. Each rank reports whether its copy is usable, how
    long its steps and snapshots take, and whether its clock says that a checkpoint is due.
 3. If all copies are usable, the thread seals, mirrors and commits the snapshot (see `memory.py`). A snapshot with NaN
-   or infinity in its trained parameters or optimizer state is dropped, so that a restart returns to an earlier step.
+   or infinity in its trained parameters or optimizer state is dropped, and step 4 raises `NotFiniteError`. The restart
+   then returns to the previous snapshot.
 4. When the next snapshot is due, the training thread collects the result of the vote. All ranks have the same result,
    so they compute the same interval to the following snapshot, and agree on whether to start a checkpoint now.
 
@@ -49,7 +50,7 @@ from raylaunch.state.peers import PeerGroup
 from raylaunch.state.snapshots.gpus import wait_for_gpus
 from raylaunch.state.snapshots.memory import NoMemoryError, SnapshotStore, require_memory
 from raylaunch.state.sources import find_sources, read_on_all_ranks
-from raylaunch.state.tensors import Chunk, NotFiniteError, digest, not_finite_message
+from raylaunch.state.tensors import Chunk, NotFiniteError, digest, not_finite_error
 from raylaunch.state.timing import NOT_SAVED, UNMEASURED, CostMeter, Durations, RecentDurations, snapshot_interval
 from raylaunch.state.tree import Structure
 
@@ -84,7 +85,6 @@ class SnapshotVote(NamedTuple):
         minima, maxima = peers.extremes(self)
         minimum = SnapshotVote(*minima)
         maximum = SnapshotVote(*maxima)
-        any_non_finite = bool(maximum.non_finite)
         is_due_on_all_ranks = bool(minimum.checkpoint_is_due)
         longest_durations = Durations(
             step=maximum.step_seconds, copy=maximum.copy_seconds, background=maximum.background_seconds
@@ -93,10 +93,10 @@ class SnapshotVote(NamedTuple):
             signatures_differ=minimum.signature != maximum.signature,
             spot_checks_differ=minimum.spot_check_digest != maximum.spot_check_digest,
             any_out_of_memory=bool(maximum.out_of_memory),
-            any_non_finite=any_non_finite,
+            any_non_finite=bool(maximum.non_finite),
             pin_error=int(maximum.pin_error),
             durations=longest_durations,
-            checkpoint_is_due=is_due_on_all_ranks and not any_non_finite,
+            checkpoint_is_due=is_due_on_all_ranks,
         )
 
 
@@ -168,6 +168,8 @@ class Saver:
         self._checkpoint_started_at = contents.saved_at
         #: The position of the last checkpoint that was loaded or started. It is reset to None if writing fails.
         self._checkpoint_position: Any = None
+        #: Whether `restore` has loaded a snapshot with steps that no checkpoint contains.
+        self.has_loaded_unwritten_steps = False
 
     # -- restoring ---------------------------------------------------------------------------------------------------
 
@@ -227,6 +229,8 @@ class Saver:
         checkpoint_steps = [checkpoint.step for checkpoint in sources.checkpoints if checkpoint.step <= step]
         self._meter.record_checkpoint(max(checkpoint_steps, default=NOT_SAVED))
         self._checkpoint_started_at = self._contents.saved_at
+        self.has_loaded_unwritten_steps = self.has_storage and step > max(checkpoint_steps, default=first_step)
+        self._contents.finite_step = step
         self._contents.finish_restoring()
         return structure
 
@@ -303,8 +307,10 @@ class Saver:
 
         Raises:
             CheckpointError: The checkpoint can't be written. If `must_succeed` is False, a warning is shown instead.
+            NotFiniteError: A trained parameter or optimizer state contains NaN or infinity.
         """
         self._wait_for_vote()
+        self._require_finite(step, position)
         if self._snapshot_store is not None:
             self._begin_snapshot(step, position, copy_state=True)
             self._wait_for_vote()
@@ -313,6 +319,11 @@ class Saver:
         if self._checkpoint_store is not None and self._checkpoint_position != position:
             self._begin_checkpoint(step, position, copy_tensors=False)
             self._wait_for_checkpoint(must_succeed=must_succeed)
+
+    def _require_finite(self, step: int, position: Any) -> None:
+        """Check all live tensors, because snapshots and checkpoints may be disabled, and contain only one replica."""
+        capture = self._contents.capture(step, position)
+        self._contents.require_finite([*capture.replicated, *capture.rank_local], step=step, peers=self._peers)
 
     def wait_briefly(self) -> None:
         """Wait a limited time for the background threads, because the program may destroy their process groups."""
@@ -349,11 +360,13 @@ class Saver:
         vote = SnapshotVote()
         memory_problem = None
         spot_check_key = None
+        replicated: list[Chunk] = []
         started_at = time.monotonic()
 
         # Even without snapshots, capture the state once, to report invalid entries long before the first checkpoint.
         needs_first_check = self._contents.has_stepped and self._checked_signature is None
-        if copy_state or needs_first_check:
+        # The capture before the first step records which infinities are deliberate.
+        if copy_state or needs_first_check or not self._contents.has_stepped:
             capture = self._contents.capture(step, position)
             # Repeat the full check if the replicated tensors have new keys or shapes. The check is a collective, so the
             # decision must use the signature on which all ranks have agreed, and not this rank's current signature.
@@ -367,6 +380,7 @@ class Saver:
             if self._contents.has_stepped and self._peers.size > 1 and capture.replicated:
                 spot_check_chunk = capture.replicated[self._vote_count % len(capture.replicated)]
                 spot_check_key = spot_check_chunk.leaf.key
+                replicated = capture.replicated
                 vote = vote._replace(spot_check_digest=digest(spot_check_chunk.tensor))
             try:
                 reuses_memory = self._snapshot_store.copy(capture)
@@ -395,6 +409,7 @@ class Saver:
             snapshot_store=self._snapshot_store if copy_state else None,
             memory_problem=memory_problem,
             spot_check_key=spot_check_key,
+            replicated=replicated,
         )
 
     def _complete_snapshot(
@@ -405,6 +420,7 @@ class Saver:
         snapshot_store: SnapshotStore | None,
         memory_problem: str | None,
         spot_check_key: str | None,
+        replicated: list[Chunk],
     ) -> VoteResult:
         """Hold the vote, and commit the snapshot if it passes. This runs in a background thread during training.
 
@@ -414,6 +430,7 @@ class Saver:
             snapshot_store: The store that contains the new copy, or None if the ranks only vote.
             memory_problem: The reason why this rank couldn't copy its state, or None.
             spot_check_key: The key of the tensor whose digest is in the vote, or None.
+            replicated: The live replicated tensors, which are read only if the spot check fails.
         """
         started_at = time.monotonic()
         non_finite_key = None
@@ -431,7 +448,12 @@ class Saver:
 
         if result.signatures_differ:
             raise StateError(DIFFERENT_TENSORS_MESSAGE)
-        if result.spot_checks_differ and not result.any_non_finite:
+        if result.any_non_finite:
+            key = self._peers.gather_texts(non_finite_key)[0]
+            raise not_finite_error(key, step=step, finite_step=self._contents.finite_step)
+        if result.spot_checks_differ:
+            # Each rank copies only a share of its replica, so the mismatch may be a NaN that no copy contains.
+            self._contents.require_finite(replicated, step=step, peers=self._peers)
             raise replica_mismatch_error(spot_check_key or "a tensor", "the ranks")
         if result.pin_error:
             text = f"memory can't be pinned (CUDA error {result.pin_error}), so snapshots are slower"
@@ -441,10 +463,8 @@ class Saver:
         if result.any_out_of_memory:
             reason = max(self._peers.gather_texts(memory_problem))
             self._stop_taking_snapshots(reason)
-        elif result.any_non_finite:
-            key = max(self._peers.gather_texts(non_finite_key))
-            self._messages.warn_once(not_finite_message(key, step), topic="non-finite")
         elif snapshot_store is not None:
+            self._contents.finite_step = step
             self._agreed_signature = vote.signature
             self._commit_snapshot(snapshot_store, step)
             self._durations.backgrounds.append(time.monotonic() - started_at)
@@ -525,6 +545,8 @@ class Saver:
     ) -> None:
         """Write a checkpoint, and then free the snapshots of a disabled store. This runs in a background thread."""
         started_at = time.monotonic()
+        self._contents.require_finite(chunks, step=capture.step, peers=checkpoint_store.peers)
+        self._contents.finite_step = max(self._contents.finite_step, capture.step)
         checkpoint_store.write(capture, chunks)
         self._meter.record_checkpoint_duration(time.monotonic() - started_at)
         self._contents.saved_at = self._checkpoint_started_at
@@ -547,12 +569,9 @@ class Saver:
             pending_checkpoint.result()
         except CheckpointError as error:
             self._checkpoint_position = None
-            if must_succeed:
+            if must_succeed or isinstance(error, NotFiniteError):
                 raise
-            if isinstance(error, NotFiniteError):
-                self._messages.warn_once(str(error), topic="non-finite")
-            else:
-                self._messages.warn(f"a checkpoint has failed: {error}")
+            self._messages.warn(f"a checkpoint has failed: {error}")
 
 
 def _gpu_selector() -> Callable[[], None] | None:

@@ -389,7 +389,7 @@ class State:
         Raises:
             PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
             StateUsageError: `total` isn't a non-negative integer, or the State is closed or already has a loop.
-            CheckpointError: The final checkpoint can't be written.
+            CheckpointError: A trained tensor contains NaN or infinity, or the final checkpoint can't be written.
             StateError: An entry can't be saved, or the saved training used `epochs`.
         """
         return self._loop.start("steps", integer("total", total, minimum=0))
@@ -421,7 +421,7 @@ class State:
             StateUsageError: `total` isn't a non-negative integer; the State is closed, already has a loop, has no
                 loader or starts at a `first_step`; the data set is too small for one step; or an epoch didn't iterate
                 over the loader.
-            CheckpointError: The final checkpoint can't be written.
+            CheckpointError: A trained tensor contains NaN or infinity, or the final checkpoint can't be written.
             StateError: An entry can't be saved, or the saved training used `steps`.
         """
         return self._loop.start("epochs", integer("total", total, minimum=0))

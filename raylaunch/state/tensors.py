@@ -32,7 +32,7 @@ _INTEGER_TYPES = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
 
 
 class NotFiniteError(CheckpointError):
-    """A checkpoint wasn't written because training has diverged. A restart resumes from an earlier, finite state."""
+    """Training has diverged, so the state isn't saved. A restart resumes from an earlier, finite state."""
 
 
 class Mesh(NamedTuple):
@@ -80,6 +80,9 @@ class Chunk(NamedTuple):
     tensor: torch.Tensor
     #: True for trained parameters and optimizer state. Other tensors, such as masks, may legitimately be infinite.
     must_be_finite: bool = False
+    #: True if the tensor contained infinity before the first step, as a partly masked parameter does. Only NaN then
+    #: violates `must_be_finite`.
+    has_deliberate_infinity: bool = False
 
 
 class TensorLayout:
@@ -324,14 +327,24 @@ def element_sum(tensor: torch.Tensor) -> int:
 def first_non_finite(chunks: Iterable[Chunk]) -> str | None:
     """Return the key of the first chunk that must be finite but contains NaN or infinity, or None."""
     for chunk in chunks:
-        if chunk.must_be_finite and not _is_finite(chunk.tensor):
+        if not chunk.must_be_finite or _is_finite(chunk.tensor):
+            continue
+        if not chunk.has_deliberate_infinity or chunk.tensor.isnan().any():
             return chunk.leaf.key
     return None
 
 
-def not_finite_message(key: str, step: int) -> str:
-    """Return the message for a snapshot or checkpoint that is dropped because of NaN or infinity."""
-    return f"{key} has NaN or infinity after {step} steps, so the state isn't saved"
+def not_finite_error(key: str, *, step: int, finite_step: int) -> NotFiniteError:
+    """Return the error for a tensor that was finite after `finite_step` steps, and isn't finite after `step` steps.
+
+    `core/coordinator/repeated_errors.py` reads the two numbers from the message.
+    """
+    first_suspect_step = max(0, min(finite_step, step - 1))
+    return NotFiniteError(
+        f"{key} has NaN or infinity after {step} steps, from step {first_suspect_step} at the earliest. This state"
+        " isn't saved. Check the data of these steps, the learning rate and the precision. If an infinity is"
+        " deliberate, set it before the loop, or keep it in a buffer"
+    )
 
 
 def _is_finite(tensor: torch.Tensor) -> bool:

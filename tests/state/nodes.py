@@ -93,6 +93,7 @@ class Cluster:
         self.generation = 0
         self.fenced = False
         self.elastic = False
+        self.follows_exception = False
         #: What the last generation has told the user.
         self.messages: list[str] = []
 
@@ -109,7 +110,9 @@ class Cluster:
         store, processes = self.folder / f"store-{self.generation}", []
         for rank, name in enumerate(ranks):
             place = rank, ranks[:rank].count(name), names.index(name), len(ranks), ranks.count(name), len(names)
-            assignment = Assignment(self.generation, *place, "127.0.0.1", 1, 0)
+            assignment = Assignment(
+                self.generation, *place, "127.0.0.1", 1, 0, follows_exception=self.follows_exception
+            )
             env = rank_env(
                 assignment, run_id="r", max_restarts=9, error_file="", virtual_local_rank=False, use_gpu=False
             )

@@ -25,7 +25,7 @@ import torch
 from torch import nn
 
 import raylaunch
-from raylaunch import CheckpointError, StateError
+from raylaunch import StateError
 
 pytestmark = pytest.mark.filterwarnings("ignore:TypedStorage is deprecated")  # in torch 2.9
 
@@ -485,12 +485,6 @@ def test_objects_that_swap_their_places_are_refused(tmp_path):
     models = [nn.Linear(1, 1), nn.Linear(1, 1)]
     with pytest.raises(StateError, match=r"models\.1"):
         train(lambda: Training({"models": models}, lambda *_: models.reverse(), None), tmp_path, 1)
-
-
-def test_a_diverged_training_does_not_end_as_if_it_had_been_saved(tmp_path):
-    model = nn.Linear(1, 1)
-    with pytest.raises(CheckpointError, match=r"model\.weight"):
-        train(lambda: Training({"model": model}, lambda *_: model.weight.data.fill_(math.nan), None), tmp_path)
 
 
 # -- what is reported ------------------------------------------------------------------------------------------------

@@ -185,17 +185,6 @@ def test_a_flipped_bit_in_a_mirror_is_found(cluster, tmp_path):
     assert "checkpoint" in cluster.messages[-1]
 
 
-def test_non_finite_weights_are_never_saved(cluster, tmp_path):
-    def diverges(step, model):
-        if step == 20:
-            model[0].weight.data.mul_(math.nan)
-
-    assert "NaN" in error_of(cluster.run("ab", train, "fsdp", 24, during=diverges, path=tmp_path / "run", save_every=0))
-    assert len([message for message in cluster.messages if "NaN" in message]) == 1
-    assert max(steps_in(tmp_path / "run")) <= 20
-    assert 0 < first_step(cluster.run("ab", train, "fsdp", 21, path=tmp_path / "run")) <= 20
-
-
 def test_too_little_memory_means_storage_alone(cluster, tmp_path):
     def on_a_full_node(**options):
         if dist.get_rank() == 1:

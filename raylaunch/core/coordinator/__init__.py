@@ -31,6 +31,7 @@ Rules that need only their own part of the state, and that the functions in `dec
     ranks.py              the assignment of ranks
     root_cause.py         finding the failure that caused the others
     restart_policy.py     whether to restart, and after which delay
+    repeated_errors.py    recognizing an error that a restart hasn't repaired
 
 Around the state machine:
     hooks.py              the interface for plugins

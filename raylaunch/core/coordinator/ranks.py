@@ -224,7 +224,12 @@ def _order_bundles(bundles: list[Bundle], previous_order: list[BundleKey]) -> li
 
 
 def build_promotions(
-    bundles_by_node: list[list[Bundle]], *, generation: int, restart_count: int, gpus_per_worker: float
+    bundles_by_node: list[list[Bundle]],
+    *,
+    generation: int,
+    restart_count: int,
+    follows_exception: bool,
+    gpus_per_worker: float,
 ) -> list[Promote]:
     """Return one `Promote` command per node, for the spares in the bundles that `RankOrder.order` has returned."""
     spares_by_node = [_ordered_spares(bundles) for bundles in bundles_by_node]
@@ -254,6 +259,7 @@ def build_promotions(
             master_port=master.port,
             restart_count=restart_count,
             devices=devices,
+            follows_exception=follows_exception,
         )
         commands.append(
             Promote(

@@ -10,12 +10,13 @@ never reported a step, a generation that has run for `PROGRESS_SECONDS` counts a
 3. After several consecutive failures without progress, the next generation is delayed. A file system or a network that
    the ranks need may be overloaded or restarting.
 
-`decisions/failures.py` calls `RestartPolicy.charge` once for each incident. Three kinds of failure never reach the
+`decisions/failures.py` calls `RestartPolicy.charge` once for each incident. Four kinds of failure never reach the
 policy:
 
 - The loss of a draining node was announced, so the run restarts without counting it.
 - A fatal error ends the run regardless of the limits. The exception is a node that turns out to be unable to run a
   rank after the first generation. That node is excluded, and the incident is counted as usual.
+- A bug or a NaN that returns after a restart also ends the run regardless of the limits. See `repeated_errors.py`.
 - A spare that fails interrupts no training. `decisions/startup_failures.py` limits how often the spare is replaced.
 """
 
@@ -25,6 +26,7 @@ import math
 import zlib
 from dataclasses import dataclass
 
+from raylaunch.core.coordinator.repeated_errors import ErrorHistory
 from raylaunch.core.protocol.commands import Outcome
 from raylaunch.core.protocol.events import StepReached
 
@@ -62,6 +64,7 @@ class RestartPolicy:
         self._highest_report: StepReached | None = None
         #: The value of `total` when each recent generation began. Three are kept, because steps may be reported late.
         self._total_at_start: dict[int, int] = {}
+        self.errors = ErrorHistory()
 
     @property
     def used(self) -> int:
@@ -76,6 +79,7 @@ class RestartPolicy:
     def record_highest_step(self, report: StepReached) -> None:
         """Record a new highest step. The restarts before its generation no longer count against `max_restarts`."""
         self._highest_report = report
+        self.errors.record_progress(report.generation)
         self.before_progress = self._total_at_start.get(report.generation, self.before_progress)
         self._record_progress(report.at)
 
@@ -83,6 +87,7 @@ class RestartPolicy:
         """Record the end of a generation that has run since `formed_at`. Return whether that counts as progress."""
         is_progress = self._highest_report is None and now >= formed_at + PROGRESS_SECONDS
         if is_progress:
+            self.errors.record_progress(max(self._total_at_start, default=0))
             self._record_progress(now)
         return is_progress
 

@@ -124,6 +124,9 @@ class Assignment:
     own_devices: tuple[int, ...] = ()
     #: Earlier processes of this slot that may still exist. They must exit before the rank allocates GPU memory.
     predecessors: tuple[Process, ...] = ()
+    #: Whether the program has raised an exception, and no later generation has made progress. `State` then writes the
+    #: state that it loads as a checkpoint.
+    follows_exception: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

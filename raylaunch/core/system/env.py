@@ -22,6 +22,8 @@ FAKE_GPUS = "RAYLAUNCH_FAKE_GPUS"
 JOB_DIRECTORY = "RAYLAUNCH_JOB_DIRECTORY"
 #: If Ray was started with this variable, its value is the node's position in the order of the ranks (--node-rank).
 NODE_RANK_REQUEST = "RAYLAUNCH_NODE_RANK"
+#: A rank has this variable if `Assignment.follows_exception` is True.
+FOLLOWS_EXCEPTION = "RAYLAUNCH_FOLLOWS_EXCEPTION"
 #: Slurm's variables that describe a job. A rank keeps them, unlike the variables that describe a task of `srun`.
 _SLURM_JOB_VARIABLES = (
     *("SLURM_JOB*", "SLURM_ARRAY_*", "SLURM_SUBMIT_*", "SLURM_RESTART_COUNT", "SLURM_CLUSTER_NAME", "SLURM_CONF"),
@@ -52,7 +54,7 @@ RANK_VARIABLES = {
 }
 #: The variables that are set at a promotion, and whose values can change with every generation.
 GENERATION_VARIABLES = frozenset(
-    {"MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE", "RAYLAUNCH_GENERATION"}
+    {"MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE", "RAYLAUNCH_GENERATION", FOLLOWS_EXCEPTION}
 )
 #: RAYLAUNCH_WORLD_SIZES doesn't list the sizes of a range that is longer than this.
 MAX_EXPANDED_SIZES = 1024
@@ -173,7 +175,7 @@ def rank_env(
     local_rank, devices = visible_devices(assignment, virtual_local_rank=virtual_local_rank)
     rank = str(assignment.rank)
     world_size = str(assignment.world_size)
-    return {
+    variables = {
         "RANK": rank,
         "WORLD_SIZE": world_size,
         "LOCAL_RANK": str(local_rank),
@@ -197,6 +199,9 @@ def rank_env(
         "RAYLAUNCH_RUN_ID": run_id,
         "RAYLAUNCH_GENERATION": str(assignment.generation),
     }
+    if assignment.follows_exception:
+        variables[FOLLOWS_EXCEPTION] = "1"
+    return variables
 
 
 def requested_node_rank(environ: Mapping[str, str]) -> int | None:

@@ -43,7 +43,7 @@ from raylaunch.state.entries.capture import rank_key
 from raylaunch.state.entries.contents import DIFFERENT_TENSORS_MESSAGE, CapturedState
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
-from raylaunch.state.tensors import Chunk, Leaf, NotFiniteError, first_non_finite, not_finite_message
+from raylaunch.state.tensors import Chunk, Leaf
 
 T = TypeVar("T")
 
@@ -192,16 +192,12 @@ class CheckpointStore:
         """Write and commit a checkpoint, to which this rank contributes `chunks`. All ranks raise the same errors.
 
         Raises:
-            NotFiniteError: A trained parameter or optimizer state contains NaN or infinity.
             CheckpointError: The checkpoint can't be written.
             StateError: The ranks have different tensors.
         """
         signatures = set(self.peers.gather(capture.signature()))
         if len(signatures) > 1:
             raise StateError(DIFFERENT_TENSORS_MESSAGE)
-        non_finite_keys = self.peers.gather_texts(first_non_finite(chunks))
-        if non_finite_keys:
-            raise NotFiniteError(not_finite_message(max(non_finite_keys), capture.step))
 
         name_to_discard = None
         try:

@@ -42,9 +42,11 @@ from raylaunch.state.tensors import (
     TensorDescriber,
     digest,
     element_sum,
+    first_non_finite,
     is_sharded,
     local_shard,
     memory_key,
+    not_finite_error,
 )
 from raylaunch.state.tree import Property, Structure
 
@@ -155,6 +157,10 @@ class StateContents:
         self.describer = TensorDescriber()
         #: Whether this process has finished a step. Until then, the program may still be setting up its objects.
         self.has_stepped = False
+        #: The last step after which the trained tensors are known to have been finite. The `Saver` updates it.
+        self.finite_step = 0
+        #: The keys of the trained tensors that weren't finite before this process took its first step.
+        self._initially_infinite_keys: set[str] = set()
         #: The names of the properties that an integration restores itself, so that their changes need no warning.
         self.restored_properties: Collection[str] = ()
         self._peers = peers
@@ -262,6 +268,9 @@ class StateContents:
         }
         if self.has_stepped:
             self._warn_about_changed_properties(traversal.properties)
+        else:
+            chunks = [*traversal.replicated, *traversal.rank_local]
+            self._initially_infinite_keys = {chunk.leaf.key for chunk in chunks if first_non_finite([chunk])}
 
         structure = Structure(
             step=step,
@@ -284,11 +293,23 @@ class StateContents:
         return CapturedState(
             step=step,
             structure=pickled_structure,
-            replicated=traversal.replicated,
-            rank_local=traversal.rank_local,
+            replicated=self._mark_deliberate_infinities(traversal.replicated),
+            rank_local=self._mark_deliberate_infinities(traversal.rank_local),
             skipped={key: traversal.frozen[key] for key in self._skipped_checksums},
             definitions=self._inventory.definitions,
         )
+
+    def _mark_deliberate_infinities(self, chunks: list[Chunk]) -> list[Chunk]:
+        keys = self._initially_infinite_keys
+        if not keys:
+            return chunks
+        return [chunk._replace(has_deliberate_infinity=chunk.leaf.key in keys) for chunk in chunks]
+
+    def require_finite(self, chunks: list[Chunk], *, step: int, peers: PeerGroup) -> None:
+        """Raise `NotFiniteError` on all ranks if any rank's chunks have diverged. All ranks must call this method."""
+        keys = peers.gather_texts(first_non_finite(chunks))
+        if keys:
+            raise not_finite_error(keys[0], step=step, finite_step=self.finite_step)
 
     def check_tensors(self, capture: CapturedState) -> None:
         """Check that it is safe to save replicated tensors once and to omit frozen parameters.
@@ -306,6 +327,8 @@ class StateContents:
                     raise StateError(DIFFERENT_TENSORS_MESSAGE)
                 mismatches = rank_0_digests.items() ^ rank_digests.items()
                 if mismatches:
+                    # A NaN on one rank also causes a mismatch, but a restart can repair that problem.
+                    self.require_finite(capture.replicated, step=capture.step, peers=self._peers)
                     key, _ = min(mismatches)
                     raise replica_mismatch_error(key, f"rank 0 and rank {rank}")
         self._check_sub_meshes(capture.rank_local)

@@ -83,7 +83,12 @@ def _handle_if_fatal(state: CoordinatorState, failure: Failure) -> bool:
         return False
     if ending.fatal:
         fail_run(state, fatal_reason(ending))
-    return ending.fatal
+        return True
+
+    repetition = state.run.restarts.errors.record(failure, next_generation=state.generation.number + 1)
+    if repetition is not None:
+        fail_run(state, repetition)
+    return repetition is not None
 
 
 def _require_health_check(state: CoordinatorState, worker: Worker, ending: Ending) -> None:

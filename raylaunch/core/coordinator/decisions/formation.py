@@ -199,6 +199,7 @@ def _form_generation(state: CoordinatorState) -> None:
         _order_ranks(state, usable_bundles),
         generation=state.generation.number + 1,
         restart_count=state.run.restarts.total,
+        follows_exception=state.run.restarts.errors.has_unresolved_exception,
         gpus_per_worker=state.spec.gpus_per_worker,
     )
     mismatched_spares = spares.find_mismatched(state, promotions)
