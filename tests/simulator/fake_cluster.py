@@ -53,6 +53,7 @@ class FakeCluster:
         self.crash_until = 0.0
         self.asks = schedule.asks
         #: How many more generations fail on each bad node.
+        self.coming_errors: list[Ending] = []
         self.bad_nodes: dict[str, int] = {}
         self._carry: dict[type[c.Command], Callable[[Any], None]] = {
             c.RequestBundles: self._request,
@@ -241,6 +242,10 @@ class FakeCluster:
             victim = self.clock.rng.choice(generation.members)
             ending = Ending(EndKind.RAISED, error_type="ValueError", message="the same every time")
             self.act(victim, self.clock.any(0.01, 0.4), self.fail, ending)
+        if self.coming_errors:
+            ending = self.coming_errors.pop()
+            for worker in generation.members:
+                self.act(worker, self.clock.any(0.3, 0.4), self.fail, ending)
 
         for victim in generation.members:
             if self.bad_nodes.get(victim.node, 0) > 0:

@@ -15,6 +15,12 @@ from simulator.schedules import FAULTS_END, KINDS, Fault
 _STARTING = ("starting", "warming")
 #: How long a rank hangs if the run leaves it alone.
 HANG_SECONDS = 20.0
+_TYPO = Ending(EndKind.RAISED, error_type="NameError", message="name 'modle' is not defined")
+_DIVERGED = Ending(
+    EndKind.RAISED,
+    error_type="raylaunch.state.tensors.NotFiniteError",
+    message="weight has NaN or infinity after 8 steps, from step 4 at the earliest",
+)
 _RANKED = ("promoted", "joining", "running", "returned")
 
 
@@ -128,6 +134,12 @@ class FakeFaults:
             ending = Ending(EndKind.RAISED, error_type="ValueError", message=f"batch {fault.target} is empty")
             self.cluster.act(worker, self.clock.any(0.0, 0.02), self.cluster.fail, ending)
         return bool(running)
+
+    def error_returns(self, fault: Fault) -> bool:
+        """Let the next few generations fail with the same typo, or with the same NaN."""
+        ending = _TYPO if fault.target % 2 else _DIVERGED
+        self.cluster.coming_errors += [ending] * int(fault.amount)
+        return True
 
     def _raise(self, fault: Fault, ending: Ending) -> bool:
         worker = self._worker(fault, "running")

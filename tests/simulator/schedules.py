@@ -78,6 +78,7 @@ KINDS: dict[str, Kind] = {
     "bad_node": Kind(1, 1, 8, harm=8),
     # `draw` adds these from a stream of its own.
     "preempt": Kind(0, harm=0),
+    "error_returns": Kind(0, 1, 4, harm=4),
     "kill_slowly": Kind(0, 1, 10),
     "kill_agent": Kind(0, 0.05, 1.5, harm=2),
     "drain_beside_idle_node": Kind(0, 20, 40),
@@ -126,6 +127,8 @@ def draw(seed: int) -> Schedule:
     faults = sorted((_fault(rng) for _ in range(count)), key=lambda fault: fault.at)
     added = [Fault(round(later.uniform(0, 30), 3), "preempt")] if later.random() < 0.2 else []
     added += [_fault(later, "kill_slowly")] if later.random() < 0.1 else []
+    errors = random.Random(f"error_returns {seed}")
+    added += [_fault(errors, "error_returns")] if errors.random() < 0.1 else []
     agents = random.Random(f"kill_agent {seed}")
     added += [_fault(agents, "kill_agent")] if agents.random() < 0.15 else []
     drains = random.Random(f"drain_beside_idle_node {seed}")

@@ -15,7 +15,7 @@ from raylaunch.core.coordinator.machine import Decision
 from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
-from raylaunch.errors import UNHEALTHY, EndKind
+from raylaunch.errors import UNHEALTHY, Ending, EndKind
 from raylaunch.options import RunSpec
 from raylaunch.plugins.hangs.commands import KeepStacks
 from raylaunch.plugins.hangs.events import RankIdle
@@ -78,6 +78,8 @@ class Witness:
     idle_at: dict[int, tuple[int, int]] = field(default_factory=dict)
     hung_at: set[tuple[int, int]] = field(default_factory=set)
     hung_in: int = 0
+    #: The messages of the NaNs for which the run has restarted.
+    divergences: set[str] = field(default_factory=set)
     wake: float | None = None
     #: World size of the generation that was ended last, if it was ended only in order to grow; 0 otherwise.
     outgrown: int = 0
@@ -99,6 +101,7 @@ class Witness:
         """Assert what must hold for this event and its decision, after all those before."""
         late = self._is_late(event)
         self._take_in(event)
+        self._watch_divergence(decision)
         if isinstance(event, e.StepReached) and self.running and event.step > self.highest_step:
             self.highest_step, self.restarts_before_progress, self.furthest = (
                 event.step,
@@ -171,6 +174,14 @@ class Witness:
         if decision.before is Phase.RUNNING and "used up" in decision.reason:
             assert self.furthest < decision.generation, "a run that makes progress ends for its budget"
 
+    def _watch_divergence(self, decision: Decision) -> None:
+        """Check that a run restarts only once for the same NaN."""
+        for command in decision.commands:
+            if isinstance(command, c.Log) and "NaN" in command.text and "re-forming" in command.text:
+                divergence = command.text.partition("NaN")[2]
+                assert divergence not in self.divergences, "the run restarts twice for the same NaN"
+                self.divergences.add(divergence)
+
     def _watch_silence(self, event: e.Event, decision: Decision) -> None:
         """Check that no two generations are ended for silence at the same step, without proof and unasked."""
         if isinstance(event, RankIdle) and event.generation == self.generation:
@@ -191,7 +202,7 @@ class Witness:
         if seen is None:
             return False
         if isinstance(event, (e.WorkerFailed, e.WorkerLost)) and (
-            event.ending.fatal or event.ending.error_type == UNHEALTHY
+            event.ending.fatal or event.ending.error_type == UNHEALTHY or _may_be_repetition(event.ending)
         ):
             return False  # it may still show what ended the generation, or that a node must be left out
         if isinstance(event, e.WorkerLost):
@@ -223,6 +234,7 @@ class Witness:
         self.spec, self.running, self.finish = spec, True, None
         self.restarts, self.outgrown, self.owed, self.stop_requested = 0, 0, False, False
         self.highest_step, self.restarts_before_progress, self.hung_at = -1, 0, set()
+        self.divergences = set()
 
     def _take_in_worker(self, event: e.Event, seen: _Seen) -> None:
         if isinstance(event, e.WorkerStarted):
@@ -456,3 +468,7 @@ class Witness:
 
     def _place(self, worker: int) -> tuple[int, int]:
         return self.workers[worker].group, self.workers[worker].bundle
+
+
+def _may_be_repetition(ending: Ending) -> bool:
+    return ending.error_type.endswith(("NameError", "AttributeError", "NotFiniteError"))

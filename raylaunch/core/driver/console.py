@@ -53,7 +53,7 @@ class Console:
         self._status_line = ""
         self._files: dict[str, IO[bytes]] = {}
         self._mergers = {name: Merger(_stream_writer(name)) for name in _STREAMS}
-        self._traceback_filter = CollateralTracebackFilter(_log_collateral_failure)
+        self._traceback_filter = TracebackFilter(_log_collateral_failure)
 
         patterns_by_stream = {"stdout": logs.duplicate_stdout_filters, "stderr": logs.duplicate_stderr_filters}
         self._filters: dict[str, Filter] = {}
@@ -190,8 +190,9 @@ def _stream_writer(name: str) -> Callable[[bytes], None]:
     return write
 
 
-# -- tracebacks that another rank's failure has caused -----------------------------------------------------------------
+# -- tracebacks that tell nothing new ----------------------------------------------------------------------------------
 # When a rank dies, all other ranks print a traceback about a closed connection, which would bury the root cause.
+# A bug in the program prints the same traceback on every rank, and again after each restart.
 
 #: One traceback, up to the line that names the exception. torch (2.13) may add a prefix to each line.
 _SINGLE_TRACEBACK = rb"(?P=prefix)Traceback \(most recent call last\):\n(?:(?P=prefix) .*\n)+(?P=prefix)\S.*\n"
@@ -213,21 +214,28 @@ _RANK_PREFIX = re.compile(r"^\[rank\d+\]: ", re.MULTILINE)
 _FIRST_EXCEPTION = re.compile(r"(?<=\n)\S(?:.|\n(?!\n|Traceback ))*")
 #: How many bytes after a traceback are searched for further lines of the exception's message.
 MESSAGE_LOOKAHEAD_BYTES = 1000
+#: The number of recent tracebacks with which a new traceback is compared.
+REMEMBERED_TRACEBACKS = 100
 
 
-class CollateralTracebackFilter:
-    """Removes the tracebacks of collateral failures, such as "connection closed by peer", from rank output.
+class TracebackFilter:
+    """Removes two kinds of traceback from rank output.
 
-    `log` is called with the source and the exception text of the first removed traceback in each generation.
+    - The tracebacks of collateral failures, such as "connection closed by peer". `log` is called with the source and
+      the exception text of the first such traceback in each generation.
+    - Tracebacks that another rank or an earlier generation has already printed.
     """
 
     def __init__(self, log: Callable[[Source, str], None]) -> None:
         self._log = log
         self._logged_generation = 0
         self._buffers: dict[Source, bytes] = {}
+        #: The source that first printed each recent traceback, by the traceback's text without rank prefixes.
+        self._first_sources: dict[str, Source] = {}
+        self._generation_with_repetition = 0
 
     def feed(self, source: Source, data: bytes) -> bytes:
-        """Return `data` without collateral tracebacks. An incomplete traceback is buffered until the rest arrives."""
+        """Return `data` without the removed tracebacks. An incomplete traceback is buffered until the rest arrives."""
         data = self._buffers.pop(source, b"") + data
         if b"Traceback" not in data:
             return data
@@ -246,15 +254,34 @@ class CollateralTracebackFilter:
         return output
 
     def _replacement_for(self, source: Source, match: re.Match[bytes]) -> bytes:
-        """Return b"" if the first exception in a matched traceback is collateral, and the traceback otherwise."""
+        """Return b"" if a matched traceback is a repetition or collateral, and otherwise the traceback."""
         traceback = match[0]
         lookahead = match.string[match.end() : match.end() + MESSAGE_LOOKAHEAD_BYTES]
         text = _RANK_PREFIX.sub("", (traceback + lookahead).decode(errors="replace"))
         error = _FIRST_EXCEPTION.search(text)
         if error is None or not is_collateral_text(error[0]):
-            return traceback
+            return self._unless_repeated(source, traceback)
 
         if source.generation > self._logged_generation:
             self._logged_generation = source.generation
             self._log(source, error[0].strip())
+        return b""
+
+    def _unless_repeated(self, source: Source, traceback: bytes) -> bytes:
+        """Return b"" if another source has printed the same traceback, and the traceback otherwise."""
+        text = _RANK_PREFIX.sub("", traceback.decode(errors="replace"))
+        first_source = self._first_sources.setdefault(text, source)
+        if len(self._first_sources) > REMEMBERED_TRACEBACKS:
+            del self._first_sources[next(iter(self._first_sources))]
+        if first_source == source:
+            return traceback
+
+        if source.generation > self._generation_with_repetition:
+            self._generation_with_repetition = source.generation
+            logger.info(
+                "rank %d has printed the same traceback as rank %d in generation %d (equal tracebacks are hidden)",
+                source.rank,
+                first_source.rank,
+                first_source.generation,
+            )
         return b""

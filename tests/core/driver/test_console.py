@@ -13,7 +13,7 @@ from dataclasses import replace
 import pytest
 
 from raylaunch.core.driver import console_logging
-from raylaunch.core.driver.console import CollateralTracebackFilter, Console
+from raylaunch.core.driver.console import Console, TracebackFilter
 from raylaunch.core.node.rank_output import Source
 from raylaunch.core.protocol.costs import Costs
 from raylaunch.core.protocol.rank_command import Logs, Streams
@@ -53,7 +53,7 @@ def test_only_consequences_are_left_out(errors, who, consequence):
     lines = [b"before\n", *printed(*errors, who=who).splitlines(keepends=True), b"after\n"]
     whole = "\n" in errors[0] or len(errors) > 1  # its first lines could also be a traceback of their own
     for cut in [0] if whole else range(len(lines)):
-        consequences = CollateralTracebackFilter(lambda source, error: told.append(error))
+        consequences = TracebackFilter(lambda source, error: told.append(error))
         shown = b"".join(consequences.feed(OUT, b"".join(part)) for part in (lines[:cut], lines[cut:]))
         assert shown == (b"before\nafter\n" if consequence else b"".join(lines))
     assert bool(told) == consequence
@@ -61,7 +61,7 @@ def test_only_consequences_are_left_out(errors, who, consequence):
 
 
 def test_the_beginning_of_a_traceback_is_not_lost():
-    consequences = CollateralTracebackFilter(lambda source, error: None)
+    consequences = TracebackFilter(lambda source, error: None)
     begun = printed(GLOO)[:60]
     assert consequences.feed(OUT, b"text\n" + begun) == b"text\n"
     assert consequences.flush() == [(OUT, begun)]
@@ -69,11 +69,24 @@ def test_the_beginning_of_a_traceback_is_not_lost():
 
 def test_a_consequence_is_told_once_per_generation():
     told = []
-    consequences = CollateralTracebackFilter(lambda source, error: told.append((source.generation, source.rank)))
+    consequences = TracebackFilter(lambda source, error: told.append((source.generation, source.rank)))
     for generation in (1, 2):
         for rank in range(3):
             consequences.feed(Source(generation, rank, "stderr"), printed(GLOO))
     assert told == [(1, 0), (2, 0)]
+
+
+def test_a_traceback_of_another_rank_or_generation_is_shown_once():
+    tracebacks = TracebackFilter(lambda source, error: None)
+
+    def is_shown(generation, rank, error="NameError: modle"):
+        return bool(tracebacks.feed(Source(generation, rank, "stderr"), printed(error, who=f"[rank{rank}]: ")))
+
+    assert is_shown(1, 0)
+    assert not is_shown(1, 1)
+    assert not is_shown(2, 0)
+    assert is_shown(2, 1, "NameError: optimiser")
+    assert is_shown(2, 1, "NameError: optimiser")  # A rank may log an exception that it handles.
 
 
 class Terminal(io.StringIO):
