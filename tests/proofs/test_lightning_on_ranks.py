@@ -198,3 +198,17 @@ def test_the_fallback_loses_no_step_to_a_planned_change(cluster, tmp_path):
     (tmp_path / "notes-1").unlink()
     assert isinstance(cluster.run("ab", train, "Streaming", tmp_path, callbacks=[], max_epochs=1)[0], dict)
     assert min(samples_by_step(tmp_path)) == last_step + 1
+
+
+@quick
+def test_a_nan_is_undone_and_the_restart_leaves_a_checkpoint(cluster, tmp_path):
+    diverging = importlib.import_module("trainings").diverging
+    expected = cluster.run("a", train, "Usual", tmp_path / "plain", options=None)
+    (error,) = cluster.run("a", diverging, train, "Usual", tmp_path / "line")
+    assert "NaN" in str(error)
+
+    cluster.follows_exception = True
+    assert cluster.run("a", train, "Usual", tmp_path / "line", dies_at=("training", 2)) == [None]
+    assert list(tmp_path.glob("line/state/**/.committed"))
+    cluster.lose("a")
+    assert cluster.run("a", train, "Usual", tmp_path / "line") == expected

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import nodes
 import pytest
+import trainings
 
 from raylaunch.errors import CheckpointError, StateError, StateUsageError
 
@@ -349,3 +350,17 @@ def test_a_planned_change_costs_no_step(cluster, first, second, arguments):
     assert run(cluster, second, "line", **arguments)["steps"] == list(range(left_at, 8))
     lines = (cluster.folder / "line" / "samples").read_text().splitlines()
     assert sorted(int(line.split()[1]) for line in lines) == list(range(arguments["length"]))
+
+
+@quick
+def test_a_nan_is_undone_and_the_restart_leaves_a_checkpoint(cluster):
+    expected = run(cluster, "a", "plain", plain=True)
+    (error,) = cluster.run("a", trainings.diverging, scenario, cluster.folder / "line")
+    assert "NaN" in str(error)
+
+    cluster.follows_exception = True
+    assert run(cluster, "a", "line", failures=[(IN_STEP, 2)]) is None
+    begin_another_run(cluster)
+    result = run(cluster, "a", "line")
+    assert result["steps"][0] == 2
+    assert_same(result, expected)

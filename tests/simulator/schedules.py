@@ -127,7 +127,7 @@ def draw(seed: int) -> Schedule:
     faults = sorted((_fault(rng) for _ in range(count)), key=lambda fault: fault.at)
     added = [Fault(round(later.uniform(0, 30), 3), "preempt")] if later.random() < 0.2 else []
     added += [_fault(later, "kill_slowly")] if later.random() < 0.1 else []
-    errors = random.Random(f"error_returns {seed}")
+    errors = random.Random(f"error_returns 1 {seed}")  # with this prefix, the seeds of the mutants stay the same
     added += [_fault(errors, "error_returns")] if errors.random() < 0.1 else []
     agents = random.Random(f"kill_agent {seed}")
     added += [_fault(agents, "kill_agent")] if agents.random() < 0.15 else []

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 import os
 import random
 import signal
@@ -16,6 +18,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import raylaunch
 
@@ -70,6 +73,18 @@ def train(kind: str, total: int = 8, *, during=lambda *_: None, width: int = 7, 
             state["sum"] += step
     outcome.weights = {**whole(model, optimizer), "sum": state["sum"], "buffer": model[1].running_mean.tolist()}
     return outcome
+
+
+def diverging(function, *args, **kwargs):
+    """Call a training function, and put a NaN into a parameter in the third step of its optimizer."""
+    steps = itertools.count(1)
+
+    def after_step(optimizer, *_):
+        if next(steps) == 3:
+            optimizer.param_groups[0]["params"][0].data.fill_(math.nan)
+
+    register_optimizer_step_post_hook(after_step)
+    return function(*args, **kwargs)
 
 
 def dies_at(deadly: int, rank: int = 0):
