@@ -50,6 +50,7 @@ class FakeCluster:
         self.durations = HELD_TRAINING_SECONDS if schedule.runs else TRAINING_SECONDS
         # Set by faults: how many more starts or joins misbehave, and until when every generation crashes.
         self.start_fails = self.start_hangs = self.cannot_work = self.join_hangs = 0
+        self.process_hangs = 0
         self.crash_until = 0.0
         self.asks = schedule.asks
         #: How many more generations fail on each bad node.
@@ -76,7 +77,7 @@ class FakeCluster:
     @property
     def bad_starts(self) -> int:
         """Return how many starts are still to go wrong."""
-        return self.start_fails + self.start_hangs + self.cannot_work
+        return self.start_fails + self.start_hangs + self.process_hangs + self.cannot_work
 
     # -- commands and messages ----------------------------------------------------------------------------------------
 
@@ -144,6 +145,9 @@ class FakeCluster:
             self.act(worker, self.clock.any(0.05, 0.6), self._started)
 
     def _started(self, worker: FakeWorker) -> None:
+        if self.process_hangs > 0:
+            self.process_hangs -= 1
+            return
         host = self.placement.nodes[worker.node].host
         slots = (
             self.placement.groups[worker.group].slots[worker.bundle] if worker.group in self.placement.groups else []

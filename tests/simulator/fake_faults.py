@@ -184,6 +184,11 @@ class FakeFaults:
         self.cluster.start_hangs += int(fault.amount)
         return True
 
+    def process_hangs(self, _: Fault) -> bool:
+        """Let the next worker hang before it has reported its process."""
+        self.cluster.process_hangs += 1
+        return True
+
     def cannot_work(self, _: Fault) -> bool:
         """Let the next worker find that it can never work."""
         self.cluster.cannot_work += 1

@@ -47,9 +47,10 @@ def test_ranks_and_spares_are_killed_in_turn(one_node, start, gate, tmp_path):
         assert "libtorch" in Path(f"/proc/{pid}/maps").read_text()
         assert not [path for path in open_files(pid) if path.startswith("/dev/nvidia")]
 
-    # A peer that is stopped and ignores SIGTERM doesn't hold up the recovery.
+    # Neither a peer that is stopped and ignores SIGTERM, nor a stopped spare, holds up the recovery.
     eventually((tmp_path / "deaf-1-0").exists, "rank 0 ignores SIGTERM")
     one_node.pause_worker(run.id, 0)
+    os.kill(min(spares), signal.SIGSTOP)
     one_node.kill_worker(run.id, 1)
     assert pids_of(run.running(generation=2)) == spares
     eventually(lambda: not ranks & run.living_workers(), "the first generation's ranks are gone")

@@ -88,21 +88,44 @@ def test_a_rank_ends_if_its_agent_or_its_coordinator_is_stopped(two_nodes, start
     assert "lease" in after_coordinator.cause
 
 
-def report_a_step_and_wait(enough: Path) -> None:
-    raylaunch.get_context().progress(1)  # Spares start sooner after a step.
+def start_a_daemon_and_wait(enough: Path, pids: Path) -> None:
+    """Ray kills only an actor's direct children, and a daemon isn't one of them."""
+    context = raylaunch.get_context()
+    pid = subprocess.check_output(["sh", "-c", "setsid sleep 1000 >/dev/null 2>&1 & echo $!"], text=True)
+    (pids / f"daemon-{context.generation}-{int(pid)}").touch()
+    context.progress(1)  # Spares start sooner after a step.
     wait_for_file(enough)
 
 
-def test_a_killed_agent_is_one_recovery(two_nodes, start, gate):
+def kill_agent_and_reaper(cluster, run, node_id: str) -> None:
+    for process in psutil.process_iter(["cmdline"]):
+        title = " ".join(process.info["cmdline"] or ())
+        if run.id in title and "reaper" in title:
+            process.kill()
+    os.kill(agent_pid(cluster, node_id), signal.SIGKILL)
+
+
+def test_an_agent_that_dies_with_its_reaper_is_one_recovery_and_leaves_nothing(two_nodes, start, gate, tmp_path):
     """The dead agent's spare is gone too, and no generation must be wasted on it."""
-    run = start(report_a_step_and_wait, args=(gate("enough"),), spares="auto", **NO_GROUP)
+
+    def daemon_of(generation: int) -> int:
+        (file,) = eventually(lambda: list(tmp_path.glob(f"daemon-{generation}-*")), "the rank's daemon")
+        return int(file.name.rpartition("-")[2])
+
+    options = {"spares": "auto", "max_restarts": 1, "timeouts": Timeouts(stop=600), **NO_GROUP}
+    run = start(start_a_daemon_and_wait, args=(gate("enough"), tmp_path), **options)
     rank = run.running(spares=1).members[0]
-    os.kill(agent_pid(two_nodes, rank.node), signal.SIGKILL)
-    eventually(lambda: not runs(rank.process.pid), "the agent's rank is gone")
-    gate("enough").touch()
-    result = run.result()
-    assert (result.generation, result.restarts) == (2, 1)
-    assert "agent" in result.recoveries[0].cause
+    kill_agent_and_reaper(two_nodes, run, rank.node)
+    status = run.running(generation=2)
+    assert (status.generation, status.restarts) == (2, 1)
+    assert not runs(rank.process.pid)
+    assert not runs(daemon_of(1))
+
+    # This failure ends the run, so no worker needs another agent.
+    daemon = daemon_of(2)
+    kill_agent_and_reaper(two_nodes, run, status.members[0].node)
+    assert "agent" in str(run.error())
+    eventually(lambda: not runs(daemon), "the last rank's daemon is gone")
 
 
 def commit_while_current(enough: Path, commits: Path) -> int:

@@ -89,6 +89,8 @@ class Worker:
     node: str = ""
     host: str = ""
     process: Process | None = None
+    #: When the worker's start times out, as `timeouts.start` requires.
+    start_deadline: float = 0.0
     #: The port of the worker's TCPStore.
     port: int = 0
     #: The GPUs that Ray has assigned to the worker's actor. See `WorkerStarted.own_devices`.
@@ -461,7 +463,7 @@ class ClusterState:
         """Add a spare to a slot that doesn't have a spare. The start times out at `deadline`."""
         assert slot.spare is None, f"slot {slot.index} of bundle {slot.bundle.index} already has a spare"
         self.last_worker += 1
-        worker = Worker(self.last_worker, slot)
+        worker = Worker(self.last_worker, slot, start_deadline=deadline)
         self.workers[worker.id] = worker
         slot.spare = worker
         self.set_due(slot, deadline)

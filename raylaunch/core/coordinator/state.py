@@ -57,6 +57,9 @@ from raylaunch.options import RunSpec
 PING_SECONDS = 0.15
 #: The timeout is extended by this many seconds for each node that is pinged.
 PING_SECONDS_PER_NODE = 0.001
+#: The fraction of `timeouts.start` after which a worker without a process may be replaced. The value is chosen: it
+#: gives 30 s by default, whereas an actor's process starts in about 2 s.
+FIRST_ATTEMPT_FRACTION = 0.1
 
 
 class NodeConstraints(NamedTuple):
@@ -344,6 +347,14 @@ class CoordinatorState:
         """Start a spare in a slot that doesn't have a spare."""
         bundle = slot.bundle
         worker = self.cluster.add_worker(slot, deadline=self.now + self.spec.timeouts.start)
+
+        # A process that hangs before it has reported its pid is invisible to its agent. If the node has already started
+        # other processes, a second attempt is better than a long wait. That attempt gets all of `timeouts.start`.
+        node_has_started_process = bundle.placed and self.cluster.nodes[bundle.node].cpus is not None
+        if node_has_started_process and not slot.failed_starts:
+            timeouts = self.spec.timeouts
+            seconds = max(timeouts.lease, timeouts.start * FIRST_ATTEMPT_FRACTION)
+            self.cluster.set_due(slot, min(self.now + seconds, worker.start_deadline))
 
         # The health check needs exclusive use of the bundle's GPUs. It is skipped while the bundle contains ranks, and
         # otherwise waits until the bundle's earlier workers have exited.

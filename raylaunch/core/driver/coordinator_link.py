@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import errno
 import logging
+import math
 import pickle
 import time
 from collections.abc import Callable
@@ -35,6 +36,9 @@ logger = logging.getLogger("raylaunch")
 UNAVAILABLE_TIMEOUT = 60.0
 #: If the coordinator doesn't reply within this many seconds, the driver kills it so that Ray restarts it.
 REPLY_TIMEOUT = 15.0
+#: The run fails if the coordinator hangs this many times in a row. Hangs are in a row unless the coordinator has worked
+#: for `UNAVAILABLE_TIMEOUT` between them. The value is chosen, not measured.
+MAX_HANGS = 4
 #: When the history grows beyond this many events, it is replaced by a backup of the coordinator's state.
 MAX_HISTORY_EVENTS = 20_000
 #: How many events are replayed in one call. The coordinator must be able to serve heartbeats between the calls.
@@ -57,11 +61,14 @@ class CoordinatorLink:
         self._actor = actor
         #: The address of the raylet on the driver's node.
         self._local_raylet = local_raylet
+        #: How long the coordinator may still take to start. This is 0 once the coordinator has answered.
         self._start_timeout = start_timeout
         self._without_secrets = without_secrets
         self._backup = _StateBackup(event_count=0, state=b"")
         #: The events that came after the backup.
         self._history: list[Event] = []
+        self._consecutive_hangs = 0
+        self._last_hang_at = -math.inf
 
     @property
     def next_event_number(self) -> int:
@@ -80,27 +87,26 @@ class CoordinatorLink:
 
         Raises:
             ConfigError: The coordinator can't start.
-            ConnectionError: The coordinator remains unavailable.
+            ConnectionError: The coordinator remains unavailable, or keeps hanging.
         """
         first_number = self.next_event_number
         self._history += events
-        start_timeout = self._start_timeout if first_number == 1 else 0.0
         waited_seconds = 0.0
 
         while True:
             attempt_started_at = time.monotonic()
             try:
                 answer = await self._send_events(first_number, events)
+                self._start_timeout = 0.0
                 if not isinstance(answer, ReplayRequest):
                     return answer
                 await self._restore(handled_count=answer.seq, target_count=first_number - 1)
             except asyncio.TimeoutError:
                 self._check_local_raylet()
-                if waited_seconds < start_timeout:
+                if waited_seconds < self._start_timeout:
                     logger.warning("waiting for the coordinator to start on the driver's node")
                 else:
-                    logger.warning("the coordinator has not answered for %g s; restarting it", REPLY_TIMEOUT)
-                    ray.kill(self._actor, no_restart=False)
+                    self._restart_after_hang(silent_since=attempt_started_at)
             except ray.exceptions.ActorUnschedulableError as error:
                 raise ConnectionError(
                     "Ray can't start the coordinator on the driver's node, which is being drained: start the driver on"
@@ -123,6 +129,22 @@ class CoordinatorLink:
 
             # Count at most `REPLY_TIMEOUT` per attempt, so that a suspended driver doesn't blame the coordinator.
             waited_seconds += min(time.monotonic() - attempt_started_at, REPLY_TIMEOUT)
+
+    def _restart_after_hang(self, *, silent_since: float) -> None:
+        """Kill a hung coordinator so that Ray restarts it, or raise `ConnectionError` if restarts haven't helped."""
+        if silent_since - self._last_hang_at > UNAVAILABLE_TIMEOUT:
+            self._consecutive_hangs = 0
+        self._consecutive_hangs += 1
+        self._last_hang_at = time.monotonic()
+
+        if self._consecutive_hangs >= MAX_HANGS:
+            raise ConnectionError(
+                f"the coordinator has stopped answering for {REPLY_TIMEOUT:g} s, {MAX_HANGS} times in a row, although"
+                " it was restarted each time: the driver's node may be overloaded or out of memory. If it isn't,"
+                " please report this error with the run's journal"
+            )
+        logger.warning("the coordinator has not answered for %g s; restarting it", REPLY_TIMEOUT)
+        ray.kill(self._actor, no_restart=False)
 
     async def shorten_history(self) -> None:
         """Replace the history by a backup of the coordinator's state, if the history has grown too long."""

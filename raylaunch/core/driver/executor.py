@@ -27,7 +27,7 @@ from raylaunch.core.driver.caller import BorrowedBundles, Caller
 from raylaunch.core.driver.console import Console
 from raylaunch.core.driver.hooks import RunnerHooks
 from raylaunch.core.driver.nodes import RETRY_INTERVAL, Nodes
-from raylaunch.core.node.ray_errors import RefusedError, ending_from, is_loss
+from raylaunch.core.node.ray_errors import AGENT_LOST, RefusedError, ending_from, is_loss
 from raylaunch.core.protocol import events
 from raylaunch.core.protocol.commands import (
     CollectResult,
@@ -428,6 +428,7 @@ class Executor:
 
     def _on_agent_lost(self, node: str, ending: Ending) -> None:
         """Report all workers of a lost agent as lost. The node's next agent will wait for their processes to exit."""
+        is_node_alive = ending is AGENT_LOST
         ending = self._redact_ending(ending)
         workers = [worker for worker, worker_node in self._worker_nodes.items() if worker_node == node]
         # The spares have the highest ids, and are reported first. If a rank were reported first, the coordinator would
@@ -435,6 +436,12 @@ class Executor:
         for worker in sorted(workers, reverse=True):
             del self._worker_nodes[worker]
             self._post(events.WorkerLost(worker=worker, ending=ending))
+
+        # The agent's reaper may have died too. Then only a new agent can kill the workers' children, so start that
+        # agent even if the run is about to end, or to leave the node.
+        if workers and is_node_alive:
+            self.send(node, [])
+            self._stop_unused_agents()
 
     async def _collect_result(self, command: CollectResult) -> None:
         """Fetch a rank's return value and post `ResultCollected` or `WorkerFailed`, unless the worker is lost."""

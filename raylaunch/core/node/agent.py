@@ -32,7 +32,7 @@ How failures are reported
 3. A call to the worker raises any other exception. This is usually a side effect of case 2, which gives the more
    precise cause. `_handle_call_error` decides whether the exception needs a report of its own.
 
-If the agent itself dies, its reaper kills the processes that remain (`reaper.py`). The driver may then start another
+If the agent itself dies, its reaper kills the processes that remain (`reaper.py`). The driver then starts another
 agent on the node. The successive agents of a node are called incarnations.
 
 Start reading at `_execute_batch`, then follow `_start_and_prepare`, `_run_rank` and `_kill_workers`. Plugins extend
@@ -145,7 +145,8 @@ class NodeAgent:
         # The agent recognizes its processes by a token in their environment, and by their files in its directory. Each
         # incarnation has its own token and directory, so it can't mistake another incarnation's processes for its own.
         earlier_tokens = [f"{config.token}.{number}" for number in range(1, incarnation)]
-        self._earlier_directories = [agent_directory_path(config.spec.run_id, token) for token in earlier_tokens]
+        run_id = config.spec.run_id
+        self._earlier_directories = {token: agent_directory_path(run_id, token) for token in earlier_tokens}
         config = _make_node_config(config, node, token=f"{config.token}.{incarnation}")
         self._config = config
         self._directory = config.directory
@@ -251,6 +252,8 @@ class NodeAgent:
 
         The driver passes its first commands in `initial_batches`, which saves one call of `apply` per node.
         """
+        if initial_batches:  # An earlier agent's processes must not remain, even if this agent never starts a worker.
+            self._background.start(self._clean_up_earlier_agents())
         for batch, run in initial_batches:
             self._driver.apply(batch, run)
         return await self._driver.next_report(received)
@@ -296,6 +299,7 @@ class NodeAgent:
         surviving_pids = await self._deaths.kill_workers_and_wait(seconds)
         await self._worker_kind.close(at_once=at_once)
         surviving_pids += await self._deaths.kill_descendants_and_wait(seconds)
+        await self._clean_up_earlier_agents()
 
         shutil.rmtree(self._directory, ignore_errors=True)
         self._output.end()
@@ -339,6 +343,7 @@ class NodeAgent:
         worker = self._worker_kind.create(command, placement_group)
         self._workers[command.worker] = worker
         self._background.start(self._start_and_prepare(command, worker, placement_group))
+        self._background.start(worker.keep_spare_running())
 
     async def _start_and_prepare(self, command: StartWorker, worker: NodeWorker, placement_group: Any) -> None:
         """Start a worker's process, and prepare the worker as a spare."""
@@ -371,7 +376,9 @@ class NodeAgent:
     async def _clean_up_earlier_agents(self) -> None:
         """Wait until the processes of earlier incarnations are gone. All callers share one cleanup task."""
         if self._earlier_agents_cleanup is None:
-            cleanup = kill_earlier_agents(self._earlier_directories, self._config.spec.timeouts.stop)
+            # A script may be saving after SIGTERM. Its forkserver outlives the agent for up to `timeouts.stop`.
+            grace_seconds = 0.0 if self._config.calls_function else self._config.spec.timeouts.stop
+            cleanup = asyncio.to_thread(kill_earlier_agents, self._earlier_directories, grace_seconds)
             self._earlier_agents_cleanup = asyncio.get_running_loop().create_task(cleanup)
         await asyncio.shield(self._earlier_agents_cleanup)
 
@@ -486,6 +493,7 @@ class NodeAgent:
         try:
             rank_label = f"rank {assignment.rank} on {socket.gethostname()}"
             await self._wait_for_gpu_release(assignment.predecessors, rank_label)
+            worker.end_spare_phase()
             await worker.join(assignment, run)
             self._emit(WorkerJoined(worker=worker_id, generation=generation))
             self._monitor_rank(worker_id, worker, assignment, run)

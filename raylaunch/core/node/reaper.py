@@ -9,17 +9,18 @@ Each agent therefore starts a reaper, which uses neither Ray nor threads. The re
 3. Whenever a worker has exited, it kills the worker's descendants.
 4. When no worker remains, it removes the agent's directory and exits.
 
-A new agent on the same node waits for this cleanup before it starts workers (`kill_earlier_agents`).
+The reaper may die together with its agent. The node's next agent therefore doesn't rely on the reaper, and kills the
+remaining processes itself before it starts workers (`kill_earlier_agents`).
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import select
 import shutil
-from collections.abc import Sequence
+import time
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -141,7 +142,7 @@ def main() -> None:
 
 #: The file in an agent's directory that contains the agent's pid and start time.
 AGENT_FILE = "agent"
-#: How long the processes of an earlier agent may take to exit, in addition to `timeouts.stop`, in seconds.
+#: How long the processes of an earlier agent may take to exit after SIGKILL, in seconds.
 EARLIER_AGENT_TIMEOUT = 10.0
 
 
@@ -150,23 +151,23 @@ def claim_directory(directory: str, agent: Process) -> None:
     Path(directory, AGENT_FILE).write_text(f"{agent.pid} {agent.started}")
 
 
-async def kill_earlier_agents(directories: Sequence[str], stop_seconds: float) -> None:
-    """Kill the agents that own these directories, and wait until their processes have been cleaned up."""
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + stop_seconds + EARLIER_AGENT_TIMEOUT
-    for directory in directories:
+def kill_earlier_agents(directories_by_token: Mapping[str, str], grace_seconds: float) -> None:
+    """Kill the agents that own these directories, their workers, and the workers' descendants.
+
+    The workers and forkservers first have `grace_seconds` to exit by themselves. A reaper may be doing the same work.
+    """
+    deadline = time.monotonic() + grace_seconds
+    for token, directory in directories_by_token.items():
         # Skip a directory that has been removed, even if another user has created a new one with the same name.
         if not shared_folders.is_own_folder(directory):
             continue
-        await loop.run_in_executor(None, _kill_agent, directory)
+        _kill_agent(directory)
 
-        # The reaper of that agent removes the directory when it has finished.
-        while shared_folders.is_own_folder(directory) and loop.time() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
-
-        # Finish the cleanup here in case the reaper has died or timed out.
-        for process in recorded_workers(directory):
-            await loop.run_in_executor(None, kill_and_wait, process, EARLIER_AGENT_TIMEOUT)
+        for worker in recorded_workers(directory):
+            with ProcessHandle(worker) as handle:
+                handle.wait(deadline - time.monotonic())
+            kill_and_wait(worker, EARLIER_AGENT_TIMEOUT)
+        _kill_orphans(find_descendants(token, directory))
         shutil.rmtree(directory, ignore_errors=True)
 
 

@@ -15,13 +15,15 @@ from __future__ import annotations
 
 import abc
 import asyncio
+import contextlib
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from signal import SIGCONT
 from typing import Any, TypeVar
 
 from raylaunch.core.node.helper_process import log_path, startup_log_name
-from raylaunch.core.node.processes import ProcessHandle
+from raylaunch.core.node.processes import POLL_INTERVAL, ProcessHandle
 from raylaunch.core.node.rank_output import Source
 from raylaunch.core.protocol.commands import Assignment, Process, StartWorker
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
@@ -71,6 +73,7 @@ class NodeWorker(abc.ABC):
         #: The port of the worker's TCPStore, or 0 until the worker is prepared.
         self.port = 0
         self._closed = False
+        self._is_spare = True
         self._thread = ThreadPoolExecutor(1, f"raylaunch-worker-{worker}")
 
     @abc.abstractmethod
@@ -141,6 +144,31 @@ class NodeWorker(abc.ABC):
         """
         with ProcessHandle(self._process) as handle:
             handle.kill(signal)
+
+    async def keep_spare_running(self) -> None:
+        """Until the worker is promoted or closed, resume its processes whenever a signal has stopped them.
+
+        Missing heartbeats would reveal a stopped spare only after a timeout, for which a recovery would have to wait.
+        """
+        while self._is_spare and not self._closed:
+            self._resume()
+            await asyncio.sleep(POLL_INTERVAL)
+
+    def end_spare_phase(self) -> None:
+        """Resume the worker for the last time, just before `join`. The user may stop a rank on purpose."""
+        self._is_spare = False
+        self._resume()
+
+    def _resume(self) -> None:
+        """Send SIGCONT to the worker's processes. A process that isn't stopped ignores the signal."""
+        for process in self._processes():
+            # `ProcessHandle` raises OSError if the agent has run out of file descriptors.
+            with contextlib.suppress(OSError), ProcessHandle(process) as handle:
+                handle.kill(SIGCONT)
+
+    def _processes(self) -> tuple[Process, ...]:
+        """Return the processes of which the worker consists."""
+        return (self._process,)
 
     def kill_actor(self) -> None:  # noqa: B027 - only actors need it
         """Make Ray release the resources of a worker that has survived SIGKILL. A fork holds no such resources."""

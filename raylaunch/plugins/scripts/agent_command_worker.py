@@ -14,7 +14,7 @@ import socket
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from signal import SIGCONT, SIGTERM
+from signal import SIGTERM
 from typing import Any
 
 import ray
@@ -106,25 +106,14 @@ class CommandWorker(ForkWorker):
             return ()
         env = {**self._config.worker_env(), "RAYLAUNCH_TOKEN": worker_token(self._config.token, self._process)}
         self._rank_client.send(ImportRequest(record=record, env=env))
-        reply: asyncio.Future[tuple[str, ...] | Ending] = self._rank_client.next_reply()
-        while not reply.done():
-            with ProcessHandle(self._rank_process) as handle:
-                # The rank process sends no heartbeats. If it were stopped by a signal, nobody would notice, and the
-                # next generation would wait for it.
-                handle.kill(SIGCONT)
-            await asyncio.wait([reply], timeout=1.0)
-        return check_reply(reply.result())
+        reply: tuple[str, ...] | Ending = await self._rank_client.next_reply()
+        return check_reply(reply)
 
     async def join(self, assignment: Assignment, run: RunConfig) -> None:
         """Prepare the rank's log files, environment and port. The user's program joins the process group itself.
 
         This also waits for the ranks of older generations to exit, so that `run` can start the program immediately.
         """
-        for process in (self._process, self._rank_process):
-            with ProcessHandle(process) as handle:
-                # A signal may have stopped the spare. Resume it, so that the other ranks don't have to wait for it.
-                handle.kill(SIGCONT)
-
         rank = self._rank_settings(assignment, run)
         reply: ForkRequest | Ending = await self._client.call("join", rank)
         request = check_reply(reply)
@@ -218,6 +207,9 @@ class CommandWorker(ForkWorker):
             termination = self._sessions.terminate(self._session, self._config.spec.timeouts.stop)
             termination.add_done_callback(lambda _: self._rank_client.close())
             termination.add_done_callback(lambda _: self._terminal.release())
+
+    def _processes(self) -> tuple[Process, ...]:
+        return self._process, self._rank_process
 
     async def _keep_terminal_open(self) -> None:
         """Let the rank's terminal outlive the agent.

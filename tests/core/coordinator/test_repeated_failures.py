@@ -129,6 +129,7 @@ def test_without_known_steps_a_long_generation_is_progress():
     story = Story(1, max_restarts=-1).run("a").warm()
     for _ in range(5):
         story.wait(60)
+        story.start()
         story.fail(0)
         assert recover(story, after=2) < 0.1
 

@@ -56,7 +56,7 @@ def test_a_node_starts_as_many_spares_as_it_has_idle_cpus(cpus, cpus_per_rank, a
         story.wait(10)
         assert len(story.due()) == at_a_time
         story.start()
-    story.wait(10)
+    story.wait(30)
     assert story.due() == []
     events = len(story.decisions)
     story.wait(60)

@@ -49,6 +49,32 @@ def test_a_node_that_cannot_start_workers_gets_time(ending: Ending):
     assert story.coordinator.run.restarts.total == 1
 
 
+def test_a_spare_without_a_process_is_replaced_early_but_only_once():
+    story = Story(1).run("a")
+    story.wait_for_spares()
+    (hung,) = story.due()
+    story.fail(0)
+    story.wait(31)
+    (slow,) = story.due()
+    assert slow != hung
+
+    story.wait(200)
+    story.start(slow)
+    assert story.phase is Phase.FORMING
+    assert story.coordinator.run.restarts.total == 1
+
+
+def test_a_spare_with_a_process_has_the_whole_start_timeout():
+    story = Story(1).run("a")
+    story.wait_for_spares()
+    (spare,) = story.due()
+    story.start(get_ready=False)
+    story.wait(story.spec.timeouts.start - 1)
+    assert spare not in story.killed()
+    story.wait(2)
+    assert spare in story.killed()
+
+
 def test_failed_starts_end_a_run_in_the_end():
     story = Story(2, spares=0, max_restarts=2).run("a", "b")
     story.fail(0)

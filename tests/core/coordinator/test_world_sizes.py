@@ -126,7 +126,7 @@ def test_an_unused_node_replaces_a_lost_node():
 def test_a_warm_unused_node_does_not_displace_the_node_with_the_snapshot():
     story = running((1, 4), "ab", spares=0)
     story.fail(0)
-    story.wait(30)
+    story.wait(20)
     story.start()
     assert (story.generation, nodes_of_ranks(story)) == (2, "a")
 

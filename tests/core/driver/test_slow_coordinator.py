@@ -14,15 +14,16 @@ from raylaunch.core.driver.coordinator_link import CoordinatorLink
 
 
 class Link(CoordinatorLink):
-    """Its coordinator gives these answers, each after 100 s."""
+    """Its coordinator gives these answers, each after `seconds`."""
 
-    def __init__(self, clock, answers, start_seconds=600.0):
+    def __init__(self, clock, answers, start_seconds=600.0, seconds=100.0):
         super().__init__(None, ("", 0), start_seconds, str)
         self.clock = clock
+        self.seconds = seconds
         self.answers = [*answers, []]
 
     async def _send_events(self, *_, **__):
-        self.clock.now += 100.0
+        self.clock.now += self.seconds
         answer = self.answers.pop(0)
         if isinstance(answer, Exception):
             raise answer
@@ -34,14 +35,16 @@ class Link(CoordinatorLink):
 
 @pytest.fixture
 def decide(monkeypatch):
-    """Sends one event. Returns how often the coordinator was killed."""
+    """Calls the coordinator until it has given all answers. Returns how often the coordinator was killed."""
     clock, killed = SimpleNamespace(now=0.0), []
     monkeypatch.setattr(coordinator_link, "time", SimpleNamespace(monotonic=lambda: clock.now))
     monkeypatch.setattr(ray, "kill", lambda *_, **__: killed.append(clock.now))
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
 
-    def decide(*answers, start_seconds):
-        assert asyncio.run(Link(clock, answers, start_seconds).decide([])) == []
+    def decide(*answers, start_seconds, seconds=100.0):
+        link = Link(clock, answers, start_seconds, seconds)
+        while link.answers:
+            assert asyncio.run(link.decide([])) == []
         return len(killed)
 
     return decide
@@ -53,6 +56,18 @@ def test_a_coordinator_may_start_slowly(decide):
 
 def test_a_silent_coordinator_is_restarted(decide):
     assert decide(asyncio.TimeoutError(), start_seconds=0) == 1
+
+
+@pytest.mark.parametrize("answers_between_hangs", [0, 1])
+def test_a_coordinator_that_keeps_hanging_ends_the_run(decide, answers_between_hangs):
+    """It may hang on one event, or soon after each restart. Its start is over once it has answered."""
+    answers = [[], *[asyncio.TimeoutError(), *[[]] * answers_between_hangs] * coordinator_link.MAX_HANGS]
+    with pytest.raises(ConnectionError, match="coordinator"):
+        decide(*answers, start_seconds=600, seconds=coordinator_link.REPLY_TIMEOUT)
+
+
+def test_occasional_hangs_never_end_the_run(decide):
+    assert decide(*[asyncio.TimeoutError(), []] * 20, start_seconds=0) == 20
 
 
 def test_a_driver_that_was_stopped_itself_is_patient(decide):

@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -25,7 +26,7 @@ from raylaunch.core.node.processes import (
     kill_and_wait,
     recorded_workers,
 )
-from raylaunch.core.node.reaper import start_reaper
+from raylaunch.core.node.reaper import claim_directory, kill_earlier_agents, start_reaper
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.exit_record import REPLACED, read_exit_record, remove_exit_record, request_exit
 from raylaunch.core.system.linux import is_own_user, start_time
@@ -322,6 +323,30 @@ def test_the_reaper_ends_a_stopped_agent(worker, sleeper, tmp_path):
     brief.send_signal(signal.SIGCONT)
     assert stopped.wait(60) == -signal.SIGKILL
     assert brief.poll() is None
+
+
+def test_the_next_agent_cleans_up_without_a_reaper(worker, sleeper, tmp_path):
+    directory = tmp_path / "words"
+    rank, children = worker("run-1")
+    _, others = worker("run-2", "next agent's words")
+    agent = sleeper()
+    doomed = (identity(agent), identity(rank), *children)
+    claim_directory(str(directory), identity(agent))
+    kill_earlier_agents({"run-1": str(directory)}, grace_seconds=0.0)
+    assert not any(alive(one) for one in doomed)
+    assert all(alive(one) for one in others)
+    assert not directory.exists()
+
+
+def test_the_next_agent_lets_a_script_finish_saving(worker, tmp_path):
+    rank, children = worker("run-1")
+    with ThreadPoolExecutor(1) as executor:
+        cleanup = executor.submit(kill_earlier_agents, {"run-1": str(tmp_path / "words")}, grace_seconds=600.0)
+        time.sleep(0.5)  # wait for something that must not happen
+        assert rank.poll() is None
+        rank.kill()
+        cleanup.result(timeout=60)
+    assert not any(alive(one) for one in children)
 
 
 def alive(process: Process) -> bool:

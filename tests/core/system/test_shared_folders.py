@@ -5,7 +5,6 @@ The other user is real: the tests that need that user run only as root.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 import os
@@ -260,5 +259,5 @@ def test_an_agent_ignores_a_planted_folder_of_its_predecessor(shared):
     """The folder's name was visible in /tmp. Its files name the processes that the next agent kills."""
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as bystander:
         assert other_user(f"mkdir earlier; echo {bystander.pid} {start_time(bystander.pid)} >earlier/agent", shared)
-        asyncio.run(kill_earlier_agents([str(shared / "earlier")], stop_seconds=0.0))
+        kill_earlier_agents({"run-1": str(shared / "earlier")}, grace_seconds=0.0)
     assert bystander.returncode == 0

@@ -62,6 +62,15 @@ def handle_start_timeout(state: CoordinatorState, reason: str) -> None:
         state.start_worker(worker.slot)
 
 
+def check_first_attempt(state: CoordinatorState, spare: Worker) -> None:
+    """Replace a spare that still has no process when the early timer of `CoordinatorState.start_worker` expires."""
+    if spare.state is WorkerState.STARTING:
+        ending = Ending(EndKind.TIMED_OUT, message="its process has not started")
+        handle_spare_failure(state, spare, ending)
+    else:
+        state.cluster.set_due(spare.slot, spare.start_deadline)
+
+
 def handle_spare_failure(state: CoordinatorState, worker: Worker, ending: Ending) -> None:
     """Kill a failed spare. Depending on the failure, fail the run, give up the node, or schedule a replacement."""
     failure = failures.make_failure(state, worker, ending)

@@ -201,6 +201,8 @@ def _handle_slot_timers(state: CoordinatorState) -> None:
         elif slot.spare.imported_as is not None:
             ending = Ending(EndKind.TIMED_OUT, message=f"not done after {spares.import_timeout(state):.0f} s")
             startup_failures.handle_spare_failure(state, slot.spare, ending)
+        elif state.now < slot.spare.start_deadline:
+            startup_failures.check_first_attempt(state, slot.spare)
         elif timeout_applies and slot.bundle.state is BundleState.STARTING:
             ending = Ending(EndKind.TIMED_OUT, message=f"not ready after {timeout:.0f} s")
             startup_failures.handle_spare_failure(state, slot.spare, ending)
