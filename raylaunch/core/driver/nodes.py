@@ -335,8 +335,9 @@ class Nodes:
     async def _shut_down_agent(self, link: NodeLink, *, immediately: bool) -> None:
         """Tell an agent to terminate its workers, wait for their remaining output, and then kill the agent."""
         timeout = AGENT_SHUTDOWN_TIMEOUT
-        has_grace_period = not self._config.calls_function and not immediately
-        if has_grace_period:
+        # A replacement agent may still have to start, and to kill the processes of the agent before it.
+        needs_more_time = not self._config.calls_function or link.incarnation > 1
+        if needs_more_time and not immediately:
             timeout += self._config.spec.timeouts.stop
 
         try:
