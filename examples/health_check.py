@@ -2,8 +2,8 @@
 
     raylaunch.run(train, num_workers=16, use_gpu=True, health_check=computes_correctly)
 
-After a rank has failed, raylaunch runs the check on the rank's node, in a separate process that sees only the GPUs that
-were reserved for the rank.
+raylaunch runs the check before a node's first rank, and again after a rank has failed there. The check runs in a
+separate process that sees only the GPUs that were reserved for the rank.
 """
 
 from __future__ import annotations
@@ -15,8 +15,7 @@ import tempfile
 import torch
 import torch.distributed as dist
 
-#: This timeout must be shorter than raylaunch's timeout for the whole check. Otherwise a stuck all-reduce would make
-#: the check inconclusive instead of failing it.
+#: This timeout is shorter than raylaunch's timeout for the whole check, so that the error names a stuck all-reduce.
 ALL_REDUCE_TIMEOUT = dt.timedelta(seconds=30)
 
 

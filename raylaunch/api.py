@@ -150,9 +150,9 @@ def run(
         no_progress: The run fails when this many consecutive generations have failed without passing the highest step
             so far. This stops a crash loop when `max_restarts` is large or unlimited. The check applies only to
             programs that report their steps, and None disables it.
-        health_check: A function without arguments, or a command line as a list of strings. After a rank has failed, the
-            check runs on its node before another rank starts there. The node is excluded if the check returns False,
-            raises an exception, or exits with a nonzero code.
+        health_check: A function without arguments, or a command line as a list of strings. The check runs before a
+            node's first rank, and again after a rank has failed there. The node is excluded if the check returns False,
+            raises an exception, exits with a nonzero code, or takes longer than 60 s.
         spares: The number of spare workers on each node. A spare is a process that is started in advance, so that a
             recovery needn't wait for a new process. "auto" starts one spare for each rank.
         timeouts: The timeouts of the run. None selects the defaults of `Timeouts`.
@@ -301,7 +301,7 @@ class Launcher:
             timeouts: The timeouts of each run.
             virtual_local_rank: Whether each worker sees only its own GPU.
             isolation: Whether each rank is a Ray actor ("actor") or a plain process ("process").
-            health_check: A function or command line that checks a node after a failure.
+            health_check: A function or command line that checks a node before its first rank, and after a failure.
             env: Environment variables to set in the workers.
             copy_env: Glob patterns for the environment variables to copy from the driver to the workers.
             runtime_env: The Ray runtime environment of the workers.

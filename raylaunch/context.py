@@ -200,8 +200,8 @@ class Context:
         """Tell raylaunch that training has made progress.
 
         If a program reports its steps, `max_restarts` counts only the failures since the run reached its highest step.
-        Occasional failures then don't exhaust the restarts of a long run. Any rank may call this method, which takes
-        about a microsecond.
+        Occasional failures then don't exhaust the restarts of a long run. A lower step begins the program's next loop,
+        which counts as progress too. Any rank may call this method, which takes about a microsecond.
 
         Example:
             Report each finished step::

@@ -386,8 +386,8 @@ RAY = (
     ),
     Option(
         ("--health-check",),
-        help="command line to run on a node after a rank has failed there. If the check fails, the node is excluded"
-        " from the run",
+        help="command line to run on a node before its first rank, and after a rank has failed there. If the check"
+        " fails or hangs, the node is excluded from the run",
         metavar="COMMAND",
     ),
     Option(

@@ -54,6 +54,11 @@ class FakeCluster:
         self.asks = schedule.asks
         #: How many more generations fail on each bad node.
         self.bad_nodes: dict[str, int] = {}
+        #: How many more generations fail on each flaky node, after a few steps.
+        self.flaky_nodes: dict[str, int] = {}
+        #: The number of the program's current loop, and when that loop began.
+        self.loop = 0
+        self.loop_began_at = 0.0
         self._carry: dict[type[c.Command], Callable[[Any], None]] = {
             c.RequestBundles: self._request,
             c.ReleaseBundles: self._release,
@@ -234,9 +239,8 @@ class FakeCluster:
             self.say(worker, e.WorkerJoined, worker.id, generation.number)
             self.act(worker, seconds + self.clock.any(0.0, 0.2), self._return)
         if generation.number % 3 == 1:
-            step = int(10 * self.clock.now)
             self.clock.after(seconds / 2, self.clock.post, 0.001, e.FirstStep, generation.number)
-            self.clock.after(seconds / 2, self.clock.post, 0.001, e.StepReached, step, generation.number)
+            self._report_step(generation, after=seconds / 2)
         if self.clock.now < self.crash_until:
             victim = self.clock.rng.choice(generation.members)
             ending = Ending(EndKind.RAISED, error_type="ValueError", message="the same every time")
@@ -247,6 +251,16 @@ class FakeCluster:
                 self.bad_nodes[victim.node] -= 1
                 self.act(victim, self.clock.any(0.01, 3.0), self.die, Ending(EndKind.SIGNALED, signal=7))
                 break
+        for victim in generation.members:
+            if self.flaky_nodes.get(victim.node, 0) > 0:
+                self.flaky_nodes[victim.node] -= 1
+                self._report_step(generation, after=0.1)
+                self.act(victim, 0.2, self.die, Ending(EndKind.SIGNALED, signal=7))
+                break
+
+    def _report_step(self, generation: FakeGeneration, *, after: float) -> None:
+        step = int(10 * (self.clock.now - self.loop_began_at))
+        self.clock.after(after, self.clock.post, 0.001, e.StepReached, step, generation.number, self.loop)
 
     def _return(self, worker: FakeWorker) -> None:
         generation = worker.generation

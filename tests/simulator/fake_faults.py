@@ -311,6 +311,19 @@ class FakeFaults:
             self.cluster.bad_nodes[worker.node] = int(fault.amount)
         return worker is not None
 
+    def flaky_node(self, fault: Fault) -> bool:
+        """Let the next few generations fail on one and the same node, each after it has made progress."""
+        worker = self._worker(fault, *_RANKED)
+        if worker is not None:
+            self.cluster.flaky_nodes[worker.node] = int(fault.amount)
+        return worker is not None
+
+    def next_loop(self, _: Fault) -> bool:
+        """Let the program begin another loop, whose steps count from 0."""
+        self.cluster.loop += 1
+        self.cluster.loop_began_at = self.clock.now
+        return True
+
     # -- nodes and groups --------------------------------------------------------------------------------------------
 
     def lose_node(self, fault: Fault) -> bool:

@@ -81,6 +81,8 @@ KINDS: dict[str, Kind] = {
     "kill_slowly": Kind(0, 1, 10),
     "kill_agent": Kind(0, 0.05, 1.5, harm=2),
     "drain_beside_idle_node": Kind(0, 20, 40),
+    "flaky_node": Kind(0, 3, 8, harm=8),
+    "next_loop": Kind(0, harm=0),
 }
 #: The phases that a fault may wait for, with how often each is chosen.
 PHASES = {"RENDEZVOUS": 2, "PINGING": 3, "FORMING": 4, "RUNNING": 2, "SETTLING": 1, "STOPPING": 1}
@@ -130,6 +132,8 @@ def draw(seed: int) -> Schedule:
     added += [_fault(agents, "kill_agent")] if agents.random() < 0.15 else []
     drains = random.Random(f"drain_beside_idle_node {seed}")
     added += [_fault(drains, "drain_beside_idle_node") for _ in range(drains.choice((0, 0, 0, 0, 0, 1, 1, 3)))]
+    repeats = random.Random(f"flaky_node {seed}")
+    added += [_fault(repeats, kind) for kind in ("flaky_node", "next_loop") if repeats.random() < 0.1]
     spec = replace(spec, topology_label="rack" if later.random() < 0.4 else None)
     sizes = random.Random(f"world_sizes 166 {seed}")  # with this prefix, no recorded schedule gets a list
     spec = replace(spec, world_sizes=_world_sizes(sizes, spec))

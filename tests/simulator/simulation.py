@@ -46,7 +46,7 @@ EXCLUSION_SECONDS = 8.0
 _UNLIMITED = frozenset({Phase.RUNNING, Phase.HELD, Phase.DONE})
 
 #: With these alone, and room for the minimum, a run must succeed.
-_HARMLESS = frozenset({"add_node", "slow", "repeat", "stubborn", "coordinator_dies", "preempt"})
+_HARMLESS = frozenset({"add_node", "slow", "repeat", "stubborn", "coordinator_dies", "preempt", "next_loop"})
 #: After these a slot may stay without a ready worker while training goes on.
 _SPOILS_GROWTH = frozenset({"start_fails", "start_hangs", "cannot_work"})
 #: After these a run with a short placement timeout may end for a lack of room.
@@ -58,7 +58,7 @@ _OF_ONE_RUN = frozenset(
 #: After these, nodes with room are not used.
 _BLOCKS = frozenset({"cannot_work", "drain", "drain_beside_idle_node"})
 #: These don't keep a run from replacing a draining node in time.
-_ALLOWS_REPLACEMENT = frozenset({"add_node", "repeat", "coordinator_dies", "preempt"})
+_ALLOWS_REPLACEMENT = frozenset({"add_node", "repeat", "coordinator_dies", "preempt", "next_loop"})
 
 #: Only these events can tell of a failure while a generation runs.
 _FAILURES = (
@@ -291,12 +291,23 @@ class _Run:
         if decision.generation > before:
             self._check_spread(decision)
             self._judge_growth()
+            self._judge_flaky_nodes()
             excluded = self.coordinator.cluster.unhealthy_nodes & {w.node for w in self._members()}
             assert not excluded, f"ranks start on nodes {excluded}, which are excluded"
         self.faults.on_phase(phase.name)
 
     def _members(self) -> list[FakeWorker]:
         return [self.cluster.workers[worker] for worker in self.coordinator.generation.members.values()]
+
+    def _judge_flaky_nodes(self) -> None:
+        """Check that a node that keeps failing is excluded, although the run makes progress between the failures."""
+        machine, schedule = self.coordinator, self.schedule
+        kinds = [fault.kind for fault in self.faults.fired if fault.kind not in _ALLOWS_REPLACEMENT]
+        can_move = len(schedule.nodes) > 1 and schedule.spec.placement_strategy != "STRICT_PACK"
+        if kinds == ["flaky_node"] and can_move and not schedule.runs:
+            (node,) = self.cluster.flaky_nodes
+            allowed = 3 * (machine.cluster.nodes[node].exclusions + 1)
+            assert machine.run.restarts.total < allowed, f"node {node} keeps failing, and isn't excluded"
 
     def _watch_drain(self, event: e.Event, decision: Decision) -> None:
         """Check that ranks save at a drain's notice, and move to an idle node in one change before their node ends."""

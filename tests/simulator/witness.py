@@ -51,6 +51,7 @@ class _Seen:
     killed: bool = False
     lost: bool = False
     gone: bool = False  # lost, and known not to live
+    runs_check: bool = False
 
 
 @dataclass(slots=True)
@@ -69,8 +70,11 @@ class Witness:
     members: dict[int, int] = field(default_factory=dict)
     generation: int = 0
     restarts: int = 0
-    #: The highest step that was reached, and the restarts before that.
+    #: The group, the bundle and the node of each health check that has passed.
+    checked: set[tuple[int, int, str]] = field(default_factory=set)
+    #: The highest step that was reached, its loop, and the restarts before that.
     highest_step: int = -1
+    highest_loop: int = 0
     restarts_before_progress: int = 0
     #: The generation that has reached it.
     furthest: int = 0
@@ -99,7 +103,9 @@ class Witness:
         """Assert what must hold for this event and its decision, after all those before."""
         late = self._is_late(event)
         self._take_in(event)
-        if isinstance(event, e.StepReached) and self.running and event.step > self.highest_step:
+        is_step = isinstance(event, e.StepReached) and self.running
+        if is_step and (event.loop, event.step) > (self.highest_loop, self.highest_step):
+            self.highest_loop = event.loop
             self.highest_step, self.restarts_before_progress, self.furthest = (
                 event.step,
                 self.restarts,
@@ -223,6 +229,7 @@ class Witness:
         self.spec, self.running, self.finish = spec, True, None
         self.restarts, self.outgrown, self.owed, self.stop_requested = 0, 0, False, False
         self.highest_step, self.restarts_before_progress, self.hung_at = -1, 0, set()
+        self.highest_loop = 0
 
     def _take_in_worker(self, event: e.Event, seen: _Seen) -> None:
         if isinstance(event, e.WorkerStarted):
@@ -238,6 +245,8 @@ class Witness:
         elif isinstance(event, e.WorkerLost):
             seen.lost = True
             seen.gone = seen.gone or event.certain
+        if seen.runs_check and seen.port:
+            self.checked.add((seen.group, seen.bundle, seen.node))
 
     # -- commands ----------------------------------------------------------------------------------------------------
 
@@ -265,7 +274,8 @@ class Witness:
         assert self.spec is not None
         assert command.worker not in self.workers, f"worker {command.worker} was started twice"
         assert command.bundle < self.groups.get(command.group, 0), f"{command} in a bundle that is not held"
-        self.workers[command.worker] = _Seen(command.group, command.bundle)
+        self.workers[command.worker] = _Seen(command.group, command.bundle, runs_check=command.check)
+        assert self.spec.health_check or not command.check, "a run without a health check waits for one"
         place = (command.group, command.bundle)
         ranks = [self.workers[worker] for worker in self.members.values() if self._place(worker) == place]
         idle = all(rank.killed or rank.lost for rank in ranks)
@@ -396,6 +406,8 @@ class Witness:
             node = self.workers[worker].node
             assert node == last_node or not local_ranks[node], f"the ranks on node {node} are not contiguous"
             assert node not in self.dead_nodes, f"rank {a.rank} is on node {node}, which is dead"
+            is_checked = (*self._place(worker), node) in self.checked
+            assert is_checked or not self.spec.health_check, f"rank {a.rank} starts on node {node} without a check"
             assert a.generation == generation, f"rank {a.rank} belongs to generation {a.generation}"
             assert (a.master_addr, a.master_port) == (master.host, master.port), "the endpoint is not rank 0's"
             assert (a.world_size, a.restart_count) == (world, first.restart_count), "ranks disagree about their world"

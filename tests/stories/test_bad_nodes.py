@@ -5,8 +5,6 @@ tests/core/coordinator/test_repeated_failures.py tests the decisions, and tests/
 
 from __future__ import annotations
 
-import os
-
 from harness import nodes_of
 from steps import wait_for_file
 
@@ -15,8 +13,8 @@ from raylaunch import Timeouts
 
 
 def test_a_node_is_left_only_if_it_fails_its_check(two_nodes, start, tmp_path):
-    """Rank 0 fails, and its node passes the check. Then rank 1 fails, and its node doesn't pass."""
-    checked = str(tmp_path / "checked")
+    """Both nodes pass at the start. Rank 0 fails, and its node passes. Then rank 1 fails, and its node doesn't."""
+    checks = tmp_path / "checks"
 
     def train() -> tuple[int, int]:
         import torch.distributed as dist
@@ -34,7 +32,7 @@ def test_a_node_is_left_only_if_it_fails_its_check(two_nodes, start, tmp_path):
         isolation="process",
         resources_per_worker={"CPU": 2},
         timeouts=Timeouts(last_call=120),  # long enough for the check
-        health_check=lambda: os.mkdir(checked),  # raises an error when it is called again
+        health_check=["sh", "-c", f"echo >> {checks}; test $(wc -l < {checks}) -le 3"],
     )
     result = run.result()
     assert list(result) == [(3, 1)]

@@ -140,7 +140,7 @@ class Slot:
     failed_starts: int = 0
     #: The worker whose start failed most recently, and its failure. This is cleared when a spare becomes ready.
     last_failed_start: tuple[Worker, Failure] | None = None
-    #: Whether a rank has failed here and no health check has passed since.
+    #: Whether no health check has passed since the bundle came to its node, or since a rank failed in this slot.
     needs_health_check: bool = False
     #: The latest generation during which a spare in this slot failed in its early imports, if any.
     import_failed_in: int | None = None
@@ -171,6 +171,10 @@ class Bundle:
     def key(self) -> BundleKey:
         """The key that identifies the bundle within the run."""
         return self.group.id, self.index
+
+    def require_health_check(self) -> None:
+        """Require a health check before the bundle's next rank. One slot suffices, because a check sees all GPUs."""
+        self.slots[0].needs_health_check = True
 
     def device_key(self, device: str) -> tuple[int, str]:
         """Return a key that sorts the node's GPUs by `device_order` if possible, and otherwise by index or UUID."""
@@ -297,6 +301,7 @@ class ClusterState:
             bundle = Bundle(group, index)
             bundle.slots = [Slot(bundle, number) for number in range(self.slots_per_bundle)]
             group.bundles.append(bundle)
+            bundle.require_health_check()
             self.refresh(bundle)
         self.groups[group.id] = group
         return group
@@ -330,6 +335,8 @@ class ClusterState:
         key = bundle.key
         if bundle.node != node:
             self.nodes_changed = True
+            if bundle.node:
+                bundle.require_health_check()
         if bundle.node and bundle.node in self.nodes:
             self.nodes[bundle.node].bundles.pop(key, None)
         bundle.node = node

@@ -6,6 +6,10 @@ misleading, so there are two records:
 
 - `Progress.highest_step` counts only the steps that the program has reported. Decisions about restarts rely on it.
 - `StepStatistics` uses all sources, to show the user how much work the failures have cost.
+
+A program may have several loops, such as pretraining and fine-tuning, whose step numbers each begin at 0. So "highest"
+compares the number of the loop first. See `StepStatistics.continues_previous_generation` for programs that skip their
+finished loops after a restart.
 """
 
 from __future__ import annotations
@@ -44,9 +48,12 @@ class StepStatistics:
     def __init__(self) -> None:
         #: The report that supersedes all others so far. See `StepReached.is_beyond`.
         self.report: StepReached | None = None
-        #: The highest step that was reached in the generations before `report.generation`.
+        #: The final report of the last generation before `report.generation` that has reported a step.
+        self._previous_final_report: StepReached | None = None
+        #: The highest step at which a generation before `report.generation` has ended.
         self.earlier_highest = NO_STEP
-        #: Whether the step numbers of those generations are absolute. `StepSource.COUNT` starts at 0 on every restart.
+        #: Whether the step numbers of those generations are absolute. `StepSource.COUNT` starts at 0 on every restart,
+        #: and each further loop of a program has its own numbers.
         self._earlier_are_absolute = True
         self._earlier_totals = StepTotals()
         #: The sums of `StateReport.blocked` and `StateReport.seconds` over those generations.
@@ -70,11 +77,27 @@ class StepStatistics:
         """Add the final report of a generation to the figures of the earlier generations."""
         self._earlier_totals = self.totals()
         self.earlier_highest = self.highest
-        if final_report.source is StepSource.COUNT:
+        self._previous_final_report = final_report
+        if final_report.source is StepSource.COUNT or final_report.loop > 0:
             self._earlier_are_absolute = False
         if final_report.saved is not None:
             self._earlier_blocked_seconds += final_report.saved.blocked
             self._earlier_loop_seconds += final_report.saved.seconds
+
+    def continues_previous_generation(self) -> bool:
+        """Return whether the latest generation has ended beyond the previous one, whatever the numbers of their loops.
+
+        A restarted program may skip its finished loops, which lowers the numbers of the remaining loops. The final
+        steps of the generations still show its progress. Earlier reports don't, because they may come from a loop that
+        the program merely replays.
+        """
+        report = self.report
+        previous_report = self._previous_final_report
+        if report is None or previous_report is None or report.step <= previous_report.step:
+            return False
+        has_resumed_later = (report.loaded or 0) > max(0, previous_report.loaded or 0)
+        has_trained = report.step > (report.loaded or 0)
+        return has_trained and (has_resumed_later or report.step > self.earlier_highest)
 
     @property
     def highest(self) -> int:
@@ -91,7 +114,8 @@ class StepStatistics:
     @property
     def known(self) -> bool:
         """Whether steps have been reported, and their numbers show which steps were repeated."""
-        return self.report is not None and self._earlier_are_absolute and not self.is_relative
+        is_in_first_loop = self.report is not None and self.report.loop == 0
+        return is_in_first_loop and self._earlier_are_absolute and not self.is_relative
 
     @property
     def repeated_in_latest_generation(self) -> int:
@@ -136,10 +160,11 @@ class StepStatistics:
 
 @dataclass(slots=True, eq=False)
 class Progress:
-    """How far training has come, and which nodes have caused failures since it last advanced."""
+    """How far training has come."""
 
-    #: The highest step that the program itself has reported.
+    #: The highest step that the program itself has reported in its furthest loop, and the number of that loop.
     highest_step: int = NO_STEP
+    highest_loop: int = 0
     #: The number of steps that the program plans to make, or 0 if it hasn't reported that number.
     total_steps: int = 0
     #: The program's latest report. After a restart, its step may be lower than `highest_step`.
@@ -151,18 +176,18 @@ class Progress:
     exits_on_notice: bool = False
     #: The user is warned if training starts over at step 0. This is the last generation that caused a warning, if any.
     started_over_in: int | None = None
-    #: The node that caused each incident since the last progress. A node appears once per incident.
-    blamed_nodes: list[str] = field(default_factory=list)
 
     def record(self, report: StepReached, *, from_latest_generation: bool) -> bool:
         """Record a step that the program has reported, and return whether it is a new highest step."""
         if from_latest_generation:
             self.last_report = report
-        if report.step <= self.highest_step:
-            return False
+        return (report.loop, report.step) > (self.highest_loop, self.highest_step)
+
+    def record_highest(self, report: StepReached) -> None:
+        """Record the step that training must pass to make further progress."""
+        self.highest_loop = report.loop
         self.highest_step = report.step
         self.total_steps = report.total
-        return True
 
     def record_first_step(self) -> None:
         """Record that raylaunch can observe the program's steps."""
@@ -175,19 +200,6 @@ class Progress:
     def record_start_over(self, generation: int) -> None:
         """Record that a generation has begun at step 0 after a restart."""
         self.started_over_in = generation
-
-    def blame(self, node: str) -> int:
-        """Count an incident against a node, and return the number of its incidents since the last progress."""
-        self.blamed_nodes.append(node)
-        return self.blamed_nodes.count(node)
-
-    def clear_blame(self, node: str) -> None:
-        """Forget the incidents that a node has caused."""
-        self.blamed_nodes = [node_id for node_id in self.blamed_nodes if node_id != node]
-
-    def clear_all_blame(self) -> None:
-        """Forget the incidents that any node has caused."""
-        self.blamed_nodes = []
 
 
 @dataclass(slots=True, eq=False)
@@ -212,6 +224,8 @@ class Run:
     progress: Progress = field(default_factory=Progress)
     restarts: RestartPolicy = field(default_factory=RestartPolicy)
     incidents: Incidents = field(default_factory=Incidents)
+    #: The times of the recent incidents that each node has caused, by node id. See `decisions/exclusion.py`.
+    blame: dict[str, list[float]] = field(default_factory=dict)
     plugins: PluginState = field(default_factory=PluginState)
     save_request: SaveRequest | None = None
     #: The newest log messages with their times, for the run's status.
@@ -243,9 +257,23 @@ class Run:
             return False
         is_highest = self.progress.record(report, from_latest_generation=from_latest_generation)
         if is_highest:
-            self.restarts.record_highest_step(report)
-            self._record_progress()
+            self._record_highest_step(report)
         return is_highest
+
+    def record_final_step(self, generation: int) -> None:
+        """Record that a generation has ended. Its final step may show progress that `record_step` couldn't see."""
+        progress = self.progress
+        report = progress.steps.report
+        if report is None or report.generation != generation or report.source is not StepSource.PROGRAM:
+            return
+        may_have_skipped_loops = (report.loop, report.step) < (progress.highest_loop, progress.highest_step)
+        if may_have_skipped_loops and progress.steps.continues_previous_generation():
+            self._record_highest_step(report)
+
+    def _record_highest_step(self, report: StepReached) -> None:
+        self.progress.record_highest(report)
+        self.restarts.record_highest_step(report)
+        self._record_progress()
 
     def record_running_time(self, *, formed_at: float, now: float) -> None:
         """Record the end of a generation that has run since `formed_at`, which may count as progress."""
@@ -253,7 +281,6 @@ class Run:
             self._record_progress()
 
     def _record_progress(self) -> None:
-        self.progress.clear_all_blame()
         # A delayed step report can arrive after the run has failed with NO_PROGRESS. It is too late to restart, but the
         # outcome must no longer claim that there was no progress.
         self.outcome = Outcome.FAILED

@@ -340,14 +340,17 @@ class CoordinatorState:
         """Kill all workers, and release all placement groups."""
         self.release_groups(list(self.cluster.groups.values()))
 
+    def is_health_check_due(self, slot: Slot) -> bool:
+        """Return whether a slot's spare must pass the health check. The check never runs beside the bundle's ranks."""
+        return self.spec.health_check and slot.needs_health_check and not slot.bundle.occupied
+
     def start_worker(self, slot: Slot) -> None:
         """Start a spare in a slot that doesn't have a spare."""
         bundle = slot.bundle
         worker = self.cluster.add_worker(slot, deadline=self.now + self.spec.timeouts.start)
 
-        # The health check needs exclusive use of the bundle's GPUs. It is skipped while the bundle contains ranks, and
-        # otherwise waits until the bundle's earlier workers have exited.
-        worker.runs_health_check = slot.needs_health_check and not bundle.occupied
+        # The health check needs exclusive use of the bundle's GPUs, so it waits until earlier workers have exited.
+        worker.runs_health_check = self.is_health_check_due(slot)
         predecessors: list[Process] = []
         if worker.runs_health_check:
             for bundle_slot in bundle.slots:

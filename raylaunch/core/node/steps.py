@@ -163,6 +163,7 @@ def _step_reached(steps: RankSteps, generation: int) -> StepReached | None:
         report = StepReached(
             step=steps.reached,
             generation=generation,
+            loop=steps.loop,
             total=steps.total,
             first=steps.first,
             seconds=steps.seconds,

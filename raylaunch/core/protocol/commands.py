@@ -72,7 +72,7 @@ class StartWorker(Command):
     bundle: int
     #: The bundle's node. Empty if that node has died, and Ray hasn't placed the bundle again yet.
     node: str = ""
-    #: Whether the worker must pass the user's health check to become ready. Set after a rank has failed in this slot.
+    #: Whether the worker must pass the user's health check to become ready. See `Slot.needs_health_check`.
     check: bool = False
     #: Earlier processes of the bundle that may still use its GPUs. They must exit before the health check.
     predecessors: tuple[Process, ...] = ()

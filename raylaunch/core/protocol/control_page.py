@@ -63,6 +63,8 @@ class RankSteps:
     longest_pause: float = 0.0
     #: The latest reported step, or -1 if the program hasn't reported a step.
     reached: int = -1
+    #: The number of the loop that `reached` belongs to, counted from 0. A loop begins when the reported step decreases.
+    loop: int = 0
     #: The planned number of steps, or 0 if the program hasn't reported it.
     total: int = 0
     #: The reported step from which the training speed is measured. The rank's first step includes warm-up, so the
@@ -95,6 +97,7 @@ class ControlPage(ctypes.Structure):
         ("last_at", ctypes.c_double),
         ("longest_pause", ctypes.c_double),
         ("reached", ctypes.c_uint64),  # the reported step plus one, so that 0 means that no step was reported
+        ("loop", ctypes.c_uint64),
         ("total", ctypes.c_uint64),
         ("first", ctypes.c_uint64),
         ("first_at", ctypes.c_double),  # the time at which `first` was reported
@@ -157,6 +160,7 @@ def read_steps(path: Path) -> RankSteps:
         last_at=page.last_at,
         longest_pause=page.longest_pause,
         reached=page.reached - 1,
+        loop=page.loop,
         total=page.total,
         first=page.first,
         seconds=page.last_at - page.first_at,

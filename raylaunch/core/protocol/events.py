@@ -295,6 +295,8 @@ class StepReached(Event):
 
     step: int
     generation: int
+    #: The number of loops that the rank has left behind. A new loop begins when the program reports a lower step.
+    loop: int = 0
     total: int = 0
     #: This generation's first step, and the seconds from that step to `step`.
     first: int = 0
@@ -308,14 +310,14 @@ class StepReached(Event):
     def is_beyond(self, previous: StepReached) -> bool:
         """Return whether this event supersedes another `StepReached` event.
 
-        The criteria are, in order: a later generation, a step that the program itself has reported, a higher step, a
-        more recent save, and a longer time blocked by saving.
+        The criteria are, in order: a later generation, a step that the program itself has reported, a later loop, a
+        higher step, a more recent save, and a longer time blocked by saving.
         """
         return self._sort_key() > previous._sort_key()
 
-    def _sort_key(self) -> tuple[int, bool, int, StateReport]:
+    def _sort_key(self) -> tuple[int, bool, int, int, StateReport]:
         is_reported_by_program = self.source is StepSource.PROGRAM
-        return self.generation, is_reported_by_program, self.step, self.saved or StateReport()
+        return self.generation, is_reported_by_program, self.loop, self.step, self.saved or StateReport()
 
 
 @dataclass(kw_only=True)

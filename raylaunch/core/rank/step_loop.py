@@ -165,14 +165,18 @@ class StepLoop:
             before_step: Whether the program reports before each step. Otherwise it reports after each step.
         """
         page = self.page
-        if total is not None:
-            page.total = total
-
         is_first_report = not page.reached
+        is_next_loop = self._begins_next_loop(step)
+        if total is not None or is_next_loop:
+            page.total = total or 0
+
         if is_first_report:
             has_taken_step = page.optimizer_steps > 0 or (step != 0 and not before_step)
             page.loaded = step - 1 if has_taken_step else step
             self._first_report = _FirstReport(step=step, optimizer_steps=page.optimizer_steps)
+        elif is_next_loop:
+            page.loaded = step
+            self._first_report = None
         elif self._first_report is not None and step > self._first_report.step:
             self._refine_resumed_step(self._first_report, step)
             self._first_report = None
@@ -183,11 +187,18 @@ class StepLoop:
             page.record_progress()
 
         # The first step includes warm-up, so the speed is measured from the first report after that step.
-        if is_first_report or page.first_at < page.first_step_at:
+        if is_first_report or is_next_loop or page.first_at < page.first_step_at:
             page.first = step
             page.first_at = page.last_at
         page.reached = step + 1  # The offset lets 0 mean that nothing has been reported.
+        if is_next_loop:  # This comes last, so that the agent never reads the new loop with the old, higher step.
+            page.loop += 1
         page.reported = page.count
+
+    def _begins_next_loop(self, step: int) -> bool:
+        """Return whether a step is lower than the last reported step, as at the start of a second training phase."""
+        last_step: int = self.page.reached - 1
+        return step < last_step
 
     def _refine_resumed_step(self, first_report: _FirstReport, step: int) -> None:
         """Improve the estimate of the step from which the program resumed, now that it has reported a second step.
@@ -202,8 +213,8 @@ class StepLoop:
             self.page.loaded = first_report.step - steps_before_first_report
 
     def loaded(self, step: int, total: int | None) -> None:
-        """Record the exact step from which the program resumed. This has no effect after the first reported step."""
-        if not self.page.reached:
+        """Record the exact step from which the program resumed. This has no effect in the middle of a loop."""
+        if not self.page.reached or self._begins_next_loop(step):
             self.reached(step, total, before_step=True)
             self.page.loaded = step
             self._first_report = None

@@ -16,8 +16,11 @@ from collections.abc import Mapping
 LIBRARY = "libcuda.so.1"
 #: The code that driver functions return on success.
 CUDA_SUCCESS = 0
-#: Timeout for `cuInit` in a new process, in seconds. The value isn't based on a measurement.
-PROBE_TIMEOUT = 20.0
+#: Timeout for `cuInit` in a new process, in seconds. The value isn't based on a measurement. It is generous, because the
+#: first call is slow on a node without NVIDIA's persistence daemon.
+PROBE_TIMEOUT = 60.0
+#: The code that `probe` returns if `cuInit` hangs. CUDA's own codes aren't negative.
+TIMED_OUT = -1
 
 _PROBE_SCRIPT = f"import ctypes; print(ctypes.CDLL({LIBRARY!r}).cuInit(0))"
 _DEFAULT_REMEDY = "look at `nvidia-smi` and `dmesg` there; reset the GPUs, or restart the node"
@@ -44,7 +47,7 @@ def initialise() -> int:
 def probe(environ: Mapping[str, str]) -> int:
     """Call `cuInit` in a new process with the given environment, and return its error code.
 
-    An inconclusive probe counts as success, for example if the driver library is missing or the call times out.
+    A call that hangs returns `TIMED_OUT`. An inconclusive probe, such as one without the driver library, is a success.
     """
     command_line = [sys.executable, "-I", "-S", "-c", _PROBE_SCRIPT]
     try:
@@ -55,8 +58,10 @@ def probe(environ: Mapping[str, str]) -> int:
     try:
         output, _ = process.communicate(timeout=PROBE_TIMEOUT)
         return int(output)
-    except (subprocess.TimeoutExpired, ValueError):
+    except subprocess.TimeoutExpired:
         process.kill()  # Don't wait for the process, because it may be stuck in the kernel.
+        return TIMED_OUT
+    except ValueError:
         return CUDA_SUCCESS
 
 
@@ -73,6 +78,8 @@ def device_count() -> int:
 
 def describe(error: int) -> str:
     """Describe an error code of `cuInit`, for use in a message."""
+    if error == TIMED_OUT:
+        return f"CUDA can't start: cuInit hasn't returned after {PROBE_TIMEOUT:g} s"
     description = f"CUDA can't start: cuInit returns {error}"
     if error not in _ERRORS:
         return description

@@ -1,4 +1,4 @@
-"""Runs the user's `health_check` on a node where a rank has failed, before the next rank starts there.
+"""Runs the user's `health_check` before a node's first rank, and again after a rank has failed there.
 
 This plugin only runs the check. The coordinator decides when a check is due, and excludes a node that fails the check
 (`core/coordinator/decisions/exclusion.py`).

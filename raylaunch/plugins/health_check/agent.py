@@ -3,8 +3,9 @@
 The check is either a command line or a pickled function (see `pack_check` in `driver.py`). Both run in a subprocess,
 because a check may hang, and because it must not leave any GPU memory allocated.
 
-A check can pass, fail, or be inconclusive. It is inconclusive if it times out or can't run at all, for example because
-a module is missing. An inconclusive check causes a warning, and the run continues to use the node.
+A check can pass, fail, or be inconclusive. A check that hangs has failed, because a broken GPU often blocks its callers.
+A check is inconclusive if it can't run at all, for example because a module is missing. An inconclusive check causes a
+warning, and the run continues to use the node.
 """
 
 from __future__ import annotations
@@ -112,8 +113,8 @@ def run_check(
     """Run a health check in a subprocess, and block until the check finishes or `seconds` have passed.
 
     Raises:
-        HealthCheckFailedError: the node is unhealthy.
-        OSError: the check is inconclusive, because it timed out or couldn't run.
+        HealthCheckFailedError: the node is unhealthy, or the check has timed out.
+        OSError: the check is inconclusive, because it couldn't run.
     """
     is_function = isinstance(check, bytes)
     process = subprocess.Popen(
@@ -140,7 +141,9 @@ def run_check(
         stdin_data = pickle.dumps((list(code_path), check)) if is_function else None
         process.communicate(stdin_data, timeout=seconds)
     except subprocess.TimeoutExpired:
-        raise TimeoutError(f"the check timed out after {seconds:g} s") from None
+        if is_function and not function_started.is_set():  # A slow file system delays the imports on all nodes alike.
+            raise TimeoutError(f"the check's modules weren't imported after {seconds:g} s") from None
+        raise HealthCheckFailedError(f"the check timed out after {seconds:g} s") from None
     finally:
         with contextlib.suppress(OSError):
             os.killpg(process.pid, signal.SIGKILL)

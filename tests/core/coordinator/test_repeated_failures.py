@@ -82,6 +82,48 @@ def test_a_new_step_renews_the_budget_before_growth():
     assert story.phase is Phase.RUNNING
 
 
+def restarts_until_the_end(generations: list[list[tuple[int, int, int]]]) -> int | None:
+    """Fail each generation after its reports of (loop, loaded, step). Return the restarts if the run has failed."""
+    story = Story(1, spares=0, max_restarts=1).run("a")
+    story.send(e.ClusterMeasured, 1, True, e.Growth.NONE)
+    for reports in generations:
+        for loop, loaded, step in reports:
+            story.send(e.StepReached, step, story.generation, loop=loop, loaded=loaded, after=1)
+        story.fail(0, SIGKILL)
+        if story.phase in (Phase.SETTLING, Phase.DONE):
+            return story.coordinator.run.restarts.total
+        recover(story)
+    return None
+
+
+@pytest.mark.parametrize(
+    "later_generations",
+    [
+        pytest.param([[(0, 100, 100), (1, 20, 40)], [(0, 100, 100), (1, 40, 60)]], id="the first loop is complete"),
+        pytest.param([[(0, 0, 90), (1, 20, 40)], [(0, 0, 95), (1, 40, 60)]], id="the first loop is replayed"),
+        pytest.param([[(0, 20, 40)], [(0, 40, 60)], [(1, 0, 5)], [(0, 5, 10)]], id="finished loops are skipped"),
+    ],
+)
+def test_progress_counts_in_a_later_loop(later_generations):
+    assert restarts_until_the_end([[(0, 0, 100), (1, 0, 20)], *later_generations]) is None
+
+
+@pytest.mark.parametrize("loaded", [0, 10, 90])
+def test_a_replayed_loop_is_no_progress(loaded: int):
+    """The polls of each generation happen to see more of the first loop than the polls before."""
+    generations = [[(0, loaded, 95 + number), (1, 0, 20)] for number in range(4)]
+    assert restarts_until_the_end(generations) == 1
+
+
+def test_a_second_loop_has_not_started_over():
+    story = Story(1, spares=0).run("a")
+    story.send(e.StepReached, 100, 1, loaded=0)
+    story.fail(0)
+    recover(story)
+    story.send(e.StepReached, 20, 2, loop=1, loaded=0)
+    assert "step 0 again" not in story.logged()
+
+
 # -- pauses ----------------------------------------------------------------------------------------------------------
 
 
@@ -143,7 +185,9 @@ def on_three_nodes(**spec: object) -> Story:
     story.place(2, "c")
     story.start()
     story.join()
-    return story.warm()
+    story.warm()
+    story.mark()
+    return story
 
 
 def test_a_node_that_fails_twice_is_excluded_temporarily():
@@ -175,13 +219,55 @@ def test_the_second_time_is_twice_as_long():
         assert "b" in nodes(story)
 
 
-def test_progress_clears_a_node():
+def fail_after_progress(story: Story, node: str, **report: object) -> float:
+    """Kill a rank on this node after a new step. Return how long the recovery takes."""
+    story.send(e.StepReached, story.generation, story.generation, **report)
+    fail_on(story, node)
+    seconds = recover(story, after=2)
+    story.warm()
+    return seconds
+
+
+def test_progress_does_not_clear_a_node():
     story = on_three_nodes()
-    for step in range(4):
-        story.send(e.StepReached, step, story.generation)
-        fail_on(story, "b")
-        recover(story, after=2)
+    for node in "bba":
+        assert fail_after_progress(story, node) < 0.1
     assert nodes(story) == ["a", "b", "c"]
+    fail_after_progress(story, "b")
+    assert nodes(story) == ["a", "c"]
+
+
+def test_time_clears_a_node():
+    story = on_three_nodes()
+    for _ in range(4):
+        fail_after_progress(story, "b")
+        story.wait(4 * HALF_AN_HOUR)
+    assert "excluded" not in story.logged()
+
+
+def test_a_bug_of_rank_0_excludes_only_two_nodes():
+    story = Story((1, 5), max_restarts=1)
+    for group, node in enumerate("abcde", start=1):
+        story.place(group, node)
+    recover(story)
+    for _ in range(15):
+        fail_after_progress(story, nodes(story)[0])
+    assert nodes(story) == ["c", "d", "e"]
+
+
+def test_a_flaky_node_that_the_run_needs_stays_in_use():
+    story = Story(2, max_restarts=1).run("a", "b").warm()
+    for _ in range(7):
+        assert fail_after_progress(story, "b") < 1
+    assert nodes(story) == ["a", "b"]
+
+
+@pytest.mark.parametrize(("checkpoint", "is_excluded"), [(-1, False), (1, True)])
+def test_a_run_stays_on_the_node_with_its_only_snapshot(checkpoint: int, is_excluded: bool):
+    story = Story(1).run("a").warm()
+    for _ in range(3):
+        fail_after_progress(story, "a", saved=e.StateReport(snapshot=1, checkpoint=checkpoint))
+    assert ("excluded" in story.logged()) == is_excluded
 
 
 def test_a_consequence_is_not_blamed():
@@ -336,6 +422,47 @@ def test_a_gpu_that_stays_taken_excludes_its_node():
 # -- health checks ---------------------------------------------------------------------------------------------------
 
 BAD = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="GPU 3 computes wrong results")
+
+
+def fail_check(story: Story, node: str) -> None:
+    (start,) = [start for start in story.all(c.StartWorker) if start.check and start.node == node]
+    story.start(start.worker, get_ready=False)
+    story.send(e.WorkerFailed, start.worker, 0, BAD)
+
+
+def test_a_node_is_checked_before_its_first_rank():
+    story = Story((1, 2), health_check=["nvidia-smi"], timeouts={"min_generation_age": 0})
+    story.place(1, "a")
+    fail_check(story, "a")
+    story.place(2, "b")
+    recover(story)
+    story.place(story.all(c.RequestBundles)[-1].group, "joins later")
+    fail_check(story, "joins later")
+    story.wait(60)
+    assert (nodes(story), story.generation) == (["b"], 1)
+
+
+@pytest.mark.parametrize(("names", "growth"), [("a", e.Growth.BY_HAND), ("abc", e.Growth.MANAGED)])
+def test_a_run_ends_if_all_nodes_fail_their_checks(names: str, growth: e.Growth):
+    story = Story(len(names), health_check=["nvidia-smi"], timeouts={"placement": 3600})
+    story.place(1, *names)
+    for node in names:
+        fail_check(story, node)
+    story.send(e.ClusterMeasured, 0, False, growth)
+    story.wait(60)
+    assert story.finish.outcome is Outcome.NO_ROOM
+    assert all(words in story.finish.reason for words in ("all nodes", "health_check", BAD.message))
+
+
+def test_an_autoscaler_may_replace_the_only_node():
+    story = Story(1, health_check=["nvidia-smi"])
+    story.place(1, "a")
+    fail_check(story, "a")
+    story.send(e.ClusterMeasured, 0, False, e.Growth.MANAGED)
+    story.wait(200)
+    story.place(story.all(c.RequestBundles)[-1].group, "b")
+    recover(story)
+    assert nodes(story) == ["b"]
 
 
 def test_a_slot_is_checked_after_a_failure_there():

@@ -117,6 +117,17 @@ def test_a_copied_context_reports_to_the_same_file(rank: Context):
     assert read_steps(rank.rank_file).reached == 8
 
 
+def test_a_lower_step_begins_the_next_loop(rank: Context):
+    for step in range(10):
+        rank.between_steps(step, 10)
+        rank.progress(step + 1)
+    assert read_steps(rank.rank_file).loop == 0
+    for step in (3, 4, 5):
+        rank.between_steps(step)
+    seen = read_steps(rank.rank_file)
+    assert (seen.loop, seen.loaded, seen.reached, seen.total) == (1, 3, 5, 0)
+
+
 def test_an_evaluation_makes_no_steps(rank: Context):
     """It may come before the checkpoint is loaded, when the program doesn't know the step."""
     rank.progress()

@@ -42,7 +42,7 @@ def reported(story: Story) -> str:
 
 def blamed(story: Story) -> list[str]:
     story.wait(5)
-    return story.coordinator.run.progress.blamed_nodes
+    return list(story.coordinator.run.blame)
 
 
 def test_a_hang_is_reported_first_and_ended_after_the_groups_timeout():

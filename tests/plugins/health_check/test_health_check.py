@@ -53,9 +53,13 @@ def test_a_bad_node_is_explained(check, why):
     assert len(found) < 2000
 
 
-def test_a_check_that_hangs_gives_no_answer():
+def test_a_check_that_hangs_has_failed():
+    assert "timed out" in checked(["sh", "-c", "sleep 1000 & sleep 1000"], seconds=0.5)
+
+
+def test_slow_imports_give_no_answer():
     with pytest.raises(TimeoutError):
-        checked(["sh", "-c", "sleep 1000 & sleep 1000"], seconds=0.5)
+        checked(lambda: True, seconds=0.001)
 
 
 class Unloadable:

@@ -35,6 +35,7 @@ def end_generation(state: CoordinatorState, *, collect_errors: bool = False) -> 
     formed_at = state.generation.formed_at
     if state.phase is Phase.RUNNING and formed_at is not None:
         state.run.record_running_time(formed_at=formed_at, now=state.now)
+    state.run.record_final_step(state.generation.number)
     state.end_generation(collect_errors=collect_errors)
 
 

@@ -48,6 +48,9 @@ PLACEMENT_FLOOR_SECONDS = 1.0
 NODE_JOIN_SECONDS = 40.0
 #: How long to wait if a local cluster seems too small. Ray may not have registered its resources yet.
 LOCAL_REGISTRATION_SECONDS = 3.0
+#: If this many nodes have failed the health check and no node has passed it, the check itself is probably at fault. The
+#: run then doesn't wait for an autoscaler to add further nodes. The value is chosen.
+MAX_FAILED_NODES = 3
 #: The renewal happens after this fraction of `timeouts.placement`.
 RENEWAL_FRACTION = 0.5
 #: The renewal happens later while other jobs are waiting, because they may take the released resources immediately.
@@ -297,15 +300,29 @@ def _placement_timeout(state: CoordinatorState, elapsed: float) -> float:
 
     If the cluster is too small and has no autoscaler, a long wait is pointless, so the default timeout is shortened.
     This applies only before the first generation. Later, the cluster may be missing a node that will come back.
+
+    If all of the run's nodes have turned out to be unhealthy, any timeout is shortened.
     """
     timeouts = state.spec.timeouts
     capacity = state.placement.capacity
-    may_shorten = timeouts.placement is None and state.generation.number == 0
+    longest_timeout = max(timeouts.longest_placement, PLACEMENT_FLOOR_SECONDS)
+    have_all_failed = _have_all_nodes_failed(state)
+    if have_all_failed and state.spec.health_check and len(state.cluster.nodes) >= MAX_FAILED_NODES:
+        return LOCAL_REGISTRATION_SECONDS  # Ray can still place the replacements on idle nodes.
+
+    may_shorten = have_all_failed or (timeouts.placement is None and state.generation.number == 0)
     if may_shorten and capacity is not None and not capacity.enough and capacity.growth is not Growth.MANAGED:
         join_seconds = NODE_JOIN_SECONDS if capacity.growth is Growth.BY_HAND else LOCAL_REGISTRATION_SECONDS
         deadline = capacity.at + join_seconds
-        return elapsed + max(0.0, deadline - state.now)
-    return max(timeouts.longest_placement, PLACEMENT_FLOOR_SECONDS)
+        timeout = elapsed + max(0.0, deadline - state.now)
+        return timeout if timeouts.placement is None else min(timeout, longest_timeout)
+    return longest_timeout
+
+
+def _have_all_nodes_failed(state: CoordinatorState) -> bool:
+    """Return whether every node on which Ray has placed the run's bundles is permanently unhealthy."""
+    nodes = state.cluster.nodes.values()
+    return bool(nodes) and all(node.unhealthy_reason and node.unhealthy_until == math.inf for node in nodes)
 
 
 def _renew_placement_groups(state: CoordinatorState, reason: str) -> None:
@@ -406,12 +423,16 @@ def _describe_capacity_timeout(state: CoordinatorState, elapsed: float) -> str:
     text = f"run {state.spec.run_id} failed"
     if state.run.incidents.recovering:
         text += f" after {state.run.incidents.recovering[-1].describe()}"
-    text += (
-        f": the cluster had no capacity for {state.spec.bounds.min_workers} workers for {elapsed:.0f} s"
-        f" (timeouts.placement, --rdzv-conf join_timeout): {_describe_available_bundles(state)}"
-    )
-    if _cluster_is_too_small(state):
-        text += f"; {_describe_small_cluster(state)}"
+    if _have_all_nodes_failed(state):
+        advice = "repair the nodes, or correct health_check" if state.spec.health_check else "repair the nodes"
+        text += f": all nodes that it has tried are unhealthy ({advice})"
+    else:
+        text += (
+            f": the cluster had no capacity for {state.spec.bounds.min_workers} workers for {elapsed:.0f} s"
+            f" (timeouts.placement, --rdzv-conf join_timeout): {_describe_available_bundles(state)}"
+        )
+        if _cluster_is_too_small(state):
+            text += f"; {_describe_small_cluster(state)}"
 
     reasons = sorted(node.unhealthy_reason for node in state.cluster.nodes.values() if node.unhealthy_reason)
     if reasons:

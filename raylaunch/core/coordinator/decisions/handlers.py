@@ -270,6 +270,10 @@ def worker_ready(state: CoordinatorState, event: events.WorkerReady) -> None:
     worker.pinned = event.pinned
     if worker.runs_health_check:
         worker.slot.needs_health_check = False
+    elif state.is_health_check_due(worker.slot):  # For example, Ray has moved the bundle since the worker's start.
+        state.kill([worker])
+        state.start_worker(worker.slot)
+        return
     worker.slot.last_failed_start = None
     state.cluster.set_suspect(worker.node, suspect=False)
     state.cluster.set_state(worker, WorkerState.READY)
