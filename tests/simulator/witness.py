@@ -113,6 +113,8 @@ class Witness:
             )
             if event.generation > self.hung_in:
                 self.hung_at = set()
+        elif is_step and self.highest_loop and event.loaded is not None:
+            self.restarts_before_progress = self.restarts  # the program may have skipped its finished loops
         self._watch_growth(event, decision)
         self._watch_budget(event, decision)
         self._watch_silence(event, decision)

@@ -16,8 +16,8 @@ from collections.abc import Mapping
 LIBRARY = "libcuda.so.1"
 #: The code that driver functions return on success.
 CUDA_SUCCESS = 0
-#: Timeout for `cuInit` in a new process, in seconds. The value isn't based on a measurement. It is generous, because the
-#: first call is slow on a node without NVIDIA's persistence daemon.
+#: Timeout for `cuInit` in a new process, in seconds. The value isn't based on a measurement. It is generous, because
+#: the first call is slow on a node without NVIDIA's persistence daemon.
 PROBE_TIMEOUT = 60.0
 #: The code that `probe` returns if `cuInit` hangs. CUDA's own codes aren't negative.
 TIMED_OUT = -1

@@ -3,7 +3,7 @@
 The check is either a command line or a pickled function (see `pack_check` in `driver.py`). Both run in a subprocess,
 because a check may hang, and because it must not leave any GPU memory allocated.
 
-A check can pass, fail, or be inconclusive. A check that hangs has failed, because a broken GPU often blocks its callers.
+A check can pass, fail, or be inconclusive. A check that hangs has failed, as a broken GPU often blocks its callers.
 A check is inconclusive if it can't run at all, for example because a module is missing. An inconclusive check causes a
 warning, and the run continues to use the node.
 """

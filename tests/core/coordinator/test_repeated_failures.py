@@ -155,6 +155,7 @@ def test_two_runs_pause_differently():
 
 def test_progress_ends_the_pauses():
     story = Story(1, max_restarts=-1).run("a").warm()
+    story.send(e.ClusterMeasured, 1, True, e.Growth.NONE)
     for step in range(5):
         story.send(e.StepReached, step, story.generation)
         story.fail(0)
@@ -169,6 +170,7 @@ def test_progress_ends_the_pauses():
 
 def test_without_known_steps_a_long_generation_is_progress():
     story = Story(1, max_restarts=-1).run("a").warm()
+    story.send(e.ClusterMeasured, 1, True, e.Growth.NONE)
     for _ in range(5):
         story.wait(60)
         story.fail(0)
@@ -260,6 +262,17 @@ def test_a_flaky_node_that_the_run_needs_stays_in_use():
     for _ in range(7):
         assert fail_after_progress(story, "b") < 1
     assert nodes(story) == ["a", "b"]
+
+
+def test_a_needed_growth_group_is_not_given_to_other_jobs():
+    story = on_three_nodes()
+    story.send(e.NodeLost, "a")
+    story.answer(*story.all(c.PingWorkers)[-1].workers)
+    recover(story, after=4)
+    story.warm()
+    for _ in range(3):
+        assert fail_after_progress(story, "c") < 1
+    assert nodes(story) == ["b", "c"]
 
 
 @pytest.mark.parametrize(("checkpoint", "is_excluded"), [(-1, False), (1, True)])
@@ -434,9 +447,10 @@ def test_a_node_is_checked_before_its_first_rank():
     story = Story((1, 2), health_check=["nvidia-smi"], timeouts={"min_generation_age": 0})
     story.place(1, "a")
     fail_check(story, "a")
-    story.place(2, "b")
+    first_request, second_request = story.all(c.RequestBundles)[-2:]
+    story.place(first_request.group, "b")
     recover(story)
-    story.place(story.all(c.RequestBundles)[-1].group, "joins later")
+    story.place(second_request.group, "joins later")
     fail_check(story, "joins later")
     story.wait(60)
     assert (nodes(story), story.generation) == (["b"], 1)

@@ -184,13 +184,13 @@ def form_or_wait(state: CoordinatorState) -> None:
         _form_after_last_call(state, usable_count)
     elif state.placement.retry_at is not None:
         rendezvous.pause_timeouts(state.now)  # Ray can't place the minimum group before it is requested again.
-    elif _available_bundle_count(state) >= state.spec.bounds.min_units:
+    elif available_bundle_count(state) >= state.spec.bounds.min_units:
         _wait_for_workers(state)
     else:
         _wait_for_capacity(state)
 
 
-def _available_bundle_count(state: CoordinatorState) -> int:
+def available_bundle_count(state: CoordinatorState) -> int:
     """Return the number of bundles whose spares are ready or starting."""
     return state.cluster.bundle_states[BundleState.USABLE] + state.cluster.bundle_states[BundleState.STARTING]
 
@@ -390,7 +390,7 @@ def _describe_starting_workers(state: CoordinatorState, *, with_hint: bool) -> s
 
 def _describe_available_bundles(state: CoordinatorState) -> str:
     resources = describe_resources(state.spec.bundle_resources)
-    return f"{_available_bundle_count(state)}/{state.spec.bounds.min_units} bundles of {resources} available"
+    return f"{available_bundle_count(state)}/{state.spec.bounds.min_units} bundles of {resources} available"
 
 
 def _cluster_is_too_small(state: CoordinatorState) -> bool:

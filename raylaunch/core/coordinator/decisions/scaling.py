@@ -204,8 +204,13 @@ def _release_surplus_replacements(state: CoordinatorState) -> None:
 def _release_bundles_on_bad_nodes(state: CoordinatorState) -> None:
     """Release unused growth groups on unhealthy or draining nodes. A draining node can then terminate sooner."""
     cluster = state.cluster
+    node_ids = cluster.draining_nodes | cluster.unhealthy_nodes
+    if formation.available_bundle_count(state) < state.spec.bounds.min_units:
+        # The run may have to readmit its excluded nodes, and another job could take released resources.
+        node_ids -= {node.id for node in exclusion.excluded_nodes(state) if not node.draining}
+
     groups = []
-    for node_id in sorted(cluster.draining_nodes | cluster.unhealthy_nodes):
+    for node_id in sorted(node_ids):
         bundles = cluster.nodes[node_id].bundles.values()
         groups += [bundle.group for bundle in bundles if not bundle.group.minimum and not bundle.occupied]
     state.release_groups(groups)
