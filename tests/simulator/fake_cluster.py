@@ -260,7 +260,8 @@ class FakeCluster:
 
     def _report_step(self, generation: FakeGeneration, *, after: float) -> None:
         step = int(10 * (self.clock.now - self.loop_began_at))
-        self.clock.after(after, self.clock.post, 0.001, e.StepReached, step, generation.number, self.loop)
+        defaults = (0, 0, 0.0, None, e.StepSource.PROGRAM, None)  # from `total` to `saved`
+        self.clock.after(after, self.clock.post, 0.001, e.StepReached, step, generation.number, *defaults, self.loop)
 
     def _return(self, worker: FakeWorker) -> None:
         generation = worker.generation

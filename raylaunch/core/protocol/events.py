@@ -295,8 +295,6 @@ class StepReached(Event):
 
     step: int
     generation: int
-    #: The number of loops that the rank has left behind. A new loop begins when the program reports a lower step.
-    loop: int = 0
     total: int = 0
     #: This generation's first step, and the seconds from that step to `step`.
     first: int = 0
@@ -306,6 +304,8 @@ class StepReached(Event):
     source: StepSource = StepSource.PROGRAM
     #: None if the program doesn't use `State`.
     saved: StateReport | None = None
+    #: The number of loops that the rank has left behind. A new loop begins when the program reports a lower step.
+    loop: int = 0
 
     def is_beyond(self, previous: StepReached) -> bool:
         """Return whether this event supersedes another `StepReached` event.
