@@ -262,7 +262,8 @@ class Witness:
         self.groups[command.group] = command.bundles
         total = sum(self.groups.values())
         # Others may be requested in the place of those on unhealthy or draining nodes.
-        allowed = bounds.max_units + bounds.min_units + (bounds.max_units if self.draining else 0)
+        may_replace_all = self.draining or bool(command.avoid_nodes)
+        allowed = bounds.max_units + bounds.min_units + (bounds.max_units if may_replace_all else 0)
         assert total <= allowed, f"{total} bundles asked for, {allowed} allowed"
 
     def _see_ReleaseBundles(self, command: c.ReleaseBundles, _: e.Event) -> None:
