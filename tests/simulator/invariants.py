@@ -26,6 +26,8 @@ def check(coordinator: Coordinator) -> None:
     has_bad_node = any(node.unhealthy_reason or node.exclusions or node.draining for node in cluster.nodes.values())
     allowed = spec.bounds.max_units + (spec.bounds.min_units if has_bad_node else 0)
     allowed += sum(bundle.node in cluster.draining_nodes for bundle in cluster.growth_bundles())
+    # So do the growth groups of an excluded node, while the run may need them for its minimum.
+    allowed += sum(bundle.placed and cluster.nodes[bundle.node].exclusions > 0 for bundle in cluster.growth_bundles())
     assert cluster.requested <= allowed, f"{cluster.requested} bundles asked for, {allowed} allowed"
     minimum = [group for group in cluster.groups.values() if group.minimum]
     assert len(minimum) <= 1, "two groups hold the minimum"

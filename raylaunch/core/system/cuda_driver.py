@@ -7,6 +7,7 @@ selecting its device.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import subprocess
@@ -59,7 +60,9 @@ def probe(environ: Mapping[str, str]) -> int:
         output, _ = process.communicate(timeout=PROBE_TIMEOUT)
         return int(output)
     except subprocess.TimeoutExpired:
-        process.kill()  # Don't wait for the process, because it may be stuck in the kernel.
+        process.kill()
+        with contextlib.suppress(subprocess.TimeoutExpired):  # The process may be stuck in the kernel.
+            process.communicate(timeout=1.0)
         return TIMED_OUT
     except ValueError:
         return CUDA_SUCCESS
