@@ -22,6 +22,7 @@ class LongRun:
         self.now = 0.0
         spec = make_spec(num_workers=ranks, run_id="long", max_restarts=-1, no_progress=None)
         self.send(e.RunRequested(at=0.0, spec=spec))
+        self.send(e.ClusterMeasured(at=0.0, nodes=1, enough=True, growth=e.Growth.NONE))
 
     def send(self, event: e.Event) -> None:
         for command in self.coordinator.handle(event).commands:

@@ -1097,6 +1097,7 @@ def test_missed_heartbeats_are_fatal_only_after_the_timeout():
 
 def test_restarts_count_since_the_highest_step():
     story = Story(1, spares=0, max_restarts=1).run("a")
+    story.send(e.ClusterMeasured, 1, True, e.Growth.NONE)  # no other node could take its place
     for step in (10, 20, 30):
         story.send(e.StepReached, step, story.generation)
         story.fail(0, RAISED)
