@@ -51,6 +51,7 @@ class _Seen:
     killed: bool = False
     lost: bool = False
     gone: bool = False  # lost, and known not to live
+    runs_check: bool = False
 
 
 @dataclass(slots=True)
@@ -69,8 +70,11 @@ class Witness:
     members: dict[int, int] = field(default_factory=dict)
     generation: int = 0
     restarts: int = 0
-    #: The highest step that was reached, and the restarts before that.
+    #: The group, the bundle and the node of each health check that has passed.
+    checked: set[tuple[int, int, str]] = field(default_factory=set)
+    #: The highest step that was reached, its loop, and the restarts before that.
     highest_step: int = -1
+    highest_loop: int = 0
     restarts_before_progress: int = 0
     #: The generation that has reached it.
     furthest: int = 0
@@ -102,7 +106,9 @@ class Witness:
         late = self._is_late(event)
         self._take_in(event)
         self._watch_divergence(decision)
-        if isinstance(event, e.StepReached) and self.running and event.step > self.highest_step:
+        is_step = isinstance(event, e.StepReached) and self.running
+        if is_step and (event.loop, event.step) > (self.highest_loop, self.highest_step):
+            self.highest_loop = event.loop
             self.highest_step, self.restarts_before_progress, self.furthest = (
                 event.step,
                 self.restarts,
@@ -110,6 +116,8 @@ class Witness:
             )
             if event.generation > self.hung_in:
                 self.hung_at = set()
+        elif is_step and self.highest_loop and event.loaded is not None:
+            self.restarts_before_progress = self.restarts  # the program may have skipped its finished loops
         self._watch_growth(event, decision)
         self._watch_budget(event, decision)
         self._watch_silence(event, decision)
@@ -235,6 +243,7 @@ class Witness:
         self.restarts, self.outgrown, self.owed, self.stop_requested = 0, 0, False, False
         self.highest_step, self.restarts_before_progress, self.hung_at = -1, 0, set()
         self.divergences = set()
+        self.highest_loop = 0
 
     def _take_in_worker(self, event: e.Event, seen: _Seen) -> None:
         if isinstance(event, e.WorkerStarted):
@@ -250,6 +259,8 @@ class Witness:
         elif isinstance(event, e.WorkerLost):
             seen.lost = True
             seen.gone = seen.gone or event.certain
+        if seen.runs_check and seen.port:
+            self.checked.add((seen.group, seen.bundle, seen.node))
 
     # -- commands ----------------------------------------------------------------------------------------------------
 
@@ -263,7 +274,8 @@ class Witness:
         self.groups[command.group] = command.bundles
         total = sum(self.groups.values())
         # Others may be requested in the place of those on unhealthy or draining nodes.
-        allowed = bounds.max_units + bounds.min_units + (bounds.max_units if self.draining else 0)
+        may_replace_all = self.draining or bool(command.avoid_nodes)
+        allowed = bounds.max_units + bounds.min_units + (bounds.max_units if may_replace_all else 0)
         assert total <= allowed, f"{total} bundles asked for, {allowed} allowed"
 
     def _see_ReleaseBundles(self, command: c.ReleaseBundles, _: e.Event) -> None:
@@ -277,7 +289,8 @@ class Witness:
         assert self.spec is not None
         assert command.worker not in self.workers, f"worker {command.worker} was started twice"
         assert command.bundle < self.groups.get(command.group, 0), f"{command} in a bundle that is not held"
-        self.workers[command.worker] = _Seen(command.group, command.bundle)
+        self.workers[command.worker] = _Seen(command.group, command.bundle, runs_check=command.check)
+        assert self.spec.health_check or not command.check, "a run without a health check waits for one"
         place = (command.group, command.bundle)
         ranks = [self.workers[worker] for worker in self.members.values() if self._place(worker) == place]
         idle = all(rank.killed or rank.lost for rank in ranks)
@@ -408,6 +421,8 @@ class Witness:
             node = self.workers[worker].node
             assert node == last_node or not local_ranks[node], f"the ranks on node {node} are not contiguous"
             assert node not in self.dead_nodes, f"rank {a.rank} is on node {node}, which is dead"
+            is_checked = (*self._place(worker), node) in self.checked
+            assert is_checked or not self.spec.health_check, f"rank {a.rank} starts on node {node} without a check"
             assert a.generation == generation, f"rank {a.rank} belongs to generation {a.generation}"
             assert (a.master_addr, a.master_port) == (master.host, master.port), "the endpoint is not rank 0's"
             assert (a.world_size, a.restart_count) == (world, first.restart_count), "ranks disagree about their world"
