@@ -240,15 +240,15 @@ class Saver:
             StateError: The candidate doesn't match the program.
         """
         try:
-            pickled_structure, fill = read_on_all_ranks(lambda: self._open(candidate), self._peers)
-            structure = read_on_all_ranks(lambda: self._contents.unpickle(pickled_structure), self._peers)
+            pickled_structure, fill = read_on_all_ranks(lambda: self._open(candidate), candidate, self._peers)
+            structure = read_on_all_ranks(lambda: self._contents.unpickle(pickled_structure), candidate, self._peers)
             restoration = self._contents.prepare(structure, may_reset_per_rank=may_reset_per_rank)
             with torch.no_grad():
                 if isinstance(candidate, SnapshotId):
                     # The snapshot has been verified already. An error in the transfers must not be treated as damage.
                     fill(restoration.targets)
                 else:
-                    read_on_all_ranks(lambda: fill(restoration.targets), self._peers)
+                    read_on_all_ranks(lambda: fill(restoration.targets), candidate, self._peers)
             self._contents.apply(restoration, is_snapshot=isinstance(candidate, SnapshotId))
         except CheckpointError:
             raise

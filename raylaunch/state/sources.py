@@ -92,25 +92,36 @@ def find_sources(
     )
 
 
-def read_on_all_ranks(read: Callable[[], T], peers: PeerGroup) -> T:
-    """Call a function that reads saved data, and return its result. All ranks must call this function.
+def read_on_all_ranks(read: Callable[[], T], candidate: SnapshotId | CheckpointId, peers: PeerGroup) -> T:
+    """Call a function that reads from a candidate, and return its result. All ranks must call this function.
 
-    If reading fails on any rank, all ranks raise `UnreadableError`, so that they skip the same candidate. A
-    `StateError` doesn't indicate damage, and propagates unchanged.
+    Raises:
+        UnreadableError: A rank has found damage. All ranks raise this error, so that they skip the same candidate.
+        CheckpointError: A rank can't read a checkpoint that may be intact. All ranks raise this error.
+        StateError: The candidate doesn't fit the program.
     """
-    problem = None
+    damage = None
+    outage = None
     try:
         result = read()
+    except CheckpointError as error:
+        outage = str(error)
     except StateError:
         raise
     except UnreadableError as error:
-        problem = str(error)
-    except Exception as error:  # A damaged file may cause any error.
-        problem = f"{error!r} on rank {peers.rank}"
+        damage = str(error)
+    except Exception as error:
+        if isinstance(candidate, SnapshotId):  # A damaged or lost part may cause any error.
+            damage = f"{error!r} on rank {peers.rank}"
+        else:  # The checksums were right, so the cause lies elsewhere, such as in a module that can't be imported.
+            outage = f"rank {peers.rank} can't load the checkpoint {candidate.name}: {error!r}"
 
-    problems = peers.gather_texts(problem)
-    if problems:
-        raise UnreadableError(problems[0])
+    outages = peers.gather_texts(outage)
+    if outages:
+        raise CheckpointError(outages[0])
+    damages = peers.gather_texts(damage)
+    if damages:
+        raise UnreadableError(damages[0])
     return result
 
 
@@ -122,7 +133,7 @@ def peek(
     for candidate in sources.candidates:
         try:
             return read_on_all_ranks(
-                functools.partial(_read_values, candidate, snapshot_store, checkpoint_store), peers
+                functools.partial(_read_values, candidate, snapshot_store, checkpoint_store), candidate, peers
             )
         except UnreadableError:  # The constructor of the State reports the damage.
             continue

@@ -200,7 +200,7 @@ class State:
 
         Raises:
             StateUsageError: `path` is invalid.
-            CheckpointError: `path` is inaccessible, and there is no snapshot.
+            CheckpointError: `path` is inaccessible and there is no snapshot, or the newest checkpoint can't be read.
         """
         check_path(path)
         if observer is not None:
@@ -517,5 +517,11 @@ def _open_checkpoint_store(
     from raylaunch.state.checkpoints.storage import CheckpointStore  # DCP takes a second to import.
 
     return CheckpointStore(
-        os.fspath(path), keep=keep, run_id=context.run_id, is_current=context.is_current, messages=messages
+        os.fspath(path),
+        keep=keep,
+        run_id=context.run_id,
+        is_current=context.is_current,
+        messages=messages,
+        agent_directory=_agent_directory(context),
+        is_restart=context.restart_count > 0,
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 
+import fsspec
 import pytest
 import test_storage
 import torch
@@ -111,3 +112,14 @@ def test_any_character_may_occur_in_a_key(cluster, bucket):
     listing = bucket.request("GET", bucket.name)
     assert listing.count("/.committed</Key>") == 4
     assert "step-000000001" not in listing
+
+
+def test_a_truncated_object_is_damage_although_s3_answers_with_an_error(cluster, bucket):
+    def truncate_and_resume():
+        os.environ.update(bucket.env)
+        test_storage.train(bucket.path, 1, 2)
+        file_system, root = fsspec.url_to_fs(bucket.path)
+        file_system.pipe_file(max(file_system.glob(f"{root}/*/*.distcp")), b"")
+        return test_storage.resumed_step(bucket.path)
+
+    assert cluster.run("a", truncate_and_resume, agents=False) == [1]

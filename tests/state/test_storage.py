@@ -291,23 +291,79 @@ def test_ranks_that_see_different_folders_are_an_error(cluster, tmp_path, writab
     assert cluster.run("ab", start, agents=False) == [True, True]
 
 
-@pytest.mark.parametrize("is_lasting", [False, True])
+@pytest.mark.parametrize("newest", ["original", "copy"])
 @pytest.mark.parametrize("name", [".committed", ".metadata", "__0_0.distcp"])
-def test_a_read_error_counts_as_damage_only_if_it_lasts(tmp_path, monkeypatch, caplog, name, is_lasting):
-    failures = 99 if is_lasting else 2
+def test_a_read_error_is_retried_and_is_never_damage(tmp_path, monkeypatch, caplog, name, newest):
     train(tmp_path, 1, 2)
-    faulty = str(folders(tmp_path)[-1] / name)
-    errors = [OSError(errno.EIO, "Input/output error") for _ in range(failures)]
+    folder = folders(tmp_path)[-1]
+    if newest == "copy":
+        folder = folder.rename(tmp_path / "best")
+    before = contents(tmp_path)
+    errors = []
     cat_file = LocalFileSystem.cat_file
 
     def flaky(self, path, *args, **kwargs):
-        if path == faulty and errors:
+        if path == str(folder / name) and errors:
             raise errors.pop()
         return cat_file(self, path, *args, **kwargs)
 
     monkeypatch.setattr(LocalFileSystem, "cat_file", flaky)
-    assert resumed_step(tmp_path) == (1 if is_lasting else 2)
-    assert ["Input/output error" in warning for warning in warnings_in(caplog)] == [True] * is_lasting
+    errors += [OSError(errno.EIO, "Input/output error")] * 2
+    assert resumed_step(tmp_path) == 2
+    errors += [OSError(errno.EIO, "Input/output error")] * 99
+    for read in (new_state, raylaunch.State.peek):
+        with pytest.raises(CheckpointError, match="Input/output error"):
+            read(tmp_path)
+    assert contents(tmp_path) == before
+    assert warnings_in(caplog) == []
+
+
+@pytest.mark.parametrize("fault", ["short reply", "unmounted while listing", "unmounted while reading"])
+def test_an_outage_that_looks_like_a_truncated_or_missing_file_is_no_damage(tmp_path, monkeypatch, fault):
+    path = tmp_path / "run"
+    train(path, 1, 2)
+    cat_file = LocalFileSystem.cat_file
+
+    def read(self, file, *args, **kwargs):
+        is_data = file.endswith(".distcp")
+        if fault == "unmounted while reading" and is_data and path.exists():
+            path.rename(tmp_path / "away")
+        data = cat_file(self, file, *args, **kwargs)
+        if fault == "unmounted while listing":
+            path.rename(tmp_path / "away")
+        return data[:-1] if is_data else data
+
+    monkeypatch.setattr(LocalFileSystem, "cat_file", read)
+    with pytest.raises(CheckpointError):
+        new_state(path)
+
+
+def test_a_restart_does_not_begin_at_step_0_if_the_path_has_vanished(cluster, tmp_path):
+    path = tmp_path / "run"
+
+    def start(restart_count):
+        os.environ["TORCHELASTIC_RESTART_COUNT"] = str(restart_count)
+        state = new_state(path, overhead=0)
+        loaded_step = state.step
+        finish(state, 2)
+        return loaded_step
+
+    assert cluster.run("ab", start, 1) == [0, 0]
+    for node in cluster.nodes.values():
+        node.snapshots.drop_all()
+    path.rename(tmp_path / "away")
+    assert any(isinstance(outcome, CheckpointError) for outcome in cluster.run("cb", start, 2))
+    assert not path.exists()
+    assert cluster.run("ab", start, 0) == [0, 0], "a launcher's next run may use the emptied path"
+
+
+def test_a_path_that_vanishes_during_training_is_reported(tmp_path, caplog):
+    train(tmp_path / "run", 1)
+    state = new_state(tmp_path / "run")
+    (tmp_path / "run").rename(tmp_path / "away")
+    finish(state, 2)
+    (warning,) = warnings_in(caplog)
+    assert "mount" in warning
 
 
 # -- paths and URLs --------------------------------------------------------------------------------------------------
@@ -408,11 +464,24 @@ def test_a_password_is_never_printed_or_stored(server, caplog, password):
     assert not any(b"hunter2" in file.getvalue() for file in server.store.values())
 
 
-def test_an_outage_while_loading_is_no_damage(server):
+@pytest.mark.parametrize("methods", [{"read"}, {"read", "list"}])
+def test_an_outage_while_loading_is_no_damage(server, methods):
     train("server://host/run", 1, 2)
-    server.outage.update({"read", "list"})
+    server.outage.update(methods)
     with pytest.raises(CheckpointError):
         new_state("server://host/run")
+
+
+@pytest.mark.parametrize("damage", ["missing", "truncated"])
+def test_damage_is_recognized_at_a_url_with_a_password(server, damage):
+    url = "server://user:secret@host/run"
+    train(url, 1, 2)
+    file = max(name for name in server.store if name.endswith(".distcp"))
+    if damage == "missing":
+        del server.store[file]
+    else:
+        server.store[file].truncate(10)
+    assert resumed_step(url) == 1
 
 
 # -- checksums and the format ----------------------------------------------------------------------------------------

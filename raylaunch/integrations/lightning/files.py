@@ -30,15 +30,19 @@ def absolute_url(path: Any) -> str:
 
 
 def exists(url: str) -> bool:
-    """Return whether a file or a directory exists."""
+    """Return whether a file or a directory exists. Unlike fsspec's `exists`, this function propagates I/O errors."""
     filesystem, path = url_to_fs(url)
-    return bool(filesystem.exists(path))
+    try:
+        filesystem.info(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
 
 
 def read_json(url: str) -> Any:
     """Return the contents of a JSON file, or None if the file doesn't exist."""
     filesystem, file = url_to_fs(url)
-    return json.loads(filesystem.cat_file(file)) if filesystem.exists(file) else None
+    return json.loads(filesystem.cat_file(file)) if exists(url) else None
 
 
 def write_json(url: str, value: Any) -> None:

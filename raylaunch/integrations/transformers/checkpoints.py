@@ -6,7 +6,10 @@ checkpoint, so incomplete checkpoints must be recognized and skipped.
 
 from __future__ import annotations
 
+import fnmatch
+import io
 import json
+import os
 import zipfile
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -69,7 +72,7 @@ def read_checkpoint(directory: Path) -> TrainerCheckpoint | None:
     # Rank 0 writes trainer_state.json last, but doesn't wait for the other ranks. Their files are zip archives, so a
     # truncated file can be detected.
     for pattern in (RANK_FILES, "*.pt"):
-        if not all(zipfile.is_zipfile(file) for file in directory.glob(pattern)):
+        if not all(_is_whole_archive(file) for file in _list(directory, pattern)):
             return None
 
     callbacks = state.get("stateful_callbacks") or {}
@@ -78,7 +81,7 @@ def read_checkpoint(directory: Path) -> TrainerCheckpoint | None:
     step = state["global_step"]
     last_logs = [entry for entry in state["log_history"] if entry.get("step") == step]
     is_evaluated = any(name.startswith("eval_") for entry in last_logs for name in entry)
-    rank_files = list(directory.glob(RANK_FILES))
+    rank_files = _list(directory, RANK_FILES)
     return TrainerCheckpoint(
         path=str(directory),
         step=step,
@@ -86,6 +89,26 @@ def read_checkpoint(directory: Path) -> TrainerCheckpoint | None:
         layout=StepLayout(**callbacks[_LAYOUT_KEY]) if _LAYOUT_KEY in callbacks else None,
         is_stopped_early=is_stopped and is_evaluated and step < state["max_steps"],
     )
+
+
+def _list(directory: Path, pattern: str) -> list[Path]:
+    """Return the matching entries of a directory. Unlike `Path.glob`, this function propagates I/O errors."""
+    try:
+        names = os.listdir(directory)
+    except FileNotFoundError:
+        return []
+    return [directory / name for name in fnmatch.filter(names, pattern)]
+
+
+def _is_whole_archive(file: Path) -> bool:
+    """Return whether a file is a complete zip archive. Unlike `is_zipfile`, this function propagates I/O errors."""
+    with file.open("rb") as stream:
+        if zipfile.is_zipfile(stream):
+            return True
+        # `is_zipfile` has read the end of the file, and has hidden any error. Repeat that read to see the error.
+        stream.seek(max(0, file.stat().st_size - io.DEFAULT_BUFFER_SIZE))
+        stream.read()
+        return zipfile.is_zipfile(stream)
 
 
 def find_checkpoint(requested: Any, output_dir: str) -> TrainerCheckpoint | None:
@@ -137,7 +160,7 @@ def _is_checkpoint_in_output_dir(requested: Any, output_dir: str) -> bool:
 def _newest_checkpoint(output_dir: str) -> TrainerCheckpoint | None:
     """Return the complete checkpoint with the highest step, or None if there is no complete checkpoint."""
     steps_by_directory = {}
-    for directory in Path(output_dir).glob("checkpoint-*"):
+    for directory in _list(Path(output_dir), "checkpoint-*"):
         suffix = directory.name.removeprefix("checkpoint-")
         if suffix.isdecimal():
             steps_by_directory[directory] = int(suffix)

@@ -25,7 +25,7 @@ class UnreadableError(Exception):
 
 
 class ChecksumError(Exception):
-    """The contents of a file differ from the contents that were written."""
+    """A file is missing, or its size or contents differ from those that were written."""
 
 
 class FileChecksums(NamedTuple):
@@ -115,7 +115,7 @@ class VerifyingReader(io.RawIOBase):
     Args:
         name: The name of the file, for errors.
         checksums: The checksums that were computed when the file was written.
-        read_range: A function that takes a start and an end offset, and returns that range of the file.
+        read_range: A function that takes a start and an end offset, and returns that whole range of the file.
 
     Attributes:
         error: The first error that a read raised. It is kept because `torch.load` may replace it with an error that
@@ -175,8 +175,6 @@ class VerifyingReader(io.RawIOBase):
         start = first * BLOCK_BYTES
         end = min((last + 1) * BLOCK_BYTES, self._checksums.size)
         data = memoryview(self._read_range(start, end))
-        if len(data) != end - start:
-            raise ChecksumError(f"{self._name} is shorter than the {self._checksums.size} bytes that were written")
 
         for index in range(first, last + 1):
             offset = (index - first) * BLOCK_BYTES

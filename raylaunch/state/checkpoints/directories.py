@@ -20,13 +20,14 @@ that appears later may come from a replaced generation, so State ignores it with
 from __future__ import annotations
 
 import contextlib
+import errno
 import re
 import secrets
 from collections.abc import Callable
 from typing import NamedTuple
 
 from raylaunch.state.candidates import CheckpointId
-from raylaunch.state.checkpoints.checksums import CommitMarker
+from raylaunch.state.checkpoints.checksums import ChecksumError, CommitMarker
 from raylaunch.state.checkpoints.files import DirectoryEntry, StorageRoot
 from raylaunch.state.messages import Messages
 
@@ -79,12 +80,19 @@ class DirectoryManager:
         #: The names of the inherited directories, or None until the path has been listed.
         self._inherited_names: set[str] | None = None
         self._concurrent_writer_ids: set[str] = set()
+        self._has_seen_checkpoint = False
 
     def checkpoints(self) -> list[CheckpointId]:
-        """Return the committed checkpoints, including the user's copies and links."""
+        """Return the committed checkpoints, including the user's copies and links.
+
+        An error of the storage propagates, because an incomplete list would make State load an older checkpoint.
+        """
         originals = []
         copies = []
-        for entry in self._entries():
+        entries = self._entries()
+        if self._inherited_names and not entries:  # This is another attempt, after an error.
+            raise FileNotFoundError("the contents have vanished while the path was being listed")
+        for entry in entries:
             if not (entry.is_directory or entry.is_link):
                 continue
             try:
@@ -93,11 +101,16 @@ class DirectoryManager:
                     copy = self._inspect_copy(entry.name)
                     if copy is not None:
                         copies.append(copy)
+                    elif entry.is_directory and not self._files.exists(entry.name):
+                        raise FileNotFoundError(f"{entry.name} has vanished while the path was being listed")
                 elif directory.is_committed:
                     originals.append(CheckpointId(step=directory.step, name=directory.name))
-            except OSError:
-                if _STEP_PATTERN.match(entry.name):  # Other directories, such as lost+found, may well be unreadable.
+            except OSError as error:
+                # Other entries, such as lost+found or a circular link, may well be unreadable.
+                is_inaccessible = isinstance(error, PermissionError) or error.errno == errno.ELOOP
+                if _STEP_PATTERN.match(entry.name) or not is_inaccessible:
                     raise
+        self._has_seen_checkpoint = bool(originals or copies)
 
         # At the same step, prefer the original. It may be newer than the copy, whose name doesn't reveal its age.
         steps = {checkpoint.step for checkpoint in originals}
@@ -105,8 +118,16 @@ class DirectoryManager:
 
     def new_name(self, step: int) -> str:
         """Return a name for a checkpoint that sorts after the names of all checkpoints of the same step."""
+        entries = self._entries()
+        if self._has_seen_checkpoint and not entries:
+            self._has_seen_checkpoint = False
+            self._messages.warn(
+                f"all checkpoints in {self._url('')} have vanished. If the file system isn't mounted, new checkpoints"
+                " are written to the disk under the mount point. Move them before you mount the file system again"
+            )
+
         serial = 0
-        for entry in self._entries():
+        for entry in entries:
             match = _NAME_PATTERN.fullmatch(entry.name)
             if match is not None and int(match["step"]) == step:
                 serial = max(serial, int(match["serial"]) + 1)
@@ -125,6 +146,7 @@ class DirectoryManager:
             if not self._files.exists(f"{name}/{file}"):  # NFS may have cached the listing.
                 raise FileNotFoundError(f"{name}/{file} was deleted while the checkpoint was being written")
         self._files.write_atomically(f"{name}/{COMMIT_MARKER}", marker.encode())
+        self._has_seen_checkpoint = True
 
     def prune(self, latest: CheckpointId) -> None:
         """Delete unfinished directories and all but the newest `keep` checkpoints. Errors only cause a warning."""
@@ -180,10 +202,7 @@ class DirectoryManager:
         contents = {file.name: file for file in self._files.entries(entry.name)}
         if OWNER_MARKER not in contents or contents[OWNER_MARKER].is_link:
             return None
-        try:
-            if self._files.read(f"{entry.name}/{OWNER_MARKER}") != _owner_marker(entry.name):
-                return None
-        except OSError:  # The other files may be intact, so treat the directory like a copy made by the user.
+        if self._files.read(f"{entry.name}/{OWNER_MARKER}") != _owner_marker(entry.name):
             return None
         return CheckpointDirectory(
             step=int(match["step"]),
@@ -206,7 +225,7 @@ class DirectoryManager:
         try:
             marker = CommitMarker.decode(self._files.read(f"{name}/{COMMIT_MARKER}"))
             return CheckpointId(step=marker.step, name=name)
-        except Exception:  # The attempt to load this checkpoint reports the damage.
+        except ChecksumError:  # The attempt to load this checkpoint reports the damage.
             step = int(step_in_name[1]) if step_in_name else 0
             return CheckpointId(step=step, name=name)
 

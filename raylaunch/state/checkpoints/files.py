@@ -12,24 +12,37 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import functools
 import io
 import os
 import posixpath
 import time
-from collections.abc import Iterator, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple, TypeVar
 
 from fsspec.implementations.local import LocalFileSystem
 from torch.distributed.checkpoint.filesystem import FileSystemBase
 
-from raylaunch.state.checkpoints.checksums import ChecksumWriter, FileChecksums, VerifyingReader
+from raylaunch.state.checkpoints.checksums import ChecksumError, ChecksumWriter, FileChecksums, VerifyingReader
 from raylaunch.state.checkpoints.urls import describe_error, open_file_system, without_password
 
-#: The pauses between the attempts to read a file, in seconds.
-RETRY_SECONDS = (0.1, 0.4, 1.5)
+T = TypeVar("T")
+
+#: The pauses between the attempts to read a file of a checkpoint, in seconds (chosen).
+RETRY_SECONDS = (0.1, 0.4, 1.5, 4.0, 8.0, 16.0)
 #: The name of DCP's pickled index of a checkpoint.
 METADATA = ".metadata"
+
+
+def retry(read: Callable[[], T], *, max_retries: int | None = None) -> T:
+    """Call a function that reads from storage, and call it again after any error that doesn't prove damage."""
+    for pause in RETRY_SECONDS[:max_retries]:
+        try:
+            return read()
+        except ChecksumError:
+            raise
+        except Exception:  # The exception types depend on the file system.
+            time.sleep(pause)
+    return read()
 
 
 class DirectoryEntry(NamedTuple):
@@ -57,6 +70,8 @@ class StorageRoot:
         """Remove the URL's password from any error raised in the block, because DCP logs the errors that it sees."""
         try:
             yield
+        except ChecksumError:
+            raise
         except Exception as error:
             if without_password(self._url) == self._url:
                 raise
@@ -98,23 +113,18 @@ class StorageRoot:
 
         Unlike fsspec's `exists`, this method propagates I/O errors, so that an unreachable file doesn't look absent.
         """
+        return self.info(path) is not None
+
+    def info(self, path: str) -> Mapping[str, Any] | None:
+        """Return fsspec's description of a file, or None if the file doesn't exist."""
         try:
-            self._fs.info(self._absolute_path(path))
+            return dict(self._fs.info(self._absolute_path(path)))
         except (FileNotFoundError, NotADirectoryError):
-            return False
-        return True
+            return None
 
     def read(self, path: str, start: int | None = None, end: int | None = None) -> bytes:
-        """Return the contents of a file, or a byte range of it. A failed read is retried a few times."""
-        attempt = functools.partial(self._fs.cat_file, self._absolute_path(path), start=start, end=end)
-        for pause in RETRY_SECONDS:
-            try:
-                return bytes(attempt())
-            except FileNotFoundError:
-                raise
-            except Exception:  # The exception types depend on the file system.
-                time.sleep(pause)
-        return bytes(attempt())
+        """Return the contents of a file, or a byte range of it."""
+        return bytes(self._fs.cat_file(self._absolute_path(path), start=start, end=end))
 
     @contextlib.contextmanager
     def create(self, path: str) -> Iterator[Any]:
@@ -258,13 +268,41 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
     @contextlib.contextmanager
     def _open(self, path: str) -> Iterator[VerifyingReader]:
         name = posixpath.basename(path)
-        stream = VerifyingReader(name, self.checksums[name], functools.partial(self._files.read, path))
+
+        def read_range(start: int, end: int) -> bytes:
+            return retry(lambda: self._read_range(path, start, end))
+
+        stream = VerifyingReader(name, self.checksums[name], read_range)
         with self._files.hiding_password():
             try:
                 yield stream
             finally:
                 if stream.error is not None:
                     raise stream.error
+
+    def _read_range(self, path: str, start: int, end: int) -> bytes:
+        """Return a whole byte range of a file. Raise `ChecksumError` only if the file is missing or has a wrong size.
+
+        An error's type doesn't reveal its cause. For example, S3 rejects a range beyond the end of a truncated file.
+        """
+        try:
+            data = self._files.read(path, start, end)
+            if len(data) != end - start:
+                raise OSError(f"the storage has returned {len(data)} of {end - start} bytes of {path}")
+        except Exception:  # The exception types depend on the file system.
+            self._check_size(path)
+            raise
+        return data
+
+    def _check_size(self, path: str) -> None:
+        directory, name = posixpath.split(path)
+        info = self._files.info(path)
+        if info is None:
+            # If the whole checkpoint has vanished, its file system may only have been unmounted.
+            if self._files.entries(directory):
+                raise ChecksumError(f"{name} is missing")
+        elif info["size"] != self.checksums[name].size:
+            raise ChecksumError(f"{name} has {info['size']} bytes, but {self.checksums[name].size} were written")
 
     def rename(self, path: str, new_path: str) -> None:
         """Write a temporary file under its final name."""

@@ -23,6 +23,7 @@ import secrets
 import warnings
 import zlib
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, TypeVar
 
 import cloudpickle
@@ -35,9 +36,9 @@ from torch.distributed.checkpoint.storage import WriteResult
 from raylaunch.core.rank.progress import wait_until
 from raylaunch.errors import CheckpointError, StateError, StateUsageError
 from raylaunch.state.candidates import CheckpointId
-from raylaunch.state.checkpoints.checksums import CommitMarker, FileChecksums, UnreadableError
+from raylaunch.state.checkpoints.checksums import ChecksumError, CommitMarker, FileChecksums, UnreadableError
 from raylaunch.state.checkpoints.directories import COMMIT_MARKER, OWNER_MARKER, DirectoryManager
-from raylaunch.state.checkpoints.files import CheckpointFiles, StorageRoot
+from raylaunch.state.checkpoints.files import CheckpointFiles, StorageRoot, retry
 from raylaunch.state.checkpoints.urls import describe_error, without_password
 from raylaunch.state.entries.capture import rank_key
 from raylaunch.state.entries.contents import DIFFERENT_TENSORS_MESSAGE, CapturedState
@@ -49,6 +50,8 @@ T = TypeVar("T")
 
 #: How long a file that rank 0 has written may take to appear on other nodes, in seconds.
 VISIBLE_SECONDS = 10.0
+#: How often a failed listing is repeated (chosen). The number is low, because a run with a snapshot needs no listing.
+LISTING_RETRIES = 3
 #: Ray 2.60 unpacks each `working_dir` into a directory whose path contains this string.
 _WORKING_DIR_COPIES = "/runtime_resources/working_dir_files/"
 
@@ -68,7 +71,17 @@ class CheckpointStore:
         CheckpointError: The server can't be reached.
     """
 
-    def __init__(self, path: str, keep: int, run_id: str, is_current: Callable[[], bool], messages: Messages) -> None:
+    def __init__(
+        self,
+        path: str,
+        keep: int,
+        run_id: str,
+        is_current: Callable[[], bool],
+        messages: Messages,
+        *,
+        agent_directory: str | None = None,
+        is_restart: bool = False,
+    ) -> None:
         self.peers = PeerGroup()
         self._is_current = is_current
         self._messages = messages
@@ -86,6 +99,12 @@ class CheckpointStore:
                 " shared storage, or a URL",
                 topic=f"copy of working_dir {path}",
             )
+
+        self._is_restart = is_restart
+        #: A file on this node that tells later generations that the path has had a checkpoint.
+        self._witness: Path | None = None
+        if agent_directory is not None:
+            self._witness = Path(agent_directory, f"checkpoints_{zlib.crc32(os.fsencode(self.path)):08x}")
 
         self._directories = DirectoryManager(
             self._files,
@@ -116,7 +135,10 @@ class CheckpointStore:
                 and can't be written.
             StateUsageError: The path is a checkpoint itself.
         """
-        checkpoints = self._on_rank_0(self._directories.checkpoints)
+        checkpoints = self._on_rank_0(lambda: retry(self._directories.checkpoints, max_retries=LISTING_RETRIES))
+        if not checkpoints and self._is_restart:
+            self._reject_vanished_checkpoints()
+        self._update_witness(has_checkpoint=bool(checkpoints))
         if not checkpoints and self._on_rank_0(lambda: self._files.exists(COMMIT_MARKER)):
             raise StateUsageError(
                 f"path={self.path!r} is a checkpoint, but must be a directory that contains checkpoints. To continue"
@@ -134,6 +156,22 @@ class CheckpointStore:
             self._check_probe(probe)
         return checkpoints
 
+    def _reject_vanished_checkpoints(self) -> None:
+        """Raise `CheckpointError` if the empty path has had a checkpoint. An unmounted file system looks empty."""
+        if self.peers.is_true_on_any_rank(self._witness is not None and self._witness.exists()):
+            raise CheckpointError(
+                f"the checkpoints that this run had in {self.path} have vanished. Check that the file system is mounted"
+            )
+
+    def _update_witness(self, *, has_checkpoint: bool) -> None:
+        if self._witness is None:
+            return
+        with contextlib.suppress(OSError):  # The node's disk may be full.
+            if has_checkpoint:
+                self._witness.touch()
+            else:
+                self._witness.unlink(missing_ok=True)  # An earlier run of the same `Launcher` may have left the file.
+
     def open_checkpoint(self, checkpoint: CheckpointId) -> tuple[bytes, Callable[[dict[str, torch.Tensor]], None]]:
         """Return a checkpoint's pickled structure, and a function that fills tensors from the checkpoint.
 
@@ -141,16 +179,17 @@ class CheckpointStore:
 
         Raises:
             UnreadableError: The checkpoint is damaged.
-            CheckpointError: The whole path has become unreachable.
+            CheckpointError: The checkpoint can't be read for another reason, such as an outage.
         """
         name = checkpoint.name
-        marker = self._read(lambda: CommitMarker.decode(self._files.read(f"{name}/{COMMIT_MARKER}")))
+        read_marker = functools.partial(self._files.read, f"{name}/{COMMIT_MARKER}")
+        marker = self._read(name, lambda: CommitMarker.decode(retry(read_marker)))
         files = CheckpointFiles(self._files, marker.files)
-        self._read(lambda: files.preload_metadata(name))
+        self._read(name, lambda: files.preload_metadata(name))
 
         def fill(targets: dict[str, Any]) -> None:
             reader = files.attach(dcp.FileSystemReader(name), name)
-            self._read(lambda: dcp.load(targets, storage_reader=reader, no_dist=True))
+            self._read(name, lambda: dcp.load(targets, storage_reader=reader, no_dist=True))
 
         def read_value(key: str) -> Any:
             values = {key: None}
@@ -163,28 +202,26 @@ class CheckpointStore:
         structure = read_value(rank_key(saved_rank, "structure"))
         return structure, fill
 
-    def _read(self, read: Callable[[], T]) -> T:
-        """Call a function that reads from a checkpoint, and return its result.
+    def _read(self, name: str, read: Callable[[], T]) -> T:
+        """Call a function that reads from the checkpoint `name`, and return its result.
 
         Raises:
-            UnreadableError: Reading failed although the path can still be listed, so the checkpoint is damaged.
-            CheckpointError: The path can't be listed either, so the storage has an outage.
+            UnreadableError: A file is missing, or has a wrong size or checksum.
+            CheckpointError: Reading has failed for any other reason. The checkpoint may be intact.
         """
         try:
             return read()
         except dcp.CheckpointException as error:  # This class derives from `BaseException`.
             cause, _ = next(iter(error.failures.values()))
-            problem = self._describe_error(cause)
         except Exception as error:  # The exception types depend on the file system.
-            problem = self._describe_error(error)
+            cause = error
 
-        try:
-            self._files.entries()
-        except Exception as error:
-            outage = self._error_message(error)
-        else:
-            raise UnreadableError(f"{problem} (on rank {self.peers.rank})")
-        raise CheckpointError(outage)
+        if isinstance(cause, ChecksumError):
+            raise UnreadableError(f"{cause} (on rank {self.peers.rank})")
+        raise CheckpointError(
+            f"rank {self.peers.rank} can't read {self.url(name)}: {self._describe_error(cause)}. The checkpoint may be"
+            " intact, so State doesn't skip it. If the storage works and the error remains, move the checkpoint away"
+        )
 
     # -- writing -----------------------------------------------------------------------------------------------------
 
@@ -217,6 +254,7 @@ class CheckpointStore:
             self._on_rank_0(lambda: self._clean_up(name_to_discard))
             raise
 
+        self._update_witness(has_checkpoint=True)
         self._on_rank_0(lambda: self._directories.prune(CheckpointId(step=capture.step, name=name)))
 
     def _write_files(self, name: str, capture: CapturedState, chunks: list[Chunk]) -> dict[str, FileChecksums]:
