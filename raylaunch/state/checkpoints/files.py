@@ -287,11 +287,12 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
         """
         try:
             data = self._files.read(path, start, end)
-            if len(data) != end - start:
-                raise OSError(f"the storage has returned {len(data)} of {end - start} bytes of {path}")
         except Exception:  # The exception types depend on the file system.
             self._check_size(path)
             raise
+        if len(data) != end - start:
+            self._check_size(path)
+            raise OSError(f"the storage has returned {len(data)} of {end - start} bytes of {path}")
         return data
 
     def _check_size(self, path: str) -> None:
