@@ -1,15 +1,16 @@
 """Communication between the ranks for `State`.
 
 State runs collectives in background threads while the program trains. It uses separate gloo process groups, so that its
-collectives can't interleave with the training's. A State has one `PeerGroup` for its loop and its snapshots, and a
-second for its checkpoints. Only one thread at a time may run collectives on a `PeerGroup`.
+collectives can't interleave with the training's. A State has one `PeerGroup` for its loop and its snapshots, a
+second for its checkpoints, and a third for its schedule. Only one thread at a time may run collectives on a
+`PeerGroup`.
 """
 
 from __future__ import annotations
 
 import datetime as dt
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import torch
@@ -69,10 +70,20 @@ class PeerGroup:
 
     def maximum(self, numbers: Sequence[float]) -> list[float]:
         """Return the element-wise maximum over all ranks."""
+        return self.start_maximum(numbers)()
+
+    def start_maximum(self, numbers: Sequence[float]) -> Callable[[], list[float]]:
+        """Start to compute `maximum` in the background, and return a function that waits for the result."""
+        if self.size == 1:
+            return lambda: [float(number) for number in numbers]
         tensor = torch.tensor(numbers, dtype=torch.float64, device="cpu")
-        if self.size > 1:
-            dist.all_reduce(tensor, op=dist.ReduceOp.MAX, group=self.group)
-        return list(tensor.tolist())
+        work = dist.all_reduce(tensor, op=dist.ReduceOp.MAX, group=self.group, async_op=True)
+
+        def wait() -> list[float]:
+            work.wait()
+            return list(tensor.tolist())
+
+        return wait
 
     def extremes(self, numbers: Sequence[float]) -> tuple[list[float], list[float]]:
         """Return the element-wise minimum and maximum over all ranks, using a single all-reduce."""

@@ -4,20 +4,14 @@ Each rank has one `Saver` per State. The constructor of `State` calls `restore`,
 checkpoints from newest to oldest. A damaged candidate is skipped. A candidate that is intact but doesn't match the
 program is an error, because an older candidate wouldn't match either.
 
-During training, the loop calls `save_if_due` between steps. All ranks must save at the same steps, but their clocks and
-measurements differ, and a blocking collective in every step would slow down training. So the ranks agree in the
-background, and act on the result one snapshot later:
+During training, the loop calls `save_if_due` between steps, and the ranks agree on whether a snapshot or a checkpoint
+is due (see `schedule.py`). A snapshot has these phases:
 
 1. The training thread copies the state into memory, and then continues with the next step.
-2. A background thread holds a *vote*, which is a single all-reduce. Each rank reports whether its copy is usable, how
-   long its steps and snapshots take, and whether its clock says that a checkpoint is due.
+2. A background thread holds a *vote*, which is a single all-reduce. Each rank reports whether its copy is usable.
 3. If all copies are usable, the thread seals, mirrors and commits the snapshot (see `memory.py`). A snapshot with NaN
    or infinity in its trained parameters or optimizer state is dropped, so that a restart returns to an earlier step.
-4. When the next snapshot is due, the training thread collects the result of the vote. All ranks have the same result,
-   so they compute the same interval to the following snapshot, and agree on whether to start a checkpoint now.
-
-If snapshots are disabled or unavailable, as under torchrun, the ranks skip the copy but still vote, in order to
-schedule checkpoints.
+4. When the next snapshot is due, the training thread collects the result of the vote.
 
 A second background thread writes the checkpoints, one at a time. It has its own copy of the tensors and its own process
 group, so snapshots continue while a slow checkpoint is being written. If there isn't enough memory for that copy,
@@ -46,11 +40,12 @@ from raylaunch.state.entries.contents import (
 )
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
+from raylaunch.state.schedule import Schedule
 from raylaunch.state.snapshots.gpus import wait_for_gpus
 from raylaunch.state.snapshots.memory import NoMemoryError, SnapshotStore, require_memory
 from raylaunch.state.sources import find_sources, read_on_all_ranks
 from raylaunch.state.tensors import Chunk, NotFiniteError, digest, not_finite_message
-from raylaunch.state.timing import NOT_SAVED, UNMEASURED, CostMeter, Durations, RecentDurations, snapshot_interval
+from raylaunch.state.timing import NOT_SAVED, CostMeter, RecentDurations, snapshot_interval
 from raylaunch.state.tree import Structure
 
 if TYPE_CHECKING:
@@ -67,7 +62,6 @@ class SnapshotVote(NamedTuple):
 
     out_of_memory: float = False
     non_finite: float = False
-    checkpoint_is_due: float = False
     #: CUDA's error code if memory couldn't be pinned.
     pin_error: float = 0
     #: See `CapturedState.signature`.
@@ -75,9 +69,6 @@ class SnapshotVote(NamedTuple):
     #: The digest of one replicated tensor, as a spot check that the ranks are in sync. Each snapshot checks the
     #: next tensor in the list.
     spot_check_digest: float = 0
-    step_seconds: float = UNMEASURED
-    copy_seconds: float = UNMEASURED
-    background_seconds: float = UNMEASURED
 
     def combine(self, peers: PeerGroup) -> VoteResult:
         """Combine this vote with the votes of the other ranks. All ranks must call this method."""
@@ -85,23 +76,17 @@ class SnapshotVote(NamedTuple):
         minimum = SnapshotVote(*minima)
         maximum = SnapshotVote(*maxima)
         any_non_finite = bool(maximum.non_finite)
-        is_due_on_all_ranks = bool(minimum.checkpoint_is_due)
-        longest_durations = Durations(
-            step=maximum.step_seconds, copy=maximum.copy_seconds, background=maximum.background_seconds
-        )
         return VoteResult(
             signatures_differ=minimum.signature != maximum.signature,
             spot_checks_differ=minimum.spot_check_digest != maximum.spot_check_digest,
             any_out_of_memory=bool(maximum.out_of_memory),
             any_non_finite=any_non_finite,
             pin_error=int(maximum.pin_error),
-            durations=longest_durations,
-            checkpoint_is_due=is_due_on_all_ranks and not any_non_finite,
         )
 
 
 class VoteResult(NamedTuple):
-    """The result of a vote, which is the same on all ranks. The defaults apply if no vote is pending."""
+    """The result of a vote, which is the same on all ranks."""
 
     signatures_differ: bool = False
     spot_checks_differ: bool = False
@@ -109,9 +94,6 @@ class VoteResult(NamedTuple):
     any_non_finite: bool = False
     #: CUDA's error code if some rank couldn't pin its memory, or 0 (cudaSuccess).
     pin_error: int = 0
-    #: The longest durations that any rank has reported.
-    durations: Durations = Durations()
-    checkpoint_is_due: bool = False
 
 
 class Saver:
@@ -148,16 +130,13 @@ class Saver:
         self._threads = ThreadPoolExecutor(
             max_workers=2, thread_name_prefix="raylaunch-state", initializer=_gpu_selector()
         )
-        self._pending_vote: Future[VoteResult] | None = None
+        self._pending_vote: Future[None] | None = None
         self._pending_checkpoint: Future[None] | None = None
         #: The former `_snapshot_store`, if snapshots have been disabled for lack of memory. This store keeps the last
         #: committed snapshot until a newer checkpoint has been written.
         self._disabled_snapshot_store: SnapshotStore | None = None
-        self._next_snapshot_step = 0
-        self._last_vote_step: int | None = None
+        self._schedule = Schedule()
         self._vote_count = 0
-        #: The monotonic time at which training continued after the last snapshot.
-        self._training_continued_at = time.monotonic()
         #: The signature of the replicated tensors when they were last compared in full between the ranks.
         self._checked_signature: float | None = None
         #: The signature of the replicated tensors in the last snapshot that passed the vote.
@@ -226,7 +205,9 @@ class Saver:
             self._contents.saved_at = time.time()
         checkpoint_steps = [checkpoint.step for checkpoint in sources.checkpoints if checkpoint.step <= step]
         self._meter.record_checkpoint(max(checkpoint_steps, default=NOT_SAVED))
-        self._checkpoint_started_at = self._contents.saved_at
+        # A snapshot may come from a node whose clock is ahead.
+        checkpoint_age = max(0.0, time.time() - self._contents.saved_at)
+        self._schedule.checkpoint_at = time.monotonic() - checkpoint_age + self._save_every
         self._contents.finish_restoring()
         return structure
 
@@ -274,29 +255,31 @@ class Saver:
 
     def save_if_due(self, step: int, position: Any) -> None:
         """Take a snapshot and begin a checkpoint, if they are due at this step."""
-        if step < self._next_snapshot_step:
-            return
-        if self._takes_snapshots:
-            # Pending GPU work belongs to the training steps, so wait for it before measuring the snapshot's cost.
+        poll = self._schedule.finish_poll()
+        snapshot_is_due = not poll.snapshot_is_too_early
+        checkpoint_is_due = self.has_storage and poll.checkpoint_is_due and not poll.is_writing
+        if not poll.is_writing:
+            self._wait_for_checkpoint(must_succeed=False)
+
+        if snapshot_is_due or checkpoint_is_due:
+            # Pending GPU work belongs to the training steps, so wait for it before measuring the cost of saving.
             wait_for_gpus(self._contents.gpus)
+            with self._meter.blocking():
+                self._wait_for_vote()
+                if checkpoint_is_due:
+                    self._begin_checkpoint(step, position, copy_tensors=True)
+                if snapshot_is_due:
+                    self._begin_regular_snapshot(step, position)
 
-        with self._meter.blocking():
-            if self._last_vote_step is not None:
-                elapsed_steps = max(1, step - self._last_vote_step)
-                self._durations.steps.append((time.monotonic() - self._training_continued_at) / elapsed_steps)
+        is_writing = self._pending_checkpoint is not None and not self._pending_checkpoint.done()
+        self._schedule.start_poll(is_writing=is_writing)
 
-            previous_vote = self._wait_for_vote()
-            if previous_vote.checkpoint_is_due:
-                self._begin_checkpoint(step, position, copy_tensors=True)
-
-            overhead = self._overhead if self._takes_snapshots else 0.0
-            interval_steps = snapshot_interval(previous_vote.durations, overhead)
-            interval_seconds = interval_steps * previous_vote.durations.step
-            self._begin_snapshot(
-                step, position, copy_state=self._takes_snapshots, seconds_to_next_vote=interval_seconds
-            )
-            self._next_snapshot_step = step + interval_steps
-            self._training_continued_at = time.monotonic()
+    def _begin_regular_snapshot(self, step: int, position: Any) -> None:
+        """Begin a snapshot, and schedule the next snapshot. Without snapshots, only check the entries once."""
+        overhead = self._overhead if self._takes_snapshots else 0.0
+        self._begin_snapshot(step, position, copy_state=self._takes_snapshots)
+        if self._contents.has_stepped:
+            self._schedule.snapshot_at = time.monotonic() + snapshot_interval(self._durations.medians(), overhead)
 
     def save_now(self, step: int, position: Any, *, must_succeed: bool) -> None:
         """Take a snapshot, then write a checkpoint, and wait for both.
@@ -304,6 +287,7 @@ class Saver:
         Raises:
             CheckpointError: The checkpoint can't be written. If `must_succeed` is False, a warning is shown instead.
         """
+        self._schedule.finish_poll()  # This save makes the result obsolete.
         self._wait_for_vote()
         if self._snapshot_store is not None:
             self._begin_snapshot(step, position, copy_state=True)
@@ -327,6 +311,7 @@ class Saver:
     def release_groups(self) -> None:
         """Destroy the process groups. No work may be pending."""
         self._peers.close()
+        self._schedule.peers.close()
         if self._checkpoint_store is not None:
             self._checkpoint_store.peers.close()
 
@@ -341,10 +326,10 @@ class Saver:
 
     # -- snapshots ---------------------------------------------------------------------------------------------------
 
-    def _begin_snapshot(self, step: int, position: Any, *, copy_state: bool, seconds_to_next_vote: float = 0.0) -> None:
+    def _begin_snapshot(self, step: int, position: Any, *, copy_state: bool) -> None:
         """Copy the state into memory, and start the vote in a background thread.
 
-        If `copy_state` is False, no snapshot is taken, and the vote only schedules the next checkpoint.
+        If `copy_state` is False, no snapshot is taken, and the entries are only checked.
         """
         vote = SnapshotVote()
         memory_problem = None
@@ -376,17 +361,7 @@ class Saver:
             except NoMemoryError as error:
                 memory_problem = str(error)
 
-        if self._pending_checkpoint is not None and self._pending_checkpoint.done():
-            self._wait_for_checkpoint(must_succeed=False)
-        is_due_by_next_vote = time.time() + seconds_to_next_vote >= self._checkpoint_started_at + self._save_every
-        vote = vote._replace(
-            out_of_memory=bool(memory_problem),
-            checkpoint_is_due=self._checkpoint_store is not None
-            and is_due_by_next_vote
-            and self._pending_checkpoint is None,
-        )
-
-        self._last_vote_step = step
+        vote = vote._replace(out_of_memory=bool(memory_problem))
         self._vote_count += 1
         self._pending_vote = self._threads.submit(
             self._complete_snapshot,
@@ -405,7 +380,7 @@ class Saver:
         snapshot_store: SnapshotStore | None,
         memory_problem: str | None,
         spot_check_key: str | None,
-    ) -> VoteResult:
+    ) -> None:
         """Hold the vote, and commit the snapshot if it passes. This runs in a background thread during training.
 
         Args:
@@ -419,13 +394,9 @@ class Saver:
         non_finite_key = None
         if snapshot_store is not None and not memory_problem:
             non_finite_key = snapshot_store.non_finite_key()
-        durations = self._durations.medians()
         vote = vote._replace(
             non_finite=bool(non_finite_key),
             pin_error=0 if snapshot_store is None else snapshot_store.pin_error(),
-            step_seconds=durations.step,
-            copy_seconds=durations.copy,
-            background_seconds=durations.background,
         )
         result = vote.combine(self._peers)
 
@@ -448,7 +419,6 @@ class Saver:
             self._agreed_signature = vote.signature
             self._commit_snapshot(snapshot_store, step)
             self._durations.backgrounds.append(time.monotonic() - started_at)
-        return result
 
     def _commit_snapshot(self, snapshot_store: SnapshotStore, step: int) -> None:
         snapshot_store.seal(step)
@@ -475,11 +445,12 @@ class Saver:
             consequence = "set State's path to save checkpoints instead"
         self._messages.warn(f"no more snapshots are taken: {reason}; {consequence}")
 
-    def _wait_for_vote(self) -> VoteResult:
-        """Wait for the pending vote and its snapshot, and return the result. Errors of the thread are raised here."""
+    def _wait_for_vote(self) -> None:
+        """Wait for the pending vote and its snapshot. Errors of the thread are raised here."""
         pending_vote = self._pending_vote
         self._pending_vote = None
-        return VoteResult() if pending_vote is None else pending_vote.result()
+        if pending_vote is not None:
+            pending_vote.result()
 
     def _check_tensors(self, capture: CapturedState) -> None:
         self._contents.check_tensors(capture)
@@ -510,6 +481,7 @@ class Saver:
 
         self._checkpoint_position = position
         self._checkpoint_started_at = time.time()
+        self._schedule.checkpoint_at = time.monotonic() + self._save_every
         self._pending_checkpoint = self._threads.submit(
             self._write, self._checkpoint_store, capture, chunks, self._disabled_snapshot_store
         )

@@ -1,4 +1,4 @@
-"""Measures how long `State` blocks training, and computes the number of steps between snapshots.
+"""Measures how long `State` blocks training, and computes the time between snapshots.
 
 `saver.py` uses the measurements to keep the cost of snapshots within the user's `overhead`. `CostMeter` publishes the
 cost for the run's status. All durations are in seconds.
@@ -20,9 +20,7 @@ from raylaunch.core.protocol.control_page import ControlPage
 
 #: The number of recent measurements from which a median is computed.
 MEDIAN_WINDOW = 5
-#: If snapshots are disabled, the ranks still vote at about this interval on whether a checkpoint is due.
-POLL_INTERVAL = 1.0
-#: The duration of an operation that hasn't been measured yet. It must be a number, because the ranks all-reduce it.
+#: The duration of an operation that hasn't been measured yet.
 UNMEASURED = 0.0
 #: The value that `CostMeter` publishes instead of a step if there is no snapshot or checkpoint.
 NOT_SAVED = -1
@@ -31,8 +29,6 @@ NOT_SAVED = -1
 class Durations(NamedTuple):
     """The typical durations that determine the interval between snapshots."""
 
-    #: One training step.
-    step: float = UNMEASURED
     #: Copying a snapshot, which blocks training.
     copy: float = UNMEASURED
     #: Voting on, mirroring and committing a snapshot, which overlap with training.
@@ -43,14 +39,12 @@ class RecentDurations:
     """One rank's most recent measurements of each field of `Durations`."""
 
     def __init__(self) -> None:
-        self.steps: deque[float] = deque(maxlen=MEDIAN_WINDOW)
         self.copies: deque[float] = deque(maxlen=MEDIAN_WINDOW)
         self.backgrounds: deque[float] = deque(maxlen=MEDIAN_WINDOW)
 
     def medians(self) -> Durations:
         """Return the median of each kind of measurement."""
         return Durations(
-            step=statistics.median_low(self.steps or [UNMEASURED]),
             copy=statistics.median_low(self.copies or [UNMEASURED]),
             background=statistics.median_low(self.backgrounds or [UNMEASURED]),
         )
@@ -114,23 +108,21 @@ class CostMeter:
         self._blocked_seconds = 0.0
 
 
-def snapshot_interval(durations: Durations, overhead: float) -> int:
-    """Return the smallest number of steps between snapshots that keeps their cost within `overhead`.
+def snapshot_interval(durations: Durations, overhead: float) -> float:
+    """Return the shortest training time between snapshots that keeps their cost within `overhead`.
 
     Args:
         durations: The measured durations.
         overhead: The maximum ratio of blocked time to training time. The value 1 requests a snapshot at every step,
-            so that the number of lost steps doesn't depend on the machine's speed. The value 0 disables snapshots, and
-            the result is then the number of steps between votes.
+            so that the number of lost steps doesn't depend on the machine's speed. The value 0 disables snapshots.
     """
-    if durations.step == UNMEASURED or overhead == 1:
-        return 1
+    if overhead == 1:
+        return 0.0
     if overhead == 0:
-        return max(1, int(POLL_INTERVAL / durations.step))
+        return math.inf
 
     # After t seconds of training, a snapshot waits for the previous snapshot's background work and then copies. It
     # blocks for max(0, background - t) + copy seconds, which must not exceed overhead * t. That gives two bounds on t.
     copy_bound = durations.copy / overhead
     background_bound = (durations.copy + durations.background) / (1 + overhead)
-    training_seconds = max(copy_bound, background_bound)
-    return max(1, math.ceil(training_seconds / durations.step))
+    return max(copy_bound, background_bound)

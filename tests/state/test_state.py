@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+import types
 from pathlib import Path
 
 import psutil
@@ -23,6 +24,7 @@ from raylaunch import ConfigError, StateError
 from raylaunch.context import step_loop
 from raylaunch.core.protocol.control_page import read_steps
 from raylaunch.core.rank.progress import StepCounter
+from raylaunch.state import saver, schedule, timing
 from raylaunch.state.checkpoints import storage
 from raylaunch.state.entries.contents import StateContents
 from raylaunch.state.messages import Messages
@@ -284,18 +286,52 @@ def test_checkpoints_are_plain_and_damaged_ones_are_skipped(cluster, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("times", "overhead", "steps"),
+    ("times", "overhead", "seconds"),
     [
-        (Durations(step=0.01, copy=0.5, background=2.0), 1.0, 1),
-        (Durations(1.0, 0.02, 0.5), 0.03, 1),
-        (Durations(1.0, 0.1, 0.5), 0.03, 4),
-        (Durations(1.0, 0.02, 13.0), 0.03, 13),
-        (Durations(), 0.03, 1),
-        (Durations(0.25), 0.0, 4),
+        (Durations(copy=0.5, background=2.0), 1.0, 0),
+        (Durations(copy=0.3, background=0.5), 0.03, 10),
+        (Durations(copy=0.03, background=10.27), 0.03, 10),
+        (Durations(), 0.03, 0),
+        (Durations(), 0.0, math.inf),
     ],
 )
-def test_snapshots_are_as_frequent_as_the_overhead_allows(times, overhead, steps):
-    assert snapshot_interval(times, overhead) == steps
+def test_snapshots_are_as_frequent_as_the_overhead_allows(times, overhead, seconds):
+    assert snapshot_interval(times, overhead) == pytest.approx(seconds)
+
+
+def saves_with_durations(path, durations):
+    """Let each step advance the clocks by its duration. Return the steps of the snapshots and of the checkpoints."""
+    rank = dist.get_rank()
+    elapsed = 0.0
+    # Rank 1's monotonic clock has another origin and runs faster, and its time of day goes backwards.
+    clock = types.SimpleNamespace(
+        monotonic=lambda: 1e6 * rank + elapsed * (1 + rank / 100), time=lambda: 1e9 - rank * elapsed
+    )
+    saver.time = schedule.time = clock
+    timing.RecentDurations.medians = lambda _: Durations(copy=0.3)  # This allows a snapshot every 10 s.
+    snapshots = []
+    seal = memory.SnapshotStore.seal
+    memory.SnapshotStore.seal = lambda self, step: (snapshots.append(step), seal(self, step))
+
+    with raylaunch.State({"count": torch.zeros(1)}, path=path, save_every=100, keep=100) as state:
+        for step in state.steps(len(durations)):
+            elapsed += durations[step]
+            if state._loop._saver._pending_checkpoint is not None:  # Writing takes no time on these clocks.
+                state._loop._saver._pending_checkpoint.result()
+    return snapshots, steps_in(path)
+
+
+def test_save_every_and_overhead_hold_whatever_the_steps_take(cluster, tmp_path):
+    cheap = [0.001] * 50
+    durations = [*cheap, *[20.0] * 20, *cheap, 1000.0, *cheap]
+    first, second = cluster.run("ab", saves_with_durations, tmp_path / "run", durations)
+    assert first == second
+    snapshots, checkpoints = first
+    assert [step for step in snapshots if 1 < step <= 50] == []
+    assert set(range(56, 71)) <= set(snapshots), "every slow step is worth a snapshot"
+    assert len([step for step in snapshots if 71 < step <= 120]) == 0
+    assert [step for step in snapshots if step > 120] == [122, len(durations)]
+    assert checkpoints == [55, 60, 65, 70, 122, len(durations)]
 
 
 def timed(overhead: float, snapshots: int):

@@ -1,0 +1,65 @@
+"""Decides at which steps the ranks take a snapshot or begin a checkpoint. `saver.py` asks between all steps.
+
+All ranks must save at the same steps, but their clocks differ, and past steps don't predict the duration of the next
+step. So the ranks never plan ahead by counting steps. Instead, they read their clocks between all steps, and combine
+their answers in an asynchronous all-reduce, the *poll*. The poll overlaps with the next step, after which all ranks act
+on the same result.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import NamedTuple
+
+from raylaunch.state.peers import PeerGroup
+
+#: The next step is expected to take as long as the shortest of this many recent steps (chosen). The shortest step is
+#: used so that a pause doesn't cause early saves.
+RECENT_STEPS = 5
+
+
+class Poll(NamedTuple):
+    """One rank's answers, or the result. In the result, a field is true if it is true on any rank."""
+
+    snapshot_is_too_early: bool = False
+    checkpoint_is_due: bool = False
+    is_writing: bool = False
+
+
+class Schedule:
+    """Holds the polls of one State. All ranks must call the constructor and the methods together.
+
+    Attributes:
+        snapshot_at: The earliest time for the next snapshot, on this rank's monotonic clock.
+        checkpoint_at: The time of the next checkpoint, on the same clock.
+    """
+
+    def __init__(self) -> None:
+        self.peers = PeerGroup()
+        self.snapshot_at = 0.0
+        self.checkpoint_at = 0.0
+        self._wait_for_poll: Callable[[], list[float]] | None = None
+        self._step_started_at = 0.0
+        self._recent_steps: deque[float] = deque(maxlen=RECENT_STEPS)
+
+    def start_poll(self, *, is_writing: bool) -> None:
+        """Ask the ranks what will be due after the next step. `is_writing` is true until a checkpoint is written."""
+        self._step_started_at = time.monotonic()
+        step_ends_at = self._step_started_at + min(self._recent_steps, default=0.0)
+        answers = Poll(
+            snapshot_is_too_early=step_ends_at < self.snapshot_at,
+            checkpoint_is_due=step_ends_at >= self.checkpoint_at,
+            is_writing=is_writing,
+        )
+        self._wait_for_poll = self.peers.start_maximum(answers)
+
+    def finish_poll(self) -> Poll:
+        """Wait for the result of the last poll. If no poll is pending, only a snapshot is due."""
+        wait_for_poll = self._wait_for_poll
+        if wait_for_poll is None:
+            return Poll()
+        self._wait_for_poll = None
+        self._recent_steps.append(time.monotonic() - self._step_started_at)
+        return Poll(*map(bool, wait_for_poll()))
