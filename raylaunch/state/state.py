@@ -75,7 +75,7 @@ class State:
         path: Where to write checkpoints: a directory that all nodes share, or an fsspec URL. Checkpoints are unpickled,
             so use only a path that you trust. If None, the state is lost when the run ends.
         per_rank: Entries that differ between the ranks, such as a `StatefulDataLoader`. They can't be restored at a
-            different world size.
+            different world size, so a run whose size can change refuses trained parameters and optimizers here.
         skip_frozen: The names of the entries whose frozen parameters aren't saved, such as `["model"]` for LoRA. A
             dotted name, such as "model.backbone", selects a submodule. The program must load these parameters before it
             creates the State. Their checksums are verified at each resume and at each checkpoint.
@@ -87,7 +87,8 @@ class State:
             Snapshots and checkpoints of earlier steps are ignored. A `loader` still starts at the first sample.
 
     Raises:
-        StateUsageError: An argument is invalid, or the run has several ranks but no process group.
+        StateUsageError: An argument is invalid, the run has several ranks but no process group, or the run's size can
+            change and `per_rank` contains a trained parameter or an optimizer.
         CheckpointError: `path` is inaccessible, or isn't shared by all ranks.
         StateError: An entry can't be restored in place, all existing checkpoints are damaged, or the saved state
             doesn't match the program.
@@ -132,6 +133,8 @@ class State:
             entries, per_rank=per_rank, skip_frozen=skip_frozen, peers=peers, messages=messages
         )
         self._contents.capture(step=0, position=None)  # Fail early if a state dict can't be pickled.
+        if len(context.world_sizes) > 1:
+            self._contents.reject_training_in_per_rank()
 
         saver = Saver(
             self._contents,

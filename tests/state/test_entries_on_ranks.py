@@ -187,3 +187,33 @@ def test_per_rank_in_an_elastic_run_is_announced_at_the_start_and_reset_at_a_res
     for ranks, total, expected in (("a", 2, (2, 2)), ("aa", 3, (3, 1))):
         assert set(cluster.run(ranks, run, total)) == {expected}
         assert len([message for message in cluster.messages if "per_rank" in message]) == 1
+
+
+def test_training_in_per_rank_is_never_reset_by_a_resize(cluster, tmp_path):
+    path = tmp_path / "run"
+
+    def run(kind, total):
+        expert = nn.Linear(1, 1).requires_grad_(kind != "unfrozen later")
+        entries = {}
+        per_rank = {"own": expert}
+        if kind == "tensor":
+            per_rank = {"own": [torch.zeros(1, requires_grad=dist.get_rank() == 1)]}
+        elif kind == "optimizer":
+            entries = {"model": expert}
+            per_rank = {"own": torch.optim.Adam(expert.parameters())}
+        with raylaunch.State(entries, per_rank=per_rank, path=path, keep=1) as state:
+            for _ in state.steps(total):
+                expert.requires_grad_(True)
+        return state.step
+
+    cluster.elastic = True
+    for kind in ("module", "tensor", "optimizer"):
+        assert "fixed size" in error_of(cluster.run("aa", run, kind, 1))
+    assert not path.exists()
+
+    assert cluster.run("aa", run, "unfrozen later", 1) == [1, 1]
+    checkpoints = list(path.iterdir())
+    assert "2 ranks" in error_of(cluster.run("a", run, "unfrozen later", 2))
+    cluster.elastic = False
+    assert "2 ranks" in error_of(cluster.run("b", run, "module", 2))
+    assert list(path.iterdir()) == checkpoints

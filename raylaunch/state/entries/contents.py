@@ -27,7 +27,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from raylaunch.errors import StateError
+from raylaunch.errors import StateError, StateUsageError
 from raylaunch.state import tree
 from raylaunch.state.entries import objects
 from raylaunch.state.entries.capture import EntryTraversal, InitialInventory, is_array, is_random_generator
@@ -460,6 +460,23 @@ class StateContents:
         assert self._inventory is not None
         return tree.loads(data, self._inventory.definitions)
 
+    def reject_training_in_per_rank(self) -> None:
+        """Raise `StateError` if resetting `per_rank` would discard training. All ranks must call this method."""
+        assert self._initial_traversal is not None
+        keys = _trained_keys(self._initial_traversal.properties, self.per_rank)
+        keys += [
+            key
+            for key, value in self._initial_traversal.stateful.items()
+            if isinstance(value, torch.optim.Optimizer) and _belongs_to(key, self.per_rank)
+        ]
+        keys = self._peers.gather_texts(min(keys, default=None))
+        if keys:
+            raise StateUsageError(
+                f"{keys[0]} is a trained parameter or an optimizer in per_rank, but the size of this run can change,"
+                " and per_rank can't be restored at another size. Give the run a fixed size, or shard the parameters"
+                " as DTensors, for example with fully_shard, and move them and their optimizer out of per_rank"
+            )
+
     def prepare(self, structure: Structure, *, may_reset_per_rank: bool) -> Restoration:
         """Check that a saved state fits the program, and allocate its tensors. All ranks must call this method.
 
@@ -479,7 +496,9 @@ class StateContents:
                 f"the state was saved by {structure.world_size} ranks, and there are {self._peers.size} now, so the"
                 f" entries {sorted(structure.per_rank)} of per_rank can't be restored"
             )
-            if not may_reset_per_rank:
+            # The program may have unfrozen or added a parameter since `reject_training_in_per_rank` was called.
+            has_trained_parameters = bool(_trained_keys(structure.properties, structure.per_rank))
+            if has_trained_parameters or not may_reset_per_rank:
                 raise StateError(f"{problem}. Continue with {structure.world_size} ranks")
             self._messages.warn(f"{problem}. They keep their initial values, and all other entries are loaded")
             structure.per_rank = {}
@@ -607,6 +626,20 @@ def replica_mismatch_error(key: str, ranks: str) -> StateError:
         f"{key} differs between {ranks}, but State would save only one of them. If that is intended, move its entry to"
         " per_rank, or declare it there with the value None. If not, synchronize the tensor, as DDP does for parameters"
     )
+
+
+def _trained_keys(properties: Mapping[Property, str], names: Collection[str]) -> list[str]:
+    """Return the keys of the tensors that require gradients, within the entries with the given names."""
+    return [
+        property_id.key
+        for property_id, value in properties.items()
+        if property_id.name == "requires_grad" and value == "True" and _belongs_to(property_id.key, names)
+    ]
+
+
+def _belongs_to(key: str, names: Collection[str]) -> bool:
+    """Return whether a dotted key lies within one of the entries with the given names."""
+    return any(f"{key}.".startswith(f"{name}.") for name in names)
 
 
 def _has_gradients(owner: Any) -> bool:
