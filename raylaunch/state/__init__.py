@@ -34,7 +34,8 @@ The public API and the training loop (start reading here):
     driven.py       a subclass of `State` for frameworks that control the loop
     loop.py         counts steps, epochs and samples, and finds the points at which the state can be saved
     data.py         selects and loads the batches
-    saver.py        restores the state, and decides when to take a snapshot or write a checkpoint
+    saver.py        restores the state, takes snapshots, and writes checkpoints
+    schedule.py     decides when a snapshot or a checkpoint is due
     sources.py      lists the available snapshots and checkpoints
     candidates.py   decides which snapshot or checkpoint to load, and which snapshots to free
     timing.py       measures the cost of snapshots, and computes the interval between them

@@ -524,7 +524,7 @@ class Saver:
             if isinstance(error, NotFiniteError):
                 self._messages.warn_once(str(error), topic="non-finite")
             else:
-                self._messages.warn(f"a checkpoint has failed: {error}")
+                self._messages.warn(f"a checkpoint has failed: {error}. {self._meter.describe_saved_steps()}")
 
 
 def _gpu_selector() -> Callable[[], None] | None:

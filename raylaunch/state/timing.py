@@ -87,6 +87,16 @@ class CostMeter:
         self._checkpoint_step = step
         self._page.checkpoint = step
 
+    def describe_saved_steps(self) -> str:
+        """Return a sentence that says from which step training would continue."""
+        checkpoint = "step 0" if self._checkpoint_step == NOT_SAVED else f"step {self._checkpoint_step}"
+        if self._snapshot_step > self._checkpoint_step:
+            return (
+                f"A restart would continue from the snapshot of step {self._snapshot_step} if its nodes remain, and"
+                f" a new run from {checkpoint}"
+            )
+        return f"A restart or a new run would continue from {checkpoint}"
+
     def record_checkpoint_duration(self, seconds: float) -> None:
         """Record how long a checkpoint took to write. A stop must allow that much time."""
         if self._loop is not None:

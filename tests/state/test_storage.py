@@ -251,6 +251,20 @@ def test_everything_is_synced_before_the_commit_and_the_commit_before_pruning(tm
     assert steps(path) == [2]
 
 
+def test_a_failed_checkpoint_names_the_step_from_which_training_would_continue(small_disk, caplog):
+    train(small_disk, 1, 2, size=100_000)
+    state = new_state(small_disk, size=100_000)
+    loop = state.steps(9)
+    next(loop)
+    state.save()
+    next(loop)
+    (warning,) = warnings_in(caplog)
+    assert "No space left" in warning
+    assert "from step 2" in warning
+    with pytest.raises(CheckpointError):
+        state.close()
+
+
 def test_a_checkpoint_that_does_not_fit_names_the_cause_and_is_removed(small_disk):
     train(small_disk, 1, 2, size=100_000)
     with pytest.raises(CheckpointError, match="No space left"):

@@ -78,6 +78,7 @@ def test_a_script_resumes_from_memory_and_saves_when_it_is_stopped(one_node, com
     assert not (run.out / "exported").exists()
     eventually(lambda: not snapshots_held(), "the memory is free")
     assert run.stderr.count("continuing from") == 1
+    assert run.stderr.count(f"saved step {last}") == 1
 
     status = decode(RunStatus, json.loads(cli(one_node, "status", "--json").communicate()[0])[-1])
     saved = status.saved

@@ -157,6 +157,15 @@ class ExitRequest:
 
 
 @dataclass(slots=True, eq=False)
+class RequestedSave:
+    """The latest notice that has asked the ranks to save."""
+
+    reason: str
+    #: The step of State's newest checkpoint when the notice was sent, or None if no checkpoint was known.
+    earlier_checkpoint_step: int | None
+
+
+@dataclass(slots=True, eq=False)
 class Generation:
     """One process group, from the promotion of its ranks until it is fenced."""
 
@@ -183,6 +192,7 @@ class Generation:
     spares_due_at: float | None = None
     plan: PlannedChange | None = None
     exit_request: ExitRequest | None = None
+    requested_save: RequestedSave | None = None
     #: Whether a rank has received a notice without ever having called `Context.between_steps`.
     ignores_notices: bool = False
     plugins: PluginState = field(default_factory=PluginState)
@@ -220,6 +230,10 @@ class Generation:
     def record_collected(self) -> None:
         """Count a return value that the driver has received."""
         self.collected += 1
+
+    def record_requested_save(self, reason: str, *, checkpoint_step: int | None) -> None:
+        """Record that the ranks were asked to save, at a time when the newest checkpoint had the given step."""
+        self.requested_save = RequestedSave(reason=reason, earlier_checkpoint_step=checkpoint_step)
 
     def record_ignored_notice(self) -> None:
         """Record that the program ignores notices."""

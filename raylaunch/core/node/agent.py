@@ -535,6 +535,7 @@ class NodeAgent:
         exit_records = [self._deaths.exit_record(worker_id) for worker_id in command.workers]
         pages = [control_page_path(record) for record in exit_records if record is not None]
         delivered = [write_notice(page, command) for page in pages]
+        self._steps.watch_save(until_exit=command.leaves)
         if not all(delivered):
             self._emit(NoticeIgnored(generation=command.generation, leaves=command.leaves))
 

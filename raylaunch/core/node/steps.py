@@ -28,6 +28,9 @@ FIRST_STEP_POLL_SHARE = 0.001
 #: All ranks take the same steps, so only the first node reports after every poll. The other nodes report at this
 #: interval, and when a rank finishes. Otherwise a month on 64 nodes would add 2 GB of steps to the journal.
 OTHER_NODES_REPORT_INTERVAL = 600.0
+#: After a notice, the first node polls at this interval until State has saved, but at most for `SAVE_POLL_SECONDS`.
+SAVE_POLL_INTERVAL = 0.25
+SAVE_POLL_SECONDS = 600.0
 
 
 @dataclass(frozen=True)
@@ -69,6 +72,7 @@ class StepMonitor:
         self._poll_task: asyncio.Task[None] | None = None
         #: The task that polls for the generation's first step, or None once that step has been reported.
         self._first_step_task: asyncio.Task[None] | None = None
+        self._save_task: asyncio.Task[None] | None = None
 
     def watch(self, worker: int, exit_record: Path, *, generation: int, node_rank: int = 0) -> None:
         """Start to read the steps of a rank."""
@@ -97,6 +101,29 @@ class StepMonitor:
         self._poll(list(self._ranks.values()))  # Another rank may be further ahead.
         self._report_step()
         return steps
+
+    def watch_save(self, *, until_exit: bool) -> None:
+        """Report State's steps promptly after a notice, so that the coordinator knows them if the save is cut short."""
+        if self._save_task is not None:
+            self._save_task.cancel()
+        self._save_task = asyncio.get_running_loop().create_task(self._poll_save(until_exit=until_exit))
+
+    async def _poll_save(self, *, until_exit: bool) -> None:
+        deadline = time.monotonic() + SAVE_POLL_SECONDS
+        generation = self._generation
+        step_at_notice = None
+        while self._generation == generation and time.monotonic() < deadline:
+            ranks = [rank for rank in self._ranks.values() if rank.node_rank == 0]
+            self._poll(ranks)
+            latest = self._latest_step
+            if not ranks or latest is None or latest.saved is None:
+                return
+            self._report_step()
+            if step_at_notice is None:
+                step_at_notice = latest.step
+            if latest.saved.checkpoint >= step_at_notice and not until_exit:
+                return
+            await asyncio.sleep(SAVE_POLL_INTERVAL)
 
     def _poll(self, ranks: Sequence[_MonitoredRank]) -> None:
         for rank in ranks:

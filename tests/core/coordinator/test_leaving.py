@@ -343,3 +343,63 @@ def test_a_stop_between_two_generations_names_the_lost_steps():
     story.send(e.StopRequested, "Ctrl-C")
     assert "step 50" in story.logged()
     assert "step 20" in story.logged()
+
+
+def report_saves(story: Story, step: int, *, checkpoint: int) -> None:
+    saved = e.StateReport(snapshot=step, checkpoint=checkpoint)
+    story.send(e.StepReached, step, story.generation, loaded=0, saved=saved)
+
+
+def test_a_stop_names_the_step_that_it_has_saved():
+    story = Story(1).run("a")
+    story.send(e.StopRequested, "Ctrl-C")
+    report_saves(story, 52, checkpoint=52)
+    leave(story)
+    assert story.logged().count("step 52") == 1
+    assert "wasn't" not in story.logged()
+
+
+@pytest.mark.parametrize("ending", ["error in State", "timeout", "second interrupt", "killed"])
+def test_a_stop_that_has_not_saved_names_the_step_of_the_next_run(ending):
+    story = Story(1).run("a")
+    story.send(e.StopRequested, "Ctrl-C")
+    report_saves(story, 52, checkpoint=20)
+    if ending == "error in State":
+        leave(story)
+    elif ending == "timeout":
+        story.wait(600)
+    elif ending == "second interrupt":
+        story.send(e.StopRequested, "Ctrl-C")
+    else:
+        story.lose(story.rank(0))
+    assert story.finish.outcome is Outcome.STOPPED
+    assert "step 52" in story.logged()
+    assert "step 20" in story.logged()
+
+
+@pytest.mark.parametrize("checkpoint", [20, 52])
+@pytest.mark.parametrize("cause", ["drain", "signal"])
+def test_a_failure_reports_a_requested_checkpoint_only_if_it_is_missing(cause, checkpoint):
+    story = on_three_nodes(asks=True)
+    report_saves(story, 50, checkpoint=20)
+    if cause == "drain":
+        story.send(e.NodeDraining, "c", "spot", 60.0)
+    else:
+        story.send(e.PreemptionAnnounced, "SIGUSR1")
+    report_saves(story, 52, checkpoint=checkpoint)
+    story.lose(story.rank(2))
+    assert ("checkpoint of step" in story.logged()) == (checkpoint == 20)
+
+
+@pytest.mark.parametrize("ending", ["error", "timeout"])
+def test_a_planned_change_reports_a_rank_that_has_not_finished_its_own_save(ending):
+    story = on_three_nodes(asks=True)
+    story.send(e.NodeDraining, "c", "spot", 60.0)
+    story.wait(3)
+    for rank in (1, 2):
+        story.send(e.WorkerReturned, story.rank(rank), 1, True)
+    if ending == "error":
+        story.fail(0)
+    story.wait(15)
+    assert any("rank 0" in log.text and "checkpoint" in log.text for log in story.all(c.Log))
+    assert story.coordinator.run.restarts.total == 0

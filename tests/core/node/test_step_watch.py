@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raylaunch.context import step_loop
-from raylaunch.core.node.steps import StepMonitor
+from raylaunch.core.node.steps import POLL_INTERVAL, StepMonitor
 from raylaunch.core.protocol.control_page import control_page_path, read_steps
 from raylaunch.core.protocol.events import Event, FirstStep, StepReached
 
@@ -34,6 +34,23 @@ def test_a_node_reports_the_first_finished_step_once(tmp_path: Path):
         watch.forget(1)
         assert isinstance(events.get_nowait(), StepReached)
         assert events.empty()
+
+    asyncio.run(train())
+
+
+def test_a_notice_makes_the_first_node_report_each_save_promptly(tmp_path: Path):
+    async def train() -> None:
+        reports: asyncio.Queue[StepReached] = asyncio.Queue()
+        watch = StepMonitor("auto", only_steps(reports.put_nowait))
+        watch.watch(0, tmp_path / "0.txt", generation=1)
+        loop = step_loop(control_page_path(tmp_path / "0.txt"))
+        loop.page.saves = 1
+        watch.watch_save(until_exit=True)
+        for step, checkpoint in ((50, 50), (52, 50), (52, 52)):
+            loop.reached(step)
+            loop.page.checkpoint = checkpoint
+            report = await asyncio.wait_for(reports.get(), POLL_INTERVAL / 2)
+            assert (report.step, report.saved.checkpoint) == (step, checkpoint)
 
     asyncio.run(train())
 

@@ -21,7 +21,7 @@ from dataclasses import replace
 
 from raylaunch.core.coordinator import root_cause
 from raylaunch.core.coordinator.cluster_state import MEMBER_STATES, Worker, WorkerState
-from raylaunch.core.coordinator.decisions import exclusion, formation
+from raylaunch.core.coordinator.decisions import exclusion, formation, graceful_exit
 from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.commands import CollectResult, Finish, Level, Log, Outcome
 from raylaunch.errors import SIGTERM, UNHEALTHY, Ending, EndKind, Failure
@@ -48,6 +48,7 @@ def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float 
 
     state.pings.require(needed=root_cause.may_be_lost_node(ending))
     _require_health_check(state, worker, ending)
+    graceful_exit.report_interrupted_save(state)
     end_generation(state, collect_errors=ending.collateral)
 
     has_failed_run = _handle_if_fatal(state, failure)
@@ -172,6 +173,8 @@ def finish_run(
         failures = tuple(incident.failures.values())
     workers = tuple(state.generation.members[rank] for rank in sorted(state.generation.members))
 
+    if outcome is Outcome.STOPPED:
+        graceful_exit.report_stop(state)
     end_generation(state)
     if not state.keeps_groups or outcome is Outcome.NO_ROOM:
         state.release_all()
@@ -249,10 +252,11 @@ def handle_rank_exit(state: CoordinatorState, worker: Worker, ending: Ending, *,
 
     This is a failure, unless the rank was asked to exit or its return value has already been fetched.
     """
-    if worker.state is WorkerState.COLLECTED or state.generation.exiting:
+    if worker.state is WorkerState.COLLECTED:
         state.kill([worker])
-    elif state.phase is Phase.STOPPING:
-        if ending.kind is EndKind.RAISED and not ending.collateral:
+    elif state.generation.exiting or state.phase is Phase.STOPPING:
+        is_own_error = ending.kind is EndKind.RAISED and not ending.collateral
+        if is_own_error and ending.error_type != "KeyboardInterrupt":  # A stop may forward SIGINT to the ranks.
             failure = make_failure(state, worker, ending)
             state.log(f"{failure.describe()}; so the ranks may have saved no checkpoint", Level.WARNING)
         state.kill([worker])

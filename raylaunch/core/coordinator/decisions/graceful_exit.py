@@ -9,10 +9,14 @@
   the ranks receive that signal instead. If the reason is growth, the ranks are killed immediately.
 
 A notice can also ask the ranks to save a checkpoint and keep training.
+
+State itself reports a checkpoint that fails with an error. This module reports the saves that the ranks couldn't finish,
+and the outcome of a stop.
 """
 
 from __future__ import annotations
 
+from raylaunch.core.coordinator import root_cause
 from raylaunch.core.coordinator.cluster_state import BUSY_STATES, Worker, WorkerState
 from raylaunch.core.coordinator.state import CoordinatorState
 from raylaunch.core.protocol.commands import Level, Notify, StopWorkers
@@ -25,6 +29,8 @@ def send_notice(state: CoordinatorState, reason: str, *, then_exit: bool, second
     """Ask all running ranks to save a checkpoint. `seconds` is the time that they have left, if it is known."""
     worker_ids = _running_worker_ids(state)
     if worker_ids:
+        saved = state.run.progress.steps.saved()
+        state.generation.record_requested_save(reason, checkpoint_step=None if saved is None else saved.checkpoint_step)
         state.output.add(
             Notify(
                 workers=worker_ids,
@@ -80,18 +86,55 @@ def handle_ignored_request(state: CoordinatorState) -> None:
         state.output.add(StopWorkers(workers=worker_ids, seconds=request.grace_seconds, signal=state.run.stop_signal))
 
 
-def warn_about_unsaved_steps(state: CoordinatorState) -> None:
-    """Tell the user if a stop between two generations loses a snapshot that is newer than the last checkpoint."""
-    saved = state.run.progress.steps.saved()
-    if saved is None or saved.snapshot_step is None:
+def report_stop(state: CoordinatorState) -> None:
+    """Tell the user from which step the next run continues, if the stopped program uses State."""
+    steps = state.run.progress.steps
+    saved = steps.saved()
+    if saved is None or steps.report is None:
         return
-    checkpoint_step = saved.checkpoint_step or 0
-    if saved.snapshot_step > checkpoint_step:
+    if saved.steps_since_checkpoint:
         state.log(
-            f"no ranks are running that could write the snapshot of step {saved.snapshot_step} to storage, so the next"
-            f" run continues from step {checkpoint_step}",
+            f"step {steps.report.step} wasn't saved to storage, so the next run continues from"
+            f" {_describe_checkpoint(saved.checkpoint_step)}",
             Level.WARNING,
         )
+    elif saved.checkpoint_step is not None:
+        state.log(f"saved step {saved.checkpoint_step}, from which the next run continues", Level.WARNING)
+
+
+def report_interrupted_save(state: CoordinatorState) -> None:
+    """Tell the user if the live generation fails before its State has written a checkpoint that a notice requested."""
+    request = state.generation.requested_save
+    saved = state.run.progress.steps.saved()
+    if request is None or saved is None or not saved.steps_since_checkpoint:
+        return
+    # After a request to exit, the ranks take no further steps, so only a checkpoint of their last step fulfills it.
+    if state.generation.exit_request is not None or saved.checkpoint_step == request.earlier_checkpoint_step:
+        state.log(
+            f"the ranks failed before they had written the requested checkpoint ({request.reason}). Unless a snapshot"
+            f" has survived, training continues from {_describe_checkpoint(saved.checkpoint_step)}",
+            Level.WARNING,
+        )
+
+
+def report_late_ranks(state: CoordinatorState) -> None:
+    """Tell the user if a planned change kills ranks that had been given time to save."""
+    request = state.generation.exit_request
+    assert request is not None
+    ranks = [worker.rank for worker in state.members() if worker.state in BUSY_STATES and worker.rank is not None]
+    had_time_to_save = request.grace_seconds > 0 or state.run.progress.exits_on_notice
+    # State's ranks exit only when all of them have saved.
+    uses_state = state.run.progress.steps.saved() is not None
+    if ranks and had_time_to_save and not uses_state:
+        state.log(
+            f"{root_cause.format_ranks(ranks)} did not exit in time, and will be killed. If saving wasn't finished,"
+            " training continues from the program's previous checkpoint",
+            Level.WARNING,
+        )
+
+
+def _describe_checkpoint(step: int | None) -> str:
+    return "step 0" if step is None else f"the checkpoint of step {step}"
 
 
 def stop_late_rank(state: CoordinatorState, worker: Worker) -> None:

@@ -78,7 +78,6 @@ def stop_requested(state: CoordinatorState, event: events.StopRequested) -> None
     elif state.phase in (Phase.FORMING, Phase.RUNNING):
         _begin_stopping(state, event)
     else:
-        graceful_exit.warn_about_unsaved_steps(state)
         failures.finish_run(state, Outcome.STOPPED, f"run {state.spec.run_id} was stopped: {event.reason}")
 
 
