@@ -264,7 +264,7 @@ def test_a_save_that_fails_during_a_stop(asks: bool):
     story.fail(1, CLOSED)
     story.fail(0, RAISED)
     assert story.finish.outcome is Outcome.STOPPED
-    assert (RAISED.message in story.logged()) == asks
+    assert RAISED.message in story.logged()
     assert CLOSED.message not in story.logged()
 
 

@@ -256,7 +256,8 @@ def handle_rank_exit(state: CoordinatorState, worker: Worker, ending: Ending, *,
         state.kill([worker])
     elif state.generation.exiting or state.phase is Phase.STOPPING:
         is_own_error = ending.kind is EndKind.RAISED and not ending.collateral
-        if is_own_error and ending.error_type != "KeyboardInterrupt":  # A stop may forward SIGINT to the ranks.
+        is_interrupt = ending.error_type == "KeyboardInterrupt"  # A stop may forward SIGINT to the ranks.
+        if is_own_error and not is_interrupt and state.generation.first_warning("failed save"):
             failure = make_failure(state, worker, ending)
             state.log(f"{failure.describe()}; so the ranks may have saved no checkpoint", Level.WARNING)
         state.kill([worker])

@@ -10,8 +10,8 @@
 
 A notice can also ask the ranks to save a checkpoint and keep training.
 
-State itself reports a checkpoint that fails with an error. This module reports the saves that the ranks couldn't finish,
-and the outcome of a stop.
+State itself reports a checkpoint that fails with an error. This module reports the saves that the ranks couldn't
+finish, and the outcome of a stop.
 """
 
 from __future__ import annotations
