@@ -256,7 +256,7 @@ def test_a_stop_in_a_ray_job_announces_rays_limit_and_never_kills_sooner(
 
 @pytest.mark.parametrize("asks", [True, False])
 def test_a_save_that_fails_during_a_stop(asks: bool):
-    """A program that gets SIGTERM may end as it likes."""
+    """The error is reported, even if the program saves in a handler for SIGTERM. The run still counts as stopped."""
     story = Story(2)
     story.asks = asks
     story.run("a", "a")
