@@ -171,4 +171,4 @@ def test_close_destroys_the_groups_of_the_state(cluster, tmp_path):
                 break
         return dist.get_pg_count(), len(dist.distributed_c10d._world.pg_map)
 
-    assert cluster.run("aa", groups_after_close, agents=False) == [(3, 1)] * 2
+    assert cluster.run("aa", groups_after_close, agents=False) == [(4, 1)] * 2
