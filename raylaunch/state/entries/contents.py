@@ -472,9 +472,9 @@ class StateContents:
         keys = self._peers.gather_texts(min(keys, default=None))
         if keys:
             raise StateUsageError(
-                f"{keys[0]} is a trained parameter or an optimizer in per_rank, but the size of this run can change,"
-                " and per_rank can't be restored at another size. Give the run a fixed size, or shard the parameters"
-                " as DTensors, for example with fully_shard, and move them and their optimizer out of per_rank"
+                f"{keys[0]} in per_rank is a trained parameter or an optimizer, and a resize would reset it. Give the"
+                " run a fixed size, or shard the parameters as DTensors, for example with fully_shard, and move them"
+                " and their optimizer out of per_rank"
             )
 
     def prepare(self, structure: Structure, *, may_reset_per_rank: bool) -> Restoration:
