@@ -341,8 +341,8 @@ def not_finite_error(key: str, *, step: int, finite_step: int) -> NotFiniteError
     """
     first_suspect_step = max(0, min(finite_step, step - 1))
     return NotFiniteError(
-        f"{key} has NaN or infinity after {step} steps, from step {first_suspect_step} at the earliest. This state"
-        " isn't saved. Check the data of these steps, the learning rate and the precision. If an infinity is"
+        f"{key} has NaN or infinity after {step} steps, from step {first_suspect_step} at the earliest\n"
+        "This state isn't saved. Check the data of these steps, the learning rate and the precision. If an infinity is"
         " deliberate, set it before the loop, or keep it in a buffer"
     )
 
