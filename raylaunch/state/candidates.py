@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import enum
 from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Hashable, Sequence
 from typing import NamedTuple, TypeVar
 
 T = TypeVar("T")
 
-#: The special value of `PartLabel.node_rank` that marks a rank part, as opposed to a replica part.
+#: The special values of `PartLabel.node_rank` that mark a rank part and a shard part, as opposed to a replica part.
 RANK_PART = -1
+SHARD_PART = -2
 
 
 class SnapshotId(NamedTuple):
@@ -30,6 +31,8 @@ class SnapshotId(NamedTuple):
     world_size: int
     #: Orders snapshots of the same step. They can differ, because the program may change its entries outside a loop.
     serial: int = 0
+    #: The number of different shard parts, which exist only if several nodes have the same shards, as under HSDP.
+    shard_part_count: int = 0
 
 
 class CheckpointId(NamedTuple):
@@ -43,13 +46,15 @@ class PartLabel(NamedTuple):
     """Identifies one part of a snapshot.
 
     Each rank writes two parts. Its *rank part* contains its structure and its rank-local tensors. Its *replica part*
-    contains a share of the replicated tensors, such that the replica parts of one node form a full replica.
+    contains a share of the replicated tensors, such that the replica parts of one node form a full replica. Under
+    HSDP, the rank's shards are in a third part, the *shard part*. Shard parts with equal contents have equal labels.
     """
 
     snapshot: SnapshotId
-    #: For a replica part, the rank of the node that wrote it. For a rank part, `RANK_PART`.
+    #: For a replica part, the rank of the node that wrote it. Otherwise, `RANK_PART` or `SHARD_PART`.
     node_rank: int
     #: For a replica part, the writer's position among the ranks of its node. For a rank part, the writer's rank.
+    #: For a shard part, see `shard_part_indices`.
     index: int  # type: ignore[assignment]  # This field hides `tuple.index`.
     #: The total number of parts in the snapshot that have the same `node_rank`.
     part_count: int
@@ -73,8 +78,14 @@ def is_complete(labels: Collection[PartLabel]) -> bool:
     """Return whether the given parts of one snapshot are sufficient to load the snapshot."""
     complete_node_ranks = _node_ranks_with_all_parts(labels)
     has_all_rank_parts = RANK_PART in complete_node_ranks
-    has_full_replica = any(node_rank != RANK_PART for node_rank in complete_node_ranks)
-    return has_all_rank_parts and has_full_replica
+    needs_shard_parts = any(label.snapshot.shard_part_count for label in labels)
+    has_all_shard_parts = SHARD_PART in complete_node_ranks or not needs_shard_parts
+    return has_all_rank_parts and has_all_shard_parts and bool(complete_replicas(labels))
+
+
+def complete_replicas(labels: Collection[PartLabel]) -> set[int]:
+    """Return the ranks of the nodes whose replica parts are all among the given parts of one snapshot."""
+    return _node_ranks_with_all_parts(labels) - {RANK_PART, SHARD_PART}
 
 
 def _node_ranks_with_all_parts(labels: Collection[PartLabel]) -> set[int]:
@@ -180,3 +191,26 @@ def mirror_targets(node_ranks: Sequence[int]) -> list[int]:
         for position, rank in enumerate(senders):
             targets[rank] = receivers[position % len(receivers)]
     return [targets[rank] for rank in range(len(node_ranks))]
+
+
+def shard_part_indices(shards: Sequence[Hashable], node_ranks: Sequence[int], *, can_resize: bool) -> list[int]:
+    """Return the index of each rank's shard part, or an empty list if the shards must be mirrored instead.
+
+    Args:
+        shards: A value for each rank, which is equal for ranks that have the same shards. Such ranks get equal indices.
+        node_ranks: The node rank of each rank.
+        can_resize: Whether the run may shrink. If a run has to give up healthy nodes, its coordinator keeps the nodes
+            with their mirrors. The equal shards must then be on the node that would have received the mirror.
+    """
+    nodes_by_shard: dict[Hashable, set[int]] = defaultdict(set)
+    for shard, node_rank in zip(shards, node_ranks, strict=True):
+        nodes_by_shard[shard].add(node_rank)
+    if any(len(nodes) == 1 for nodes in nodes_by_shard.values()):
+        return []
+    if can_resize:
+        for shard, target in zip(shards, mirror_targets(node_ranks), strict=True):
+            if node_ranks[target] not in nodes_by_shard[shard]:
+                return []
+
+    indices = {shard: index for index, shard in enumerate(nodes_by_shard)}
+    return [indices[shard] for shard in shards]

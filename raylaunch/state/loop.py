@@ -426,11 +426,11 @@ class TrainingLoop:
             self._contents.seed_loaders(self.position.step)
             if self._saves_loaded_state:
                 self._saves_loaded_state = False
-                self._save_between_steps()
+                self._save_between_steps(with_snapshot=False)
             if self._deferred_save_timeout is not None:
                 self._require_same_step("call state.save()", self._deferred_save_timeout)
                 self._deferred_save_timeout = None
-                self._save_between_steps()
+                self._save_between_steps(with_snapshot=not self._saver.has_storage)
             self._saver.save_if_due(self.position.step, self.position)
         except BaseException:
             self._phase = LoopPhase.FAILED
@@ -445,10 +445,10 @@ class TrainingLoop:
             self._has_planned_exit = True
             raise PlannedExit
 
-    def _save_between_steps(self) -> None:
+    def _save_between_steps(self, *, with_snapshot: bool = True) -> None:
         """Save the state immediately. A storage outage causes only a warning, so that it doesn't fail the rank."""
         with self._meter.blocking():
-            self._saver.save_now(self.position.step, self.position, must_succeed=False)
+            self._saver.save_now(self.position.step, self.position, must_succeed=False, with_snapshot=with_snapshot)
 
     def _finish_step(self) -> None:
         """Advance the position past the current step."""

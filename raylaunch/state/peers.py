@@ -1,27 +1,36 @@
 """Communication between the ranks for `State`.
 
 State runs collectives in background threads while the program trains. It uses separate gloo process groups, so that its
-collectives can't interleave with the training's. A State has one `PeerGroup` for its loop and its snapshots, a
-second for its checkpoints, and a third for its schedule. Only one thread at a time may run collectives on a
-`PeerGroup`.
+collectives can't interleave with the training's. Only one thread at a time may run collectives on a `PeerGroup`. So a
+State has three groups: for the training thread, for the snapshots' thread, and for the checkpoints' thread.
 """
 
 from __future__ import annotations
 
 import datetime as dt
+import os
+import pickle
+import resource
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import torch
 import torch.distributed as dist
 
 from raylaunch.core.rank.step_loop import AGREEMENT_GROUP, AGREEMENT_TIMEOUT
+from raylaunch.errors import StateError
 
 T = TypeVar("T")
 
 #: The message tag of `exchange_step`. It is far above the tags of snapshot transfers, which count up from 0.
 _EXCHANGE_TAG = 1 << 30
+#: The message tag of `exchange`.
+_OBJECT_TAG = _EXCHANGE_TAG + 1
+#: The number of gloo groups that a State uses: its own three, and the group of `Context.between_steps`.
+GROUP_COUNT = 4
+#: The number of file descriptors that must remain for the snapshots and for the program (chosen).
+SPARE_DESCRIPTORS = 128
 
 
 class _StepExchange(NamedTuple):
@@ -54,6 +63,25 @@ class PeerGroup:
         if self.size > 1:
             dist.all_gather_object(values, value, group=self.group)
         return values
+
+    def exchange(self, values: Mapping[int, T]) -> dict[int, T]:
+        """Send picklable values to some other ranks, and return the received values by sender. This is a collective."""
+        messages = {rank: bytearray(pickle.dumps(value)) for rank, value in values.items()}
+        sizes_by_sender = self.gather({rank: len(message) for rank, message in messages.items()})
+        transfers = [
+            self.send(torch.frombuffer(message, dtype=torch.uint8), rank, _OBJECT_TAG)
+            for rank, message in messages.items()
+        ]
+
+        received = {}
+        for sender, sizes in enumerate(sizes_by_sender):
+            if self.rank in sizes:
+                message = bytearray(sizes[self.rank])
+                self.receive(torch.frombuffer(message, dtype=torch.uint8), sender, _OBJECT_TAG)
+                received[sender] = pickle.loads(message)  # noqa: S301 - a rank of this run sent the data
+        for transfer in transfers:
+            transfer.wait()
+        return received
 
     def gather_texts(self, text: str | None) -> list[str]:
         """All-gather an optional text, such as an error message, and return the non-empty texts in rank order."""
@@ -151,3 +179,22 @@ class PeerGroup:
         """Receive data from a rank into a tensor, and return the tensor."""
         dist.recv(tensor, rank, group=self.group, tag=tag)
         return tensor
+
+
+def require_descriptors(world_size: int) -> None:
+    """Make room for the sockets of a State's groups under the limit on open files. gloo connects each pair of ranks.
+
+    Raises:
+        StateError: The hard limit, which only an administrator can raise, is too low.
+    """
+    sockets = GROUP_COUNT * (world_size - 1)
+    needed = len(os.listdir("/proc/self/fd")) + sockets + SPARE_DESCRIPTORS
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if needed > hard_limit:
+        raise StateError(
+            f"with {world_size} ranks, State opens {sockets} sockets, so each rank needs about {needed} open files. The"
+            f" hard limit on {os.uname().nodename} is {hard_limit}. Raise the limit on all nodes before Ray starts,"
+            " for example with `ulimit -n 65536` as root, with LimitNOFILE in systemd, or with Docker's --ulimit"
+        )
+    # Extend the soft limit, so that the program keeps the room that it would have without State.
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard_limit, max(needed, soft_limit + sockets)), hard_limit))

@@ -14,6 +14,9 @@ is due (see `schedule.py`). A snapshot has these phases:
    then returns to the previous snapshot.
 4. Between two later steps, the training thread collects the result of the vote.
 
+Training doesn't wait for a mirror. While any rank is still in phase 2 or 3, all ranks skip their snapshots, unless
+`overhead` is 1.
+
 A second background thread writes the checkpoints, one at a time. It has its own copy of the tensors and its own process
 group, so snapshots continue while a slow checkpoint is being written. If there isn't enough memory for that copy,
 training waits for the checkpoint.
@@ -23,6 +26,7 @@ from __future__ import annotations
 
 import functools
 import time
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -41,12 +45,12 @@ from raylaunch.state.entries.contents import (
 )
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
-from raylaunch.state.schedule import Schedule
+from raylaunch.state.schedule import Poll, Schedule
 from raylaunch.state.snapshots.gpus import wait_for_gpus
 from raylaunch.state.snapshots.memory import NoMemoryError, SnapshotStore, require_memory
 from raylaunch.state.sources import find_sources, read_on_all_ranks
 from raylaunch.state.tensors import Chunk, NotFiniteError, digest, not_finite_error
-from raylaunch.state.timing import NOT_SAVED, CostMeter, RecentDurations, snapshot_interval
+from raylaunch.state.timing import MEDIAN_WINDOW, NOT_SAVED, CostMeter, snapshot_interval
 from raylaunch.state.tree import Structure
 
 if TYPE_CHECKING:
@@ -109,6 +113,7 @@ class Saver:
         contents: StateContents,
         *,
         snapshot_store: SnapshotStore | None,
+        snapshot_peers: PeerGroup,
         checkpoint_store: CheckpointStore | None,
         peers: PeerGroup,
         meter: CostMeter,
@@ -119,6 +124,7 @@ class Saver:
     ) -> None:
         self._contents = contents
         self._snapshot_store = snapshot_store
+        self._snapshot_peers = snapshot_peers
         self._checkpoint_store = checkpoint_store
         self._peers = peers
         self._meter = meter
@@ -126,7 +132,7 @@ class Saver:
         self._local_world_size = local_world_size
         self._save_every = save_every
         self._overhead = overhead
-        self._durations = RecentDurations()
+        self._copy_durations: deque[float] = deque(maxlen=MEDIAN_WINDOW)
         self._threads = ThreadPoolExecutor(
             max_workers=2, thread_name_prefix="raylaunch-state", initializer=_gpu_selector()
         )
@@ -135,7 +141,9 @@ class Saver:
         #: The former `_snapshot_store`, if snapshots have been disabled for lack of memory. This store keeps the last
         #: committed snapshot until a newer checkpoint has been written.
         self._disabled_snapshot_store: SnapshotStore | None = None
-        self._schedule = Schedule()
+        self._schedule = Schedule(peers)
+        #: The step at which the last snapshot was begun.
+        self._snapshot_step = NOT_SAVED
         self._vote_count = 0
         #: The signature of the replicated tensors when they were last compared in full between the ranks.
         self._checked_signature: float | None = None
@@ -248,7 +256,8 @@ class Saver:
             assert self._checkpoint_store is not None
             return self._checkpoint_store.open_checkpoint(candidate)
         assert self._snapshot_store is not None
-        return self._snapshot_store.open_snapshot(candidate, self._contents.describer)
+        reader = self._snapshot_store.open_snapshot(candidate)
+        return reader.structure(), functools.partial(reader.fill, describer=self._contents.describer)
 
     def _describe(self, candidate: SnapshotId | CheckpointId) -> str:
         if isinstance(candidate, CheckpointId) and self._checkpoint_store is not None:
@@ -260,7 +269,7 @@ class Saver:
     def save_if_due(self, step: int, position: Any) -> None:
         """Take a snapshot and begin a checkpoint, if they are due at this step."""
         poll = self._schedule.finish_poll()
-        snapshot_is_due = not poll.snapshot_is_too_early
+        snapshot_is_due = not poll.snapshot_is_too_early and not self._would_wait_for_mirror(step, poll)
         checkpoint_is_due = self.has_storage and poll.checkpoint_is_due and not poll.is_writing
         if not poll.is_writing:
             self._wait_for_checkpoint(must_succeed=False)
@@ -271,40 +280,66 @@ class Saver:
             # Pending GPU work belongs to the training steps, so wait for it before measuring the cost of saving.
             wait_for_gpus(self._contents.gpus)
             with self._meter.blocking():
-                self._wait_for_vote()
                 if checkpoint_is_due:
                     self._begin_checkpoint(step, position, copy_tensors=True)
                 if snapshot_is_due:
                     self._begin_regular_snapshot(step, position)
 
-        is_writing = self._pending_checkpoint is not None and not self._pending_checkpoint.done()
-        self._schedule.start_poll(is_writing=is_writing)
+        self._schedule.start_poll(
+            is_writing=_is_running(self._pending_checkpoint), is_mirroring=_is_running(self._pending_vote)
+        )
+
+    def _would_wait_for_mirror(self, step: int, poll: Poll) -> bool:
+        """Return whether to skip a snapshot because the previous snapshot is unfinished. All ranks get one answer."""
+        if self._overhead == 1 or self._snapshot_step == NOT_SAVED or not poll.is_mirroring:
+            return False
+        if step > self._snapshot_step + 1:
+            return True
+        # The poll was started together with the previous snapshot, which has usually finished during the step.
+        return self._peers.is_true_on_any_rank(_is_running(self._pending_vote))
 
     def _begin_regular_snapshot(self, step: int, position: Any) -> None:
         """Begin a snapshot, and schedule the next snapshot. Without snapshots, only check the entries once."""
-        overhead = self._overhead if self._takes_snapshots else 0.0
-        self._begin_snapshot(step, position, copy_state=self._takes_snapshots)
-        if self._contents.has_stepped:
-            self._schedule.snapshot_at = time.monotonic() + snapshot_interval(self._durations.medians(), overhead)
+        self._wait_for_vote()
+        takes_snapshots = self._snapshot_store is not None and self._overhead > 0
+        self._begin_snapshot(step, position, copy_state=takes_snapshots)
+        if takes_snapshots or self._contents.has_stepped:
+            overhead = self._overhead if takes_snapshots else 0.0
+            self._schedule.snapshot_at = time.monotonic() + snapshot_interval(self._copy_durations, overhead)
 
-    def save_now(self, step: int, position: Any, *, must_succeed: bool) -> None:
-        """Take a snapshot, then write a checkpoint, and wait for both.
+    def save_now(self, step: int, position: Any, *, must_succeed: bool, with_snapshot: bool = True) -> None:
+        """Write a checkpoint and take a snapshot at the same time, and wait for both.
+
+        A stop or a drain may kill the ranks at any moment. So the checkpoint never waits for a mirror. The snapshot
+        goes first only if it can begin at once, whereas the checkpoint has to wait for an earlier checkpoint.
 
         Raises:
             CheckpointError: The checkpoint can't be written. If `must_succeed` is False, a warning is shown instead.
             NotFiniteError: A trained parameter or optimizer state contains NaN or infinity.
         """
         self._schedule.finish_poll()  # This save makes the result obsolete.
-        self._wait_for_vote()
         self._require_finite(step, position)
-        if self._snapshot_store is not None:
-            self._begin_snapshot(step, position, copy_state=True)
+        pending_jobs = (self._pending_checkpoint, self._pending_vote)
+        is_writing, is_mirroring = self._peers.maximum([_is_running(job) for job in pending_jobs])
+        snapshot_goes_first = is_writing and not is_mirroring
+        if not snapshot_goes_first:
+            self._begin_blocking_checkpoint(step, position)
+        if with_snapshot:
             self._wait_for_vote()
+            if self._snapshot_store is not None:
+                self._begin_snapshot(step, position, copy_state=True)
+        if snapshot_goes_first:
+            self._begin_blocking_checkpoint(step, position)
 
+        if with_snapshot:
+            self._wait_for_vote()
+        self._wait_for_checkpoint(must_succeed=must_succeed)
+
+    def _begin_blocking_checkpoint(self, step: int, position: Any) -> None:
+        """Wait for the pending checkpoint. Then begin a checkpoint of the live tensors, unless that exists already."""
         self._wait_for_checkpoint(must_succeed=False)
-        if self._checkpoint_store is not None and self._checkpoint_position != position:
+        if self.has_storage and self._checkpoint_position != position:
             self._begin_checkpoint(step, position, copy_tensors=False)
-            self._wait_for_checkpoint(must_succeed=must_succeed)
 
     def _require_finite(self, step: int, position: Any) -> None:
         """Check all live tensors, because snapshots and checkpoints may be disabled, and contain only one replica."""
@@ -327,7 +362,7 @@ class Saver:
     def release_groups(self) -> None:
         """Destroy the process groups. No work may be pending."""
         self._peers.close()
-        self._schedule.peers.close()
+        self._snapshot_peers.close()
         if self._checkpoint_store is not None:
             self._checkpoint_store.peers.close()
 
@@ -335,10 +370,6 @@ class Saver:
     def has_storage(self) -> bool:
         """Whether checkpoints are written."""
         return self._checkpoint_store is not None
-
-    @property
-    def _takes_snapshots(self) -> bool:
-        return self._snapshot_store is not None and self._overhead > 0
 
     # -- snapshots ---------------------------------------------------------------------------------------------------
 
@@ -376,12 +407,13 @@ class Saver:
                 reuses_memory = self._snapshot_store.copy(capture)
                 # Allocations and full checks are rare, so they must not count towards the typical duration of a copy.
                 if reuses_memory and not needs_full_check:
-                    self._durations.copies.append(time.monotonic() - started_at)
+                    self._copy_durations.append(time.monotonic() - started_at)
             except NoMemoryError as error:
                 memory_problem = str(error)
 
         vote = vote._replace(out_of_memory=bool(memory_problem))
         self._vote_count += 1
+        self._snapshot_step = step
         self._pending_vote = self._threads.submit(
             self._complete_snapshot,
             step,
@@ -412,7 +444,6 @@ class Saver:
             spot_check_key: The key of the tensor whose digest is in the vote, or None.
             replicated: The live replicated tensors, which are read only if the spot check fails.
         """
-        started_at = time.monotonic()
         non_finite_key = None
         if snapshot_store is not None and not memory_problem:
             non_finite_key = snapshot_store.non_finite_key()
@@ -420,16 +451,16 @@ class Saver:
             non_finite=bool(non_finite_key),
             pin_error=0 if snapshot_store is None else snapshot_store.pin_error(),
         )
-        result = vote.combine(self._peers)
+        result = vote.combine(self._snapshot_peers)
 
         if result.signatures_differ:
             raise StateError(DIFFERENT_TENSORS_MESSAGE)
         if result.any_non_finite:
-            key = self._peers.gather_texts(non_finite_key)[0]
+            key = self._snapshot_peers.gather_texts(non_finite_key)[0]
             raise not_finite_error(key, step=step, finite_step=self._contents.finite_step)
         if result.spot_checks_differ:
             # Each rank copies only a share of its replica, so the mismatch may be a NaN that no copy contains.
-            self._contents.require_finite(replicated, step=step, peers=self._peers)
+            self._contents.require_finite(replicated, step=step, peers=self._snapshot_peers)
             raise replica_mismatch_error(spot_check_key or "a tensor", "the ranks")
         if result.pin_error:
             text = f"memory can't be pinned (CUDA error {result.pin_error}), so snapshots are slower"
@@ -437,13 +468,12 @@ class Saver:
 
         # Several ranks may report a problem. `max` picks the same report on all ranks.
         if result.any_out_of_memory:
-            reason = max(self._peers.gather_texts(memory_problem))
+            reason = max(self._snapshot_peers.gather_texts(memory_problem))
             self._stop_taking_snapshots(reason)
         elif snapshot_store is not None:
-            self._contents.finite_step = step
+            self._contents.finite_step = max(self._contents.finite_step, step)
             self._agreed_signature = vote.signature
             self._commit_snapshot(snapshot_store, step)
-            self._durations.backgrounds.append(time.monotonic() - started_at)
 
     def _commit_snapshot(self, snapshot_store: SnapshotStore, step: int) -> None:
         snapshot_store.seal(step)
@@ -454,7 +484,7 @@ class Saver:
             return
 
         # The previous snapshot may be given up only when all ranks have sealed their parts and received their mirrors.
-        self._peers.barrier()
+        self._snapshot_peers.barrier()
         snapshot_store.commit()
         self._meter.record_snapshot(step)
 
@@ -549,6 +579,10 @@ class Saver:
             if must_succeed or isinstance(error, NotFiniteError):
                 raise
             self._messages.warn(f"a checkpoint has failed: {error}. {self._meter.describe_saved_steps()}")
+
+
+def _is_running(job: Future[None] | None) -> bool:
+    return job is not None and not job.done()
 
 
 def _gpu_selector() -> Callable[[], None] | None:

@@ -26,25 +26,27 @@ class Poll(NamedTuple):
     snapshot_is_too_early: bool = False
     checkpoint_is_due: bool = False
     is_writing: bool = False
+    #: Whether a snapshot was still being checked or mirrored when the step began.
+    is_mirroring: bool = False
 
 
 class Schedule:
-    """Holds the polls of one State. All ranks must call the constructor and the methods together.
+    """Holds the polls of one State. All ranks must call the methods together.
 
     Attributes:
         snapshot_at: The earliest time for the next snapshot, on this rank's monotonic clock.
         checkpoint_at: The time of the next checkpoint, on the same clock.
     """
 
-    def __init__(self) -> None:
-        self.peers = PeerGroup()
+    def __init__(self, peers: PeerGroup) -> None:
+        self._peers = peers
         self.snapshot_at = 0.0
         self.checkpoint_at = 0.0
         self._wait_for_poll: Callable[[], list[float]] | None = None
         self._step_started_at = 0.0
         self._recent_steps: deque[float] = deque(maxlen=RECENT_STEPS)
 
-    def start_poll(self, *, is_writing: bool) -> None:
+    def start_poll(self, *, is_writing: bool, is_mirroring: bool) -> None:
         """Ask the ranks what will be due after the next step. `is_writing` is true until a checkpoint is written."""
         self._step_started_at = time.monotonic()
         step_ends_at = self._step_started_at + min(self._recent_steps, default=0.0)
@@ -52,14 +54,15 @@ class Schedule:
             snapshot_is_too_early=step_ends_at < self.snapshot_at,
             checkpoint_is_due=step_ends_at >= self.checkpoint_at,
             is_writing=is_writing,
+            is_mirroring=is_mirroring,
         )
-        self._wait_for_poll = self.peers.start_maximum(answers)
+        self._wait_for_poll = self._peers.start_maximum(answers)
 
     def finish_poll(self) -> Poll:
-        """Wait for the result of the last poll. If no poll is pending, only a snapshot is due."""
+        """Wait for the result of the last poll. If no poll is pending, only a snapshot can be due."""
         wait_for_poll = self._wait_for_poll
         if wait_for_poll is None:
-            return Poll()
+            return Poll(is_mirroring=True)
         self._wait_for_poll = None
         self._recent_steps.append(time.monotonic() - self._step_started_at)
         return Poll(*map(bool, wait_for_poll()))

@@ -23,7 +23,7 @@ from raylaunch.state.entries.contents import StateContents
 from raylaunch.state.loader import Loader
 from raylaunch.state.loop import PEER_TIMEOUT, Position, TrainingLoop
 from raylaunch.state.messages import Messages
-from raylaunch.state.peers import PeerGroup
+from raylaunch.state.peers import PeerGroup, require_descriptors
 from raylaunch.state.saver import Saver
 from raylaunch.state.snapshots.memory import SnapshotStore
 from raylaunch.state.sources import SavedState, peek
@@ -132,15 +132,20 @@ class State:
         self._contents = StateContents(
             entries, per_rank=per_rank, skip_frozen=skip_frozen, peers=peers, messages=messages
         )
-        self._contents.capture(step=0, position=None)  # Fail early if a state dict can't be pickled.
+        capture = self._contents.capture(step=0, position=None)  # Fail early if a state dict can't be pickled.
         if len(context.world_sizes) > 1:
             self._contents.reject_training_in_per_rank()
 
+        snapshot_peers = PeerGroup()
+        snapshot_store = None
+        if agent_directory:
+            snapshot_store = _open_snapshot_store(agent_directory, path, ordinal, context, snapshot_peers)
+            snapshot_store.find_replicated_shards(capture.rank_local)
+
         saver = Saver(
             self._contents,
-            snapshot_store=_open_snapshot_store(agent_directory, path, ordinal, context, peers)
-            if agent_directory
-            else None,
+            snapshot_store=snapshot_store,
+            snapshot_peers=snapshot_peers,
             checkpoint_store=None if path is None else _open_checkpoint_store(path, context, messages, keep=keep),
             peers=peers,
             meter=meter,
@@ -493,6 +498,8 @@ class State:
 
 
 def _create_peer_group(context: Context) -> PeerGroup:
+    if dist.is_available() and dist.is_initialized():
+        require_descriptors(dist.get_world_size())
     peers = PeerGroup()
     if peers.size == 1 and context.world_size > 1:
         raise StateUsageError("State needs the process group: call init_process_group before you create it")

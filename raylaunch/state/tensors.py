@@ -9,6 +9,7 @@ tensor is therefore described by a `Leaf`, which contains enough information to 
 from __future__ import annotations
 
 import ctypes
+import hashlib
 import math
 import sys
 import zlib
@@ -252,7 +253,21 @@ def is_sharded(tensor: Any) -> bool:
 
 def local_shard(tensor: torch.Tensor) -> torch.Tensor:
     """Return this rank's shard of a DTensor, or a plain tensor itself. The result is detached from autograd."""
-    return tensor.detach().to_local() if is_sharded(tensor) else tensor.detach()
+    if not is_sharded(tensor):
+        return tensor.detach()
+    with torch.no_grad():  # In torch 2.13, `to_local` then skips autograd. Detaching the DTensor would be far slower.
+        return tensor.to_local().detach()
+
+
+def shard_coordinates(sharding: Sharding, rank: int) -> tuple[int, ...]:
+    """Return a rank's coordinates in the sharded dimensions of a mesh. Ranks with equal coordinates are replicas."""
+    position = sharding.mesh.ranks.index(rank)
+    coordinates: list[int] = []
+    for size, placement in zip(reversed(sharding.mesh.shape), reversed(sharding.placements), strict=True):
+        position, coordinate = divmod(position, size)
+        if placement is not None:
+            coordinates.insert(0, coordinate)
+    return tuple(coordinates)
 
 
 def memory_key(tensor: torch.Tensor) -> Hashable | None:
@@ -315,6 +330,11 @@ def digest(tensor: torch.Tensor) -> int:
     torch.sum(matrix, dim=1, out=sums[:rows])
     torch.sum(matrix, dim=0, out=sums[rows:])
     return _crc32(sums, checksum)
+
+
+def text_digest(value: object) -> str:
+    """Return a short hash of a value's `repr`, with which ranks can compare long lists without exchanging the lists."""
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
 
 
 def element_sum(tensor: torch.Tensor) -> int:

@@ -10,44 +10,16 @@ import contextlib
 import math
 import statistics
 import time
-from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 from raylaunch.context import step_loop
 from raylaunch.core.protocol.control_page import ControlPage
 
 #: The number of recent measurements from which a median is computed.
 MEDIAN_WINDOW = 5
-#: The duration of an operation that hasn't been measured yet.
-UNMEASURED = 0.0
 #: The value that `CostMeter` publishes instead of a step if there is no snapshot or checkpoint.
 NOT_SAVED = -1
-
-
-class Durations(NamedTuple):
-    """The typical durations that determine the interval between snapshots."""
-
-    #: Copying a snapshot, which blocks training.
-    copy: float = UNMEASURED
-    #: Voting on, mirroring and committing a snapshot, which overlap with training.
-    background: float = UNMEASURED
-
-
-class RecentDurations:
-    """One rank's most recent measurements of each field of `Durations`."""
-
-    def __init__(self) -> None:
-        self.copies: deque[float] = deque(maxlen=MEDIAN_WINDOW)
-        self.backgrounds: deque[float] = deque(maxlen=MEDIAN_WINDOW)
-
-    def medians(self) -> Durations:
-        """Return the median of each kind of measurement."""
-        return Durations(
-            copy=statistics.median_low(self.copies or [UNMEASURED]),
-            background=statistics.median_low(self.backgrounds or [UNMEASURED]),
-        )
 
 
 class CostMeter:
@@ -118,11 +90,11 @@ class CostMeter:
         self._blocked_seconds = 0.0
 
 
-def snapshot_interval(durations: Durations, overhead: float) -> float:
+def snapshot_interval(copy_durations: Sequence[float], overhead: float) -> float:
     """Return the shortest training time between snapshots that keeps their cost within `overhead`.
 
     Args:
-        durations: The measured durations.
+        copy_durations: How long the recent copies have blocked training.
         overhead: The maximum ratio of blocked time to training time. The value 1 requests a snapshot at every step,
             so that the number of lost steps doesn't depend on the machine's speed. The value 0 disables snapshots.
     """
@@ -130,9 +102,4 @@ def snapshot_interval(durations: Durations, overhead: float) -> float:
         return 0.0
     if overhead == 0:
         return math.inf
-
-    # After t seconds of training, a snapshot waits for the previous snapshot's background work and then copies. It
-    # blocks for max(0, background - t) + copy seconds, which must not exceed overhead * t. That gives two bounds on t.
-    copy_bound = durations.copy / overhead
-    background_bound = (durations.copy + durations.background) / (1 + overhead)
-    return max(copy_bound, background_bound)
+    return statistics.median_low(copy_durations or [0.0]) / overhead

@@ -93,8 +93,9 @@ for step in state.steps(4):
     if RANK == "0":
         say(f"enqueued-{step}")
 page = state._loop._meter._page
-medians = state._loop._saver._durations.medians()
-say(f"times-{RANK}", {**medians._asdict(), "training": page.loop_seconds - page.blocked})
+import statistics
+copy = statistics.median_low(state._loop._saver._copy_durations)
+say(f"times-{RANK}", {"copy": copy, "training": page.loop_seconds - page.blocked})
 wait_for(f"times-{1 - int(RANK)}")
 sys.exit(1)
 """

@@ -24,13 +24,13 @@ from raylaunch import ConfigError, StateError
 from raylaunch.context import step_loop
 from raylaunch.core.protocol.control_page import read_steps
 from raylaunch.core.rank.progress import StepCounter
-from raylaunch.state import saver, schedule, timing
+from raylaunch.state import saver, schedule
 from raylaunch.state.checkpoints import storage
 from raylaunch.state.entries.contents import StateContents
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
-from raylaunch.state.snapshots import memory, parts
-from raylaunch.state.timing import Durations, snapshot_interval
+from raylaunch.state.snapshots import memory, parts, reader
+from raylaunch.state.timing import snapshot_interval
 
 
 def first_step(outcomes) -> int:
@@ -69,7 +69,7 @@ def test_a_killed_rank_changes_no_bit(cluster, tmp_path, kind):
         (memory.SnapshotStore, "mirror", 2),
         (memory.SnapshotStore, "commit", 2),
     ]
-    for phase in [*phases, (storage._ChunkPlanner, "resolve_data", 2), (memory.SnapshotStore, "_fill", 1)]:
+    for phase in [*phases, (storage._ChunkPlanner, "resolve_data", 2), (reader.SnapshotReader, "_copy", 1)]:
         assert cluster.run("ab", killed_in, *phase, kind, **options)[1] is None
     outcomes = cluster.run("ab", train, kind, **options | {"total": 30})
     assert first_step(outcomes) > 0
@@ -277,11 +277,10 @@ def test_checkpoints_are_plain_and_damaged_ones_are_skipped(cluster, tmp_path):
 @pytest.mark.parametrize(
     ("times", "overhead", "seconds"),
     [
-        (Durations(copy=0.5, background=2.0), 1.0, 0),
-        (Durations(copy=0.3, background=0.5), 0.03, 10),
-        (Durations(copy=0.03, background=10.27), 0.03, 10),
-        (Durations(), 0.03, 0),
-        (Durations(), 0.0, math.inf),
+        ([0.5], 1.0, 0),
+        ([0.3, 9.0, 0.2], 0.03, 10),
+        ([], 0.03, 0),
+        ([], 0.0, math.inf),
     ],
 )
 def test_snapshots_are_as_frequent_as_the_overhead_allows(times, overhead, seconds):
@@ -297,7 +296,7 @@ def saves_with_durations(path, durations):
         monotonic=lambda: 1e6 * rank + elapsed * (1 + rank / 100), time=lambda: 1e9 - rank * elapsed
     )
     saver.time = schedule.time = clock
-    timing.RecentDurations.medians = lambda _: Durations(copy=0.3)  # This allows a snapshot every 10 s.
+    saver.snapshot_interval = lambda *_: 10.0
     snapshots = []
     seal = memory.SnapshotStore.seal
     memory.SnapshotStore.seal = lambda self, step: (snapshots.append(step), seal(self, step))
@@ -305,6 +304,7 @@ def saves_with_durations(path, durations):
     with raylaunch.State({"count": torch.zeros(1)}, path=path, save_every=100, keep=100) as state:
         for step in state.steps(len(durations)):
             elapsed += durations[step]
+            state._loop._saver._wait_for_vote()
             if state._loop._saver._pending_checkpoint is not None:  # Writing takes no time on these clocks.
                 state._loop._saver._pending_checkpoint.result()
     return snapshots, steps_in(path)
@@ -440,7 +440,7 @@ def test_the_loaded_snapshot_is_unmapped_before_a_loader_forks(cluster):
         return found, list(state.steps(total))
 
     cluster.run("a", mapped, 2)
-    assert cluster.run("a", mapped, 3) == [(0, [2])]
+    assert cluster.run("a", mapped, 3) == [(2, [2])], "only the two parts of the reused buffer remain"
 
 
 def test_a_concurrent_run_at_the_same_path_is_reported_and_neither_loaded_nor_deleted(cluster, tmp_path):

@@ -190,20 +190,23 @@ def free_memory(cgroups: str = "/sys/fs/cgroup") -> tuple[int, int]:
             meminfo[name] = int(kibibytes) * 1024
     candidates = [(meminfo["MemAvailable:"], meminfo["MemTotal:"])]
 
-    for directory, limit_file, usage_file, cache_key in _memory_cgroups(cgroups):
+    for directory, limit_file, usage_file, prefix in _memory_cgroups(cgroups):
         with contextlib.suppress(OSError, ValueError, KeyError):  # The files may be missing, or the limit may be "max".
             limit = int(Path(directory, limit_file).read_text())
             usage = int(Path(directory, usage_file).read_text())
             stat_lines = Path(directory, "memory.stat").read_text().splitlines()
             statistics = dict(line.split() for line in stat_lines)
-            reclaimable_cache = int(statistics[cache_key])
+            # Linux reclaims active page cache too, such as a data set that is read in every epoch. Neither figure
+            # includes shared memory or memfds, which Linux can't reclaim.
+            reclaimable_cache = int(statistics[f"{prefix}inactive_file"]) + int(statistics[f"{prefix}active_file"])
             candidates.append((limit - usage + reclaimable_cache, limit))
     return min(candidates)
 
 
 def _memory_cgroups(cgroups: str) -> Iterator[tuple[Path, str, str, str]]:
-    """Yield each cgroup that may limit this process's memory, with the names of its limit, usage and page cache.
+    """Yield each cgroup that may limit this process's memory.
 
+    Each item has the directory, the files with the limit and the usage, and the prefix of the keys in memory.stat.
     A container sees its own cgroup as the root. Slurm sets a job's limit on an ancestor of the process's cgroup.
     """
     own_paths = {"/"}
@@ -214,8 +217,8 @@ def _memory_cgroups(cgroups: str) -> Iterator[tuple[Path, str, str, str]]:
                 own_paths.update(str(ancestor) for ancestor in (Path(path), *Path(path).parents))
 
     for path in own_paths:
-        yield Path(f"{cgroups}{path}"), "memory.max", "memory.current", "inactive_file"  # cgroups v2
-        yield Path(f"{cgroups}/memory{path}"), "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"
+        yield Path(f"{cgroups}{path}"), "memory.max", "memory.current", ""  # cgroups v2
+        yield Path(f"{cgroups}/memory{path}"), "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"
 
 
 def usable_cpus(cgroups: str = "/sys/fs/cgroup") -> int:

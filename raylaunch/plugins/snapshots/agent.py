@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import threading
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -58,4 +59,7 @@ class SnapshotHolder:
         for name in self._descriptors.keys() & names:
             with contextlib.suppress(OSError):
                 (self._link_directory / name).unlink()
-            os.close(self._descriptors.pop(name))
+            # The last `close` frees the memory, which takes time in proportion to its size. Meanwhile, the agent's
+            # event loop must keep answering, or the agent would be declared lost.
+            descriptor = self._descriptors.pop(name)
+            threading.Thread(target=os.close, args=(descriptor,), name="raylaunch-free", daemon=True).start()

@@ -10,7 +10,8 @@ find the parts through the agent's directory.
 of a node divide these tensors among themselves, so every node has a full replica without any network traffic. The *rank
 part* contains the data that only its writer has: its structure and its rank-local tensors. The nodes form a ring, and
 each rank sends a copy of its rank part, the *mirror*, to the next node. With two or more nodes, every byte therefore
-exists on at least two of them.
+exists on at least two of them. Under HSDP, a rank on another node has the same shards already. Each rank then keeps its
+shards in a third part, the *shard part*, which needs no mirror.
 
 *The failure interrupts a snapshot.* Each rank alternates between two sets of parts, called *buffers*. One buffer holds
 the last committed snapshot and is never modified. A new snapshot goes into the other buffer in four stages:
@@ -20,55 +21,57 @@ the last committed snapshot and is never modified. A new snapshot goes into the 
 3. `mirror` sends the rank part to the next node.
 4. `commit` swaps the roles of the buffers, after all ranks have finished the previous stages.
 
-A generation never writes to the memfds of another generation, so a replaced rank that is still running can't corrupt a
-newer snapshot.
+To load a snapshot, the new ranks exchange the labels of the parts on their nodes. `candidates.py` selects a complete
+snapshot, and `reader.py` copies its tensors.
 
-To load a snapshot, the new ranks exchange the labels of the parts on their nodes, and `candidates.py` selects a
-complete snapshot. Each rank then copies the saved chunks that overlap its own tensors, which also works if the sharding
-has changed. It reads the chunks on its own node directly, and receives the other chunks from ranks on other nodes.
+A copy into new memory takes about ten times as long as a copy into used memory. When a part of an earlier generation is
+no longer needed, the writer's successor therefore takes over the memfd. It does so only if no other process maps the
+part, so a replaced rank that is still running can't corrupt a newer snapshot.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import json
 import os
-from collections import defaultdict
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
 
 import torch
 
 from raylaunch.context import Context
 from raylaunch.core.protocol.agent_socket import DROP_SNAPSHOTS, KEEP_SNAPSHOT, SNAPSHOTS, ask_agent
 from raylaunch.core.system.linux import free_memory, open_memory_file
-from raylaunch.errors import StateError
 from raylaunch.state.candidates import (
+    SHARD_PART,
     PartLabel,
     SaveResult,
     SnapshotId,
-    is_complete,
     mirror_targets,
     parts_to_free,
+    shard_part_indices,
     snapshots_to_keep,
 )
-from raylaunch.state.checkpoints.checksums import UnreadableError
 from raylaunch.state.entries.contents import CapturedState
 from raylaunch.state.peers import PeerGroup
-from raylaunch.state.snapshots.parts import HEADER_BYTES, PartLayout, PartMetadata, SnapshotPart, StoredChunk
-from raylaunch.state.tensors import Chunk, TensorDescriber, first_non_finite, local_shard, raw_bytes
+from raylaunch.state.snapshots.parts import HEADER_BYTES, PartLayout, SnapshotPart
+from raylaunch.state.snapshots.reader import PartLocation, SnapshotReader
+from raylaunch.state.tensors import Chunk, Sharding, first_non_finite, shard_coordinates, text_digest
 
 #: The extra capacity of a new part, which lets the structure grow. Pages use no memory until they are written.
 SLACK_BYTES = 1 << 20
 #: The timeout for the agent's reply, in seconds.
 AGENT_TIMEOUT = 60.0
+#: How long `require_memory` waits before it looks at the free memory again, in seconds (chosen).
+RELEASE_SECONDS = 0.1
 
-# The roles of the two parts that a rank writes. The role is the last component of a part's name.
+# The roles of a rank's parts. The role is the last component of a part's name.
 _RANK_ROLE = "own"
 _REPLICA_ROLE = "shared"
+_SHARD_ROLE = "shards"
+_MIRROR_ROLE = "mirror"  # The sender's rank follows.
 # The tags of the messages that transfer a mirror.
 _BODY_TAG = 1
 _HEADER_TAG = 2
@@ -76,33 +79,6 @@ _HEADER_TAG = 2
 
 class NoMemoryError(Exception):
     """A node can't provide the memory for a copy of the state. The message gives the reason."""
-
-
-class ChunkSource(NamedTuple):
-    """A saved chunk, and a rank that can read it."""
-
-    rank: int
-    label: PartLabel
-    chunk: StoredChunk
-
-
-class _Overlap(NamedTuple):
-    """The elements that a saved chunk and a local tensor have in common, as an index into each of the two."""
-
-    in_saved: tuple[slice, ...]
-    in_local: tuple[slice, ...]
-
-
-class _PlannedCopy(NamedTuple):
-    """A region of a saved chunk, and the view of a local tensor into which the region will be copied."""
-
-    source: ChunkSource
-    region: tuple[slice, ...]
-    target: torch.Tensor
-
-
-#: The available chunks of a snapshot, by the tensor's key and then by the chunk's offsets in the tensor.
-_ChunkIndex = dict[str, dict[tuple[int, ...], ChunkSource]]
 
 
 class SnapshotStore:
@@ -113,7 +89,7 @@ class SnapshotStore:
         name: Distinguishes this State from the run's other States. It is the same in every generation.
         ordinal: The number of States that this process created before this State.
         context: The rank's context.
-        peers: The process group for exchanging parts.
+        peers: The process group for exchanging parts. During training, only the snapshots' thread uses it.
     """
 
     def __init__(self, directory: str, name: str, ordinal: int, context: Context, peers: PeerGroup) -> None:
@@ -122,14 +98,20 @@ class SnapshotStore:
         self._ordinal = ordinal
         self._generation = context.generation
         self._node_rank = context.node_rank
+        self._can_resize = len(context.world_sizes) > 1
         self._peers = peers
 
         node_ranks = peers.gather(self._node_rank)
+        self._node_ranks = node_ranks
         self._ranks_on_node = [rank for rank, node_rank in enumerate(node_ranks) if node_rank == self._node_rank]
         self._local_rank = self._ranks_on_node.index(peers.rank)
         targets = mirror_targets(node_ranks)
         self._mirror_target = targets[peers.rank] if targets else None
         self._mirror_senders = [rank for rank, target in enumerate(targets) if target == peers.rank]
+        #: The index of each rank's shard part. The list is empty if the snapshots have no shard parts.
+        self._shard_part_indices: list[int] = []
+        #: The shardings of the DTensors that belong into the shard part.
+        self._replicated_shardings: list[Sharding] = []
 
         #: This rank's parts, by buffer and role.
         self._parts: dict[tuple[int, str], SnapshotPart] = {}
@@ -152,6 +134,23 @@ class SnapshotStore:
         self._labels: list[PartLabel] = []
         #: The names of the earlier parts that are kept until a newer snapshot or checkpoint is committed.
         self._inherited_names: list[str] = []
+        #: Whether the earlier parts were written at this world size, so that their sizes suit this generation.
+        self._may_reuse_parts = False
+
+    def find_replicated_shards(self, chunks: list[Chunk]) -> None:
+        """Determine whether other nodes have the same shards, so that the shards need no mirror.
+
+        All ranks must call this method before they load or take a snapshot. The result also applies to later tensors
+        that are sharded like one of these chunks, such as the state of an optimizer.
+        """
+        shardings = {chunk.leaf.key: chunk.leaf.sharding for chunk in chunks if chunk.leaf.sharding is not None}
+        coordinates = [(key, shard_coordinates(sharding, self._peers.rank)) for key, sharding in shardings.items()]
+        shard_digests = self._peers.gather(text_digest(coordinates) if shardings else None)
+        if None in shard_digests:
+            return
+        self._shard_part_indices = shard_part_indices(shard_digests, self._node_ranks, can_resize=self._can_resize)
+        if self._shard_part_indices:
+            self._replicated_shardings = list(set(shardings.values()))
 
     # -- taking a snapshot -------------------------------------------------------------------------------------------
 
@@ -167,8 +166,12 @@ class SnapshotStore:
         existing_parts = list(self._parts.values())
         self._copies = []
         share = capture.share(self._local_rank, len(self._ranks_on_node))
-        self._copy_into_part(_RANK_ROLE, capture.rank_local, structure=capture.structure)
+        own_chunks = [chunk for chunk in capture.rank_local if chunk.leaf.sharding not in self._replicated_shardings]
+        self._copy_into_part(_RANK_ROLE, own_chunks, structure=capture.structure)
         self._copy_into_part(_REPLICA_ROLE, share, structure=b"")
+        if self._shard_part_indices:
+            shards = [chunk for chunk in capture.rank_local if chunk.leaf.sharding in self._replicated_shardings]
+            self._copy_into_part(_SHARD_ROLE, shards, structure=b"")
         return all(part in existing_parts for part in self._parts.values())
 
     def _copy_into_part(self, role: str, chunks: list[Chunk], *, structure: bytes) -> None:
@@ -186,9 +189,13 @@ class SnapshotStore:
         return max((part.copier.pin_error for part in self._parts.values()), default=0)
 
     def seal(self, step: int) -> None:
-        """Label this rank's two parts as finished. The snapshot is loadable once all ranks have sealed their parts."""
+        """Label this rank's parts as finished. The snapshot is loadable once all ranks have sealed their parts."""
         snapshot = SnapshotId(
-            generation=self._generation, step=step, world_size=self._peers.size, serial=next(self._serials)
+            generation=self._generation,
+            step=step,
+            world_size=self._peers.size,
+            serial=next(self._serials),
+            shard_part_count=len(set(self._shard_part_indices)),
         )
         rank_label = PartLabel.for_rank_part(snapshot, self._peers.rank)
         replica_label = PartLabel(
@@ -196,6 +203,12 @@ class SnapshotStore:
         )
         self._parts[self._write_buffer, _RANK_ROLE].seal(rank_label)
         self._parts[self._write_buffer, _REPLICA_ROLE].seal(replica_label)
+        if self._shard_part_indices:
+            self._parts[self._write_buffer, _SHARD_ROLE].seal(self._shard_label(snapshot))
+
+    def _shard_label(self, snapshot: SnapshotId) -> PartLabel:
+        index = self._shard_part_indices[self._peers.rank]
+        return PartLabel(snapshot=snapshot, node_rank=SHARD_PART, index=index, part_count=snapshot.shard_part_count)
 
     def mirror(self) -> None:
         """Send the sealed rank part to the next node, and receive the mirrors from the previous node.
@@ -234,7 +247,7 @@ class SnapshotStore:
         """Return a part for each sending rank. If allocation fails on any rank, raise `NoMemoryError` on all ranks."""
         problem = None
         try:
-            mirrors = {rank: self._ensure_part(f"mirror{rank}", size) for rank, size in sizes.items()}
+            mirrors = {rank: self._ensure_part(f"{_MIRROR_ROLE}{rank}", size) for rank, size in sizes.items()}
         except NoMemoryError as error:
             problem = str(error)
         if self._peers.is_true_on_any_rank(bool(problem)):
@@ -243,6 +256,7 @@ class SnapshotStore:
 
     def commit(self) -> None:
         """Swap the buffers, and free the inherited parts. All ranks must have sealed and mirrored the new snapshot."""
+        self._reuse_parts(self._inherited_names, buffer=1 - self._write_buffer)
         self._free_parts(SaveResult.SNAPSHOT_COMMITTED)
         self._write_buffer = 1 - self._write_buffer
 
@@ -276,16 +290,36 @@ class SnapshotStore:
             try:
                 with open(open_memory_file("raylaunch-snapshot"), "r+b") as file:
                     file.truncate(size + SLACK_BYTES)
-                    memfd_path = f"/proc/{os.getpid()}/fd/{file.fileno()}"
-                    if not self._ask_agent(KEEP_SNAPSHOT, [self._part_name(*key), memfd_path]):
-                        raise NoMemoryError("a node's agent doesn't answer, or can't open a rank's memory")
-                    self._parts[key] = SnapshotPart(file.fileno())
+                    self._keep_part(key, SnapshotPart(file.fileno()), file.fileno())
             except OSError as error:
                 raise NoMemoryError(str(error)) from error
         return self._parts[key]
 
+    def _keep_part(self, key: tuple[int, str], part: SnapshotPart, descriptor: int) -> None:
+        """Make the agent hold a part's memfd, and add the part to a buffer."""
+        memfd_path = f"/proc/{os.getpid()}/fd/{descriptor}"
+        if not self._ask_agent(KEEP_SNAPSHOT, [self._part_name(*key), memfd_path]):
+            raise NoMemoryError("a node's agent doesn't answer, or can't open a rank's memory")
+        self._parts[key] = part
+
+    def _reuse_parts(self, names: list[str], *, buffer: int) -> None:
+        """Move the memory of earlier parts that are about to be freed into a buffer, where possible."""
+        if not self._may_reuse_parts:
+            return
+        roles = {_RANK_ROLE, _REPLICA_ROLE, *(f"{_MIRROR_ROLE}{rank}" for rank in self._mirror_senders)}
+        if self._shard_part_indices:
+            roles.add(_SHARD_ROLE)
+
+        for name in names:
+            key = (buffer, _role(name))
+            if _role(name) not in roles or key in self._parts:
+                continue
+            path = Path(self._directory, SNAPSHOTS, name)
+            with contextlib.suppress(OSError, NoMemoryError), path.open("r+b") as file:
+                self._keep_part(key, SnapshotPart.take_over(file.fileno()), file.fileno())
+
     def _part_name(self, buffer: int, role: str) -> str:
-        """Return the name under which the agent keeps a part. `_writer_generation` and `_writer_rank` parse it."""
+        """Return the name under which the agent keeps a part. The last functions of this module parse it."""
         return f"{self._name}.{self._generation}-{self._ordinal}.{self._peers.rank}.{buffer}.{role}"
 
     def _ask_agent(self, request: str, value: object) -> bool:
@@ -295,133 +329,77 @@ class SnapshotStore:
 
     def gather_labels(self) -> list[PartLabel]:
         """Collect, remember and return the labels of the sealed parts on all nodes. All ranks must call this method."""
-        labels_by_rank = self._peers.gather([label for label, _ in self._assigned_parts()])
+        labels_by_rank = self._peers.gather(list(self._assigned_labels().values()))
         self._labels = [label for labels in labels_by_rank for label in labels]
         return self._labels
 
-    def open_snapshot(self, snapshot: SnapshotId, describer: TensorDescriber) -> tuple[bytes, Callable[..., None]]:
-        """Verify a snapshot, and return its pickled structure and a function that fills tensors from it.
-
-        All ranks must call this method, and then the returned function.
+    def open_snapshot(self, snapshot: SnapshotId) -> SnapshotReader:
+        """Verify a snapshot, and return its reader. All ranks must call this method.
 
         Raises:
             UnreadableError: The intact parts don't form a complete snapshot.
         """
-        parts = {label: part for label, part in self._assigned_parts() if label.snapshot == snapshot}
-        local_metadata = {}
-        for label, part in parts.items():
-            metadata = part.read()
-            if metadata is not None:
-                local_metadata[label] = metadata
-        metadata_by_rank = self._peers.gather(local_metadata)
-        intact_labels = {label for rank_metadata in metadata_by_rank for label in rank_metadata}
-        if not is_complete(intact_labels):
-            raise UnreadableError("its checksum is wrong")
-
-        sources = self._index_chunks(metadata_by_rank)
-
-        # After a change of the world size, all ranks use the structure that rank 0 saved.
-        saved_rank = self._peers.rank if snapshot.world_size == self._peers.size else 0
-        structure_label = PartLabel.for_rank_part(snapshot, saved_rank)
-        structure = next(
-            rank_metadata[structure_label].structure
-            for rank_metadata in metadata_by_rank
-            if structure_label in rank_metadata
+        assigned_parts = [
+            PartLocation(rank=self._peers.rank, name=name, label=label, is_mirror=_role(name).startswith(_MIRROR_ROLE))
+            for name, label in self._assigned_labels().items()
+            if label.snapshot == snapshot
+        ]
+        return SnapshotReader(
+            snapshot,
+            node_parts=self._earlier_parts,
+            assigned_parts=assigned_parts,
+            shard_label=self._shard_label(snapshot) if self._shard_part_indices else None,
+            ranks_on_node=self._ranks_on_node,
+            peers=self._peers,
         )
-        return structure, functools.partial(self._fill, sources, describer)
-
-    def _index_chunks(self, metadata_by_rank: list[dict[PartLabel, PartMetadata]]) -> _ChunkIndex:
-        """Choose a source for each non-empty chunk, preferring sources on this node."""
-
-        def preference(rank: int) -> tuple[bool, int]:
-            # The distance differs for each reader, which spreads the requests over the remote sources.
-            distance = (rank - self._peers.rank) % self._peers.size
-            return rank in self._ranks_on_node, distance
-
-        # The preferred sources come last, and overwrite the other sources of the same chunk.
-        sources: _ChunkIndex = defaultdict(dict)
-        for rank in sorted(range(self._peers.size), key=preference):
-            for label, metadata in metadata_by_rank[rank].items():
-                for chunk in metadata.chunks:
-                    if 0 not in chunk.sizes:
-                        sources[chunk.leaf.key][chunk.offsets] = ChunkSource(rank=rank, label=label, chunk=chunk)
-        return sources
 
     def read_structure(self, snapshot: SnapshotId) -> bytes:
         """Return the pickled structure that rank 0 saved, without reading tensors. All ranks must call this method."""
         structure_label = PartLabel.for_rank_part(snapshot, rank=0)
         structure = b""
-        for label, part in self._assigned_parts():
+        for name, label in self._assigned_labels().items():
             if label == structure_label:
                 # A damaged part may raise any error. The structure then stays empty, and the caller detects the damage
                 # when it tries to unpickle the result.
                 with contextlib.suppress(Exception):
-                    structure = part.read_unchecked().structure
+                    structure = self._earlier_parts[name].metadata().structure
         return max(self._peers.gather(structure))  # Any non-empty structure is greater than b"".
 
     def free_obsolete_parts(self, snapshot: SnapshotId | None) -> None:
         """Free the parts of earlier generations, except the parts that another restart would need.
 
-        Call `gather_labels` first.
+        All ranks must call this method, after `gather_labels`.
 
         Args:
             snapshot: The snapshot that was loaded, or None.
         """
         kept_snapshots = snapshots_to_keep(self._labels, snapshot)
-        labels = {name: part.label() for name, part in self._earlier_parts.items()}
+        labels = {name: part.label() for name, part in self._earlier_parts.items() if self._is_assigned(name)}
         self._inherited_names = [
             name for name, label in labels.items() if label is not None and label.snapshot in kept_snapshots
         ]
         self._labels = []
         # Unmap the parts. Otherwise, forked DataLoader workers would keep them allocated for the whole generation.
-        self._earlier_parts = {}
+        self._earlier_parts.clear()
+        self._peers.barrier()  # A part can be reused only when the node's other ranks have unmapped it too.
 
-        obsolete_names = list(labels.keys() - self._inherited_names)
+        self._may_reuse_parts = snapshot is not None and snapshot.world_size == self._peers.size
+        obsolete_names = sorted(labels.keys() - self._inherited_names)
+        self._reuse_parts(obsolete_names, buffer=self._write_buffer)
         if obsolete_names:
             self._ask_agent(DROP_SNAPSHOTS, obsolete_names)
 
-    def _fill(self, sources: _ChunkIndex, describer: TensorDescriber, targets: dict[str, torch.Tensor]) -> None:
-        """Copy the saved chunks into the target tensors. All ranks must call this method."""
-        peers = self._peers
-        parts = {part.label(): part for part in self._earlier_parts.values()}
-        copies = _plan_copies(sources, describer, targets)
+    def _is_assigned(self, part_name: str) -> bool:
+        """Return whether this rank is the one on its node that verifies, sends and frees an earlier part."""
+        writer_rank = _writer_rank(part_name)
+        if writer_rank in self._ranks_on_node:
+            return writer_rank == self._peers.rank
+        return writer_rank % len(self._ranks_on_node) == self._local_rank
 
-        # Start sending the chunks that other nodes need. A message's tag is its index in the receiver's requests.
-        remote_sources = [copy.source for copy in copies if copy.source.rank not in self._ranks_on_node]
-        transfers = []
-        for receiver, requests in enumerate(peers.gather(remote_sources)):
-            for tag, source in enumerate(requests):
-                if source.rank == peers.rank:
-                    chunk_bytes = raw_bytes(parts[source.label].view(source.chunk))
-                    transfers.append(peers.send(chunk_bytes, receiver, tag))
-
-        tags = itertools.count()
-        for source, region, target in copies:
-            if source.rank in self._ranks_on_node:
-                saved_tensor = parts[source.label].view(source.chunk)
-            else:
-                leaf = source.chunk.leaf
-                saved_tensor = torch.empty_strided(source.chunk.sizes, leaf.strides, dtype=leaf.dtype, device="cpu")
-                peers.receive(raw_bytes(saved_tensor), source.rank, next(tags))
-            target.copy_(saved_tensor[region])
-
-        for transfer in transfers:
-            transfer.wait()
-
-    def _assigned_parts(self) -> list[tuple[PartLabel, SnapshotPart]]:
-        """Return this rank's share of the sealed parts that earlier generations have left on this node.
-
-        This rank verifies the checksums of these parts, and sends their chunks to the other nodes that need them.
-        """
-        labeled_parts = []
-        for name in sorted(self._loadable_names):
-            if _writer_rank(name) % len(self._ranks_on_node) != self._local_rank:
-                continue
-            part = self._earlier_parts[name]
-            label = part.label()
-            if label is not None:
-                labeled_parts.append((label, part))
-        return labeled_parts
+    def _assigned_labels(self) -> dict[str, PartLabel]:
+        """Return the labels of the sealed earlier parts that are assigned to this rank, by name."""
+        labels = {name: self._earlier_parts[name].label() for name in sorted(self._loadable_names)}
+        return {name: label for name, label in labels.items() if label is not None and self._is_assigned(name)}
 
     def _open_earlier_parts(self) -> Iterator[tuple[str, SnapshotPart]]:
         """Map the parts that the agent already holds for this State, and yield each part with its name."""
@@ -439,8 +417,13 @@ def require_memory(size: int) -> None:
     Allocations of up to `SLACK_BYTES` are always allowed.
     """
     available, total = free_memory()
-    if size > available - total / 10 and size > SLACK_BYTES:
-        raise NoMemoryError(f"a copy needs {size / 1e9:.2f} GB on a node that has {available / 1e9:.2f} GB left")
+    while size > available - total / 10 and size > SLACK_BYTES:
+        # The agent frees old parts in the background, so wait for as long as the free memory is growing.
+        time.sleep(RELEASE_SECONDS)
+        previously_available = available
+        available, total = free_memory()
+        if available <= previously_available + SLACK_BYTES:
+            raise NoMemoryError(f"a copy needs {size / 1e9:.2f} GB on a node that has {available / 1e9:.2f} GB left")
 
 
 def _writer_generation(part_name: str) -> int:
@@ -452,37 +435,5 @@ def _writer_rank(part_name: str) -> int:
     return int(part_name.split(".")[2])
 
 
-def _plan_copies(
-    sources: _ChunkIndex, describer: TensorDescriber, targets: dict[str, torch.Tensor]
-) -> list[_PlannedCopy]:
-    """Return the copies that fill the targets. Raise `StateError` if the saved chunks don't cover a target."""
-    copies = []
-    for key, tensor in targets.items():
-        local = local_shard(tensor)
-        offsets = describer.offsets(tensor)
-        covered_elements = 0
-        for source in sources[key].values():
-            overlap = _overlap(source.chunk, offsets, local.shape)
-            if overlap is not None:
-                target = local[overlap.in_local]
-                copies.append(_PlannedCopy(source=source, region=overlap.in_saved, target=target))
-                covered_elements += target.numel()
-        if covered_elements != local.numel():
-            raise StateError(f"the saved shards don't cover the tensor {key}")
-    return copies
-
-
-def _overlap(chunk: StoredChunk, offsets: tuple[int, ...], sizes: torch.Size) -> _Overlap | None:
-    """Intersect a saved chunk with the local shard that has these offsets and sizes. Return None if disjoint."""
-    saved_slices = []
-    local_slices = []
-    for saved_start, saved_size, local_start, local_size in zip(
-        chunk.offsets, chunk.sizes, offsets, sizes, strict=True
-    ):
-        start = max(saved_start, local_start)
-        end = min(saved_start + saved_size, local_start + local_size)
-        if start >= end:
-            return None
-        saved_slices.append(slice(start - saved_start, end - saved_start))
-        local_slices.append(slice(start - local_start, end - local_start))
-    return _Overlap(in_saved=tuple(saved_slices), in_local=tuple(local_slices))
+def _role(part_name: str) -> str:
+    return part_name.rpartition(".")[2]

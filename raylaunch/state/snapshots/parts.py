@@ -7,10 +7,14 @@ A part is a memfd, so its size isn't limited by /dev/shm. It has four sections::
 The writer first clears the header, then writes the other sections, and finally *seals* the part by writing the header.
 The header includes a checksum of all sections. No matter when the writer is killed, a reader therefore either sees a
 complete part or can tell that the part is unusable.
+
+Each process that maps a part holds a shared `flock` on the memfd, which Linux releases together with the mapping. A
+process that obtains an exclusive lock therefore knows that the part's writer and all of its readers are gone.
 """
 
 from __future__ import annotations
 
+import fcntl
 import io
 import math
 import mmap
@@ -28,8 +32,8 @@ from raylaunch.state.snapshots.gpus import HostCopier
 from raylaunch.state.tensors import Chunk, Leaf
 
 HEADER_BYTES = 128
-#: The header starts with nine integers: seven for the `PartLabel`, then the table's offset and the used size in bytes.
-_FIELDS = struct.Struct("9q")
+#: The header starts with ten integers: eight for the `PartLabel`, then the table's offset and the used size in bytes.
+_FIELDS = struct.Struct("10q")
 #: The checksum follows those fields.
 _CHECKSUM = struct.Struct("q")
 _ALIGNMENT = 64
@@ -48,7 +52,7 @@ class StoredChunk(NamedTuple):
 
 
 class PartMetadata(NamedTuple):
-    """The table of a part, and its pickled structure. The structure of a replica part is empty."""
+    """The table of a part, and its pickled structure. Only a rank part has a structure."""
 
     chunks: list[StoredChunk]
     structure: bytes
@@ -86,8 +90,9 @@ class PartLayout:
 class SnapshotPart:
     """A snapshot part that is mapped into this process. The mapping lasts as long as this object or a view of it."""
 
-    def __init__(self, descriptor: int) -> None:
-        self._map = mmap.mmap(descriptor, 0)
+    def __init__(self, descriptor: int, *, flags: int = mmap.MAP_SHARED) -> None:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        self._map = mmap.mmap(descriptor, 0, flags=flags)
         self.bytes = torch.frombuffer(self._map, dtype=torch.uint8)
         self.copier = HostCopier(self.bytes)
         self._views: list[torch.Tensor] = []
@@ -104,6 +109,14 @@ class SnapshotPart:
             return cls(descriptor)
         finally:
             os.close(descriptor)
+
+    @classmethod
+    def take_over(cls, descriptor: int) -> SnapshotPart:
+        """Clear and map an earlier part in order to reuse its memory. Raise `OSError` if the part is still mapped."""
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        os.pwrite(descriptor, bytes(HEADER_BYTES), 0)
+        # Without MAP_POPULATE, the first copy would cause a page fault for each page.
+        return cls(descriptor, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
 
     def view(self, row: StoredChunk) -> torch.Tensor:
         """Return a stored chunk as a tensor that shares the part's memory."""
@@ -143,16 +156,14 @@ class SnapshotPart:
             return None
         return PartLabel(snapshot=SnapshotId(*snapshot_fields), node_rank=node_rank, index=index, part_count=part_count)
 
-    def read(self) -> PartMetadata | None:
-        """Verify the checksum, and return the part's metadata. Return None if the part is damaged."""
+    def is_intact(self) -> bool:
+        """Verify the checksum of a sealed part."""
         fields = self._map[: _FIELDS.size]
         *_, size = _FIELDS.unpack(fields)
         (stored_checksum,) = _CHECKSUM.unpack_from(self._map, _FIELDS.size)
-        if stored_checksum != self._checksum(fields, size):
-            return None
-        return self.read_unchecked()
+        return bool(stored_checksum == self._checksum(fields, size))
 
-    def read_unchecked(self) -> PartMetadata:
+    def metadata(self) -> PartMetadata:
         """Return a sealed part's metadata. The checksum isn't verified, so no tensor data has to be read."""
         *_, table_offset, size = _FIELDS.unpack_from(self._map)
         stream = io.BytesIO(self._map[table_offset:size])

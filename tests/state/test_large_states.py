@@ -1,0 +1,173 @@
+"""What matters for gigabytes of state and hundreds of ranks, shown with small states."""
+
+from __future__ import annotations
+
+import os
+import resource
+import threading
+
+import pytest
+import torch
+import torch.distributed as dist
+from test_entries_on_ranks import whole
+from test_state import error_of, first_step, steps_in
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import Shard, distribute_tensor
+from trainings import train
+
+import raylaunch
+from raylaunch.core.rank.progress import wait_until
+from raylaunch.core.system.linux import open_memory_file
+from raylaunch.plugins.snapshots.agent import SnapshotHolder
+from raylaunch.state.candidates import shard_part_indices
+from raylaunch.state.snapshots import memory, parts, reader
+
+
+def inodes(cluster):
+    return {part.stat().st_ino for node in cluster.nodes.values() for part in node.parts()}
+
+
+def without_all_tables(function, *args, **kwargs):
+    del reader.SnapshotReader._gather_all_tables
+    return function(*args, **kwargs)
+
+
+def test_an_unchanged_layout_needs_no_tables_of_other_ranks_even_after_a_lost_node(cluster):
+    expected = cluster.run("aab", train, "fsdp", 4, agents=False)
+    cluster.run("aab", train, "fsdp", 2)
+    cluster.lose("a")
+    outcomes = cluster.run("ccb", without_all_tables, train, "fsdp", 4)
+    assert first_step(outcomes) == 2
+    assert [outcome.weights for outcome in outcomes] == [outcome.weights for outcome in expected]
+
+
+def test_another_layout_at_the_same_world_size_is_resharded(cluster):
+    def run(dim):
+        values = torch.arange(16.0).view(4, 4) * (dim == 0)
+        tensor = distribute_tensor(values, init_device_mesh("cpu", (2,)), [Shard(dim)])
+        list(raylaunch.State({"tensor": tensor}).steps(1))
+        return whole(tensor)
+
+    saved = cluster.run("ab", run, 0)
+    assert cluster.run("ab", run, 1) == saved == [torch.arange(16.0).view(4, 4).tolist()] * 2
+
+
+def test_a_damaged_part_is_replaced_by_its_mirror(cluster):
+    saved = cluster.run("ab", train, "fsdp", 3)[0].weights
+    for part in cluster.nodes["a"].parts():
+        if part.name.endswith("own"):
+            with part.open("r+b") as file:
+                os.pwrite(file.fileno(), b"damage", parts.HEADER_BYTES)
+    outcomes = cluster.run("ab", train, "fsdp", 4)
+    assert first_step(outcomes) == 3
+    assert outcomes[0].loaded.items() <= saved.items()
+
+
+def test_a_generation_reuses_the_buffers_of_its_predecessor_unless_they_are_still_mapped(cluster):
+    cluster.run("abb", train, "fsdp", 3)
+    first_inodes = inodes(cluster)
+    assert first_step(cluster.run("abb", train, "fsdp", 6)) == 3
+    assert inodes(cluster) == first_inodes
+
+    # This process stands for a replaced rank that hasn't exited.
+    mapped_parts = [parts.SnapshotPart.open(part) for part in cluster.nodes["a"].parts()]
+    contents = [part.bytes.clone() for part in mapped_parts]
+    assert first_step(cluster.run("abb", train, "fsdp", 9)) == 6
+    assert all(part.bytes.equal(content) for part, content in zip(mapped_parts, contents, strict=True))
+
+
+def test_neither_steps_nor_checkpoints_wait_for_a_mirror(cluster, tmp_path):
+    path = tmp_path / "run"
+
+    def run():
+        mirror = memory.SnapshotStore.mirror
+
+        def slow_mirror(store):
+            assert dist.get_rank() == 0 or wait_until(lambda: 9 in steps_in(path), 60)
+            mirror(store)
+
+        memory.SnapshotStore.mirror = slow_mirror
+        with raylaunch.State({"weight": torch.zeros(1)}, path=path, save_every=0, keep=9, overhead=0.99) as state:
+            for step in state.steps(9):
+                if step == 4:
+                    state.save()
+        return state.step
+
+    assert cluster.run("ab", run) == [9, 9]
+    assert {1, 5, 9} <= set(steps_in(path))
+
+
+def test_the_agent_does_not_wait_while_memory_is_freed(tmp_path, monkeypatch):
+    holder = SnapshotHolder(str(tmp_path))
+    with open(open_memory_file("part"), "rb") as file:
+        assert holder.keep("part", f"/proc/self/fd/{file.fileno()}")
+    has_returned = threading.Event()
+    is_closed = threading.Event()
+
+    def slow_close(descriptor, close=os.close):
+        assert has_returned.wait(30)
+        close(descriptor)
+        is_closed.set()
+
+    monkeypatch.setattr(os, "close", slow_close)
+    holder.drop(["part"])
+    has_returned.set()
+    assert is_closed.wait(30)
+
+
+def test_memory_that_is_still_being_freed_does_not_end_the_snapshots(monkeypatch):
+    gigabytes = iter([1, 3, 9])
+    monkeypatch.setattr(memory, "free_memory", lambda: (next(gigabytes) * 10**9, 10**10))
+    memory.require_memory(5 * 10**9)
+
+
+def train_hsdp(total):
+    torch.manual_seed(0)
+    mesh = init_device_mesh("cpu", (dist.get_world_size() // 2, 2), mesh_dim_names=("replicate", "shard"))
+    model = fully_shard(nn.Sequential(nn.Linear(512, 512), nn.Linear(512, 1)), mesh=mesh)
+    optimizer = torch.optim.Adam(model.parameters())
+    torch.manual_seed(dist.get_rank())
+    with raylaunch.State({"model": model, "optimizer": optimizer}, overhead=1) as state:
+        loaded_step = state.step
+        for _ in state.steps(total):
+            model(torch.randn(2, 512)).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    return loaded_step, model[0].weight.full_tensor()[:, 0].tolist()
+
+
+def test_hsdp_mirrors_no_shards_and_survives_a_node(cluster):
+    _, weights = cluster.run("aabb", train_hsdp, 4, agents=False)[0]
+    cluster.run("aabb", train_hsdp, 2)
+    mirrors = [part for part in cluster.nodes["b"].parts() if "mirror" in part.name]
+    assert max(part.stat().st_blocks * 512 for part in mirrors) < 100_000, "a rank's shards have 1.5 MB"
+    cluster.lose("a")
+    assert cluster.run("ccbb", without_all_tables, train_hsdp, 4) == [(2, weights)] * 4
+    cluster.lose("b")
+    assert cluster.run("cc", train_hsdp, 4) == [(4, weights)] * 2
+
+
+@pytest.mark.parametrize(
+    ("shards", "nodes", "can_resize", "indices"),
+    [
+        pytest.param("xyxy", [0, 0, 1, 1], True, [0, 1, 0, 1], id="sharded within each node"),
+        pytest.param("xxyy", [0, 0, 1, 1], False, [], id="replicated within each node"),
+        pytest.param("xyxy", [0, 1, 2, 3], False, [0, 1, 0, 1], id="sharded over two nodes"),
+        pytest.param("xyxy", [0, 1, 2, 3], True, [], id="a shrinking run may keep nodes 1 and 3"),
+    ],
+)
+def test_shards_are_mirrored_unless_a_remaining_node_has_them(shards, nodes, can_resize, indices):
+    assert shard_part_indices(shards, nodes, can_resize=can_resize) == indices
+
+
+def test_a_low_limit_on_open_files_is_raised_or_reported(cluster):
+    def run(*, is_hard):
+        limit = len(os.listdir("/proc/self/fd")) + 2
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit if is_hard else hard_limit))
+        return list(raylaunch.State({}).steps(1))
+
+    assert "ulimit" in error_of(cluster.run("aa", run, is_hard=True))
+    assert cluster.run("aa", run, is_hard=False) == [[0], [0]]
