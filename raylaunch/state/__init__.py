@@ -40,9 +40,10 @@ The public API and the training loop (start reading here):
     candidates.py   decides which snapshot or checkpoint to load, and which snapshots to free
     timing.py       measures the cost of snapshots, and computes the interval between them
 
-The saved data. Checkpoints refer to the classes in these modules by their import paths:
+The saved data:
 
-    tree.py         defines and pickles the tree
+    format.py       the version of the checkpoint format, and the classes that are pickled
+    tree.py         traverses and pickles the tree
     tensors.py      describes, allocates and compares tensors
 
 Producing and storing the saved data:

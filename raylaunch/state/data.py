@@ -21,32 +21,7 @@ import torch
 from torch.utils.data import DataLoader, default_collate, get_worker_info
 
 from raylaunch.state.entries.generators import derive_seed, preserve_cpu_generators, seed_cpu_generators
-
-
-@dataclass(frozen=True, kw_only=True)
-class DataOrder:
-    """The arguments that determine the samples of each global batch. They are equal on all ranks."""
-
-    length: int
-    global_batch_size: int
-    batches_per_step: int
-    shuffle: bool
-    seed: int
-
-    def remaining_steps(self, samples: int) -> int:
-        """Return the number of complete steps that remain in an epoch after `samples` samples have been consumed."""
-        return max(0, self.length - samples) // (self.global_batch_size * self.batches_per_step)
-
-    def remaining_batches(self, samples: int) -> int:
-        """Return the number of batches that remain in an epoch, counting only complete steps."""
-        return self.remaining_steps(samples) * self.batches_per_step
-
-    def indices(self, epoch: int) -> torch.Tensor:
-        """Return the indices of an epoch's samples, in the order in which they are used."""
-        if not self.shuffle:
-            return torch.arange(self.length, device="cpu")
-        generator = torch.Generator().manual_seed(self.seed + epoch)  # `DistributedSampler` does the same.
-        return torch.randperm(self.length, generator=generator, device="cpu")
+from raylaunch.state.format import DataOrder
 
 
 class BatchRequest(NamedTuple):

@@ -36,7 +36,7 @@ import os
 import sys
 import weakref
 from collections.abc import Callable, Iterator
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -45,7 +45,7 @@ from raylaunch import torch_private
 from raylaunch.context import STEPS_LIMIT, Context
 from raylaunch.core.system.env import FOLLOWS_EXCEPTION
 from raylaunch.errors import PlannedExit, StateError, StateUsageError
-from raylaunch.state.data import BatchSource, DataOrder
+from raylaunch.state.data import BatchSource
 from raylaunch.state.entries.contents import StateContents
 from raylaunch.state.entries.generators import (
     derive_seed,
@@ -53,40 +53,15 @@ from raylaunch.state.entries.generators import (
     reseed_generators,
     set_generator_states,
 )
+from raylaunch.state.format import NO_LOOP, DataOrder, Position, Structure
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.saver import FRESH_START_ADVICE, Saver
 from raylaunch.state.timing import CostMeter
-from raylaunch.state.tree import Structure
 
 #: How long a rank waits for the other ranks to break out of the loop or to call `save`, in seconds. This leaves enough
 #: time for one rank to write a log or a small model first.
 PEER_TIMEOUT = 120.0
-#: The value of `Position.loop` before a loop has started.
-NO_LOOP = ""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Position:
-    """The progress of the training loop at a boundary. It is pickled into each snapshot and checkpoint."""
-
-    #: The kind of loop: "steps", "epochs" or `NO_LOOP`.
-    loop: str = NO_LOOP
-    #: The number of finished steps.
-    step: int = 0
-    #: The number of finished epochs.
-    epoch: int = 0
-    #: The number of samples that all ranks together have consumed in the current epoch.
-    samples: int = 0
-    #: The arguments of the State's loader, or None if the State has no loader.
-    order: DataOrder | None = None
-    #: The `total` argument with which the loop completed, or None if the loop is incomplete.
-    completed_total: int | None = None
-    #: The number of `save` calls. The `Saver` skips a checkpoint if the position hasn't changed. This counter makes a
-    #: second call at the same step write a checkpoint too, because the entries may have changed in between.
-    saves: int = 0
-    #: The random generators at the beginning of the current epoch.
-    epoch_generators: dict[str, Any] | None = field(default=None, compare=False)
 
 
 class LoopPhase(enum.Enum):

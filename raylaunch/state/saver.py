@@ -39,6 +39,7 @@ from raylaunch.state.entries.contents import (
     StateContents,
     replica_mismatch_error,
 )
+from raylaunch.state.format import Structure
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.schedule import Schedule
@@ -47,7 +48,6 @@ from raylaunch.state.snapshots.memory import NoMemoryError, SnapshotStore, requi
 from raylaunch.state.sources import find_sources, read_on_all_ranks
 from raylaunch.state.tensors import Chunk, NotFiniteError, digest, not_finite_error
 from raylaunch.state.timing import NOT_SAVED, CostMeter, RecentDurations, snapshot_interval
-from raylaunch.state.tree import Structure
 
 if TYPE_CHECKING:
     from raylaunch.state.checkpoints.storage import CheckpointStore

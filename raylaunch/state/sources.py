@@ -14,9 +14,9 @@ from raylaunch.errors import CheckpointError, StateError
 from raylaunch.state import tree
 from raylaunch.state.candidates import CheckpointId, SnapshotId, candidates
 from raylaunch.state.checkpoints.checksums import UnreadableError
+from raylaunch.state.format import Leaf
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.snapshots.memory import SnapshotStore
-from raylaunch.state.tensors import Leaf
 
 if TYPE_CHECKING:
     from raylaunch.state.checkpoints.storage import CheckpointStore

@@ -18,10 +18,11 @@ import torch.distributed as dist
 from raylaunch.context import Context, get_context
 from raylaunch.errors import StateUsageError
 from raylaunch.state.arguments import check_arguments, check_loader_arguments, check_name, check_path, integer
-from raylaunch.state.data import BatchSource, DataOrder
+from raylaunch.state.data import BatchSource
 from raylaunch.state.entries.contents import StateContents
+from raylaunch.state.format import DataOrder, Position
 from raylaunch.state.loader import Loader
-from raylaunch.state.loop import PEER_TIMEOUT, Position, TrainingLoop
+from raylaunch.state.loop import PEER_TIMEOUT, TrainingLoop
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.saver import Saver

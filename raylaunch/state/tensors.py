@@ -2,8 +2,6 @@
 
 Many saved tensors don't exist yet in a restarted process. For example, a new optimizer's state is empty. Each saved
 tensor is therefore described by a `Leaf`, which contains enough information to allocate the tensor.
-
-`Leaf`, `Sharding` and `Mesh` are pickled into checkpoints, so their names and fields are part of the checkpoint format.
 """
 
 from __future__ import annotations
@@ -20,6 +18,7 @@ import torch.distributed as dist
 
 from raylaunch import torch_private
 from raylaunch.errors import CheckpointError, StateError
+from raylaunch.state.format import Leaf, Mesh, Sharding
 
 PLAIN_TYPES = (torch.Tensor, torch.nn.Parameter)
 #: The width of the matrix that `digest` sums, in 64-bit words. The width is prime, so that the rows of the matrix
@@ -33,42 +32,6 @@ _INTEGER_TYPES = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
 
 class NotFiniteError(CheckpointError):
     """Training has diverged, so the state isn't saved. A restart resumes from an earlier, finite state."""
-
-
-class Mesh(NamedTuple):
-    """A picklable description of a `DeviceMesh`."""
-
-    shape: tuple[int, ...]
-    dim_names: tuple[str, ...] | None
-    #: The ranks of the mesh, in row-major order.
-    ranks: tuple[int, ...]
-
-
-class Sharding(NamedTuple):
-    """A picklable description of how a DTensor is distributed over the ranks."""
-
-    mesh: Mesh
-    #: One item per mesh dimension: `dim` for `Shard(dim)`, None for `Replicate()`, and the `repr` of any other
-    #: placement. The placement objects aren't saved, because their pickles depend on the version of torch.
-    placements: tuple[int | str | None, ...]
-
-
-class Leaf(NamedTuple):
-    """The description of a tensor, which replaces the tensor in the saved tree."""
-
-    #: The name under which the values are stored. Tensors that share their memory have the same key.
-    key: str
-    dtype: torch.dtype
-    #: The shape of the full tensor, even if the tensor is sharded.
-    shape: tuple[int, ...]
-    #: The strides of this rank's shard, with any gaps removed (see `dense_strides`).
-    strides: tuple[int, ...]
-    sharding: Sharding | None
-    on_gpu: bool
-    is_parameter: bool = False
-    requires_grad: bool = False
-    #: The key that the tensor had when the State was created, or None if the program has added the tensor since.
-    origin: str | None = None
 
 
 class Chunk(NamedTuple):

@@ -8,7 +8,7 @@ unchanged. Other values are represented by four kinds of nodes:
 - A `SavedObject` represents an object that has a `state_dict`.
 - A `SavedValue` represents a set, a numpy array or a random generator.
 
-The tree is pickled, so the names and fields of these classes are part of the checkpoint format. The tree may refer to
+The tree is pickled into checkpoints, so `format.py` defines the classes of these nodes. The tree may also refer to
 *definitions*, that is, classes and functions, in the user's script. `dumps` pickles these by name, whereas cloudpickle
 would pickle them by value. A class that is pickled by value becomes a different class when it is loaded, and its
 instances don't compare equal to the program's instances.
@@ -24,7 +24,6 @@ import decimal
 import enum
 import fractions
 import functools
-import importlib
 import io
 import pathlib
 import pickle
@@ -32,14 +31,22 @@ import sys
 import types
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
 import cloudpickle
 import torch
 
 from raylaunch.errors import StateError
-from raylaunch.state.tensors import Leaf
+from raylaunch.state.format import (
+    FORMER_MODULES,
+    Definitions,
+    Leaf,
+    SavedContainer,
+    SavedObject,
+    SavedValue,
+    Structure,
+    find_definition,
+)
 
 #: The most common immutable types. A sequence that contains only these types is copied without visiting each item.
 SCALAR_TYPES = frozenset({type(None), bool, int, float, complex, str, bytes, range})
@@ -57,76 +64,8 @@ _IMMUTABLE_TYPES = (
     torch.dtype,
     torch.Size,
 )
-#: Classes and functions by their module and qualified name.
-Definitions = Mapping[tuple[str, str], Any]
 #: The `Leaf.key` of an optimizer's parameter whose name is unknown.
 UNNAMED_PARAMETER = ""
-
-
-class Property(NamedTuple):
-    """Identifies a fact that a state dict doesn't restore, such as `Property(name="class", key="optimizer")`."""
-
-    name: str
-    key: str
-
-
-@dataclass(eq=False)
-class SavedContainer:
-    """A dict, list, tuple, deque or dataclass, or an instance of a subclass."""
-
-    cls: type
-    items: dict[Any, Any] | list[Any]
-    attributes: dict[str, Any]
-    #: The `maxlen` of a deque, or the `default_factory` of a defaultdict.
-    option: Any
-    #: The key that the container had when the State was created, or None if the program has added it since.
-    origin: str | None
-    #: Whether the container is a dict that exposes its items as attributes through `self.__dict__ = self`.
-    is_own_namespace: bool = False
-
-
-@dataclass(eq=False)
-class SavedValue:
-    """A set, an array or a random generator. Restoring transfers the contents of `copy` to the program's object."""
-
-    copy: Any
-    #: See `SavedContainer.origin`.
-    origin: str | None
-
-
-@dataclass(eq=False)
-class SavedObject:
-    """An object that has `state_dict` and `load_state_dict`."""
-
-    key: str
-    #: The tree of the state dict.
-    state: Any
-    #: For an optimizer, the parameters of each group. Each leaf's key is the parameter's name or `UNNAMED_PARAMETER`.
-    parameters: list[list[Leaf]] | None = None
-
-
-@dataclass(kw_only=True)
-class Structure:
-    """Everything that one rank saves, except the values of the tensors."""
-
-    step: int
-    world_size: int
-    entries: dict[str, Any]
-    per_rank: dict[str, Any]
-    #: The keys of the objects that have a `state_dict`, except for objects inside another object's state dict.
-    object_keys: frozenset[str]
-    #: The states of the global random generators.
-    generators: dict[str, Any]
-    #: The Unix time of the last checkpoint, or of the start of training if there is no checkpoint yet.
-    saved_at: float
-    #: The `Position` of the training loop (see `loop.py`).
-    position: Any
-    #: The plain values with which the training began, such as the initial learning rate.
-    settings: dict[str, Any]
-    #: The facts about the objects that a state dict doesn't restore, such as `requires_grad`.
-    properties: dict[Property, str]
-    #: The checksums of the frozen parameters that `skip_frozen` omitted, by key.
-    frozen: dict[str, int]
 
 
 def is_immutable(value: Any) -> bool:
@@ -248,18 +187,6 @@ def is_importable(definition: Any) -> bool:
     return False
 
 
-def find_definition(module: str, qualname: str, known: Definitions | None = None) -> Any:
-    """Look up a class or function in `known`, or else import it. Raise `StateError` if it doesn't exist."""
-    if known is not None and (module, qualname) in known:
-        return known[module, qualname]
-    try:
-        return functools.reduce(getattr, qualname.split("."), importlib.import_module(module))
-    except (ImportError, AttributeError) as error:
-        raise StateError(
-            f"the saved state refers to {module}.{qualname}, which must be defined before the State is created: {error}"
-        ) from None
-
-
 def dumps(structure: Structure, known: Definitions) -> bytes:
     """Pickle a structure. `known` contains the non-importable definitions that the initial entries used."""
 
@@ -312,6 +239,8 @@ def _unpickle(data: bytes, *, find: Callable[[str, str], Any]) -> Structure:
 
     class StructureUnpickler(pickle.Unpickler):
         def find_class(self, module: str, name: str) -> Any:
+            if module in FORMER_MODULES:
+                module = Structure.__module__
             definition = super().find_class(module, name)
             return find if definition is find_definition else definition
 

@@ -23,7 +23,7 @@ from raylaunch.state.arguments import integer
 from raylaunch.state.entries.capture import is_array
 from raylaunch.state.entries.contents import StateContents
 from raylaunch.state.entries.restore import is_comparable, is_same
-from raylaunch.state.loop import Position
+from raylaunch.state.format import Position
 from raylaunch.state.saver import Saver
 
 #: Tensors with up to this many elements are recorded in full. A larger tensor is split into about this many blocks,

@@ -20,6 +20,7 @@ import torch
 
 from raylaunch.integrations.lightning.support import CHECKPOINT_ATTRIBUTES, is_instance_by_name
 from raylaunch.state.entries.objects import make_name_unwrapper
+from raylaunch.state.format import SmallTensor
 from raylaunch.state.tensors import local_shard
 
 #: Tensors up to this size are converted to plain values, which every rank saves for itself. State saves an ordinary
@@ -53,16 +54,6 @@ class ComputedEntry:
     def load_state_dict(self, contents: dict[str, Any]) -> None:
         """Store the loaded contents without applying them."""
         self.pinned_contents = contents
-
-
-class SmallTensor:
-    """A copy of a tensor that State saves as a plain value."""
-
-    def __init__(self, tensor: torch.Tensor) -> None:
-        self.values = tensor.reshape(-1).tolist()
-        self.shape = tuple(tensor.shape)
-        self.dtype = tensor.dtype
-        self.is_on_cpu = tensor.is_cpu
 
 
 def _map_values(value: Any, convert: Callable[[Any], Any]) -> Any:

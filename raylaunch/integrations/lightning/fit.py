@@ -428,7 +428,7 @@ class FitHandler:
             has_validated=self.loaders.has_validated,
             has_stopped_early=support.has_stopped_early(trainer),
         )
-        return {"progress": pickle.dumps(progress), "extras": contents.save_extras(trainer)}
+        return {"progress": pickle.dumps(vars(progress)), "extras": contents.save_extras(trainer)}
 
     # -- the fallback and the end ------------------------------------------------------------------------------------
 

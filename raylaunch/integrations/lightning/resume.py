@@ -49,8 +49,9 @@ class FitProgress:
     @staticmethod
     def unpickle(value: bytes) -> FitProgress:
         """Unpickle saved progress. As with any checkpoint, the data must come from a trusted path."""
-        progress: FitProgress = pickle.loads(value)  # noqa: S301
-        return progress
+        saved = pickle.loads(value)  # noqa: S301
+        # Only the fields are saved, so that this class can move. Checkpoints of format 0 contain the instance.
+        return saved if isinstance(saved, FitProgress) else FitProgress(**saved)
 
 
 class PendingResume:

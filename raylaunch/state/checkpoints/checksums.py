@@ -13,6 +13,8 @@ import zlib
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from raylaunch.state.format import FORMAT_VERSION
+
 BLOCK_BYTES = 1 << 20
 #: The maximum number of blocks per read request. Requests are large because object stores have a high latency.
 BLOCKS_PER_REQUEST = 32
@@ -40,10 +42,16 @@ class CommitMarker(NamedTuple):
 
     step: int
     files: dict[str, FileChecksums]
+    format_version: int = FORMAT_VERSION
+
+    @property
+    def has_newer_format(self) -> bool:
+        """Whether only a later release can read the checkpoint. `files` is then empty."""
+        return self.format_version > FORMAT_VERSION
 
     def encode(self) -> bytes:
         """Serialize the marker as two lines: the checksum of the JSON body, and then the body."""
-        body = json.dumps({"step": self.step, "files": self.files}).encode()
+        body = json.dumps({"format": self.format_version, "step": self.step, "files": self.files}).encode()
         return b"%08x\n%b" % (zlib.crc32(body), body)
 
     @classmethod
@@ -53,8 +61,11 @@ class CommitMarker(NamedTuple):
         if not body or checksum != b"%08x" % zlib.crc32(body):
             raise ChecksumError("the checksum of the commit marker is wrong")
         fields = json.loads(body)
+        marker = cls(step=fields["step"], files={}, format_version=fields.get("format", 0))
+        if marker.has_newer_format:  # The other fields may have changed.
+            return marker
         files = {name: FileChecksums(*size_and_blocks) for name, size_and_blocks in fields["files"].items()}
-        return cls(step=fields["step"], files=files)
+        return marker._replace(files=files)
 
 
 class ChecksumWriter:

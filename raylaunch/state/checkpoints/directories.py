@@ -5,7 +5,8 @@ Each checkpoint is written to a new directory, so nothing is ever overwritten. A
 - The *owner marker* is written first and deleted last. It contains the directory's name. If the user copies or renames
   a checkpoint, the name no longer matches the marker, and the checkpoint then belongs to the user. The same
   applies to a symbolic link. State can load such a checkpoint, but never deletes it or counts it towards `keep`.
-- The *commit marker* is written last and deleted first. It contains the step and the checksums of the files.
+- The *commit marker* is written last and deleted first. It contains the format's version, the step and the checksums of
+  the files. State never deletes a checkpoint of a newer format, or counts it towards `keep`.
 
 Two runs may use the same path by mistake, and must not delete each other's checkpoints. They may even have the same run
 id, so each State generates a random *writer id* and includes it in its directory names. A State deletes only the
@@ -235,7 +236,7 @@ class DirectoryManager:
         for entry in self._entries():
             try:
                 directory = self._inspect(entry)
-                if directory is not None:
+                if directory is not None and not self._has_newer_format(directory):
                     directories.append(directory)
             except OSError as error:
                 self._warn_about_deletion(entry.name, error)
@@ -253,6 +254,14 @@ class DirectoryManager:
                     topic="concurrent run",
                 )
         return [directory for directory in deletable if directory.writer_id not in self._concurrent_writer_ids]
+
+    def _has_newer_format(self, directory: CheckpointDirectory) -> bool:
+        if directory.writer_id == self._writer_id or not directory.is_committed:
+            return False
+        try:
+            return CommitMarker.decode(self._files.read(f"{directory.name}/{COMMIT_MARKER}")).has_newer_format
+        except ChecksumError:  # No release can load this checkpoint.
+            return False
 
     def _delete(self, name: str) -> None:
         try:

@@ -42,9 +42,10 @@ from raylaunch.state.checkpoints.files import CheckpointFiles, StorageRoot, retr
 from raylaunch.state.checkpoints.urls import describe_error, without_password
 from raylaunch.state.entries.capture import rank_key
 from raylaunch.state.entries.contents import DIFFERENT_TENSORS_MESSAGE, CapturedState
+from raylaunch.state.format import FORMAT_VERSION, Leaf
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
-from raylaunch.state.tensors import Chunk, Leaf
+from raylaunch.state.tensors import Chunk
 
 T = TypeVar("T")
 
@@ -179,11 +180,16 @@ class CheckpointStore:
 
         Raises:
             UnreadableError: The checkpoint is damaged.
-            CheckpointError: The checkpoint can't be read for another reason, such as an outage.
+            CheckpointError: The checkpoint can't be read for another reason, such as an outage or a newer format.
         """
         name = checkpoint.name
         read_marker = functools.partial(self._files.read, f"{name}/{COMMIT_MARKER}")
         marker = self._read(name, lambda: CommitMarker.decode(retry(read_marker)))
+        if marker.has_newer_format:
+            raise CheckpointError(
+                f"{self.url(name)} has the checkpoint format {marker.format_version}, which is newer than this"
+                f" release's format {FORMAT_VERSION}. Upgrade raylaunch, or choose another path"
+            )
         files = CheckpointFiles(self._files, marker.files)
         self._read(name, lambda: files.preload_metadata(name))
 

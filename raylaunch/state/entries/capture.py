@@ -31,8 +31,8 @@ from torch.optim import Optimizer
 from raylaunch.errors import StateError
 from raylaunch.state import tree
 from raylaunch.state.entries import objects
-from raylaunch.state.tensors import PLAIN_TYPES, Chunk, Leaf, TensorDescriber, TensorLayout, is_sharded, local_shard
-from raylaunch.state.tree import Property, SavedContainer, SavedObject, SavedValue
+from raylaunch.state.format import Leaf, Property, SavedContainer, SavedObject, SavedValue
+from raylaunch.state.tensors import PLAIN_TYPES, Chunk, TensorDescriber, TensorLayout, is_sharded, local_shard
 
 
 @dataclass(frozen=True)

@@ -33,12 +33,12 @@ from raylaunch.state.entries import objects
 from raylaunch.state.entries.capture import EntryTraversal, InitialInventory, is_array, is_random_generator
 from raylaunch.state.entries.generators import derive_seed, get_generator_states
 from raylaunch.state.entries.restore import Restoration, is_comparable, is_same, short_repr
+from raylaunch.state.format import Definitions, Leaf, Property, SavedContainer, Structure
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.snapshots.gpus import wait_for_gpus
 from raylaunch.state.tensors import (
     Chunk,
-    Leaf,
     TensorDescriber,
     digest,
     element_sum,
@@ -48,7 +48,6 @@ from raylaunch.state.tensors import (
     memory_key,
     not_finite_error,
 )
-from raylaunch.state.tree import Property, Structure
 
 DIFFERENT_TENSORS_MESSAGE = (
     "the ranks have different tensors in State: set an entry on all ranks, or put it into per_rank"
@@ -89,7 +88,7 @@ class CapturedState:
     rank_local: list[Chunk]
     #: The frozen parameters that `skip_frozen` omits, by key.
     skipped: dict[str, torch.Tensor]
-    definitions: tree.Definitions
+    definitions: Definitions
 
     def signature(self) -> int:
         """Return a checksum of the keys and shapes of the replicated tensors.
@@ -689,7 +688,7 @@ def _settings_of(traversal: EntryTraversal) -> dict[str, Any]:
             elif key not in traversal.parameter_keys and ".state." not in key:
                 settings[key] = f"{value.dtype} {list(value.shape)}"
             continue
-        is_top_level_value = key in traversal.entries and not isinstance(traversal.entries[key], tree.SavedContainer)
+        is_top_level_value = key in traversal.entries and not isinstance(traversal.entries[key], SavedContainer)
         is_internal = "._" in key or key.endswith((".params", ".param_names"))
         is_data = isinstance(value, (list, tuple)) and len(value) > MAX_SETTING_LENGTH
         if is_comparable(value) and not (is_top_level_value or is_internal or is_data):

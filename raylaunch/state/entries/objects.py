@@ -18,8 +18,8 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from raylaunch.errors import StateError
-from raylaunch.state.tensors import Leaf
-from raylaunch.state.tree import UNNAMED_PARAMETER, SavedContainer, SavedObject
+from raylaunch.state.format import Leaf, SavedContainer, SavedObject
+from raylaunch.state.tree import UNNAMED_PARAMETER
 
 #: The attributes in which `torch.compile` and the activation checkpoint wrapper keep their module (torch 2.13).
 _WRAPPED_MODULES = ("_orig_mod.", "_checkpoint_wrapped_module.")

@@ -25,8 +25,8 @@ from raylaunch.errors import StateError
 from raylaunch.state import tree
 from raylaunch.state.entries import objects
 from raylaunch.state.entries.capture import EntryTraversal, is_array
-from raylaunch.state.tensors import Leaf, TensorDescriber, digest, is_sharded, local_shard, memory_key
-from raylaunch.state.tree import Property, SavedContainer, SavedObject, SavedValue, Structure
+from raylaunch.state.format import Leaf, Property, SavedContainer, SavedObject, SavedValue, Structure
+from raylaunch.state.tensors import TensorDescriber, digest, is_sharded, local_shard, memory_key
 
 
 class Restoration:

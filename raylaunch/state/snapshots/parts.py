@@ -24,8 +24,9 @@ from typing import NamedTuple
 import torch
 
 from raylaunch.state.candidates import PartLabel, SnapshotId
+from raylaunch.state.format import Leaf
 from raylaunch.state.snapshots.gpus import HostCopier
-from raylaunch.state.tensors import Chunk, Leaf
+from raylaunch.state.tensors import Chunk
 
 HEADER_BYTES = 128
 #: The header starts with nine integers: seven for the `PartLabel`, then the table's offset and the used size in bytes.

@@ -1,0 +1,207 @@
+"""The version of the checkpoint format, and the definitions that State's pickles refer to.
+
+Checkpoints outlive releases, so the name of this module, the names in it and the fields of its classes must not change.
+A class may gain a field with a default, which older checkpoints then get. In a named tuple, the new field must be the
+last one. docs/reference/checkpoint-format.md describes the format, and says when its version changes.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+
+from raylaunch.errors import StateError
+
+#: The format that this release writes. It reads this format and all earlier ones.
+FORMAT_VERSION = 1
+#: The modules in which checkpoints of format 0 expect the definitions of this module.
+FORMER_MODULES = frozenset(f"raylaunch.state.{name}" for name in ("data", "loop", "tensors", "tree"))
+#: The value of `Position.loop` before a loop has started.
+NO_LOOP = ""
+#: Classes and functions by their module and qualified name.
+Definitions = Mapping[tuple[str, str], Any]
+
+
+class _Record:
+    """A dataclass that is unpickled by its constructor, which supplies missing fields and rejects unknown fields."""
+
+    def __setstate__(self, fields: dict[str, Any]) -> None:
+        type(self).__init__(self, **fields)
+
+
+class Mesh(NamedTuple):
+    """A picklable description of a `DeviceMesh`."""
+
+    shape: tuple[int, ...]
+    dim_names: tuple[str, ...] | None
+    #: The ranks of the mesh, in row-major order.
+    ranks: tuple[int, ...]
+
+
+class Sharding(NamedTuple):
+    """A picklable description of how a DTensor is distributed over the ranks."""
+
+    mesh: Mesh
+    #: One item per mesh dimension: `dim` for `Shard(dim)`, None for `Replicate()`, and the `repr` of any other
+    #: placement. The placement objects aren't saved, because their pickles depend on the version of torch.
+    placements: tuple[int | str | None, ...]
+
+
+class Leaf(NamedTuple):
+    """The description of a tensor, which replaces the tensor in the saved tree."""
+
+    #: The name under which the values are stored. Tensors that share their memory have the same key.
+    key: str
+    dtype: torch.dtype
+    #: The shape of the full tensor, even if the tensor is sharded.
+    shape: tuple[int, ...]
+    #: The strides of this rank's shard, with any gaps removed (see `tensors.dense_strides`).
+    strides: tuple[int, ...]
+    sharding: Sharding | None
+    on_gpu: bool
+    is_parameter: bool = False
+    requires_grad: bool = False
+    #: The key that the tensor had when the State was created, or None if the program has added the tensor since.
+    origin: str | None = None
+
+
+class Property(NamedTuple):
+    """Identifies a fact that a state dict doesn't restore, such as `Property(name="class", key="optimizer")`."""
+
+    name: str
+    key: str
+
+
+@dataclass(eq=False)
+class SavedContainer(_Record):
+    """A dict, list, tuple, deque or dataclass, or an instance of a subclass."""
+
+    cls: type
+    items: dict[Any, Any] | list[Any]
+    attributes: dict[str, Any]
+    #: The `maxlen` of a deque, or the `default_factory` of a defaultdict.
+    option: Any
+    #: The key that the container had when the State was created, or None if the program has added it since.
+    origin: str | None
+    #: Whether the container is a dict that exposes its items as attributes through `self.__dict__ = self`.
+    is_own_namespace: bool = False
+
+
+@dataclass(eq=False)
+class SavedValue(_Record):
+    """A set, an array or a random generator. Restoring transfers the contents of `copy` to the program's object."""
+
+    copy: Any
+    #: See `SavedContainer.origin`.
+    origin: str | None
+
+
+@dataclass(eq=False)
+class SavedObject(_Record):
+    """An object that has `state_dict` and `load_state_dict`."""
+
+    key: str
+    #: The tree of the state dict.
+    state: Any
+    #: For an optimizer, the parameters of each group. Each leaf's key is the parameter's name or `UNNAMED_PARAMETER`.
+    parameters: list[list[Leaf]] | None = None
+
+
+class SmallTensor:
+    """A copy of a tensor that State saves as a plain value. The integration for Lightning uses this class."""
+
+    def __init__(self, tensor: torch.Tensor) -> None:
+        self.values = tensor.reshape(-1).tolist()
+        self.shape = tuple(tensor.shape)
+        self.dtype = tensor.dtype
+        self.is_on_cpu = tensor.is_cpu
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataOrder(_Record):
+    """The arguments that determine the samples of each global batch. They are equal on all ranks."""
+
+    length: int
+    global_batch_size: int
+    batches_per_step: int
+    shuffle: bool
+    seed: int
+
+    def remaining_steps(self, samples: int) -> int:
+        """Return the number of complete steps that remain in an epoch after `samples` samples have been consumed."""
+        return max(0, self.length - samples) // (self.global_batch_size * self.batches_per_step)
+
+    def remaining_batches(self, samples: int) -> int:
+        """Return the number of batches that remain in an epoch, counting only complete steps."""
+        return self.remaining_steps(samples) * self.batches_per_step
+
+    def indices(self, epoch: int) -> torch.Tensor:
+        """Return the indices of an epoch's samples, in the order in which they are used."""
+        if not self.shuffle:
+            return torch.arange(self.length, device="cpu")
+        generator = torch.Generator().manual_seed(self.seed + epoch)  # `DistributedSampler` does the same.
+        return torch.randperm(self.length, generator=generator, device="cpu")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Position(_Record):
+    """The progress of the training loop at a boundary. It is pickled into each snapshot and checkpoint."""
+
+    #: The kind of loop: "steps", "epochs" or `NO_LOOP`.
+    loop: str = NO_LOOP
+    #: The number of finished steps.
+    step: int = 0
+    #: The number of finished epochs.
+    epoch: int = 0
+    #: The number of samples that all ranks together have consumed in the current epoch.
+    samples: int = 0
+    #: The arguments of the State's loader, or None if the State has no loader.
+    order: DataOrder | None = None
+    #: The `total` argument with which the loop completed, or None if the loop is incomplete.
+    completed_total: int | None = None
+    #: The number of `save` calls. The `Saver` skips a checkpoint if the position hasn't changed. This counter makes a
+    #: second call at the same step write a checkpoint too, because the entries may have changed in between.
+    saves: int = 0
+    #: The random generators at the beginning of the current epoch.
+    epoch_generators: dict[str, Any] | None = field(default=None, compare=False)
+
+
+@dataclass(kw_only=True)
+class Structure(_Record):
+    """Everything that one rank saves, except the values of the tensors."""
+
+    step: int
+    world_size: int
+    entries: dict[str, Any]
+    per_rank: dict[str, Any]
+    #: The keys of the objects that have a `state_dict`, except for objects inside another object's state dict.
+    object_keys: frozenset[str]
+    #: The states of the global random generators.
+    generators: dict[str, Any]
+    #: The Unix time of the last checkpoint, or of the start of training if there is no checkpoint yet.
+    saved_at: float
+    #: The `Position` of the training loop (see `loop.py`).
+    position: Any
+    #: The plain values with which the training began, such as the initial learning rate.
+    settings: dict[str, Any]
+    #: The facts about the objects that a state dict doesn't restore, such as `requires_grad`.
+    properties: dict[Property, str]
+    #: The checksums of the frozen parameters that `skip_frozen` omitted, by key.
+    frozen: dict[str, int]
+
+
+def find_definition(module: str, qualname: str, known: Definitions | None = None) -> Any:
+    """Look up a class or function in `known`, or else import it. Raise `StateError` if it doesn't exist."""
+    if known is not None and (module, qualname) in known:
+        return known[module, qualname]
+    try:
+        return functools.reduce(getattr, qualname.split("."), importlib.import_module(module))
+    except (ImportError, AttributeError) as error:
+        raise StateError(
+            f"the saved state refers to {module}.{qualname}, which must be defined before the State is created: {error}"
+        ) from None
