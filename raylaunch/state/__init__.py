@@ -34,15 +34,17 @@ The public API and the training loop (start reading here):
     driven.py       a subclass of `State` for frameworks that control the loop
     loop.py         counts steps, epochs and samples, and finds the points at which the state can be saved
     data.py         selects and loads the batches
+    permutation.py  shuffles the samples
     saver.py        restores the state, takes snapshots, and writes checkpoints
     schedule.py     decides when a snapshot or a checkpoint is due
     sources.py      lists the available snapshots and checkpoints
     candidates.py   decides which snapshot or checkpoint to load, and which snapshots to free
     timing.py       measures the cost of snapshots, and computes the interval between them
 
-The saved data. Checkpoints refer to the classes in these modules by their import paths:
+The saved data:
 
-    tree.py         defines and pickles the tree
+    format.py       the version of the checkpoint format, and the classes that are pickled
+    tree.py         traverses and pickles the tree
     tensors.py      describes, allocates and compares tensors
 
 Producing and storing the saved data:

@@ -21,32 +21,8 @@ import torch
 from torch.utils.data import DataLoader, default_collate, get_worker_info
 
 from raylaunch.state.entries.generators import derive_seed, preserve_cpu_generators, seed_cpu_generators
-
-
-@dataclass(frozen=True, kw_only=True)
-class DataOrder:
-    """The arguments that determine the samples of each global batch. They are equal on all ranks."""
-
-    length: int
-    global_batch_size: int
-    batches_per_step: int
-    shuffle: bool
-    seed: int
-
-    def remaining_steps(self, samples: int) -> int:
-        """Return the number of complete steps that remain in an epoch after `samples` samples have been consumed."""
-        return max(0, self.length - samples) // (self.global_batch_size * self.batches_per_step)
-
-    def remaining_batches(self, samples: int) -> int:
-        """Return the number of batches that remain in an epoch, counting only complete steps."""
-        return self.remaining_steps(samples) * self.batches_per_step
-
-    def indices(self, epoch: int) -> torch.Tensor:
-        """Return the indices of an epoch's samples, in the order in which they are used."""
-        if not self.shuffle:
-            return torch.arange(self.length, device="cpu")
-        generator = torch.Generator().manual_seed(self.seed + epoch)  # `DistributedSampler` does the same.
-        return torch.randperm(self.length, generator=generator, device="cpu")
+from raylaunch.state.format import DataOrder
+from raylaunch.state.permutation import index_blocks
 
 
 class BatchRequest(NamedTuple):
@@ -110,12 +86,11 @@ class _RequestSampler:
     def _requests_from(self, position: int) -> Iterator[BatchRequest]:
         """Yield requests indefinitely, starting `position` samples after the beginning of epoch 0."""
         size = self.order.global_batch_size
-        first_epoch, offset = divmod(position, self.order.length)
-        epochs = map(self.order.indices, itertools.count(first_epoch))
-        remaining = next(epochs)[offset:]
+        blocks = index_blocks(self.order, position)
+        remaining = next(blocks)
         while True:
             while len(remaining) < size:
-                remaining = torch.cat([remaining, next(epochs)])
+                remaining = torch.cat([remaining, next(blocks)])
             indices = remaining[self.rank : size : self.world_size].tolist()
             yield BatchRequest(indices=indices, seed=derive_seed(self.order.seed, position, self.rank))
             remaining = remaining[size:]

@@ -43,6 +43,7 @@ from raylaunch.state.entries.contents import (
     StateContents,
     replica_mismatch_error,
 )
+from raylaunch.state.format import Structure
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.schedule import Poll, Schedule
@@ -51,7 +52,6 @@ from raylaunch.state.snapshots.memory import NoMemoryError, SnapshotStore, requi
 from raylaunch.state.sources import find_sources, read_on_all_ranks
 from raylaunch.state.tensors import Chunk, NotFiniteError, digest, not_finite_error
 from raylaunch.state.timing import MEDIAN_WINDOW, NOT_SAVED, CostMeter, snapshot_interval
-from raylaunch.state.tree import Structure
 
 if TYPE_CHECKING:
     from raylaunch.state.checkpoints.storage import CheckpointStore
@@ -60,6 +60,8 @@ if TYPE_CHECKING:
 #: because another rank may be hanging.
 BACKGROUND_WORK_TIMEOUT = 10.0
 FRESH_START_ADVICE = "To begin at step 0, choose another path"
+#: A function that fills tensors, which are given by key, from a snapshot or a checkpoint.
+Fill = Callable[[dict[str, torch.Tensor]], None]
 
 
 class SnapshotVote(NamedTuple):
@@ -233,8 +235,10 @@ class Saver:
             StateError: The candidate doesn't match the program.
         """
         try:
-            pickled_structure, fill = read_on_all_ranks(lambda: self._open(candidate), candidate, self._peers)
-            structure = read_on_all_ranks(lambda: self._contents.unpickle(pickled_structure), candidate, self._peers)
+            structure, fill = self._read_structure(candidate)
+            if structure.stages and structure.world_size != self._peers.size:
+                # The structure is that of rank 0, which describes only the first stage of the pipeline.
+                structure, fill = self._read_structure(candidate, self._contents.stages.saved_rank(structure))
             restoration = self._contents.prepare(structure, may_reset_per_rank=may_reset_per_rank)
             with torch.no_grad():
                 if isinstance(candidate, SnapshotId):
@@ -250,14 +254,21 @@ class Saver:
             raise StateError(f"{self._describe(candidate)} doesn't fit this program: {error}{advice}") from error
         return structure
 
-    def _open(self, candidate: SnapshotId | CheckpointId) -> tuple[bytes, Callable[[dict[str, torch.Tensor]], None]]:
+    def _read_structure(
+        self, candidate: SnapshotId | CheckpointId, saved_rank: int | None = None
+    ) -> tuple[Structure, Fill]:
+        pickled_structure, fill = read_on_all_ranks(lambda: self._open(candidate, saved_rank), candidate, self._peers)
+        structure = read_on_all_ranks(lambda: self._contents.unpickle(pickled_structure), candidate, self._peers)
+        return structure, fill
+
+    def _open(self, candidate: SnapshotId | CheckpointId, saved_rank: int | None) -> tuple[bytes, Fill]:
         """Return a candidate's pickled structure, and a function that fills tensors from the candidate."""
         if isinstance(candidate, CheckpointId):
             assert self._checkpoint_store is not None
-            return self._checkpoint_store.open_checkpoint(candidate)
+            return self._checkpoint_store.open_checkpoint(candidate, saved_rank=saved_rank)
         assert self._snapshot_store is not None
         reader = self._snapshot_store.open_snapshot(candidate)
-        return reader.structure(), functools.partial(reader.fill, describer=self._contents.describer)
+        return reader.structure(saved_rank), functools.partial(reader.fill, describer=self._contents.describer)
 
     def _describe(self, candidate: SnapshotId | CheckpointId) -> str:
         if isinstance(candidate, CheckpointId) and self._checkpoint_store is not None:

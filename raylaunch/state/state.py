@@ -18,12 +18,14 @@ import torch.distributed as dist
 from raylaunch.context import Context, get_context
 from raylaunch.errors import StateUsageError
 from raylaunch.state.arguments import check_arguments, check_loader_arguments, check_name, check_path, integer
-from raylaunch.state.data import BatchSource, DataOrder
+from raylaunch.state.data import BatchSource
 from raylaunch.state.entries.contents import StateContents
+from raylaunch.state.format import DataOrder, Position
 from raylaunch.state.loader import Loader
-from raylaunch.state.loop import PEER_TIMEOUT, Position, TrainingLoop
+from raylaunch.state.loop import PEER_TIMEOUT, TrainingLoop
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup, require_descriptors
+from raylaunch.state.permutation import MAX_STORED_PERMUTATION
 from raylaunch.state.saver import Saver
 from raylaunch.state.snapshots.memory import SnapshotStore
 from raylaunch.state.sources import SavedState, peek
@@ -365,6 +367,7 @@ class State:
             batches_per_step=integer("batches_per_step", batches_per_step, minimum=1),
             shuffle=bool(shuffle),
             seed=integer("seed", seed, minimum=0),
+            is_large_shuffle=bool(shuffle) and len(dataset) > MAX_STORED_PERMUTATION,
         )
 
         options.pop("drop_last", None)

@@ -69,7 +69,9 @@ def test_a_sharded_tensor_is_loaded_although_the_state_has_no_mesh(cluster):
     assert cluster.run("aaa", run, 1) == expected[:1] * 3
 
 
-def test_tensor_parallelism_with_parameters_outside_of_the_plan_resumes_but_a_pipeline_is_refused(cluster, tmp_path):
+def test_tensor_parallelism_with_parameters_outside_of_the_plan_resumes_but_unequal_copies_are_refused(
+    cluster, tmp_path
+):
     def run(total, *, is_pipeline=False, path=None):
         from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import resource
 import threading
@@ -19,9 +20,11 @@ from trainings import train
 
 import raylaunch
 from raylaunch.core.rank.progress import wait_until
-from raylaunch.core.system.linux import open_memory_file
+from raylaunch.core.system.linux import free_memory, open_memory_file
 from raylaunch.plugins.snapshots.agent import SnapshotHolder
 from raylaunch.state.candidates import shard_part_indices
+from raylaunch.state.format import DataOrder
+from raylaunch.state.permutation import index_blocks
 from raylaunch.state.snapshots import memory, parts, reader
 
 
@@ -171,3 +174,63 @@ def test_a_low_limit_on_open_files_is_raised_or_reported(cluster):
 
     assert "ulimit" in error_of(cluster.run("aa", run, is_hard=True))
     assert cluster.run("aa", run, is_hard=False) == [[0], [0]]
+
+
+def test_page_cache_counts_as_free_memory_but_snapshots_do_not(tmp_path):
+    (tmp_path / "memory.max").write_text("1000")
+    (tmp_path / "memory.current").write_text("990")
+    (tmp_path / "memory.stat").write_text("anon 100\nshmem 200\nfile 890\nactive_file 600\ninactive_file 90\n")
+    assert free_memory(str(tmp_path)) == (700, 1000)
+
+
+def train_stages(total, *, is_sharded, path=None):
+    """Train two stages whose optimizers have the same keys and shapes. Only the first stage has a frozen parameter."""
+    mesh = init_device_mesh("cpu", (2, dist.get_world_size() // 2), mesh_dim_names=("pp", "dp"))
+    stage = mesh["pp"].get_local_rank()
+    torch.manual_seed(stage)
+    model = nn.Sequential()
+    model.add_module(f"linear{stage}", nn.Linear(4, 4))
+    model.add_module(f"norm{stage}", nn.BatchNorm1d(4))
+    model[0].bias.requires_grad_(stage > 0)
+    if is_sharded:
+        fully_shard(model, mesh=mesh["dp"])
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
+    with raylaunch.State({"model": model, "optimizer": optimizer}, path=path, skip_frozen=["model"]) as state:
+        loaded_step = state.step
+        for _ in state.steps(total):
+            model(torch.randn(3, 4)).exp().sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    return loaded_step, whole({"model": model.state_dict(), "optimizer": optimizer.state_dict()["state"]})
+
+
+@pytest.mark.parametrize("is_sharded", [True, False], ids=["sharded", "plain"])
+def test_pipeline_stages_resume_after_a_lost_node_and_at_another_size(cluster, tmp_path, is_sharded):
+    options = {"is_sharded": is_sharded, "path": tmp_path / "run"}
+    expected = [values for _, values in cluster.run("aabb", train_stages, 4, is_sharded=is_sharded, agents=False)]
+    cluster.run("aabb", train_stages, 2, **options)
+    cluster.lose("b")
+    assert cluster.run("aacc", train_stages, 4, **options) == [(2, values) for values in expected]
+    assert "memory" in cluster.messages[-1]
+    for agents in (False, True):
+        assert cluster.run("ac", train_stages, 4, agents=agents, **options) == [(4, values) for values in expected[::2]]
+
+
+def test_a_large_shuffle_is_a_new_permutation_in_each_epoch_and_starts_anywhere():
+    length = 20_011
+    order = DataOrder(
+        length=length, global_batch_size=1, batches_per_step=1, shuffle=True, seed=0, is_large_shuffle=True
+    )
+    epochs = torch.cat(list(itertools.islice(index_blocks(order, 0), 4))).view(2, length)
+    assert epochs.sort().values.eq(torch.arange(length)).all()
+    series = torch.stack([torch.arange(length), epochs[0], epochs[0].roll(1), epochs[1]])
+    assert (torch.corrcoef(series) - torch.eye(4)).abs().max() < 0.03
+    assert next(index_blocks(order, length + 19_000)).equal(epochs[1, 19_000:])
+
+
+@pytest.mark.parametrize("shuffle", [True, False])
+def test_the_loader_stores_no_permutation_of_a_corpus(shuffle):
+    with raylaunch.State({}) as state:
+        batches = state.loader(range(10**12), global_batch_size=8, shuffle=shuffle).endless()
+        for _ in state.steps(1):
+            assert (next(batches).max() > 10**9) == shuffle

@@ -31,8 +31,8 @@ from torch.optim import Optimizer
 from raylaunch.errors import StateError
 from raylaunch.state import tree
 from raylaunch.state.entries import objects
-from raylaunch.state.tensors import PLAIN_TYPES, Chunk, Leaf, TensorDescriber, TensorLayout, is_sharded, local_shard
-from raylaunch.state.tree import Property, SavedContainer, SavedObject, SavedValue
+from raylaunch.state.format import Leaf, Property, SavedContainer, SavedObject, SavedValue
+from raylaunch.state.tensors import PLAIN_TYPES, Chunk, TensorDescriber, TensorLayout, is_sharded, local_shard
 
 
 @dataclass(frozen=True)
@@ -42,6 +42,7 @@ class VisitScope:
     per_rank: bool = False
     in_state_dict: bool = False
     in_optimizer: bool = False
+    in_module: bool = False
 
 
 class InitialInventory:
@@ -77,6 +78,7 @@ class EntryTraversal:
 
     Args:
         rank: The rank of this process.
+        stage: The first rank of this rank's stage, or None without a pipeline (see `stages.py`).
         describer: Computes and caches the layouts of the tensors.
         inventory: The objects that the first traversal found, or None if this is the first traversal.
         skipped: The keys of the parameters that are omitted as long as they are frozen.
@@ -88,12 +90,14 @@ class EntryTraversal:
         self,
         *,
         rank: int,
+        stage: int | None,
         describer: TensorDescriber,
         inventory: InitialInventory | None,
         skipped: Collection[str],
         loader_states: Mapping[str, Any] | None,
     ) -> None:
         self._rank = rank
+        self._stage = stage
         self._describer = describer
         self._inventory = inventory
         self._skipped = skipped
@@ -325,7 +329,7 @@ class EntryTraversal:
         unwrap = objects.make_name_unwrapper(module)
         parameters = {unwrap(name): value for name, value in module.named_parameters(remove_duplicate=False)}
         buffers = {unwrap(name) for name, _ in module.named_buffers(remove_duplicate=False)}
-        inner_scope = replace(scope, in_state_dict=True)
+        inner_scope = replace(scope, in_state_dict=True, in_module=True)
         self.module_keys[key] = set()
         self._buffer_suffixes |= {_name_suffix(name) for name in buffers} - {"weight", "bias"}
 
@@ -347,7 +351,7 @@ class EntryTraversal:
                 self.tensors[child_key] = value
                 continue
             stored_key, layout = self._store(
-                child_key, value, scope, is_buffer=name in buffers, must_be_finite=is_trained
+                child_key, value, inner_scope, is_buffer=name in buffers, must_be_finite=is_trained
             )
             items[name] = layout.leaf(stored_key, origin=child_key)
         return SavedContainer(cls=dict, items=items, attributes={}, option=None, origin=None)
@@ -426,13 +430,19 @@ class EntryTraversal:
             return self._stored_keys[memory], layout
 
         is_plain = layout.sharding is None
-        # Rank 0 stores its buffers under their plain keys, so that `dcp.load` finds them.
-        belongs_to_rank = scope.per_rank or (is_buffer and is_plain and self._rank > 0)
-        stored_key = rank_key(self._rank, key) if belongs_to_rank else key
+        is_pipeline = self._stage is not None
+        # The first rank stores its buffers under their plain keys, so that `dcp.load` finds them.
+        is_first_rank = self._rank in (0, self._stage)
+        if scope.per_rank or (is_buffer and is_plain and not is_first_rank):
+            stored_key = rank_key(self._rank, key)
+        elif is_pipeline and not scope.in_module:
+            stored_key = f"raylaunch.stage{self._stage}.{key}"
+        else:
+            stored_key = key
         if not layout.is_empty:
             self._stored_keys[memory] = stored_key
 
-        is_replicated = is_plain and not (scope.per_rank or is_buffer)
+        is_replicated = is_plain and not (scope.per_rank or is_buffer or is_pipeline)
         chunks = self.replicated if is_replicated else self.rank_local
         chunks.append(
             Chunk(leaf=layout.leaf(stored_key), offsets=layout.offsets, tensor=local, must_be_finite=must_be_finite)

@@ -33,12 +33,13 @@ from raylaunch.state.entries import objects
 from raylaunch.state.entries.capture import EntryTraversal, InitialInventory, is_array, is_random_generator
 from raylaunch.state.entries.generators import derive_seed, get_generator_states
 from raylaunch.state.entries.restore import Restoration, is_comparable, is_same, short_repr
+from raylaunch.state.entries.stages import Stages
+from raylaunch.state.format import Definitions, Leaf, Property, SavedContainer, Structure
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.snapshots.gpus import wait_for_gpus
 from raylaunch.state.tensors import (
     Chunk,
-    Leaf,
     TensorDescriber,
     digest,
     element_sum,
@@ -47,8 +48,8 @@ from raylaunch.state.tensors import (
     local_shard,
     memory_key,
     not_finite_error,
+    text_digest,
 )
-from raylaunch.state.tree import Property, Structure
 
 DIFFERENT_TENSORS_MESSAGE = (
     "the ranks have different tensors in State: set an entry on all ranks, or put it into per_rank"
@@ -89,7 +90,7 @@ class CapturedState:
     rank_local: list[Chunk]
     #: The frozen parameters that `skip_frozen` omits, by key.
     skipped: dict[str, torch.Tensor]
-    definitions: tree.Definitions
+    definitions: Definitions
 
     def signature(self) -> int:
         """Return a checksum of the keys and shapes of the replicated tensors.
@@ -169,8 +170,13 @@ class StateContents:
         #: The checksums of the frozen parameters that `skip_frozen` omits, by key.
         self._skipped_checksums: dict[str, int] = {}
         self._loader_states: dict[str, Any] = {}
+        self._stage: int | None = None
 
         initial = self._traverse()
+        self.stages = Stages(_stage_keys(initial, per_rank=self.per_rank), peers)
+        self._stage = self.stages.first_rank
+        if self._stage is not None:
+            initial = self._traverse()  # A pipeline stores its tensors under other keys.
         self._initial_traversal: EntryTraversal | None = initial
         self._inventory = InitialInventory(initial)
         self._settings = _settings_of(initial)
@@ -179,7 +185,7 @@ class StateContents:
         prefixes = tuple(f"{name}." for name in skip_frozen)
         skipped = {key: tensor for key, tensor in initial.frozen.items() if key.startswith(prefixes)}
         self._skipped_checksums = self._checksums(skipped)
-        self._check_sub_meshes(initial.rank_local)
+        self._check_copies(initial.rank_local, step=0)
         self._warn_about_other_gpus()
 
         stateful_objects = list(initial.stateful.values())
@@ -284,6 +290,7 @@ class StateContents:
             settings=self._settings,
             properties=traversal.properties if self.has_stepped else self._properties,
             frozen=self._skipped_checksums,
+            stages=self.stages.first_ranks,
         )
         try:
             pickled_structure = tree.dumps(structure, self._inventory.definitions)
@@ -320,18 +327,8 @@ class StateContents:
             StateError: A replicated tensor differs between the ranks, or a skipped parameter has changed.
         """
         if self._peers.size > 1:
-            digests = {chunk.leaf.key: digest(chunk.tensor) for chunk in capture.replicated}
-            rank_0_digests, *other_digests = self._peers.gather(digests)
-            for rank, rank_digests in enumerate(other_digests, start=1):
-                if rank_0_digests.keys() != rank_digests.keys():
-                    raise StateError(DIFFERENT_TENSORS_MESSAGE)
-                mismatches = rank_0_digests.items() ^ rank_digests.items()
-                if mismatches:
-                    # A NaN on one rank also causes a mismatch, but a restart can repair that problem.
-                    self.require_finite(capture.replicated, step=capture.step, peers=self._peers)
-                    key, _ = min(mismatches)
-                    raise replica_mismatch_error(key, f"rank 0 and rank {rank}")
-        self._check_sub_meshes(capture.rank_local)
+            self._check_replicas(capture)
+        self._check_copies(capture.rank_local, step=capture.step)
 
         changed_checksums = self._checksums(capture.skipped).items() - self._skipped_checksums.items()
         if changed_checksums:
@@ -340,34 +337,33 @@ class StateContents:
                 f"{key} has changed although it is frozen, so State must save it. Remove its entry from skip_frozen"
             )
 
-    def _check_sub_meshes(self, chunks: list[Chunk]) -> None:
-        """Check that each DTensor whose mesh covers only some ranks has an equal copy on the other ranks.
-
-        All ranks must call this method. When FSDP2 is combined with tensor parallelism, a parameter that the
-        tensor-parallel plan doesn't cover is sharded separately on each data-parallel mesh. These copies have the same
-        key, so only one copy is saved. Pipeline stages may also share keys, but their values differ, so saving one copy
-        would lose data.
-        """
-        size = self._peers.size
-        shards = [chunk for chunk in chunks if chunk.leaf.sharding and len(chunk.leaf.sharding.mesh.ranks) < size]
-        local_shards = []
-        for chunk in shards:
-            shard_digest = digest(chunk.tensor) if chunk.tensor.numel() else None
-            local_shards.append((chunk.leaf.key, chunk.offsets, shard_digest))
-        shards_by_rank = self._peers.gather(local_shards)
-        local_keys = {key for key, _, _ in local_shards}
-
-        digests: dict[tuple[str, tuple[int, ...]], int] = {}
-        for rank_shards in shards_by_rank:
-            mismatches = local_keys ^ {key for key, _, _ in rank_shards}
-            for key, offsets, checksum in rank_shards:
-                if checksum is not None and digests.setdefault((key, offsets), checksum) != checksum:
-                    mismatches.add(key)
+    def _check_replicas(self, capture: CapturedState) -> None:
+        digests = {chunk.leaf.key: digest(chunk.tensor) for chunk in capture.replicated}
+        # With hundreds of ranks, gathering all digests would block training, so compare a summary first.
+        if len(set(self._peers.gather(text_digest(digests)))) == 1:
+            return
+        rank_0_digests, *other_digests = self._peers.gather(digests)
+        for rank, rank_digests in enumerate(other_digests, start=1):
+            if rank_0_digests.keys() != rank_digests.keys():
+                raise StateError(DIFFERENT_TENSORS_MESSAGE)
+            mismatches = rank_0_digests.items() ^ rank_digests.items()
             if mismatches:
-                raise StateError(
-                    f"{min(mismatches)} is a DTensor on only some of the ranks, and the other ranks have no equal copy."
-                    " State can't save the stages of a pipeline. With tensor parallelism, use one seed on all ranks"
-                )
+                # A NaN on one rank also causes a mismatch, but a restart can repair that problem.
+                self.require_finite(capture.replicated, step=capture.step, peers=self._peers)
+                key, _ = min(mismatches)
+                raise replica_mismatch_error(key, f"rank 0 and rank {rank}")
+
+    def _check_copies(self, chunks: list[Chunk], *, step: int) -> None:
+        key = self.stages.find_mismatch(chunks)
+        if key is None:
+            return
+        if self.has_stepped:
+            self.require_finite(chunks, step=step, peers=self._peers)
+        raise StateError(
+            f"State would save only one copy of {key}, but some ranks have no equal copy. In a pipeline, give the"
+            " layers of different stages different names, for example in a ModuleDict. With tensor parallelism, use"
+            " one seed on all ranks. Move other tensors that differ to per_rank"
+        )
 
     def _warn_about_other_gpus(self) -> None:
         other_gpus = [gpu for gpu in self.gpus if gpu.index != torch.cuda.current_device()]
@@ -383,6 +379,7 @@ class StateContents:
         self.describer.trim_cache()
         traversal = EntryTraversal(
             rank=self._peers.rank,
+            stage=self._stage,
             describer=self.describer,
             inventory=self._inventory,
             skipped=self._skipped_checksums,
@@ -400,7 +397,7 @@ class StateContents:
         """Return each full tensor's checksum, which doesn't depend on the sharding. All ranks must call this method."""
         checksums = {key: element_sum(local_shard(tensor)) for key, tensor in tensors.items()}
         sharded = {key: tensor for key, tensor in tensors.items() if is_sharded(tensor)}
-        if not sharded:
+        if not self._peers.is_true_on_any_rank(bool(sharded)):
             return checksums
 
         local_shards = {
@@ -414,7 +411,8 @@ class StateContents:
             all_shards.update(rank_shards)
         checksums.update(dict.fromkeys(sharded, 0))
         for (key, _), value in all_shards.items():
-            checksums[key] += value
+            if key in sharded:  # The other keys belong to other stages of a pipeline.
+                checksums[key] += value
         return checksums
 
     def _warn_about_changed_properties(self, properties: Mapping[Property, str]) -> None:
@@ -647,8 +645,16 @@ def replica_mismatch_error(key: str, ranks: str) -> StateError:
     """Return the error for a replicated tensor that isn't equal on all ranks."""
     return StateError(
         f"{key} differs between {ranks}, but State would save only one of them. If that is intended, move its entry to"
-        " per_rank, or declare it there with the value None. If not, synchronize the tensor, as DDP does for parameters"
+        " per_rank, or declare it there with the value None. If not, synchronize the tensor, as DDP does for parameters."
+        " In a pipeline, give the layers of different stages different names"
     )
+
+
+def _stage_keys(traversal: EntryTraversal, *, per_rank: Collection[str]) -> set[str]:
+    """Return the keys of the parameters and the DTensors outside of `per_rank`, which identify a pipeline's stage."""
+    keys = {property_id.key for property_id in traversal.properties if property_id.name == "requires_grad"}
+    keys |= {key for key, tensor in traversal.tensors.items() if is_sharded(tensor)}
+    return {key for key in keys if not _belongs_to(key, per_rank)}
 
 
 def _trained_keys(properties: Mapping[Property, str], names: Collection[str]) -> list[str]:
@@ -689,7 +695,7 @@ def _settings_of(traversal: EntryTraversal) -> dict[str, Any]:
             elif key not in traversal.parameter_keys and ".state." not in key:
                 settings[key] = f"{value.dtype} {list(value.shape)}"
             continue
-        is_top_level_value = key in traversal.entries and not isinstance(traversal.entries[key], tree.SavedContainer)
+        is_top_level_value = key in traversal.entries and not isinstance(traversal.entries[key], SavedContainer)
         is_internal = "._" in key or key.endswith((".params", ".param_names"))
         is_data = isinstance(value, (list, tuple)) and len(value) > MAX_SETTING_LENGTH
         if is_comparable(value) and not (is_top_level_value or is_internal or is_data):

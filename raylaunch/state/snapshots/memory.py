@@ -55,10 +55,11 @@ from raylaunch.state.candidates import (
     snapshots_to_keep,
 )
 from raylaunch.state.entries.contents import CapturedState
+from raylaunch.state.format import Sharding
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.snapshots.parts import HEADER_BYTES, PartLayout, SnapshotPart
 from raylaunch.state.snapshots.reader import PartLocation, SnapshotReader
-from raylaunch.state.tensors import Chunk, Sharding, first_non_finite, shard_coordinates, text_digest
+from raylaunch.state.tensors import Chunk, first_non_finite, shard_coordinates, text_digest
 
 #: The extra capacity of a new part, which lets the structure grow. Pages use no memory until they are written.
 SLACK_BYTES = 1 << 20
