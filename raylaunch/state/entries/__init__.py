@@ -7,5 +7,6 @@ The entries are the program's own objects, such as the model and the optimizer. 
     capture.py      converts the entries to a tree and a list of chunks
     restore.py      applies a saved tree to the entries
     objects.py      handles the special cases of modules and optimizers
+    stages.py       recognizes the stages of a pipeline
     generators.py   saves and seeds the global random generators
 """

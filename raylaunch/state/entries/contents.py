@@ -645,8 +645,8 @@ def replica_mismatch_error(key: str, ranks: str) -> StateError:
     """Return the error for a replicated tensor that isn't equal on all ranks."""
     return StateError(
         f"{key} differs between {ranks}, but State would save only one of them. If that is intended, move its entry to"
-        " per_rank, or declare it there with the value None. If not, synchronize the tensor, as DDP does for parameters."
-        " In a pipeline, give the layers of different stages different names"
+        " per_rank, or declare it there with the value None. If not, synchronize the tensor, as DDP does for"
+        " parameters. In a pipeline, give the layers of different stages different names"
     )
 
 
