@@ -88,3 +88,23 @@ def test_the_static_form_keeps_the_node_ranks_and_each_nodes_environment(hosts, 
     assert codes == (7, 7, 7), outputs
     assert "rank 2 has the job None and the color blue" in outputs[0]
     assert not any(machines.ray_processes(host) for host in (1, 2, 3))
+
+
+def test_a_follower_fails_with_a_killed_head_and_the_next_job_succeeds(hosts, tmp_path):
+    machines = hosts(2)
+    line = ("cluster", "--nnodes=2", "--rdzv-endpoint=h1:29400", "--")
+    started = tmp_path / "started"
+    head, follower = (start(machines, host, *line, "sh", "-c", f"touch {started}; sleep 1000") for host in (1, 2))
+    eventually(started.exists, "the program's start", 180)
+
+    signal_launcher(machines, 1, signal.SIGKILL)
+    finish(head)
+    code, output = finish(follower)
+    assert code != 0, output
+    assert "h1:29400" in output
+    assert not machines.ray_processes(2)
+
+    launchers = [start(machines, host, *line, "true") for host in (1, 2)]
+    codes, outputs = zip(*map(finish, launchers), strict=True)
+    assert codes == (0, 0), outputs
+    assert not any(machines.ray_processes(host) for host in (1, 2))
