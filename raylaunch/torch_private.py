@@ -173,6 +173,17 @@ def shard_offsets(tensor: Any) -> tuple[int, ...]:
     return tuple(chunk.offsets)
 
 
+def checkpoint_location(storage_info: Any) -> tuple[str, int, int]:
+    """Return the file name, the start and the end of an item of a distributed checkpoint's `Metadata.storage_data`.
+
+    If torch's API has changed, the result is an empty range in no file.
+    """
+    try:
+        return storage_info.relative_path, storage_info.offset, storage_info.offset + storage_info.length
+    except AttributeError:
+        return "", 0, 0
+
+
 def forget_persistent_workers(loader: Any) -> None:
     """Detach a copied `DataLoader` from the persistent workers of the original, so that it starts new workers.
 

@@ -55,6 +55,21 @@ class PeerGroup:
             dist.all_gather_object(values, value, group=self.group)
         return values
 
+    def gather_on_rank_0(self, value: T) -> list[T]:
+        """Return the picklable values of all ranks on rank 0, and an empty list on the other ranks."""
+        values = [value] * self.size if self.rank == 0 else []
+        if self.size > 1:
+            dist.gather_object(value, values or None, dst=0, group=self.group)
+        return values
+
+    def scatter(self, values: list[T]) -> T:
+        """Return this rank's item of rank 0's list. The lists of the other ranks are ignored."""
+        if self.size == 1:
+            return values[0]
+        received: list[Any] = [None]
+        dist.scatter_object_list(received, values, src=0, group=self.group)
+        return received[0]  # type: ignore[no-any-return]
+
     def gather_texts(self, text: str | None) -> list[str]:
         """All-gather an optional text, such as an error message, and return the non-empty texts in rank order."""
         return [rank_text for rank_text in self.gather(text) if rank_text]

@@ -165,3 +165,35 @@ def test_channels_last_tensors_keep_their_strides_device_and_values(script):
     assert "continuing from the snapshot" in output
     assert "continuing from the checkpoint" in output
     assert "differ from the saved state" not in output
+
+
+#: A simulated copy within a GPU stays pending until its stream is synchronized, and the host can read the GPU's memory.
+#: The writer is held back until the training has enqueued such a copy.
+PENDING_WORK = """
+import ctypes, threading, torch, raylaunch
+from raylaunch.state.checkpoints.storage import CheckpointStore
+is_enqueued = threading.Event()
+write = CheckpointStore.write
+CheckpointStore.write = lambda *args: is_enqueued.wait() and write(*args)
+
+source = torch.tensor([1.0]).cuda()
+target = torch.tensor([0.0]).cuda()
+result = ctypes.c_float.from_address(target.data_ptr())
+state = raylaunch.State({}, per_rank={"value": torch.ones(10**6).cuda()}, path="checkpoints", save_every=0, overhead=0)
+for step in state.steps(9):
+    if step == 3:
+        target.copy_(source)
+        is_enqueued.set()
+        while not list(Path("checkpoints").glob("*/.committed")):
+            time.sleep(0.01)
+        after_checkpoint = result.value
+        torch.cuda.current_stream().synchronize()
+        say("results", [after_checkpoint, result.value])
+        break
+"""
+
+
+def test_a_background_checkpoint_does_not_synchronize_the_trainings_stream(script):
+    run = script("--nproc-per-node=1", PENDING_WORK, on=["two"])
+    assert run.exit_code() == 0, run.stderr
+    assert said(run, "results") == [0.0, 1.0]

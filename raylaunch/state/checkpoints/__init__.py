@@ -3,6 +3,7 @@
 A checkpoint is on storage that all nodes share, either at a path or at an fsspec URL. Begin with `storage.py`:
 
     storage.py      writes and loads checkpoints
+    planning.py     divides the chunks among the ranks, and assembles DCP's metadata
     directories.py  names, commits and deletes checkpoint directories
     files.py        file operations, and the adapter for DCP
     checksums.py    detects damaged files

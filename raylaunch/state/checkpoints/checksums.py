@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from raylaunch.state.format import FORMAT_VERSION
 
 BLOCK_BYTES = 1 << 20
-#: The maximum number of blocks per read request. Requests are large because object stores have a high latency.
+#: The maximum size of a read request before it is rounded to whole blocks (chosen). Object stores have a high latency.
 BLOCKS_PER_REQUEST = 32
 #: The number of verified blocks that a reader keeps. `torch.load` seeks to the end of each tensor, and back.
 CACHED_BLOCKS = 4
@@ -127,18 +127,22 @@ class VerifyingReader(io.RawIOBase):
         name: The name of the file, for errors.
         checksums: The checksums that were computed when the file was written.
         read_range: A function that takes a start and an end offset, and returns that whole range of the file.
+        needed_ranges: The byte ranges that will be read, in ascending order. Neighbors are fetched in one request.
 
     Attributes:
         error: The first error that a read raised. It is kept because `torch.load` may replace it with an error that
             doesn't mention the cause.
     """
 
-    def __init__(self, name: str, checksums: FileChecksums, read_range: Callable[[int, int], bytes]) -> None:
+    def __init__(
+        self, name: str, checksums: FileChecksums, read_range: Callable[[int, int], bytes], needed_ranges: list[range]
+    ) -> None:
         super().__init__()
         self.error: Exception | None = None
         self._name = name
         self._checksums = checksums
         self._read_range = read_range
+        self._requests = _merge_ranges(needed_ranges)
         self._position = 0
         #: The verified blocks by index, in the order of their last use.
         self._cache: dict[int, memoryview] = {}
@@ -165,9 +169,9 @@ class VerifyingReader(io.RawIOBase):
         while self._position < end:
             index, offset = divmod(self._position, BLOCK_BYTES)
             if index not in self._cache:
-                last_needed_block = (end - 1) // BLOCK_BYTES
+                request = self._request_for(range(self._position, end))
                 try:
-                    self._fetch(first=index, last=min(last_needed_block, index + BLOCKS_PER_REQUEST - 1))
+                    self._fetch(first=request[0] // BLOCK_BYTES, last=request[-1] // BLOCK_BYTES)
                 except Exception as error:  # The exception types depend on the file system.
                     self.error = self.error or error
                     raise
@@ -178,6 +182,14 @@ class VerifyingReader(io.RawIOBase):
             target.cast("B")[bytes_read : bytes_read + len(piece)] = piece
             self._position += len(piece)
         return self._position - start
+
+    def _request_for(self, missing: range) -> range:
+        """Return a byte range to fetch, which contains at least the first missing byte."""
+        max_bytes = BLOCKS_PER_REQUEST * BLOCK_BYTES
+        for request in self._requests:
+            if missing.start in request and len(request) <= max_bytes:
+                return request
+        return missing[:max_bytes]
 
     def _fetch(self, *, first: int, last: int) -> None:
         """Read, verify and cache the blocks from index `first` to index `last`, inclusive."""
@@ -193,3 +205,16 @@ class VerifyingReader(io.RawIOBase):
             if zlib.crc32(block) != self._checksums.blocks[index]:
                 raise ChecksumError(f"the checksum of {self._name} is wrong in the block at byte {start + offset}")
             self._cache[index] = block
+
+
+def _merge_ranges(ranges: list[range]) -> list[range]:
+    """Merge ascending byte ranges up to the size of a request. No merged range contains a block that isn't needed."""
+    merged = ranges[:1]
+    for current in ranges[1:]:
+        union = range(merged[-1].start, current.stop)
+        is_near = current.start - merged[-1].stop < BLOCK_BYTES
+        if is_near and len(union) <= BLOCKS_PER_REQUEST * BLOCK_BYTES:
+            merged[-1] = union
+        else:
+            merged.append(current)
+    return merged

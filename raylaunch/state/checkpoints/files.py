@@ -11,6 +11,7 @@ This module avoids fsspec's `rm`, `mv`, `cp` and `cat`, because those methods tr
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import errno
 import io
 import os
@@ -19,9 +20,12 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeVar
 
+import torch.distributed.checkpoint as dcp
 from fsspec.implementations.local import LocalFileSystem
 from torch.distributed.checkpoint.filesystem import FileSystemBase
+from torch.distributed.checkpoint.storage import WriteResult
 
+from raylaunch import torch_private
 from raylaunch.state.checkpoints.checksums import ChecksumError, ChecksumWriter, FileChecksums, VerifyingReader
 from raylaunch.state.checkpoints.urls import describe_error, open_file_system, without_password
 
@@ -223,39 +227,53 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
 
     Attributes:
         checksums: The given checksums, and those of the files that this rank has written.
+        needed_ranges: The byte ranges that DCP is about to read, in ascending order, by file name.
     """
 
     def __init__(self, files: StorageRoot, checksums: Mapping[str, FileChecksums] | None = None) -> None:
         self.checksums = dict(checksums or {})
+        self.needed_ranges: dict[str, list[range]] = {}
         self._files = files
-        self._metadata: bytes | None = None
-        #: DCP's temporary files stay in memory until they are renamed, because an object store can't rename a file.
-        self._temporary_files: dict[str, io.BytesIO] = {}
+        #: The files that `write_items` keeps open, by path.
+        self._streams: dict[str, ChecksumWriter] = {}
+        self._open_files = contextlib.ExitStack()
 
-    def attach(self, reader_or_writer: Any, directory: str) -> Any:
-        """Make a `FileSystemReader` or a `FileSystemWriter` use this file system, and return it."""
+    def attach(self, reader_or_writer: Any, directory: str) -> None:
+        """Make a `FileSystemReader` or a `FileSystemWriter` use this file system."""
         reader_or_writer.fs = self
         reader_or_writer.path = directory
-        return reader_or_writer
 
-    def preload_metadata(self, directory: str) -> None:
-        """Read, verify and cache DCP's metadata. DCP would reread it for each load, and hide the cause of errors."""
-        with self._open(f"{directory}/{METADATA}") as stream:
-            self._metadata = stream.read(self.checksums[METADATA].size)
+    def write_items(
+        self, directory: str, items: list[dcp.WriteItem], *, planner: dcp.SavePlanner, rank: int
+    ) -> list[WriteResult]:
+        """Write and sync the file of one rank. The planner supplies the data of each item."""
+        # To copy ahead, torch 2.13 synchronizes the training's CUDA stream, even for tensors in host memory.
+        writer = dcp.FileSystemWriter(directory, sync_files=False, per_thread_copy_ahead=0)
+        self.attach(writer, directory)
+        self.mkdir(directory)  # NFS may not show rank 0's new directory yet.
+        empty_plan = writer.prepare_global_plan([dcp.SavePlan([])] * (rank + 1))[rank]  # This call names the file.
+
+        # torch 2.13 keeps the host copies of all tensors until `write_data` returns, so each item gets its own call.
+        results = []
+        with self._open_files:
+            for item in items:
+                results += writer.write_data(dataclasses.replace(empty_plan, items=[item]), planner).wait()
+        return results
 
     def create_stream(self, path: str, mode: str) -> Any:
-        """Return a context manager that opens a file."""
-        if path.endswith(".tmp"):
-            self._temporary_files[path] = io.BytesIO()
-            return contextlib.nullcontext(self._temporary_files[path])
+        """Return a context manager that opens a file. A file for writing stays open until `write_items` returns."""
         if mode != "rb":
-            return self._create(path)
-        if self._metadata is not None and posixpath.basename(path) == METADATA:
-            return io.BytesIO(self._metadata)
+            if path not in self._streams:
+                self._streams[path] = self._open_files.enter_context(self.create(path))
+            return contextlib.nullcontext(self._streams[path])
+        if posixpath.basename(path) == METADATA:  # The unpickler would request one block at a time.
+            with self._open(path) as stream:
+                return io.BytesIO(stream.read(self.checksums[METADATA].size))
         return self._open(path)
 
     @contextlib.contextmanager
-    def _create(self, path: str) -> Iterator[ChecksumWriter]:
+    def create(self, path: str) -> Iterator[ChecksumWriter]:
+        """Open a new file for writing. At the end of the block, sync the file and record its checksums."""
         with self._files.hiding_password(), self._files.create(path) as file:
             stream = ChecksumWriter(file)
             try:
@@ -272,7 +290,7 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
         def read_range(start: int, end: int) -> bytes:
             return retry(lambda: self._read_range(path, start, end))
 
-        stream = VerifyingReader(name, self.checksums[name], read_range)
+        stream = VerifyingReader(name, self.checksums[name], read_range, self.needed_ranges.get(name, []))
         with self._files.hiding_password():
             try:
                 yield stream
@@ -306,9 +324,8 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
             raise ChecksumError(f"{name} has {info['size']} bytes, but {self.checksums[name].size} were written")
 
     def rename(self, path: str, new_path: str) -> None:
-        """Write a temporary file under its final name."""
-        with self._create(new_path) as stream:
-            stream.write(self._temporary_files.pop(path).getvalue())
+        """Raise an error, because an object store can't rename a file. Only `dcp.save` would call this method."""
+        raise NotImplementedError
 
     def mkdir(self, path: str) -> None:
         """Create a directory."""
@@ -337,3 +354,29 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
     def validate_checkpoint_id(cls, _: str) -> bool:
         """Accept any path."""
         return True
+
+
+class CheckpointReader(dcp.FileSystemReader):  # type: ignore[misc]
+    """A DCP reader that parses the metadata once, and reads each file from front to back in large requests."""
+
+    def __init__(self, directory: str, files: CheckpointFiles) -> None:
+        super().__init__(directory)
+        files.attach(self, directory)
+        self._files = files
+        self._metadata = super().read_metadata()  # `dcp.load` would hide the cause of an error.
+
+    def read_metadata(self) -> dcp.Metadata:
+        """Return the metadata that the constructor has read."""
+        return self._metadata
+
+    def prepare_local_plan(self, plan: dcp.LoadPlan) -> dcp.LoadPlan:
+        """Sort the items by their locations, and announce these locations to the file system."""
+
+        def locate(item: dcp.ReadItem) -> tuple[str, int, int]:
+            return torch_private.checkpoint_location(self._metadata.storage_data[item.storage_index])
+
+        items = sorted(plan.items, key=locate)
+        self._files.needed_ranges = {}
+        for name, start, end in map(locate, items):
+            self._files.needed_ranges.setdefault(name, []).append(range(start, end))
+        return dataclasses.replace(plan, items=items)

@@ -5,7 +5,7 @@ writes them from a background thread. Writing has four phases, so that a failure
 checkpoint intact:
 
 1. Rank 0 creates a new directory.
-2. All ranks write and sync their files, and compute checksums as they write.
+2. All ranks write and sync their files, and compute checksums as they write. Rank 0 adds the metadata.
 3. Rank 0 checks that its generation is still current, and commits the directory by writing a marker with the checksums.
 4. Rank 0 deletes older checkpoints. `directories.py` explains which checkpoints it may delete.
 
@@ -15,12 +15,12 @@ To detect a path that isn't shared between the nodes, rank 0 first writes a *pro
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import functools
 import io
 import os
 import secrets
 import warnings
+import weakref
 import zlib
 from collections.abc import Callable
 from pathlib import Path
@@ -29,16 +29,16 @@ from typing import Any, TypeVar
 import cloudpickle
 import torch
 import torch.distributed.checkpoint as dcp
-from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, Metadata, MetadataIndex, TensorProperties
-from torch.distributed.checkpoint.planner import SavePlan, TensorWriteData, WriteItem, WriteItemType
-from torch.distributed.checkpoint.storage import WriteResult
+from torch.distributed.checkpoint.metadata import MetadataIndex
+from torch.distributed.checkpoint.planner import WriteItem, WriteItemType
 
 from raylaunch.core.rank.progress import wait_until
 from raylaunch.errors import CheckpointError, StateError, StateUsageError
 from raylaunch.state.candidates import CheckpointId
-from raylaunch.state.checkpoints.checksums import ChecksumError, CommitMarker, FileChecksums, UnreadableError
+from raylaunch.state.checkpoints.checksums import ChecksumError, CommitMarker, UnreadableError
 from raylaunch.state.checkpoints.directories import COMMIT_MARKER, OWNER_MARKER, DirectoryManager
-from raylaunch.state.checkpoints.files import CheckpointFiles, StorageRoot, retry
+from raylaunch.state.checkpoints.files import METADATA, CheckpointFiles, CheckpointReader, StorageRoot, retry
+from raylaunch.state.checkpoints.planning import Assignment, Offer, Receipt, Region, pickle_metadata, plan
 from raylaunch.state.checkpoints.urls import describe_error, without_password
 from raylaunch.state.entries.capture import rank_key
 from raylaunch.state.entries.contents import DIFFERENT_TENSORS_MESSAGE, CapturedState
@@ -90,6 +90,13 @@ class CheckpointStore:
         self._run_tag = f"_{zlib.crc32(run_id.encode()):08x}"
         #: Whether all ranks have seen a file that rank 0 has written.
         self._is_path_verified = False
+        #: This rank's offer when the current plan was made, and the assignment that this rank has received.
+        self._offer: Offer | None = None
+        self._assignment: Assignment = {}
+        #: DCP's description of each tensor in the current plan. Only rank 0 has these descriptions.
+        self._planned_tensors: dict[str, dcp.TensorStorageMetadata] = {}
+        #: The readers that are in use, by checkpoint name. Their metadata is too large to keep during training.
+        self._readers: weakref.WeakValueDictionary[str, CheckpointReader] = weakref.WeakValueDictionary()
 
         self._files = _open_files(path)
         self.path = self._files.root if self._files.is_local else without_password(path).rstrip("/")
@@ -173,28 +180,28 @@ class CheckpointStore:
             else:
                 self._witness.unlink(missing_ok=True)  # An earlier run of the same `Launcher` may have left the file.
 
-    def open_checkpoint(self, checkpoint: CheckpointId) -> tuple[bytes, Callable[[dict[str, torch.Tensor]], None]]:
+    def open_checkpoint(
+        self, checkpoint: CheckpointId, *, saved_rank: int | None = None
+    ) -> tuple[bytes, Callable[[dict[str, torch.Tensor]], None]]:
         """Return a checkpoint's pickled structure, and a function that fills tensors from the checkpoint.
 
         Each rank reads independently, without collectives. The returned function raises the same errors as this method.
+        As long as the caller keeps that function, opening the checkpoint again doesn't parse its metadata again.
+
+        Args:
+            checkpoint: The checkpoint to read.
+            saved_rank: The rank whose structure is returned. The default is this rank, or rank 0 if the world size has
+                changed.
 
         Raises:
             UnreadableError: The checkpoint is damaged.
             CheckpointError: The checkpoint can't be read for another reason, such as an outage or a newer format.
         """
         name = checkpoint.name
-        read_marker = functools.partial(self._files.read, f"{name}/{COMMIT_MARKER}")
-        marker = self._read(name, lambda: CommitMarker.decode(retry(read_marker)))
-        if marker.has_newer_format:
-            raise CheckpointError(
-                f"{self.url(name)} has the checkpoint format {marker.format_version}, which is newer than this"
-                f" release's format {FORMAT_VERSION}. Upgrade raylaunch, or choose another path"
-            )
-        files = CheckpointFiles(self._files, marker.files)
-        self._read(name, lambda: files.preload_metadata(name))
+        reader = self._readers.get(name) or self._open_reader(name)
+        self._readers[name] = reader
 
         def fill(targets: dict[str, Any]) -> None:
-            reader = files.attach(dcp.FileSystemReader(name), name)
             self._read(name, lambda: dcp.load(targets, storage_reader=reader, no_dist=True))
 
         def read_value(key: str) -> Any:
@@ -202,11 +209,21 @@ class CheckpointStore:
             fill(values)
             return values[key]
 
-        # After a change of the world size, all ranks use the structure that rank 0 saved.
-        is_same_size = read_value("raylaunch.world_size") == self.peers.size
-        saved_rank = self.peers.rank if is_same_size else 0
+        if saved_rank is None:
+            is_same_size = read_value("raylaunch.world_size") == self.peers.size
+            saved_rank = self.peers.rank if is_same_size else 0
         structure = read_value(rank_key(saved_rank, "structure"))
         return structure, fill
+
+    def _open_reader(self, name: str) -> CheckpointReader:
+        read_marker = functools.partial(self._files.read, f"{name}/{COMMIT_MARKER}")
+        marker = self._read(name, lambda: CommitMarker.decode(retry(read_marker)))
+        if marker.has_newer_format:
+            raise CheckpointError(
+                f"{self.url(name)} has the checkpoint format {marker.format_version}, which is newer than this"
+                f" release's format {FORMAT_VERSION}. Upgrade raylaunch, or choose another path"
+            )
+        return self._read(name, lambda: CheckpointReader(name, CheckpointFiles(self._files, marker.files)))
 
     def _read(self, name: str, read: Callable[[], T]) -> T:
         """Call a function that reads from the checkpoint `name`, and return its result.
@@ -249,9 +266,8 @@ class CheckpointStore:
             name = self._on_rank_0(lambda: self._directories.new_name(capture.step))
             name_to_discard = name
             self._on_rank_0(lambda: self._directories.create(name))
-            checksums = self._write_files(name, capture, chunks)
-            marker = CommitMarker(step=capture.step, files=checksums)
-            self._on_rank_0(lambda: self._commit(name, marker))
+            receipts = self._write_files(name, capture, chunks)
+            self._on_rank_0(lambda: self._commit(name, capture.step, receipts))
         except CheckpointError:
             self._on_rank_0(lambda: self._clean_up(name_to_discard))
             raise
@@ -259,8 +275,8 @@ class CheckpointStore:
         self._update_witness(has_checkpoint=True)
         self._on_rank_0(lambda: self._directories.prune(CheckpointId(step=capture.step, name=name)))
 
-    def _write_files(self, name: str, capture: CapturedState, chunks: list[Chunk]) -> dict[str, FileChecksums]:
-        """Write and sync the files of all ranks, and return their checksums."""
+    def _write_files(self, name: str, capture: CapturedState, chunks: list[Chunk]) -> list[Receipt]:
+        """Write and sync the files of all ranks, and return their receipts on rank 0."""
         values: dict[str, Any] = {rank_key(self.peers.rank, "structure"): capture.structure}
         aliases = {}
         if self.peers.rank == 0:
@@ -272,30 +288,46 @@ class CheckpointStore:
             values["raylaunch.step"] = capture.step
             values["raylaunch.world_size"] = self.peers.size
 
-        files = CheckpointFiles(self._files)
-        try:
-            dcp.save(
-                {},
-                storage_writer=files.attach(_AliasWriter(name, aliases), name),
-                planner=_ChunkPlanner(chunks, values),
-                process_group=self.peers.group,
-                no_dist=self.peers.group is None,
-            )
-        except dcp.CheckpointException as error:
-            rank = min(error.failures)
-            cause, _ = error.failures[rank]
-            problem = f"rank {rank} can't write to {self.url(name)}: {self._describe_error(cause)}"
-        else:
-            checksums = {}
-            for rank_checksums in self.peers.gather(files.checksums):
-                checksums.update(rank_checksums)
-            return checksums
-        raise CheckpointError(problem)
+        planner = _ChunkPlanner(chunks, values)
+        self._update_plan(planner.offer(aliases))
 
-    def _commit(self, name: str, marker: CommitMarker) -> None:
+        files = CheckpointFiles(self._files)
+        problem = None
+        try:
+            results = files.write_items(name, planner.items(self._assignment), planner=planner, rank=self.peers.rank)
+        except Exception as error:  # The exception types depend on the file system.
+            problem = f"rank {self.peers.rank} can't write to {self.url(name)}: {self._describe_error(error)}"
+        problems = self.peers.gather_texts(problem)
+        if problems:
+            raise CheckpointError(problems[0])
+        return self.peers.gather_on_rank_0(Receipt.of(results, self._assignment, files.checksums))
+
+    def _update_plan(self, offer: Offer) -> None:
+        """Make a new plan if the offer of any rank has changed. After an error, all ranks keep the previous plan."""
+        if not self.peers.is_true_on_any_rank(offer != self._offer):
+            return
+        offers = self.peers.gather_on_rank_0(offer)
+        assignments: list[Assignment] = []
+
+        def make_plan() -> None:
+            nonlocal assignments
+            assignments, self._planned_tensors = plan(offers)
+
+        self._on_rank_0(make_plan)
+        self._assignment = self.peers.scatter(assignments)
+        self._offer = offer
+
+    def _commit(self, name: str, step: int, receipts: list[Receipt]) -> None:
+        """Write the metadata, and then the commit marker. Only rank 0 calls this method."""
+        files = CheckpointFiles(self._files)
+        with files.create(f"{name}/{METADATA}") as stream:
+            stream.write(pickle_metadata(self._planned_tensors, receipts))
+        for receipt in receipts:
+            files.checksums.update(receipt.checksums)
+
         if not self._is_current():
             raise CheckpointError("this generation has been replaced")
-        self._directories.commit(name, marker)
+        self._directories.commit(name, CommitMarker(step=step, files=files.checksums))
 
     def _clean_up(self, failed_name: str | None) -> None:
         """Delete the directory of a failed checkpoint, and any unfinished directories of earlier attempts."""
@@ -376,37 +408,6 @@ def _open_files(path: str) -> StorageRoot:
     raise failure
 
 
-class _AliasWriter(dcp.FileSystemWriter):  # type: ignore[misc]
-    """A DCP writer that lists a shared tensor, such as a tied weight, under all of its keys.
-
-    The tensor's data is stored only once, but `dcp.load` expects to find every key in the metadata.
-
-    Args:
-        name: The name of the checkpoint.
-        aliases: Maps each additional key of a tensor to the key under which the tensor is stored.
-    """
-
-    def __init__(self, name: str, aliases: dict[str, str]) -> None:
-        super().__init__(name, sync_files=False)  # `CheckpointFiles` syncs the files.
-        self._aliases = aliases
-
-    def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
-        results_by_key: dict[str, list[WriteResult]] = {}
-        for results_of_rank in results:
-            for result in results_of_rank:
-                results_by_key.setdefault(result.index.fqn, []).append(result)
-
-        alias_results = []
-        for alias, key in self._aliases.items():
-            # A frozen parameter that `skip_frozen` omits isn't stored under any key.
-            if key in results_by_key and alias not in results_by_key:
-                metadata.state_dict_metadata[alias] = metadata.state_dict_metadata[key]
-                for result in results_by_key[key]:
-                    index = MetadataIndex(alias, result.index.offset, result.index.index)
-                    alias_results.append(dataclasses.replace(result, index=index))
-        super().finish(metadata, [*results, alias_results])
-
-
 class _ChunkPlanner(dcp.DefaultSavePlanner):  # type: ignore[misc]
     """A DCP planner that writes chunks. The default planner needs DTensors, but a copied shard is a plain tensor."""
 
@@ -418,11 +419,16 @@ class _ChunkPlanner(dcp.DefaultSavePlanner):  # type: ignore[misc]
         self._chunks = {chunk.leaf.key: chunk for chunk in chunks}
         self._values = values
 
-    def create_local_plan(self) -> SavePlan:
-        tensors = [_write_item(chunk) for chunk in self._chunks.values()]
+    def offer(self, aliases: dict[str, str]) -> Offer:
+        keys_by_region: dict[Region, list[str]] = {}
+        for key, chunk in self._chunks.items():
+            keys_by_region.setdefault(Region.of(chunk), []).append(key)
+        return Offer(keys_by_region=keys_by_region, aliases=aliases)
+
+    def items(self, assignment: Assignment) -> list[WriteItem]:
         values = [WriteItem(index=MetadataIndex(key), type=WriteItemType.BYTE_IO) for key in self._values]
-        self.plan = SavePlan(tensors + values)
-        return self.plan
+        tensors = [Region.of(chunk).write_item(key) for key, chunk in self._chunks.items() if key in assignment]
+        return values + tensors
 
     def resolve_data(self, write_item: WriteItem) -> torch.Tensor | io.BytesIO:
         if write_item.type is not WriteItemType.BYTE_IO:
@@ -432,14 +438,3 @@ class _ChunkPlanner(dcp.DefaultSavePlanner):  # type: ignore[misc]
         data = io.BytesIO()
         torch.save(self._values[write_item.index.fqn], data, pickle_module=cloudpickle)
         return data
-
-
-def _write_item(chunk: Chunk) -> WriteItem:
-    leaf = chunk.leaf
-    offsets = torch.Size(chunk.offsets)
-    chunk_metadata = ChunkStorageMetadata(offsets=offsets, sizes=chunk.tensor.shape)
-    data = TensorWriteData(
-        chunk=chunk_metadata, properties=TensorProperties(dtype=leaf.dtype), size=torch.Size(leaf.shape)
-    )
-    kind = WriteItemType.SHARD if leaf.sharding else WriteItemType.TENSOR
-    return WriteItem(index=MetadataIndex(leaf.key, offsets), type=kind, tensor_data=data)
