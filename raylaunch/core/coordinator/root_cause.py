@@ -44,6 +44,8 @@ MAX_LISTED_RANGES = 8
 #: Fragments of the messages with which NCCL and gloo report that a collective has timed out (torch 2.9 to 2.16).
 _NCCL_TIMED_OUT = ("Watchdog caught collective operation timeout", "operation timed out", "detected operation timeout")
 _TIMED_OUT = ("Timed out waiting", *_NCCL_TIMED_OUT)
+#: `State` raises these errors on all ranks, so the first rank to report such an error needn't have caused it.
+_COLLECTIVE_ERRORS = ("raylaunch.errors.CheckpointError", "raylaunch.state.tensors.NotFiniteError")
 
 
 class _Priority(enum.IntEnum):
@@ -242,6 +244,8 @@ class Incident:
     def blamed_node(self) -> str | None:
         """Return the id of the node that caused the incident, or None if the failures don't point to a single node."""
         worker_id, cause = self.cause()
+        if cause.ending.error_type in _COLLECTIVE_ERRORS:
+            return None
         nodes = {cause.node}
         if cause.ending.ambiguous:
             if self.returned_ranks:  # A rank that has left the process group explains the error just as well.

@@ -240,6 +240,16 @@ def test_progress_does_not_clear_a_node():
     assert nodes(story) == ["a", "c"]
 
 
+@pytest.mark.parametrize("error_type", ["raylaunch.errors.CheckpointError", "raylaunch.state.tensors.NotFiniteError"])
+def test_the_first_node_to_report_an_outage_or_a_nan_is_not_blamed(error_type: str):
+    story = on_three_nodes()
+    for _ in range(3):
+        story.fail(0, Ending(EndKind.RAISED, error_type=error_type))
+        recover(story, after=2)
+        story.warm()
+    assert "excluded" not in story.logged()
+
+
 def test_time_clears_a_node():
     story = on_three_nodes()
     for _ in range(4):
