@@ -87,6 +87,11 @@ class ErrorHistory:
         bugs = self._generation_after_bug.items()
         self._generation_after_bug = {bug: following for bug, following in bugs if following > generation}
 
+    def record_next_loop(self, generation: int) -> None:
+        """Forget a divergence that preceded a generation, whose new loop uses the same step numbers again."""
+        if self._divergence is not None and self._divergence.next_generation <= generation:
+            self._divergence = None
+
 
 def _identity(ending: Ending) -> tuple[str, ...]:
     """Return the type, the message and the frames of an exception.

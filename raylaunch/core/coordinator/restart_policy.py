@@ -78,6 +78,9 @@ class RestartPolicy:
 
     def record_highest_step(self, report: StepReached) -> None:
         """Record a new highest step. The restarts before its generation no longer count against `max_restarts`."""
+        earlier_loop = 0 if self._highest_report is None else self._highest_report.loop
+        if report.loop > earlier_loop:
+            self.errors.record_next_loop(report.generation)
         self._highest_report = report
         self.errors.record_progress(report.generation)
         self.before_progress = self._total_at_start.get(report.generation, self.before_progress)

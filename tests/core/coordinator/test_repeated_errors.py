@@ -100,3 +100,11 @@ def test_the_run_does_not_end_before_a_generation_was_told_to_save():
     assert fail(story, typo(), step=0)
     assert story.assignment(0).follows_exception
     assert not fail(story, typo(), step=0)
+
+
+def test_a_nan_at_the_same_steps_of_a_later_loop_is_a_new_nan():
+    story = start()
+    assert fail(story, nan(4, 8), step=8)
+    for restarts in (True, False):
+        story.send(e.StepReached, 8, story.generation, loop=1)
+        assert fail(story, nan(4, 8), step=8) == restarts
