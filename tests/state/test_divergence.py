@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
-from trainings import train
+from trainings import AppState, train
 
 import raylaunch
 from raylaunch import CheckpointError
@@ -88,6 +88,15 @@ def test_a_plain_process_does_not_finish_with_a_diverged_optimizer(tmp_path, has
     next(steps)
     optimizer.state[model.weight]["momentum_buffer"] = torch.full((1, 1), value)
     with pytest.raises(CheckpointError, match="momentum_buffer"):
+        next(steps)
+
+
+def test_a_nan_is_found_in_a_module_inside_another_object():
+    model = nn.Linear(1, 1)
+    steps = raylaunch.State({"app": AppState(model)}).steps(1)
+    next(steps)
+    model.weight.data.fill_(math.nan)
+    with pytest.raises(NotFiniteError, match=r"app\.model\.weight"):
         next(steps)
 
 

@@ -12,6 +12,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Shard, distribute_tensor
+from trainings import AppState
 
 import raylaunch
 
@@ -198,6 +199,8 @@ def test_training_in_per_rank_is_never_reset_by_a_resize(cluster, tmp_path):
         per_rank = {"own": expert}
         if kind == "tensor":
             per_rank = {"own": [torch.zeros(1, requires_grad=dist.get_rank() == 1)]}
+        elif kind == "wrapper":
+            per_rank = {"own": AppState(expert)}
         elif kind == "optimizer":
             entries = {"model": expert}
             per_rank = {"own": torch.optim.Adam(expert.parameters())}
@@ -207,7 +210,7 @@ def test_training_in_per_rank_is_never_reset_by_a_resize(cluster, tmp_path):
         return state.step
 
     cluster.elastic = True
-    for kind in ("module", "tensor", "optimizer"):
+    for kind in ("module", "tensor", "wrapper", "optimizer"):
         assert "fixed size" in error_of(cluster.run("aa", run, kind, 1))
     assert not path.exists()
 

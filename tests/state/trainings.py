@@ -89,3 +89,16 @@ def diverging(function, *args, **kwargs):
 
 def dies_at(deadly: int, rank: int = 0):
     return lambda step, _: die() if (step, dist.get_rank()) == (deadly, rank) else None
+
+
+class AppState:
+    """Hides a module behind a state dict, as torch's recipe for distributed checkpoints does."""
+
+    def __init__(self, model):
+        self.model = model
+
+    def state_dict(self):
+        return {"model": self.model.state_dict()}
+
+    def load_state_dict(self, state):
+        self.model.load_state_dict(state["model"])

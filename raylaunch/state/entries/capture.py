@@ -31,7 +31,16 @@ from torch.optim import Optimizer
 from raylaunch.errors import StateError
 from raylaunch.state import tree
 from raylaunch.state.entries import objects
-from raylaunch.state.tensors import PLAIN_TYPES, Chunk, Leaf, TensorDescriber, TensorLayout, is_sharded, local_shard
+from raylaunch.state.tensors import (
+    PLAIN_TYPES,
+    Chunk,
+    Leaf,
+    TensorDescriber,
+    TensorLayout,
+    is_sharded,
+    local_shard,
+    memory_key,
+)
 from raylaunch.state.tree import Property, SavedContainer, SavedObject, SavedValue
 
 
@@ -139,6 +148,8 @@ class EntryTraversal:
         self._deferred_state_dicts: list[tuple[SavedObject, Any, VisitScope]] = []
         #: The suffixes of the module buffers' names, such as "norm.running_mean".
         self._buffer_suffixes: set[str] = set()
+        #: The memory keys of the trained parameters inside other stateful objects, whose state dicts detach them.
+        self._wrapped_parameters: set[Hashable] = set()
 
     def visit_entries(self, entries: Mapping[str, Any], per_rank: Mapping[str, Any]) -> None:
         """Visit all entries. Raise `StateError` for a value that can't be restored exactly."""
@@ -305,7 +316,9 @@ class EntryTraversal:
         while self._deferred_state_dicts:
             node, value, scope = self._deferred_state_dicts.pop(0)
             self._visiting.add(id(value))
-            node.state = self._visit(node.key, self._state_dict(node.key, value), scope)
+            state = self._state_dict(node.key, value)
+            self._wrapped_parameters |= set(map(memory_key, objects.wrapped_parameters(value))) - {None}
+            node.state = self._visit(node.key, state, scope)
             self._visiting.remove(id(value))
 
     def _state_dict(self, key: str, value: Any) -> Any:
@@ -400,10 +413,11 @@ class EntryTraversal:
             # differ between the ranks under DDP, so such copies are recognized by name and treated as buffers too.
             last_component = key.rpartition(".")[2]
             is_buffer = _name_suffix(key) in self._buffer_suffixes or last_component in self._buffer_suffixes
-        if is_trained or is_parameter:
-            self.properties[Property("requires_grad", key)] = str(is_trained)
+        is_wrapped_parameter = bool(self._wrapped_parameters) and memory_key(tensor) in self._wrapped_parameters
+        if is_trained or is_parameter or is_wrapped_parameter:
+            self.properties[Property("requires_grad", key)] = str(is_trained or is_wrapped_parameter)
 
-        must_be_finite = is_trained or scope.in_optimizer
+        must_be_finite = is_trained or is_wrapped_parameter or scope.in_optimizer
         stored_key, layout = self._store(key, tensor, scope, is_buffer=is_buffer, must_be_finite=must_be_finite)
         origin = self._origin_of(tensor)
         return layout.leaf(stored_key, is_parameter=is_parameter, requires_grad=is_trained, origin=origin)

@@ -8,8 +8,9 @@ names, so that a checkpoint can be loaded with different wrappers. Optimizers ne
 
 from __future__ import annotations
 
+import itertools
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -18,7 +19,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from raylaunch.errors import StateError
-from raylaunch.state.tensors import Leaf
+from raylaunch.state.tensors import PLAIN_TYPES, Leaf, is_sharded
 from raylaunch.state.tree import UNNAMED_PARAMETER, SavedContainer, SavedObject
 
 #: The attributes in which `torch.compile` and the activation checkpoint wrapper keep their module (torch 2.13).
@@ -47,6 +48,18 @@ def is_zero_optimizer(value: Any) -> bool:
 
 
 # -- modules ---------------------------------------------------------------------------------------------------------
+
+
+def wrapped_parameters(wrapper: Any) -> Iterator[nn.Parameter]:
+    """Yield the dense, trained parameters of the modules in an object's attributes, as in DCP's `AppState` recipe."""
+    for attribute in getattr(wrapper, "__dict__", {}).values():
+        items = attribute if isinstance(attribute, (list, tuple)) else [attribute]
+        # Stop at the first other item, because the list may be a large data set.
+        for module in itertools.takewhile(lambda item: isinstance(item, nn.Module), items):
+            for parameter in module.parameters():
+                is_dense = type(parameter) in PLAIN_TYPES and parameter.layout is torch.strided
+                if parameter.requires_grad and (is_dense or is_sharded(parameter)):
+                    yield parameter
 
 
 def make_name_unwrapper(module: nn.Module) -> Callable[[str], str]:
