@@ -171,9 +171,6 @@ class TrainingLoop:
         self._optimizer_hook: Any = None
         #: The timeout of a `save` call that is deferred to the next boundary, or None if there is no such call.
         self._deferred_save_timeout: float | None = None
-        #: Whether the first boundary writes the loaded state as a checkpoint. The exception that has caused the restart
-        #: may recur and end the run, which frees the snapshots.
-        self._saves_loaded_state = saver.has_loaded_unwritten_steps and FOLLOWS_EXCEPTION in os.environ
         self._has_planned_exit = False
         #: The exception that was already being handled when the loop started, if any.
         self._outer_exception: BaseException | None = None
@@ -424,9 +421,6 @@ class TrainingLoop:
         self._require_open()
         try:
             self._contents.seed_loaders(self.position.step)
-            if self._saves_loaded_state:
-                self._saves_loaded_state = False
-                self._save_between_steps()
             if self._deferred_save_timeout is not None:
                 self._require_same_step("call state.save()", self._deferred_save_timeout)
                 self._deferred_save_timeout = None
@@ -560,13 +554,24 @@ class TrainingLoop:
             self._cancel_unsaved_warning()
         else:
             self._require_same_step("call state.save()", timeout)
-            # Before the loop starts, the saved generator states haven't been applied yet. Apply them temporarily, so
-            # that the new checkpoint preserves them.
-            generators = get_generator_states()
-            if self._phase is LoopPhase.SETTING_UP:
-                self._restore_generators()
-            self._saver.save_now(self.position.step, self.position, must_succeed=True)
-            set_generator_states(generators)
+            self._save_outside_loop(must_succeed=True)
+
+    def save_after_exception(self) -> None:
+        """Write the loaded snapshot as a checkpoint if an exception has caused the restart.
+
+        The program may raise again, even before its loop. That can end the run, which frees the snapshots.
+        """
+        if self._saver.has_loaded_unwritten_steps and FOLLOWS_EXCEPTION in os.environ:
+            self._save_outside_loop(must_succeed=False)
+
+    def _save_outside_loop(self, *, must_succeed: bool) -> None:
+        # Before the loop starts, the saved generator states haven't been applied yet. Apply them temporarily, so that
+        # the new checkpoint preserves them.
+        generators = get_generator_states()
+        if self._phase is LoopPhase.SETTING_UP:
+            self._restore_generators()
+        self._saver.save_now(self.position.step, self.position, must_succeed=must_succeed)
+        set_generator_states(generators)
 
     def close(self, timeout: float) -> None:
         """Implement `State.close`: save a loop that was exited by `break`, and release all resources."""

@@ -165,6 +165,7 @@ class State:
             messages=messages,
             at_boundary=None if observer is None else observer(self._contents, saver),
         )
+        self._loop.save_after_exception()
 
         is_first_start = saved is None and not context.restart_count
         if is_first_start:

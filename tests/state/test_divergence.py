@@ -78,6 +78,20 @@ def test_a_restart_writes_no_checkpoint_twice_and_none_without_an_exception(clus
     assert counts == [0, 0, 1, 1]
 
 
+def test_the_checkpoint_is_written_even_if_the_restart_never_reaches_its_loop(cluster, tmp_path):
+    def evaluates_after_loading():
+        with raylaunch.State({"count": 0}, path=tmp_path / "run", overhead=1) as state:
+            if state.step > 0:
+                raise NameError
+            for step in state.steps(8):
+                if step == 3:
+                    raise NameError
+
+    for cluster.follows_exception in (False, True):
+        cluster.run("a", evaluates_after_loading)
+    assert raylaunch.State.peek(tmp_path / "run").step == 3
+
+
 @pytest.mark.parametrize("value", [math.nan, math.inf])
 @pytest.mark.parametrize("has_path", [False, True])
 def test_a_plain_process_does_not_finish_with_a_diverged_optimizer(tmp_path, has_path, value):
