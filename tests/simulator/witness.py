@@ -108,6 +108,8 @@ class Witness:
         self._watch_divergence(decision)
         is_step = isinstance(event, e.StepReached) and self.running
         if is_step and (event.loop, event.step) > (self.highest_loop, self.highest_step):
+            if event.loop > self.highest_loop:
+                self.divergences.clear()
             self.highest_loop = event.loop
             self.highest_step, self.restarts_before_progress, self.furthest = (
                 event.step,
