@@ -196,13 +196,15 @@ def _stream_writer(name: str) -> Callable[[bytes], None]:
 
 #: One traceback, up to the line that names the exception. torch (2.13) may add a prefix to each line.
 _SINGLE_TRACEBACK = rb"(?P=prefix)Traceback \(most recent call last\):\n(?:(?P=prefix) .*\n)+(?P=prefix)\S.*\n"
-#: A traceback, followed by the tracebacks of any chained exceptions.
+#: A traceback, followed by the tracebacks of any chained exceptions. The group `tail` extends to the next empty line,
+#: and may contain the further lines of the message, or unrelated output.
 _CHAINED_TRACEBACK = re.compile(
     rb"^(?P<prefix>(?:\[rank\d+\]: )?)"
     + _SINGLE_TRACEBACK.replace(b"(?P=prefix)", b"", 1)
     + rb"(?:\n(?P=prefix)(?:During handling of|The above exception was).*\n\n"
     + _SINGLE_TRACEBACK
-    + rb")*(?:\[rank\d+\]: .*\n)*",
+    + rb")*(?:\[rank\d+\]: .*\n)*"
+    + rb"(?P<tail>(?:(?:(?!.*Traceback).+\n)*\n)?)",
     re.MULTILINE,
 )
 #: An incomplete traceback at the end of the data.
@@ -230,8 +232,8 @@ class TracebackFilter:
         self._log = log
         self._logged_generation = 0
         self._buffers: dict[Source, bytes] = {}
-        #: The source that first printed each recent traceback, by the traceback's text without rank prefixes.
-        self._first_sources: dict[str, Source] = {}
+        #: The source that first printed each recent traceback, and its tail, by the text without rank prefixes.
+        self._first_sources: dict[str, tuple[Source, bytes]] = {}
         self._generation_with_repetition = 0
 
     def feed(self, source: Source, data: bytes) -> bytes:
@@ -254,27 +256,28 @@ class TracebackFilter:
         return output
 
     def _replacement_for(self, source: Source, match: re.Match[bytes]) -> bytes:
-        """Return b"" if a matched traceback is a repetition or collateral, and otherwise the traceback."""
-        traceback = match[0]
-        lookahead = match.string[match.end() : match.end() + MESSAGE_LOOKAHEAD_BYTES]
+        """Return the matched text, without its traceback if that traceback is a repetition or collateral."""
+        end = match.start("tail")
+        traceback = match.string[match.start() : end]
+        lookahead = match.string[end : end + MESSAGE_LOOKAHEAD_BYTES]
         text = _RANK_PREFIX.sub("", (traceback + lookahead).decode(errors="replace"))
         error = _FIRST_EXCEPTION.search(text)
         if error is None or not is_collateral_text(error[0]):
-            return self._unless_repeated(source, traceback)
+            return self._unless_repeated(source, traceback, tail=match["tail"])
 
         if source.generation > self._logged_generation:
             self._logged_generation = source.generation
             self._log(source, error[0].strip())
-        return b""
+        return match["tail"]
 
-    def _unless_repeated(self, source: Source, traceback: bytes) -> bytes:
-        """Return b"" if another source has printed the same traceback, and the traceback otherwise."""
+    def _unless_repeated(self, source: Source, traceback: bytes, *, tail: bytes) -> bytes:
+        """Return a traceback and its tail, without the parts that another source has printed."""
         text = _RANK_PREFIX.sub("", traceback.decode(errors="replace"))
-        first_source = self._first_sources.setdefault(text, source)
+        first_source, first_tail = self._first_sources.setdefault(text, (source, tail))
         if len(self._first_sources) > REMEMBERED_TRACEBACKS:
             del self._first_sources[next(iter(self._first_sources))]
         if first_source == source:
-            return traceback
+            return traceback + tail
 
         if source.generation > self._generation_with_repetition:
             self._generation_with_repetition = source.generation
@@ -284,4 +287,4 @@ class TracebackFilter:
                 first_source.rank,
                 first_source.generation,
             )
-        return b""
+        return b"" if tail == first_tail else tail

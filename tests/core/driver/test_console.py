@@ -89,6 +89,14 @@ def test_a_traceback_of_another_rank_or_generation_is_shown_once():
     assert is_shown(2, 1, "NameError: optimiser")  # A rank may log an exception that it handles.
 
 
+def test_the_further_lines_of_a_repeated_message_are_hidden_too():
+    tracebacks = TracebackFilter(lambda source, error: None)
+    traceback = b'Traceback (most recent call last):\n  File "train.py", line 1\nValueError: NaN\n'
+    tails = [b"advice\n\n", b"advice\n\nother output\n", b"other advice\n\n"]
+    shown = [tracebacks.feed(Source(1, rank, "stderr"), traceback + tail) for rank, tail in enumerate(tails)]
+    assert shown == [traceback + b"advice\n\n", b"other output\n", b"other advice\n\n"]
+
+
 class Terminal(io.StringIO):
     def isatty(self):
         return True
