@@ -65,7 +65,7 @@ class Offer(NamedTuple):
 
 
 class Receipt(NamedTuple):
-    """What one rank has written."""
+    """The description of the file that one rank has written."""
 
     #: The compressed pickle of this rank's part of `Metadata.storage_data`.
     locations: bytes
