@@ -37,8 +37,7 @@ def check_arguments(
         raise StateUsageError(f"skip_frozen={skip_frozen!r}: must be a list of names of entries, such as ['model']")
 
     check_path(path)
-    if not (isinstance(save_every, int | float) and save_every >= 0):
-        raise StateUsageError(f"save_every={save_every!r}: must be a number of seconds")
+    check_save_every(save_every)
     if not (isinstance(overhead, int | float) and 0 <= overhead <= 1):
         raise StateUsageError(f"overhead={overhead!r}: must be a share of the training time, from 0 to 1")
 
@@ -58,6 +57,12 @@ def check_path(path: Any) -> None:
     """Raise `StateUsageError` unless `path` is None, or a non-empty string or path-like object."""
     if path is not None and not (isinstance(path, str | os.PathLike) and os.fspath(path)):
         raise StateUsageError(f"path={path!r}: must be a directory, a URL or None")
+
+
+def check_save_every(save_every: Any) -> None:
+    """Raise `StateUsageError` unless `save_every` is a number that isn't negative."""
+    if not (isinstance(save_every, int | float) and save_every >= 0):
+        raise StateUsageError(f"save_every={save_every!r}: must be a number of seconds")
 
 
 def check_name(name: Any) -> None:

@@ -29,6 +29,7 @@ BY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch", "logging_strateg
 BEST = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "save_total_limit": 1}
 #: The ranks would start their workers by a forkserver, and these workers wouldn't notice the end of their rank.
 WORKERS = {"dataloader_num_workers": 1, "dataloader_multiprocessing_context": "fork"}
+FSDP2 = {"fsdp": True, "fsdp_config": {"cpu_ram_efficient_loading": True}}
 #: The event at which a step fails in its middle. Its number is that of the finished steps.
 IN_STEP = "on_optimizer_step"
 
@@ -364,3 +365,142 @@ def test_a_nan_is_undone_and_the_restart_leaves_a_checkpoint(cluster):
     result = run(cluster, "a", "line")
     assert result["steps"][0] == 2
     assert_same(result, expected)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        pytest.param({**BY_STEPS, **BEST}, id="evaluation", marks=quick),
+        pytest.param({"kind": "sft", "bf16": True}, id="sft-lora-bf16"),
+        pytest.param({"fsdp_config": {"activation_checkpointing": True}}, id="activation_checkpointing"),
+        pytest.param({"parallelism_config": {"dp_shard_size": 2}}, id="parallelism_config"),
+        pytest.param({"torch_compile": True, "torch_compile_backend": "eager"}, id="compile"),
+    ],
+)
+def test_fsdp2_resumes_exactly_from_a_snapshot(cluster, arguments):
+    arguments = {**FSDP2, "gradient_accumulation_steps": 2, **arguments}
+    expected = run(cluster, "aa", "plain", plain=True, **arguments)
+    result = run_through(cluster, "aa", [(IN_STEP, 4)], **arguments)
+    assert result["steps"] == [4, 5]
+    assert_same(result, expected)
+    assert [message for message in cluster.messages if "continuing from" not in message] == []
+
+
+@quick
+def test_fsdp2_logs_the_same_values_at_another_world_size(cluster):
+    """The size changes between two logs, when each rank has summed only the losses of its own batches."""
+    arguments = {
+        **FSDP2,
+        "gradient_accumulation_steps": 2,
+        "length": 36,
+        "max_steps": 3,
+        "dropout": 0.0,
+        "optim": "sgd",
+    }
+    expected = run(cluster, "aab", "plain", plain=True, **arguments)
+    assert run(cluster, "aab", "line", failures=[(IN_STEP, 2)], **arguments) is None
+    result = run(cluster, "ab", "line", **arguments)
+
+    assert result["steps"] == [2]
+    assert result["weights"] == pytest.approx(expected["weights"], abs=1e-5)
+    assert result["log"] == [pytest.approx(entry, rel=1e-5) for entry in expected["log"]]
+
+
+def test_fsdp2_trains_a_model_that_is_sharded_already(cluster):
+    arguments = {**FSDP2, "calls": 2, "max_steps": 2}
+    expected = run(cluster, "ab", "plain", plain=True, **arguments)
+    assert_same(run(cluster, "ab", "line", **arguments), expected)
+    begin_another_run(cluster)
+    assert run(cluster, "ab", "line", **arguments)["weights"] == expected["weights"]
+
+
+def zero(stage: int) -> dict:
+    """Return the arguments for a stage of ZeRO. The default buckets would take gigabytes."""
+    optimization = {"stage": stage, "reduce_bucket_size": 1000}
+    return {"deepspeed": {"train_micro_batch_size_per_gpu": "auto", "zero_optimization": optimization}}
+
+
+def saved_steps(directory: Path) -> list[int]:
+    return sorted(int(path.name.removeprefix("checkpoint-")) for path in directory.glob("checkpoint-*"))
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        pytest.param(zero(2), id="zero2", marks=quick),
+        pytest.param(zero(3), id="zero3", marks=quick),
+        pytest.param({"fsdp": True, "fsdp_config": {"cpu_offload": True}}, id="fsdp2-offload"),
+        pytest.param({**zero(3), "kind": "sft"}, id="zero3-sft-lora"),
+    ],
+)
+def test_the_fallback_saves_although_the_strategy_is_no(cluster, arguments):
+    arguments = {"length": 12, "options": {"save_every": 0, "keep": 2}, **arguments}
+    expected = run(cluster, "ab", "plain", plain=True, **arguments)
+    result = run_through(cluster, "ab", [(IN_STEP, 4)], **arguments)
+
+    assert result["steps"] == [4, 5]
+    assert result["weights"] == expected["weights"]
+    assert saved_steps(cluster.folder / "line" / "out" / "_raylaunch-fallback") == [4, 5]
+
+
+@quick
+def test_the_fallback_counts_save_every_from_the_last_checkpoint_of_either_kind(cluster):
+    run(cluster, "a", "line", kind="own_loading", step_seconds=200, max_steps=10, save_strategy="steps", save_steps=5)
+    assert saved_steps(cluster.folder / "line" / "out" / "_raylaunch-fallback") == [3, 8]
+
+
+@quick
+@pytest.mark.parametrize("strategy", [{**BY_EPOCH, **BEST}, {**BY_STEPS, "save_only_model": True}])
+def test_the_fallback_leaves_the_users_checkpoints_alone(cluster, strategy):
+    arguments = {"kind": "own_loading", "length": 6, "options": {"save_every": 0, "keep": 1}}
+    arguments |= {**strategy, "save_total_limit": 2}
+    expected = run(cluster, "a", "plain", plain=True, **arguments)
+    result = run_through(cluster, "a", [("on_epoch_end", 3), (IN_STEP, 3)], **arguments)
+
+    def files(name: str) -> set[tuple[str, ...]]:
+        return {path.parts[-2:] for path in (cluster.folder / name / "out").glob("checkpoint-*/*")}
+
+    assert files("line") == files("plain")
+    assert result["best"] == expected["best"]
+    assert result["weights"] == expected["weights"]
+
+
+@pytest.mark.parametrize("stage", [pytest.param(2, marks=quick), 3])
+def test_in_the_fallback_newer_weights_lose_to_a_checkpoint_with_an_optimizer(cluster, stage):
+    arguments = {**zero(stage), **BY_STEPS, "save_only_model": True, "max_steps": 4}
+    expected = run(cluster, "ab", "plain", plain=True, **arguments)
+    result = run_through(cluster, "ab", [(IN_STEP, 3)], resume=True, **arguments)
+    assert result["steps"] == [1, 2, 3]
+    assert result["weights"] == expected["weights"]
+
+    with pytest.raises(StateUsageError, match="save_only_model"):
+        run(cluster, "ab", "plain", resume=True, **arguments)
+
+
+@quick
+def test_newer_weights_lose_to_a_checkpoint_of_state(cluster):
+    arguments = {"save_only_model": True, "max_steps": 6, "agents": False}
+    run(cluster, "a", "line", leave_at=2, **arguments)
+    run(cluster, "a", "line", leave_at=4, plain=True, **arguments)
+    begin_another_run(cluster)
+    assert run(cluster, "a", "line", resume=True, **arguments)["steps"][0] == 2
+
+
+@quick
+def test_zero_continues_after_a_planned_change_but_refuses_other_sizes(cluster):
+    cluster.elastic = True
+    with pytest.raises(StateUsageError, match="num_workers=2"):
+        run(cluster, "ab", "line", **zero(2))
+    assert not (cluster.folder / "line" / "samples").exists()
+
+    cluster.elastic = False
+    left_at = run(cluster, "ab", "line", notice_at=1, **zero(2))["left_at"]
+    with pytest.raises(StateUsageError, match="world size of 2"):
+        run(cluster, "a", "line", **zero(2))
+    assert run(cluster, "ab", "line", **zero(2))["steps"][0] == left_at
+
+
+def test_deepspeed_without_zero_refuses_a_size_that_changes_the_global_batch(cluster):
+    run(cluster, "a", "line", leave_at=1, **zero(0))
+    with pytest.raises(StateUsageError, match="world size of 1"):
+        run(cluster, "ab", "line", **zero(0))

@@ -14,7 +14,7 @@ from transformers import TrainerCallback
 
 from raylaunch.context import get_context
 from raylaunch.errors import CheckpointError, StateUsageError
-from raylaunch.integrations.transformers.fallback import train_with_checkpoints, warn_about_fallback
+from raylaunch.integrations.transformers.fallback import train_with_checkpoints
 from raylaunch.integrations.transformers.resume import train_with_state
 from raylaunch.integrations.transformers.support import UnsupportedTrainerError, has_adapters
 
@@ -43,8 +43,8 @@ def train(
     growth or the drain of a node, it repeats none. If the world size has changed, the function adjusts
     `gradient_accumulation_steps` to keep the global batch size. It returns only when training is complete.
 
-    If `State` doesn't support the program, as with DeepSpeed or FSDP, the function warns and resumes from Trainer's own
-    checkpoints instead.
+    If `State` doesn't support the program, as with DeepSpeed, the function warns and falls back to checkpoints in
+    Trainer's format. It writes them to `_raylaunch-fallback` in `output_dir`, whatever `save_strategy` and `path` are.
 
     Args:
         trainer: A `transformers.Trainer`, or an instance of a subclass.
@@ -54,8 +54,8 @@ def train(
             must then share. If None, the state is kept only in memory.
         skip_frozen: Pass `["model"]` to leave frozen parameters out of the snapshots, or `[]` to save them. By default,
             they are left out only for a PEFT model.
-        save_every: The interval between State's checkpoints, in seconds.
-        keep: The number of State's checkpoints to keep.
+        save_every: The interval between the checkpoints of State or of the fallback, in seconds.
+        keep: The number of these checkpoints to keep. The checkpoints of `save_strategy` aren't affected.
         overhead: The fraction of the training time that may be spent on snapshots, from 0 to 1.
         options: Keyword arguments for `trainer.train`, such as `ignore_keys_for_eval`.
 
@@ -65,7 +65,8 @@ def train(
     Raises:
         PlannedExit: The rank must exit for a planned change or a stop, and has saved its state. Don't catch this
             exception.
-        StateUsageError: An argument is invalid, or the global batch can't be divided evenly among the ranks.
+        StateUsageError: An argument is invalid, the global batch can't be divided evenly among the ranks, or the
+            training couldn't resume, as with DeepSpeed at a changing world size.
         StateError: The saved state doesn't match the program, or its latest checkpoint is damaged.
         CheckpointError: `path` can't be used.
 
@@ -121,8 +122,9 @@ def train(
                 f"this program has already trained in {output_dir}. The new training would resume from those"
                 f" checkpoints, because {fallback_reason}. Give each training its own output_dir"
             )
-        warn_about_fallback(fallback_reason, trainer.args)
-        output = train_with_checkpoints(trainer, resume_from_checkpoint, options=options)
+        output = train_with_checkpoints(
+            trainer, resume_from_checkpoint, reason=fallback_reason, save_every=save_every, keep=keep, options=options
+        )
 
     _finished_trainings[output_dir] += 1
     return output

@@ -10,7 +10,9 @@ import fnmatch
 import io
 import json
 import os
+import shutil
 import zipfile
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -21,11 +23,20 @@ from raylaunch.context import get_context
 from raylaunch.errors import StateUsageError
 from raylaunch.integrations.common import warn_once
 from raylaunch.integrations.transformers.data import StepLayout
-from raylaunch.integrations.transformers.support import CONTROL_KEY, RANK_FILES, STATE_FILE
+from raylaunch.integrations.transformers.support import (
+    CONTROL_KEY,
+    OPTIMIZER_FILES,
+    RANK_FILES,
+    SCHEDULER_FILE,
+    STATE_FILE,
+)
 
 #: The key of the initial `StepLayout` in `TrainerState.stateful_callbacks`, a dict that Trainer saves in its
 #: checkpoints.
 _LAYOUT_KEY = "raylaunch"
+#: The subdirectory of `output_dir` for the fallback's checkpoints. There, they don't count towards `save_total_limit`.
+#: The leading underscore keeps `push_to_hub` from uploading them.
+FALLBACK_DIRECTORY = "_raylaunch-fallback"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,6 +51,13 @@ class TrainerCheckpoint:
     layout: StepLayout | None
     #: Whether a callback stopped training after an evaluation, as early stopping does.
     is_stopped_early: bool
+    #: False if the checkpoint has only the weights, as with `save_only_model`.
+    has_optimizer: bool
+
+    def warn_if_weights_only(self) -> None:
+        """Warn if the optimizer is missing, which Trainer accepts silently when it resumes."""
+        if not self.has_optimizer:
+            warn_once(f"{self.path} has no optimizer, so the optimizer and the schedule begin anew", topic="optimizer")
 
     def initial_layout(self, current: StepLayout) -> StepLayout:
         """Return the layout with which training began.
@@ -82,12 +100,18 @@ def read_checkpoint(directory: Path) -> TrainerCheckpoint | None:
     last_logs = [entry for entry in state["log_history"] if entry.get("step") == step]
     is_evaluated = any(name.startswith("eval_") for entry in last_logs for name in entry)
     rank_files = _list(directory, RANK_FILES)
+    has_optimizer_files = any(_list(directory, pattern) for pattern in OPTIMIZER_FILES)
+    # ZeRO-3 may write its directory despite `save_only_model`, but then neither generators nor a scheduler are saved.
+    has_training_files = bool(rank_files or _list(directory, SCHEDULER_FILE))
+    # The fallback always saves the optimizer, even if a subclass of Trainer gives the files other names.
+    is_from_fallback = directory.parent.name == FALLBACK_DIRECTORY
     return TrainerCheckpoint(
         path=str(directory),
         step=step,
         world_size=len(rank_files) if rank_files else None,
         layout=StepLayout(**callbacks[_LAYOUT_KEY]) if _LAYOUT_KEY in callbacks else None,
         is_stopped_early=is_stopped and is_evaluated and step < state["max_steps"],
+        has_optimizer=is_from_fallback or (has_optimizer_files and has_training_files),
     )
 
 
@@ -158,7 +182,17 @@ def _is_checkpoint_in_output_dir(requested: Any, output_dir: str) -> bool:
 
 
 def _newest_checkpoint(output_dir: str) -> TrainerCheckpoint | None:
-    """Return the complete checkpoint with the highest step, or None if there is no complete checkpoint."""
+    """Return the newest complete checkpoint, or None. Any checkpoint with an optimizer beats those without."""
+    newest_weights = None
+    for checkpoint in _complete_checkpoints(output_dir):
+        if checkpoint.has_optimizer:
+            return checkpoint
+        newest_weights = newest_weights or checkpoint
+    return newest_weights
+
+
+def _complete_checkpoints(output_dir: str) -> Iterator[TrainerCheckpoint]:
+    """Yield the complete checkpoints in a directory, beginning with the highest step."""
     steps_by_directory = {}
     for directory in _list(Path(output_dir), "checkpoint-*"):
         suffix = directory.name.removeprefix("checkpoint-")
@@ -168,8 +202,22 @@ def _newest_checkpoint(output_dir: str) -> TrainerCheckpoint | None:
     for directory in sorted(steps_by_directory, key=lambda path: steps_by_directory[path], reverse=True):
         checkpoint = read_checkpoint(directory)
         if checkpoint is not None:
-            return checkpoint
-    return None
+            yield checkpoint
+
+
+def prune_checkpoints(directory: str, *, keep: int) -> None:
+    """Delete all but the newest `keep` complete checkpoints in a directory. All ranks must call this function."""
+    context = get_context()
+    kept_names = []
+    if context.rank == 0 and context.is_current():
+        kept_names = [Path(checkpoint.path).name for checkpoint in _complete_checkpoints(directory)][:keep]
+    (kept_names,) = broadcast_object_list([kept_names])
+
+    # With `save_on_each_node`, each node has a directory of its own.
+    if kept_names and context.local_rank == 0:
+        for path in _list(Path(directory), "checkpoint-*"):
+            if path.name not in kept_names:
+                shutil.rmtree(path, ignore_errors=True)
 
 
 def record_layout(state: Any, layout: StepLayout) -> None:

@@ -32,6 +32,8 @@ class TrainerProgress:
     callbacks: dict[str, list[Any]]
     #: The running sums from which Trainer computes its logs, such as the loss, by attribute name.
     sums: dict[str, Any]
+    #: The means over all ranks of those `sums` that differ between the ranks. They are used at another world size.
+    mean_sums: dict[str, float]
     #: The world size at the time of the snapshot.
     world_size: int
     #: The layout with which training began.

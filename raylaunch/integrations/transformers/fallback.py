@@ -1,44 +1,74 @@
 """Saves and resumes with Trainer's own checkpoints. `train` uses this module if State doesn't support a program.
 
-There are no snapshots in this mode, so a failure loses all steps since the last checkpoint. A planned change loses no
-steps, because a callback makes Trainer write a checkpoint before the ranks exit.
+There are no snapshots in this mode, so a failure loses all steps since the last checkpoint. Many programs save rarely,
+never, or without the optimizer. A callback therefore writes further checkpoints, every `save_every` seconds and before
+a planned change. They have their own directory, so the user's checkpoints are the same as with `trainer.train()`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
+import time
 from collections.abc import Mapping
 from typing import Any
 
+from accelerate.utils import broadcast_object_list
 from transformers import TrainerCallback
+from transformers.trainer_utils import SaveStrategy
 
 from raylaunch.context import get_context
-from raylaunch.errors import PlannedExit
+from raylaunch.errors import PlannedExit, StateUsageError
 from raylaunch.integrations.common import warn_once
-from raylaunch.integrations.transformers.checkpoints import find_checkpoint, record_layout, reject_missing_checkpoint
+from raylaunch.integrations.transformers.checkpoints import (
+    FALLBACK_DIRECTORY,
+    TrainerCheckpoint,
+    find_checkpoint,
+    prune_checkpoints,
+    record_layout,
+    reject_missing_checkpoint,
+)
 from raylaunch.integrations.transformers.contents import restore_callbacks
 from raylaunch.integrations.transformers.data import StepLayout, adapted_accumulation
 from raylaunch.integrations.transformers.support import (
+    SAVING_ATTRIBUTES,
+    has_model_parallelism,
     missing_attributes,
     override_attributes,
     skip_training_if_finished,
 )
+from raylaunch.state.arguments import check_save_every, integer
 
 
-def train_with_checkpoints(trainer: Any, requested: Any, *, options: Mapping[str, Any]) -> Any:
-    """Train from the requested checkpoint or from the latest checkpoint in `output_dir`, whichever is newer."""
+def train_with_checkpoints(
+    trainer: Any, requested: Any, *, reason: str, save_every: float, keep: int, options: Mapping[str, Any]
+) -> Any:
+    """Train from the newest checkpoint that has an optimizer. `reason` explains why State isn't used."""
+    check_save_every(save_every)
+    keep = integer("keep", keep, minimum=1)
     args = trainer.args
     newest_checkpoint = find_checkpoint(requested=True, output_dir=args.output_dir)
-    candidates = [find_checkpoint(requested, args.output_dir), newest_checkpoint]
-    checkpoint = max(filter(None, candidates), key=lambda candidate: candidate.step, default=None)
+    own_checkpoint = find_checkpoint(requested=True, output_dir=os.path.join(args.output_dir, FALLBACK_DIRECTORY))
+    requested_checkpoint = find_checkpoint(requested, args.output_dir)
+    found_checkpoints = filter(None, [requested_checkpoint, newest_checkpoint, own_checkpoint])
+    candidates = [candidate for candidate in found_checkpoints if candidate.has_optimizer]
+    # A new optimizer changes the result, so mere weights are loaded only if the user has asked for them.
+    checkpoint = max(candidates, key=lambda candidate: candidate.step, default=requested_checkpoint)
     if checkpoint is None:
         reject_missing_checkpoint(requested, args.output_dir)
 
     current_layout = StepLayout.from_arguments(args)
     initial_layout = current_layout
     accumulation = current_layout.accumulation
-    if _can_adapt_accumulation(trainer):
+    is_deepspeed = getattr(trainer, "is_deepspeed_enabled", False)
+    if is_deepspeed and checkpoint is not None:
+        _check_deepspeed_checkpoint(trainer, checkpoint)
+    # In these two cases, another accumulation can't compensate for another world size. DeepSpeed has already copied the
+    # accumulation into its own configuration, and model-parallel ranks share their batches.
+    if is_deepspeed or has_model_parallelism(getattr(trainer.accelerator, "parallelism_config", None)):
+        _require_fixed_size("DeepSpeed" if is_deepspeed else "model parallelism", checkpoint, current_layout)
+    elif not args.accelerator_config.split_batches:
         if checkpoint is not None:
             initial_layout = checkpoint.initial_layout(current_layout)
         accumulation = adapted_accumulation(initial_layout, current_layout)
@@ -47,13 +77,27 @@ def train_with_checkpoints(trainer: Any, requested: Any, *, options: Mapping[str
     is_from_raylaunch = checkpoint is not None and checkpoint.layout is not None
     restores_callbacks = is_from_raylaunch and not missing_attributes(trainer, "callback_handler.callbacks")
     callback = _FallbackCallback(trainer, layout=initial_layout, restores_callbacks=restores_callbacks)
+    missing = missing_attributes(trainer, *SAVING_ATTRIBUTES)
+    interval = f"this version of Trainer lacks {missing[0]}, so set save_steps" if missing else f"{save_every=:g} s"
+    warn_once(
+        f"no snapshots are taken, because {reason}. Training resumes from Trainer's checkpoints in"
+        f" {os.path.abspath(args.output_dir)} instead, which all nodes must share. A failure costs all steps since the"
+        f" last checkpoint ({interval}), and samples may be repeated or skipped after a resume",
+        topic="fallback",
+    )
 
     with contextlib.ExitStack() as stack:
+        if not missing:
+            saver = _SavingCallback(trainer, save_every=save_every, keep=keep, can_resume=bool(candidates))
+            stack.enter_context(override_attributes(trainer, get_batch_samples=saver.get_batch_samples))
+            trainer.add_callback(saver)
+            stack.callback(trainer.remove_callback, saver)
         stack.enter_context(override_attributes(args, gradient_accumulation_steps=accumulation))
         if is_from_raylaunch:
             stack.enter_context(override_attributes(args, eval_on_start=False))
         if checkpoint is not None:
             warn_once(f"continuing from {checkpoint.path}", topic=checkpoint.path)
+            checkpoint.warn_if_weights_only()
             if not missing_attributes(trainer, "set_initial_training_values"):
                 is_stopped = checkpoint.is_stopped_early and checkpoint == newest_checkpoint
                 stack.enter_context(skip_training_if_finished(trainer, checkpoint.step, is_stopped=is_stopped))
@@ -64,41 +108,52 @@ def train_with_checkpoints(trainer: Any, requested: Any, *, options: Mapping[str
         return trainer.train(resume_from_checkpoint=checkpoint_path, **options)
 
 
-def _can_adapt_accumulation(trainer: Any) -> bool:
-    """Return whether changing `gradient_accumulation_steps` can compensate for a change of the world size."""
-    args = trainer.args
-    ranks_share_a_batch = args.parallelism_config is not None or args.accelerator_config.split_batches
-    # DeepSpeed has already copied the accumulation into its own configuration.
-    return not ranks_share_a_batch and not getattr(trainer, "is_deepspeed_enabled", False)
+def _require_fixed_size(feature: str, checkpoint: TrainerCheckpoint | None, layout: StepLayout) -> None:
+    """Raise `StateUsageError` if the run's world size can change, or if a new size has changed the global batch."""
+    context = get_context()
+    if len(context.world_sizes) > 1:
+        raise StateUsageError(
+            f"Trainer can't resume at another world size with {feature}, but this run's size can change. Give the run"
+            f" a fixed size, with num_workers={context.world_size} or a single number for --nnodes"
+        )
+
+    if checkpoint is None or checkpoint.layout is None:
+        return
+    is_resized = checkpoint.layout.world_size != layout.world_size
+    if is_resized and checkpoint.layout.global_batch_size != layout.global_batch_size:
+        raise StateUsageError(
+            f"{checkpoint.path} was written at a world size of {checkpoint.layout.world_size}. With {feature}, another"
+            " size changes the samples and the schedule. Use the earlier size, or begin again in another output_dir"
+        )
 
 
-def warn_about_fallback(reason: str, args: Any) -> None:
-    """Warn once that State can't be used, and explain what a failure will cost."""
-    if args.save_strategy == "no":
-        interval = "save_strategy is 'no', so there is one only after a planned change"
-    elif args.save_strategy == "steps":
-        interval = f"save_steps is {args.save_steps:g}"
-    else:
-        interval = f"save_strategy is {args.save_strategy.value!r}"
+def _check_deepspeed_checkpoint(trainer: Any, checkpoint: TrainerCheckpoint) -> None:
+    """Raise `StateUsageError` if DeepSpeed can't load a checkpoint. DeepSpeed's own error would cause restarts."""
+    if not checkpoint.has_optimizer:
+        raise StateUsageError(
+            f"DeepSpeed can't resume from {checkpoint.path}, which has no optimizer (save_only_model). To begin a new"
+            " training with these weights, load them with from_pretrained, and omit resume_from_checkpoint"
+        )
 
-    optimizer_note = " With save_only_model, the optimizer and the schedule begin anew." if args.save_only_model else ""
-    warn_once(
-        f"no snapshots are taken, because {reason}. Training resumes from Trainer's checkpoints in"
-        f" {os.path.abspath(args.output_dir)} instead. A failure costs all steps since the last checkpoint"
-        f" ({interval}), and samples may be repeated or skipped after a resume.{optimizer_note}",
-        topic="fallback",
-    )
+    plugin = trainer.accelerator.state.deepspeed_plugin
+    is_partitioned = plugin.zero_stage and not plugin.hf_ds_config.is_true("checkpoint.load_universal")
+    # With `save_on_each_node`, the files on one node don't reveal the world size.
+    counted_size = None if trainer.args.save_on_each_node else checkpoint.world_size
+    saved_size = counted_size if checkpoint.layout is None else checkpoint.layout.world_size
+    if is_partitioned and saved_size not in (None, trainer.args.world_size):
+        raise StateUsageError(
+            f"{checkpoint.path} was written at a world size of {saved_size}, and ZeRO can't load it at"
+            f" {trainer.args.world_size}. Use the earlier size, or begin a new training in another output_dir"
+        )
 
 
 class _FallbackCallback(TrainerCallback):  # type: ignore[misc]
-    """Reports steps. Before a planned change, it makes Trainer save a checkpoint, and then raises `PlannedExit`."""
+    """Reports steps, and restores what Trainer's own resume leaves out."""
 
     def __init__(self, trainer: Any, *, layout: StepLayout, restores_callbacks: bool) -> None:
         self._trainer = trainer
         self._layout = layout
         self._restores_callbacks = restores_callbacks
-        self._save_strategy = trainer.args.save_strategy
-        self._must_exit = False
 
     def on_train_begin(self, _args: Any, state: Any, _control: Any, **_: Any) -> None:
         """Record the layout, and restore the callbacks' states, such as the patience counter of early stopping."""
@@ -106,29 +161,86 @@ class _FallbackCallback(TrainerCallback):  # type: ignore[misc]
         if self._restores_callbacks:
             restore_callbacks(self._trainer, state.stateful_callbacks)
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Report the step, and request a checkpoint if one is needed. Trainer writes it after this hook returns."""
+    def on_step_end(self, _args: Any, state: Any, _control: Any, **_: Any) -> None:
+        get_context().progress(state.global_step)
 
-        def save() -> None:
-            control.should_save = True
-            # With the strategy "best", an evaluation could cancel the request. `on_save` restores the strategy.
-            if args.save_strategy == "best":
-                args.save_strategy = type(args.save_strategy)("steps")
 
-        if state.global_step < state.max_steps:
-            should_continue = get_context().between_steps(state.global_step, state.max_steps, save)
-            self._must_exit = not should_continue
-        else:
-            get_context().progress(state.global_step)
+class _SavingCallback(TrainerCallback):  # type: ignore[misc]
+    """Writes the fallback's checkpoints, and raises `PlannedExit` for a planned change.
 
-    def on_save(self, args: Any, *_: Any, **__: Any) -> None:
-        """Restore the user's save strategy, and wait until all ranks have written their files."""
-        args.save_strategy = self._save_strategy
+    The callback acts once Trainer has logged, evaluated and saved the previous step or epoch, so that a resume omits
+    none of the three.
+    """
+
+    def __init__(self, trainer: Any, *, save_every: float, keep: int, can_resume: bool) -> None:
+        self._trainer = trainer
+        self._get_batch_samples = trainer.get_batch_samples
+        self._save_every = save_every
+        self._keep = keep
+        # Many scripts request their last checkpoint at every start. If that checkpoint will have only weights, a better
+        # checkpoint must exist by then.
+        self._saves_at_once = trainer.args.save_only_model and not can_resume and math.isfinite(save_every)
+        self._due_at = math.inf
+        self._saved_step = 0
+        self._handled_step: int | None = None
+
+    def on_train_begin(self, _args: Any, state: Any, _control: Any, **_: Any) -> None:
+        self._saved_step = state.global_step
+        self._due_at = time.monotonic() + (0 if self._saves_at_once else self._save_every)
+
+    def on_save(self, args: Any, state: Any, _control: Any, **_: Any) -> None:
+        """Begin a new interval if training can resume from the checkpoint that the user's strategy has caused."""
         self._trainer.accelerator.wait_for_everyone()
+        checkpoint = find_checkpoint(os.path.join(args.output_dir, f"checkpoint-{state.global_step}"), args.output_dir)
+        if checkpoint is not None and checkpoint.has_optimizer and checkpoint.step == state.global_step:
+            self._begin_interval()
 
-    def on_step_begin(self, *_: Any, **__: Any) -> None:
-        """Exit if requested. By now, Trainer has finished logging, evaluating and saving the previous step or epoch."""
-        if self._must_exit:
+    def get_batch_samples(self, *arguments: Any, **keywords: Any) -> Any:
+        """Act before Trainer fetches a step's batches, because a subclass may save the position of its loader."""
+        self._between_steps()
+        return self._get_batch_samples(*arguments, **keywords)
+
+    def _between_steps(self, *_: Any, **__: Any) -> None:
+        """Save if a checkpoint is due, and exit if requested. Only the first call before each step has an effect."""
+        state = self._trainer.state
+        if state.global_step == self._handled_step:
+            return
+        self._handled_step = state.global_step
+
+        (is_due,) = broadcast_object_list([time.monotonic() >= self._due_at])  # Rank 0's clock decides for all ranks.
+        if is_due:
+            self._save()
+        if not get_context().between_steps(state.global_step, state.max_steps, save=self._save):
             raise PlannedExit
 
-    on_epoch_begin = on_step_begin
+    on_epoch_begin = _between_steps
+    on_step_begin = _between_steps  # A subclass with its own loop may never call `get_batch_samples`.
+
+    def _save(self) -> None:
+        """Write a checkpoint with the optimizer, unless this step has one already."""
+        trainer = self._trainer
+        if trainer.state.global_step == self._saved_step:
+            return
+        directory = os.path.join(trainer.args.output_dir, FALLBACK_DIRECTORY)
+        os.makedirs(directory, exist_ok=True)
+        with override_attributes(
+            trainer.args,
+            output_dir=directory,
+            save_only_model=False,
+            save_total_limit=None,
+            push_to_hub=False,
+            save_strategy=SaveStrategy.NO,  # Otherwise, this checkpoint could become the `best_model_checkpoint`.
+        ):
+            try:
+                trainer._save_checkpoint(trainer.model_wrapped, trial=None)  # noqa: SLF001 - in SAVING_ATTRIBUTES
+            except Exception:
+                advice = "If Trainer can't save this model or optimizer, pass save_every=math.inf to train()"
+                warn_once(f"a checkpoint in {directory} has failed. {advice}", topic="failed checkpoint")
+                raise
+        trainer.accelerator.wait_for_everyone()
+        prune_checkpoints(directory, keep=self._keep)
+        self._begin_interval()
+
+    def _begin_interval(self) -> None:
+        self._saved_step = self._trainer.state.global_step
+        self._due_at = time.monotonic() + self._save_every

@@ -70,6 +70,7 @@ def train_with_state(
             checkpoint_path = stack.enter_context(_stub_checkpoint(trainer, start.progress))
         elif start.checkpoint is not None:
             checkpoint_path = start.checkpoint.path
+            start.checkpoint.warn_if_weights_only()
             is_stopped = start.checkpoint.is_stopped_early and requested is True
             stack.enter_context(skip_training_if_finished(trainer, start.checkpoint.step, is_stopped=is_stopped))
             if args.ignore_data_skip:
@@ -105,7 +106,7 @@ def _find_starting_point(args: Any, requested: Any, path: Any) -> StartingPoint:
     if PROGRESS_KEY not in saved_state.values:
         raise StateUsageError(f"{path} has the State of another program. Pass another path to train()")
     progress = TrainerProgress.unpickle(saved_state.values[PROGRESS_KEY])
-    if checkpoint is None or prefers_state(saved_state, checkpoint.step):
+    if checkpoint is None or not checkpoint.has_optimizer or prefers_state(saved_state, checkpoint.step):
         return StartingPoint(layout=progress.layout, progress=progress, in_memory=saved_state.in_memory)
     return StartingPoint(layout=checkpoint.layout or progress.layout, checkpoint=checkpoint)
 

@@ -42,6 +42,8 @@ _FIELDS_NOT_RESTORED = (
     "best_model_checkpoint",
     "stateful_callbacks",
 )
+#: Each rank adds only its own batches to these running sums. Trainer combines the ranks' values when it logs.
+_PER_RANK_SUMS = ("_tr_loss", "current_flos")
 
 
 class _StoppedError(Exception):
@@ -74,6 +76,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         self._start = start
         self._sampler = sampler
         self._sum_names = support.running_sum_names(trainer)
+        self._mean_sums: dict[str, torch.Tensor] = {}
         self._state_options = dict(state_options)
         self._first_step = 0 if start.checkpoint is None else start.checkpoint.step
         self._steps_per_epoch = 0
@@ -124,6 +127,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             fields=fields,
             callbacks=export_callbacks(trainer),
             sums=sums,
+            mean_sums={name: mean.item() for name, mean in self._mean_sums.items()},
             world_size=trainer.args.world_size,
             layout=self._start.layout,
             first_step=self._first_step,
@@ -134,6 +138,20 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             stopped_in_run=get_context().run_id if is_stopped else None,
             final_generators=get_generator_states() if self._is_finished else None,
         )
+
+    def _average_sums(self) -> None:
+        """Average the per-rank sums for the next save. All ranks must call this method, unlike `state_dict`.
+
+        At another world size, a rank can't simply continue with one earlier rank's sums. The next logged loss would
+        then omit the batches of the other ranks.
+        """
+        trainer = self._trainer
+        if trainer.args.world_size == 1 or support.missing_attributes(trainer, *_PER_RANK_SUMS):
+            return
+        device = trainer.args.device
+        sums = [torch.as_tensor(getattr(trainer, name), dtype=torch.float32, device=device) for name in _PER_RANK_SUMS]
+        means = trainer.accelerator.reduce(torch.stack(sums), reduction="sum") / trainer.args.world_size
+        self._mean_sums = dict(zip(_PER_RANK_SUMS, means, strict=True))
 
     def _restore(self, progress: TrainerProgress) -> None:
         """Apply saved progress to the Trainer and its callbacks."""
@@ -146,7 +164,9 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         state.compute_steps(trainer.args, state.max_steps)
         restore_callbacks(trainer, progress.callbacks)
 
-        for name, value in progress.sums.items():
+        is_resized = progress.world_size != trainer.args.world_size
+        sums = progress.sums | progress.mean_sums if is_resized else progress.sums
+        for name, value in sums.items():
             if isinstance(getattr(trainer, name, None), torch.Tensor):
                 getattr(trainer, name).fill_(value)
             elif name == "current_flos":  # Trainer sums this count over the ranks, so scale it to the world size.
@@ -272,6 +292,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             self._steps = self._state.steps(state.max_steps)
         elif self._state.step == state.global_step:
             return
+        self._average_sums()
         next(self._steps, None)
 
     def on_evaluate(self, _args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -300,6 +321,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         if self._is_finished:
             return
         self._is_finished = True
+        self._average_sums()
         if state.global_step % self._steps_per_epoch == 0:
             self._sampler.generators = None
 

@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import torch
+from torch.distributed.fsdp import CPUOffloadPolicy
+from torch.distributed.tensor import DTensor
 from torch.utils.data import BatchSampler
 from transformers import Trainer
 
@@ -21,6 +23,7 @@ from raylaunch.integrations.common import missing_names, warn_once
 REQUIRED_ATTRIBUTES = (
     "_load_from_checkpoint",
     "accelerator.even_batches",
+    "accelerator.is_fsdp2",
     "accelerator.parallelism_config",
     "accelerator.scaler",
     "accelerator.split_batches",
@@ -31,6 +34,8 @@ REQUIRED_ATTRIBUTES = (
     "set_initial_training_values",
     "state.compute_steps",
 )
+#: The attributes with which the fallback writes checkpoints. If any is missing, only `save_strategy` causes saves.
+SAVING_ATTRIBUTES = ("_save_checkpoint", "get_batch_samples")
 #: The attributes in which Trainer accumulates values for its logs. They exist only once training has begun, when it is
 #: too late to fall back, so a missing attribute causes only a warning.
 RUNNING_SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "current_flos")
@@ -66,6 +71,9 @@ GLOBALLY_RANDOM_SAMPLERS = (
 STATE_FILE = "trainer_state.json"
 #: Each rank writes one checkpoint file that matches this pattern.
 RANK_FILES = "rng_state*.pth"
+#: The patterns of a checkpoint's entries that contain the optimizer. The second pattern is DeepSpeed's directory.
+OPTIMIZER_FILES = ("*optimizer*", "global_step*")
+SCHEDULER_FILE = "scheduler.pt"
 #: The key of the `TrainerControl` in `TrainerState.stateful_callbacks`.
 CONTROL_KEY = "TrainerControl"
 #: These keys identify the summary that Trainer logs at the end of training.
@@ -84,6 +92,11 @@ def missing_attributes(trainer: Any, *names: str) -> list[str]:
 def has_adapters(model: Any) -> bool:
     """Return whether a model has PEFT adapters."""
     return bool(getattr(model, "peft_config", None))
+
+
+def has_model_parallelism(config: Any) -> bool:
+    """Return whether a `ParallelismConfig` makes several ranks work on the same batch. `config` may be None."""
+    return config is not None and config.non_data_parallel_size > 1
 
 
 def running_sum_names(trainer: Any) -> list[str]:
@@ -105,6 +118,11 @@ def check_trainer(trainer: Any) -> None:
 
     args = trainer.args
     tensors = [value for value in trainer.model.state_dict().values() if isinstance(value, torch.Tensor)]
+    is_fsdp2 = trainer.accelerator.is_fsdp2
+    if is_fsdp2:  # An earlier training may have sharded the model already.
+        tensors = [tensor.to_local() if isinstance(tensor, DTensor) else tensor for tensor in tensors]
+    # Offloaded shards are on another device than their mesh, which no test without a GPU can reproduce.
+    is_offloaded = is_fsdp2 and isinstance(trainer.accelerator.state.fsdp_plugin.cpu_offload, CPUOffloadPolicy)
     has_special_tensors = any(type(tensor) is not torch.Tensor or tensor.is_quantized for tensor in tensors)
     overridden_methods = [
         name for name in RESUMING_METHODS if getattr(type(trainer), name, None) is not getattr(Trainer, name, None)
@@ -112,8 +130,9 @@ def check_trainer(trainer: Any) -> None:
 
     conditions_by_reason = {
         "State can't save DeepSpeed's engine": trainer.is_deepspeed_enabled,
-        "State can't save Trainer's FSDP": trainer.is_fsdp_enabled,
-        "State can't save Trainer's model parallelism": trainer.accelerator.parallelism_config is not None,
+        "State can't save FSDP1": trainer.is_fsdp_enabled and not is_fsdp2,
+        "State is untested with FSDP2's CPU offload": is_offloaded,
+        "State can't save Trainer's model parallelism": has_model_parallelism(trainer.accelerator.parallelism_config),
         "the model is quantized or sharded": has_special_tensors or getattr(trainer.model, "is_quantized", False),
         "a layer-wise optimizer has no state dict": "layerwise" in args.optim,
         "auto_find_batch_size changes the samples of a step": args.auto_find_batch_size,

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import torch
+from accelerate import DistributedType, ParallelismConfig, PartialState
+from torch.distributed.tensor import DTensor
+from training import skip_deepspeed_compilation
 from transformers import (
     EarlyStoppingCallback,
     GPT2Config,
@@ -21,7 +26,7 @@ from transformers.trainer_callback import ExportableState
 import raylaunch
 from raylaunch.context import step_loop
 from raylaunch.integrations import transformers as integration
-from raylaunch.integrations.transformers import support
+from raylaunch.integrations.transformers import fallback, support
 from raylaunch.state.checkpoints.checksums import BLOCK_BYTES
 
 #: The logged values that depend on the clock.
@@ -142,12 +147,18 @@ def make_trainer(folder: Path, *, kind: str, length: int, dropout: float, argume
         **arguments,
     }
     model = language_model(dropout)
+    if "deepspeed" in arguments:
+        skip_deepspeed_compilation()
+        os.environ.pop("ACCELERATE_USE_CPU", None)  # With this variable, Accelerate ignores DeepSpeed.
+    if "parallelism_config" in arguments:
+        arguments["parallelism_config"] = ParallelismConfig(**arguments["parallelism_config"])
     if kind == "large":  # The middle of a checkpoint then has only tensors, which `State.peek` doesn't read.
         model.register_buffer("ballast", torch.zeros(5 * BLOCK_BYTES, dtype=torch.uint8))
     if kind == "sft":
         return sft_trainer(model, samples(length), arguments)
     data = Stream(samples(length)) if kind == "stream" else samples(length)
     options: dict[str, Any] = {"args": TrainingArguments(**arguments), "train_dataset": data}
+    model = prepare_fsdp(model, options["args"])
     options["eval_dataset"] = samples(4)
     if kind == "model_init":
         return Trainer(model_init=lambda: language_model(dropout), **options)
@@ -156,9 +167,40 @@ def make_trainer(folder: Path, *, kind: str, length: int, dropout: float, argume
         trainer.accelerator.scaler = torch.amp.GradScaler("cpu", growth_interval=2)
         trainer.accelerator.native_amp = True
         trainer.accelerator.unscale_gradients = lambda: trainer.accelerator.scaler.unscale_(trainer.optimizer.optimizer)
+    assert trainer.is_fsdp_enabled == ("fsdp" in arguments)
+    assert trainer.is_deepspeed_enabled == ("deepspeed" in arguments)
+    if trainer.is_fsdp_enabled and trainer.args.fsdp_config.get("cpu_offload"):
+        trainer.accelerator.state.fsdp_plugin.cpu_offload.pin_memory = False  # Pinning needs a GPU.
     if kind == "missing_name":
         support.REQUIRED_ATTRIBUTES += ("a_name_of_another_version",)
     return trainer
+
+
+def prepare_fsdp(model: Any, args: TrainingArguments) -> Any:
+    """Make FSDP work on CPUs if the arguments ask for it, and return the model as a real recipe would load it."""
+    if not args.fsdp:
+        return model
+    PartialState().distributed_type = DistributedType.MULTI_GPU  # Otherwise, Accelerate ignores FSDP on CPUs.
+    if not args.fsdp_config.get("cpu_ram_efficient_loading"):
+        return model
+
+    directory = Path(args.output_dir).with_name("pretrained")
+    model.save_pretrained(directory)
+    torch.distributed.barrier()
+    os.environ["ACCELERATE_USE_FSDP"] = "true"  # Only the first rank of a node then gets the weights.
+    return GPT2LMHeadModel.from_pretrained(directory)
+
+
+def full_weights(trainer: Trainer) -> list[float]:
+    """Return all weights of the model, however they are sharded."""
+    parameters = list(trainer.model.parameters())
+    with contextlib.ExitStack() as stack:
+        if trainer.is_deepspeed_enabled:
+            import deepspeed
+
+            stack.enter_context(deepspeed.zero.GatheredParameters(parameters))
+        tensors = [tensor.full_tensor() if isinstance(tensor, DTensor) else tensor for tensor in parameters]
+        return torch.cat([tensor.flatten() for tensor in tensors]).tolist()
 
 
 def sft_trainer(model: Any, data: list[Any], arguments: dict[str, Any]) -> Trainer:
@@ -170,9 +212,10 @@ def sft_trainer(model: Any, data: list[Any], arguments: dict[str, Any]) -> Train
     from trl import SFTConfig, SFTTrainer
 
     words = Tokenizer(models.WordLevel({str(number): number for number in range(64)}, unk_token="0"))
+    args = SFTConfig(**arguments)
     return SFTTrainer(
-        model,
-        args=SFTConfig(**arguments),
+        prepare_fsdp(model, args),
+        args=args,
         train_dataset=Dataset.from_list(data),
         processing_class=PreTrainedTokenizerFast(tokenizer_object=words, eos_token="0", pad_token="0"),
         peft_config=LoraConfig(r=2, fan_in_fan_out=True, lora_dropout=0.1, modules_to_save=["ln_f"]),
@@ -191,6 +234,7 @@ def run(
     leave_at: int | None = None,
     notice_at: int | None = None,
     calls: int = 1,
+    step_seconds: float | None = None,
     resume: Any = None,
     options: dict[str, Any] | None = None,
     **arguments: Any,
@@ -207,6 +251,8 @@ def run(
         trainer.add_callback(callback)
     if notice_at is not None:
         trainer.add_callback(PlannedChange(notice_at))
+    if step_seconds is not None:
+        fallback.time = SimpleNamespace(monotonic=lambda: trainer.state.global_step * step_seconds)
 
     def note_samples(module: Any, _args: Any, inputs: dict[str, Any]) -> None:
         if module.training:
@@ -225,7 +271,7 @@ def run(
     scaler = trainer.accelerator.scaler
     return {
         "steps": watcher.steps,
-        "weights": torch.cat([parameter.flatten() for parameter in trainer.model.parameters()]).tolist(),
+        "weights": full_weights(trainer),
         "log": [{key: value for key, value in entry.items() if not key.endswith(TIMES)} for entry in state.log_history],
         "train_loss": output.training_loss,
         "counts": (output.global_step, state.max_steps, state.num_input_tokens_seen, state.epoch),

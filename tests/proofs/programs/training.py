@@ -5,6 +5,7 @@ Nothing here helps a program to find its group, to save or to resume: its librar
 
 from __future__ import annotations
 
+import importlib
 import json
 import os
 import sys
@@ -88,3 +89,8 @@ def write(path: Path, text: str) -> None:
     part = path.with_name(f".{path.name}")
     part.write_text(text)
     part.rename(path)
+
+
+def skip_deepspeed_compilation() -> None:
+    """Make DeepSpeed 0.19 use gloo alone on CPUs. Its extension for shared memory takes minutes to compile."""
+    importlib.import_module("deepspeed.comm.torch").build_shm_op = lambda: None

@@ -6,7 +6,9 @@ from typing import Any
 
 import deepspeed
 import torch
-from training import BATCH, SAVE_EVERY, Samples, as_script, in_step, summary
+from training import BATCH, SAVE_EVERY, Samples, as_script, in_step, skip_deepspeed_compilation, summary
+
+skip_deepspeed_compilation()
 
 CONFIG = {
     "train_micro_batch_size_per_gpu": BATCH,
