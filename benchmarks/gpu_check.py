@@ -43,6 +43,8 @@ SHARE = 0.7
 CONTEXT_BYTES = 64 << 20
 #: The length of a kernel that runs for about a minute. It ends by itself, in case the driver can't end it.
 HUNG_CYCLES = 10**11
+#: With these variables, NCCL connects the ranks of one machine as if they were on separate machines.
+ONLY_SOCKETS = {"NCCL_P2P_DISABLE": "1", "NCCL_SHM_DISABLE": "1", "NCCL_IB_DISABLE": "1"}
 #: A module that looks for GPUs when it is imported, as many do. Every worker preloads it, before it has a GPU.
 ASKS = "import torch\nfound = torch.cuda.is_available()\n"
 #: A script for `raylaunch run`. Its argument is the backend.
@@ -173,6 +175,7 @@ class Stage:
     run: BackgroundRun | None = None
     notes: str = ""
     generation: int = 0
+    large_state_table: str = ""
 
     @property
     def backend(self) -> str:
@@ -387,14 +390,34 @@ def lost_node(stage: Stage) -> Found:
     if stage.gpus < 2:
         raise SkippedError("needs 2 GPUs")
     node = stage.add_node(slice(-1, None))
-    sockets = {"NCCL_P2P_DISABLE": "1", "NCCL_SHM_DISABLE": "1", "NCCL_IB_DISABLE": "1"}
-    stage.start((1, 2), workers_per_node=1, spares=1, grow=False, env=sockets)
+    stage.start((1, 2), workers_per_node=1, spares=1, grow=False, env=ONLY_SOCKETS)
     stage.wait_for_spares(2)
     at = time.monotonic()
     stage.cluster.kill_node(node)
     seconds = stage.next_group(1) - at
     stage.end(f"node {node.node_id[:8]} was lost")
     return seconds, "a node's death to the survivor's next all-reduce"
+
+
+def large_state(stage: Stage) -> Found:
+    """Run `benchmarks.large_state` on two nodes with one GPU each. This check leaves a node behind, so it is last."""
+    if stage.gpus < 2:
+        raise SkippedError("needs 2 GPUs")
+    from benchmarks.large_state import SNAPSHOT_STALL, Workload, measure, report  # This module needs torch.
+
+    workload = Workload(device="cuda") if stage.real else Workload(gb=0.01, tensors=40, step_seconds=0.1)
+    figures = measure(
+        stage.cluster,
+        workload,
+        add_node=lambda: stage.add_node(slice(-1, None)),
+        seconds=stage.left(),
+        use_gpu=True,
+        backend=stage.backend,
+        env=ONLY_SOCKETS,
+        log_dir=stage.folder,
+    )
+    stage.large_state_table = report(workload, figures)
+    return figures[SNAPSHOT_STALL], f"a snapshot of {workload.gb:g} GB on two GPUs; the next table has all figures"
 
 
 #: The checks by name. Checks in one dict share a run.
@@ -408,6 +431,7 @@ CHECKS: tuple[dict[str, Callable[[Stage], Found]], ...] = (
     {"barrier": barrier},
     {"sleeping rank": sleeping_rank},
     {"lost node": lost_node},
+    {"large State": large_state},
 )
 
 
@@ -451,10 +475,13 @@ def main() -> None:
     table = ["| check | result | seconds | what was timed |", "|---|---|---|---|"]
     well = True
     with LocalCluster(nodes=1, cpus=2 * gpus + 2, gpus=gpus) as cluster:
-        for row in rows(Stage(cluster, gpus, not fake, folder, began + LIMIT_SECONDS)):
+        stage = Stage(cluster=cluster, gpus=gpus, real=not fake, folder=folder, until=began + LIMIT_SECONDS)
+        for row in rows(stage):
             table.append(f"| {' | '.join(' '.join(cell.replace('|', '/').split()) for cell in row)} |")
             print(table[-1], flush=True)
             well = well and row[1] in ("ok", "skipped")
+    if stage.large_state_table:
+        table += ["", stage.large_state_table]
     print("", surroundings(), "", *table, "", f"{time.monotonic() - began:.0f} s in all.", sep="\n")
     if not well:
         print(f"The ranks' output and the journals of the runs are in {folder}")
