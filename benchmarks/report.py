@@ -28,10 +28,17 @@ from benchmarks.scenarios import (
     TRAINING_SECONDS,
     UNSHARED,
 )
-from benchmarks.table import OURS, Goal, Row, Sample, failures, median, table, write_between
+from benchmarks.table import OURS, Goal, Row, Sample, failures, median, read_between, table, write_between
 
 #: The packages whose versions a table states, if they are installed.
 PACKAGES = ("raylaunch", "torch", "ray", "transformers", "lightning", "deepspeed")
+
+COMPILED = "plain DDP with `torch.compile`"
+GIGABYTE = "FSDP2 with 1 GB of state"
+#: The lines of the two tables in the project's README: their titles by scenario.
+PROGRAM_LINES = {name: title for name, (title, _) in PROGRAMS.items()} | {"ddp-compiled": COMPILED}
+STATE_LINES = {f"{name}-state": PROGRAMS[name][0] for name in FRAMEWORKS} | {"state-1gb": GIGABYTE}
+NOT_MEASURED = "not measured"
 
 PROGRAM_ROWS = tuple(
     row
@@ -61,6 +68,15 @@ FRAMEWORK_ROWS = tuple(
         ),
         Row(f"{name}-state-steps", f"{PROGRAMS[name][0]}: repeated", "steps", SCRIPTED, {}, digits=1),
     )
+)
+COMPILED_ROWS = (
+    Row("ddp-compiled-kill", f"{COMPILED}: SIGKILL of a rank -> next step", "s", SCRIPTED, goals={}),
+    Row("ddp-compiled-later", f"{COMPILED}: the {LATER_STEPS} steps after that", "s", SCRIPTED, goals={}),
+    Row("ddp-compiled-start", f"{COMPILED}: launch -> first step", "s", SCRIPTED, goals={}),
+)
+GIGABYTE_ROWS = (
+    Row("state-1gb", f"{GIGABYTE}: SIGKILL of a rank -> the step count is back", "s", SCRIPTED, goals={}),
+    Row("state-1gb-steps", f"{GIGABYTE}: repeated", "steps", SCRIPTED, goals={}, digits=1),
 )
 LAUNCH_ROWS = (
     Row("launch", "a function, on a running cluster: launch -> first step", "s", (OURS, COLD, TORCHRUN), {}),
@@ -200,26 +216,33 @@ STATE_ROWS = (
     Row("state-node", "FSDP2: one of two nodes killed -> the step count is back", "s", (OURS,), {}),
     Row("state-node-steps", "FSDP2: repeated after that", "steps", (OURS,), {}, digits=1),
 )
-ROWS = PROGRAM_ROWS + FRAMEWORK_ROWS + LAUNCH_ROWS + HOST_ROWS + STATE_ROWS + LAUNCHER_ROWS
+#: The tables of benchmarks/README.md, by the name in their markers.
+TABLES = {
+    "programs": PROGRAM_ROWS,
+    "compiled": COMPILED_ROWS,
+    "frameworks": FRAMEWORK_ROWS,
+    "launches": LAUNCH_ROWS,
+    "hosts": HOST_ROWS,
+    "state": STATE_ROWS,
+    "gigabyte": GIGABYTE_ROWS,
+    "launchers": LAUNCHER_ROWS,
+}
+ROWS = tuple(row for rows in TABLES.values() for row in rows)
 
 
 def write_pages(root: str, samples: Sequence[Sample]) -> None:
-    """Replace each table of the two READMEs for which there are samples. The others stay."""
-    page = os.path.join(root, "benchmarks", "README.md")
-    if programs := _samples_of(PROGRAM_ROWS, samples):
-        write_between(page, "programs", report(programs))
-        write_between(os.path.join(root, "README.md"), "programs", summary(programs))
-    if frameworks := _samples_of(FRAMEWORK_ROWS, samples):
-        write_between(page, "frameworks", report(frameworks))
-        write_between(os.path.join(root, "README.md"), "frameworks", summary_of_frameworks(frameworks))
-    if launches := _samples_of(LAUNCH_ROWS, samples):
-        write_between(page, "launches", report(launches))
-    if hosts := _samples_of(HOST_ROWS, samples):
-        write_between(page, "hosts", report(hosts))
-    if state := _samples_of(STATE_ROWS, samples):
-        write_between(page, "state", report(state))
-    if launchers := _samples_of(LAUNCHER_ROWS, samples):
-        write_between(page, "launchers", report(launchers))
+    """Replace the tables of benchmarks/README.md and the lines of the project's README for which there are samples."""
+    for name, rows in TABLES.items():
+        if measured := _samples_of(rows, samples):
+            write_between(os.path.join(root, "benchmarks", "README.md"), name, report(measured))
+
+    readme = os.path.join(root, "README.md")
+    if _samples_of(PROGRAM_ROWS + COMPILED_ROWS, samples):
+        published = read_between(readme, "programs")
+        write_between(readme, "programs", summary(samples, published=published))
+    if _samples_of(FRAMEWORK_ROWS + GIGABYTE_ROWS, samples):
+        published = read_between(readme, "frameworks")
+        write_between(readme, "frameworks", summary_of_frameworks(samples, published=published))
 
 
 def report(samples: Sequence[Sample]) -> str:
@@ -235,7 +258,7 @@ def report(samples: Sequence[Sample]) -> str:
     return f"{text}\nWhat failed:\n\n{failed}" if failed else text
 
 
-def summary(samples: Sequence[Sample]) -> str:
+def summary(samples: Sequence[Sample], *, published: str) -> str:
     """Return the table of the project's README: one line of medians for each program."""
     lines = [
         "Seconds from `kill -9` of a rank to the next optimizer step, and from the launch to the first one. The",
@@ -245,40 +268,50 @@ def summary(samples: Sequence[Sample]) -> str:
         "| | after a kill: `raylaunch run` | `torchrun` | launch: `raylaunch run` | `torchrun` |",
         "|---|---|---|---|---|",
     ]
-    for name, (title, _) in PROGRAMS.items():
+    for name, title in PROGRAM_LINES.items():
         cells = [_cell(samples, f"{name}-{event}", peer) for event in ("kill", "start") for peer in SCRIPTED]
-        lines.append(f"| {title} | {' | '.join(cells)} |")
+        lines.append(_line(title, cells, published=published))
     lines += [
         "",
-        f"These are medians of `python -m benchmarks.bench --only {','.join(PROGRAMS)}`, on a running Ray",
+        f"These are medians of `python -m benchmarks.bench --only {','.join(PROGRAM_LINES)}`, on a running Ray",
         "cluster. torchrun has `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`, without which its restarts can fail with gloo.",
     ]
     return "\n".join(lines) + "\n"
 
 
-def summary_of_frameworks(samples: Sequence[Sample]) -> str:
-    """Return the table of the project's README that shows the integrations: one line of medians for each framework."""
+def summary_of_frameworks(samples: Sequence[Sample], *, published: str) -> str:
+    """Return the table of the project's README that shows State: one line of medians for each program."""
     lines = [
         "Seconds from `kill -9` of a rank until the step count is back, and the steps that were repeated. Under",
-        "raylaunch, the same programs use [State](docs/how-to/frameworks.md). Under torchrun, they save their own",
+        "raylaunch, the programs use [State](docs/how-to/frameworks.md). Under torchrun, they save their own",
         f"checkpoints as often as the same budget allows, {OVERHEAD * 100:g} % of the time.",
         "",
         "| | seconds: `raylaunch run` | `torchrun` | repeated steps: `raylaunch run` | `torchrun` |",
         "|---|---|---|---|---|",
     ]
-    for name in FRAMEWORKS:
-        cells = [_cell(samples, what, peer) for what in (f"{name}-state", f"{name}-state-steps") for peer in SCRIPTED]
-        lines.append(f"| {PROGRAMS[name][0]} | {' | '.join(cells)} |")
-    scenarios = ",".join(f"{name}-state" for name in FRAMEWORKS)
+    for name, title in STATE_LINES.items():
+        cells = [_cell(samples, what, peer) for what in (name, f"{name}-steps") for peer in SCRIPTED]
+        lines.append(_line(title, cells, published=published))
+    scenarios = ",".join(STATE_LINES)
     lines += ["", f"These are medians of `python -m benchmarks.bench --only {scenarios}`."]
     return "\n".join(lines) + "\n"
+
+
+def _line(title: str, cells: Sequence[str], *, published: str) -> str:
+    """Return a line of a table. If this run has measured none of its cells, keep the line of the published table."""
+    start = f"| {title} | "
+    if all(cell == NOT_MEASURED for cell in cells):
+        for line in published.splitlines():
+            if line.startswith(start):
+                return line
+    return f"{start}{' | '.join(cells)} |"
 
 
 def _cell(samples: Sequence[Sample], what: str, peer: str) -> str:
     attempts = [sample.value for sample in samples if (sample.what, sample.peer) == (what, peer)]
     values = [value for value in attempts if value is not None]
     if not values:
-        return "failed" if attempts else "not measured"
+        return "failed" if attempts else NOT_MEASURED
     failed = len(attempts) - len(values)
     return f"{median(values):.1f}" + (f" ({failed} of {len(attempts)} failed)" if failed else "")
 

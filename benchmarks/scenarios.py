@@ -24,6 +24,7 @@ from benchmarks.table import OURS, Sample
 
 #: Time limits in seconds. Anything that takes longer has failed.
 START_SECONDS = 90.0
+COMPILING_START_SECONDS = 300.0
 RECOVERY_SECONDS = 30.0
 NODE_RECOVERY_SECONDS = 45.0
 END_SECONDS = 30.0
@@ -50,7 +51,9 @@ PROGRAMS = {
 FRAMEWORKS = ("transformers", "lightning")
 #: The ways in which `benchmarks.transformer` is distributed, and their titles.
 PARALLEL = {"ddp": "DDP", "fsdp2": "FSDP2"}
-#: A run with `State` is killed within this time, in seconds. Its snapshots are 2 to 3 s apart on 2 cores.
+#: With this many layers, `benchmarks.transformer` has 83 million parameters, and 1.0 GB of state.
+GIGABYTE_LAYERS = 26
+#: A framework with `State` is killed within this time, in seconds. Its snapshots are at most 3 s apart on 2 cores.
 SNAPSHOTS_SECONDS = 4.0
 #: A group has made this many steps before it is killed. At first, `State` takes a snapshot at every step.
 SETTLING_STEPS = 8
@@ -110,16 +113,26 @@ PEERS = {
 }
 
 
-def train_and_kill(peer: Peer, number: int, folder: str, *, program: str) -> Iterator[Sample]:
+def train_and_kill(peer: Peer, number: int, folder: str, *, program: str, compiled: bool = False) -> Iterator[Sample]:
     """Start a script of `programs/`, and kill a rank whenever it has trained for `TRAINING_SECONDS`."""
     script = _script(program)
-    order = Order(folder, script, workers=(PROGRAM_RANKS, PROGRAM_RANKS), restarts=RESTARTS_PER_KILL * peer.kills)
-    with Experiment(peer.module, order, peer.environ) as experiment:
-        what = f"{program}-start"
+    name = f"{program}-compiled" if compiled else program
+    start_seconds = COMPILING_START_SECONDS if compiled else START_SECONDS
+    order = Order(
+        folder,
+        script,
+        workers=(PROGRAM_RANKS, PROGRAM_RANKS),
+        restarts=RESTARTS_PER_KILL * peer.kills,
+        options={"arguments": ["--compile"] if compiled else []},
+    )
+    # The compiler's cache is empty at each launch, and warm after a kill.
+    environ = {**peer.environ, "TORCHINDUCTOR_CACHE_DIR": os.path.join(folder, "inductor")}
+    with Experiment(peer.module, order, environ) as experiment:
+        what = f"{name}-start"
         try:
-            group = experiment.wait_for_group("the first step", PROGRAM_RANKS, START_SECONDS)
+            group = experiment.wait_for_group("the first step", PROGRAM_RANKS, start_seconds)
             yield Sample(what, peer.name, number, max(note.at for note in group) - experiment.read("called"))
-            what = f"{program}-kill"
+            what = f"{name}-kill"
             for count in range(peer.kills):
                 time.sleep(TRAINING_SECONDS)
                 at = kill([group[(number + count) % PROGRAM_RANKS].pid])
@@ -131,7 +144,7 @@ def train_and_kill(peer: Peer, number: int, folder: str, *, program: str) -> Ite
                 later = experiment.wait_for(
                     "the next steps", partial(experiment.read, f"later-{group[0].pid}"), START_SECONDS
                 )
-                yield Sample(f"{program}-later", peer.name, number, later - group[0].at)
+                yield Sample(f"{name}-later", peer.name, number, later - group[0].at)
         except Failed as failed:
             yield Sample(what, peer.name, number, None, str(failed))
 
@@ -152,18 +165,34 @@ def launch(peer: Peer, number: int, folder: str, *, what: str, task: str) -> Ite
 
 
 def lose_work(
-    peer: Peer, number: int, folder: str, *, what: str, task: str = "transformer", parallel: str = "ddp", nodes: int = 1
+    peer: Peer,
+    number: int,
+    folder: str,
+    *,
+    what: str,
+    task: str = "transformer",
+    parallel: str = "ddp",
+    nodes: int = 1,
+    layers: int | None = None,
+    moment: float | None = None,
 ) -> Iterator[Sample]:
-    """Train, and kill a rank or the second node. Measure until the step count is back where it was."""
-    options = {**peer.options, "parallel": parallel, "state": peer.name.startswith(OURS)}
+    """Train, and kill a rank or the second node. Measure until the step count is back where it was.
+
+    `layers` replaces the transformer's default size. `moment`, from 0 to 1, places the kills within the interval
+    between two saves. By default, each round draws its own moment.
+    """
+    options = {**peer.options, "parallel": parallel, "layers": layers, "state": peer.name.startswith(OURS)}
     workers = (PROGRAM_RANKS // nodes, PROGRAM_RANKS)
     order = Order(folder, task, workers, nodes, RESTARTS_PER_KILL * peer.kills, options)
-    kills, moment = peer.kills if nodes == 1 else 1, random.Random(number).random()
+    kills = peer.kills if nodes == 1 else 1
+    if moment is None:
+        moment = random.Random(number).random()
+    is_script = task.endswith(".py") or peer.name == COMMAND
     with Experiment(peer.module, order, peer.environ) as experiment:
         try:
             group = experiment.wait_for_group("the start of training", PROGRAM_RANKS, START_SECONDS)
             for count in range(kills):
-                if task.endswith(".py"):  # The kill doesn't wait for a script's spares, as in `train_and_kill`.
+                if is_script:  # The kill doesn't wait for a script's spares, as in `train_and_kill`.
                     time.sleep(TRAINING_SECONDS)
                 armed = experiment.wait_until_armed(group, ARMED_SECONDS)
                 # A round's kills are spread evenly over the interval, in the same way for all peers.
@@ -186,11 +215,15 @@ def _wait_within_interval(experiment: Experiment, group: list[Note], fraction: f
     """Wait until this fraction of an interval between two saves has passed."""
     if has_state:
         _wait_for_step(experiment, group[0], group[0].step + SETTLING_STEPS)
-        time.sleep(fraction * SNAPSHOTS_SECONDS)
-        return
+        reports_snapshots = experiment.read("saving") is not None
+        if not reports_snapshots:
+            time.sleep(fraction * SNAPSHOTS_SECONDS)
+            return
+    else:
+        experiment.wait_for("the interval of the checkpoints", partial(experiment.read, "interval"), COSTS_SECONDS)
     began = time.monotonic()
     saving = experiment.wait_for(
-        "a checkpoint", lambda: at if (at := experiment.read("saving") or 0) > began else None, START_SECONDS
+        "a save", lambda: at if (at := experiment.read("saving") or 0) > began else None, START_SECONDS
     )
     time.sleep(max(0.0, saving + fraction * experiment.read("interval")["seconds"] - time.monotonic()))
 
@@ -474,6 +507,19 @@ SCENARIOS = {
         )
         for name in FRAMEWORKS
     },
+    "ddp-compiled": Scenario(
+        partial(train_and_kill, program="ddp", compiled=True),
+        peers=SCRIPTED,
+        what=("ddp-compiled-start", "ddp-compiled-kill", "ddp-compiled-later"),
+        rounds=2,
+    ),
+    "state-1gb": Scenario(
+        # An experiment has only one kill, so a random moment would decide the result.
+        partial(lose_work, what="state-1gb", parallel="fsdp2", layers=GIGABYTE_LAYERS, moment=0.5),
+        peers=SCRIPTED,
+        what=("state-1gb", "state-1gb-steps"),
+        rounds=2,
+    ),
     "launch": Scenario(partial(launch, what="launch", task="ddp"), (OURS, COLD, TORCHRUN), ("launch",)),
     **{
         f"{name}-standalone": Scenario(

@@ -121,16 +121,28 @@ def failures(samples: Iterable[Sample]) -> str:
     return "".join(f"- {what}, {peer}: {why} ({count} x)\n" for (what, peer, why), count in counts.items())
 
 
+def read_between(path: str, name: str) -> str:
+    """Return the text between a page's markers of this name."""
+    _, text, _ = _split_page(path, name)
+    return text
+
+
 def write_between(path: str, name: str, text: str) -> None:
     """Write a text between a page's markers of this name."""
+    before, _, after = _split_page(path, name)
+    with open(path, "w", encoding="utf-8") as file:
+        file.write(f"{before}\n{text}\n{after}")
+
+
+def _split_page(path: str, name: str) -> tuple[str, str, str]:
+    """Split a page after the first marker of this name, and before the second marker."""
     begin, end = (f"<!-- {name}, written by a program: {side} -->\n" for side in ("begin", "end"))
     with open(path, encoding="utf-8") as file:
         before, _, rest = file.read().partition(begin)
-    _, found, after = rest.partition(end)
+    text, found, after = rest.partition(end)
     if not found:
         raise ValueError(f"{path} has no {begin.strip()} and {end.strip()}")
-    with open(path, "w", encoding="utf-8") as file:
-        file.write(f"{before}{begin}\n{text}\n{end}{after}")
+    return before + begin, text, end + after
 
 
 def median(values: Sequence[float]) -> float:

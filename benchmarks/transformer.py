@@ -1,7 +1,8 @@
 """The ranks' code for the benchmarks of `State`: a transformer with 202 MB of state, and two ways of saving it.
 
 The order's options say how it is distributed (`parallel`: "ddp" or "fsdp2"), and who saves it (`state`: True for
-`raylaunch.State`, False for torch.distributed.checkpoint). `benchmarks.scenarios` reads what the ranks write.
+`raylaunch.State`, False for torch.distributed.checkpoint). The option `layers` changes its size.
+`benchmarks.scenarios` reads what the ranks write.
 """
 
 from __future__ import annotations
@@ -43,10 +44,10 @@ ENDLESS = 10**9
 class Training:
     """The model and its optimizer."""
 
-    def __init__(self, parallel: str) -> None:
+    def __init__(self, parallel: str, *, depth: int = LAYERS) -> None:
         torch.set_num_threads(1)
         torch.manual_seed(0)
-        layers = [nn.TransformerEncoderLayer(WIDTH, HEADS, 4 * WIDTH, 0.0, batch_first=True) for _ in range(LAYERS)]
+        layers = [nn.TransformerEncoderLayer(WIDTH, HEADS, 4 * WIDTH, 0.0, batch_first=True) for _ in range(depth)]
         self.model: nn.Module = nn.Sequential(nn.Embedding(VOCABULARY, WIDTH), *layers, nn.Linear(WIDTH, VOCABULARY))
         if parallel == "ddp":
             self.model = nn.parallel.DistributedDataParallel(self.model)
@@ -64,10 +65,30 @@ class Training:
         loss.backward()
         self.optimizer.step()
 
-    def state(self, path: Path | None = None, overhead: float = OVERHEAD) -> Any:
+    def state(self, path: Path | None = None, overhead: float = OVERHEAD, **more_entries: Any) -> Any:
         import raylaunch  # the peers don't pay for it
 
-        return raylaunch.State({"model": self.model, "optimizer": self.optimizer}, path=path, overhead=overhead)
+        entries = {"model": self.model, "optimizer": self.optimizer, **more_entries}
+        return raylaunch.State(entries, path=path, overhead=overhead)
+
+
+class SnapshotClock:
+    """An empty entry of a State. It reports the snapshots in the files that `_saving_steps` writes for checkpoints."""
+
+    def __init__(self, order: Order) -> None:
+        self._order = order
+        self._saved_at = time.monotonic()
+
+    def state_dict(self) -> dict[str, Any]:
+        now = time.monotonic()
+        if dist.get_rank() == 0:
+            self._order.tell("interval", {"seconds": now - self._saved_at})
+            self._order.tell("saving", now)
+        self._saved_at = now
+        return {}
+
+    def load_state_dict(self, _state: dict[str, Any]) -> None:
+        pass
 
 
 class Checkpoints:
@@ -126,9 +147,10 @@ class Checkpoints:
 
 def train(order: Order, note: Callable[[int], None]) -> None:
     """Resume, call `note` with the number of finished steps, and train without end. Each step's end is recorded."""
-    folder, training = Path(order.folder), Training(order.options["parallel"])
+    folder = Path(order.folder)
+    training = Training(order.options["parallel"], depth=order.options["layers"] or LAYERS)
     if order.options["state"]:
-        with training.state(folder / "checkpoints") as state:
+        with training.state(folder / "checkpoints", clock=SnapshotClock(order)) as state:
             note(state.step)
             _record_steps(training, state.steps(ENDLESS), folder)
     else:

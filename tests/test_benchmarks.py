@@ -81,6 +81,20 @@ def test_a_run_of_some_scenarios_replaces_only_their_tables(tmp_path: Path) -> N
     assert "123.45" in page.read_text()
 
 
+def test_a_run_of_some_programs_keeps_the_other_lines_of_the_readme(tmp_path: Path) -> None:
+    (tmp_path / "benchmarks").mkdir()
+    for name in ("README.md", "benchmarks/README.md"):
+        shutil.copy(Path(ROOT, name), tmp_path / name)
+    readme = tmp_path / "README.md"
+    before = readme.read_text().splitlines()
+
+    write_pages(str(tmp_path), [Sample(what, COMMAND, 1, 123.4) for what in ("ddp-compiled-kill", "state-1gb")])
+    after = readme.read_text().splitlines()
+    changed = [new for old, new in zip(before, after, strict=True) if new != old and new.startswith("|")]
+    assert len(changed) == 2
+    assert all("| 123.4 |" in line for line in changed)
+
+
 @pytest.mark.heavy
 def test_the_gpu_check_reports_a_missing_gpu() -> None:
     """With fake GPUs, .ci/run tests all of it."""

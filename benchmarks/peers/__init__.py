@@ -60,7 +60,7 @@ class Order:
     def command(self) -> list[str]:
         """The task, as the last arguments of torchrun."""
         if self.task.endswith(".py"):
-            return [self.task, "--output_dir", self.folder]
+            return [self.task, "--output_dir", self.folder, *self.options.get("arguments", ())]
         return ["-m", "benchmarks.work", self.folder, self.task]
 
     def tell(self, name: str, value: Any) -> None:

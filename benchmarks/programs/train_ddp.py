@@ -18,6 +18,7 @@ parser.add_argument("--max_steps", type=int, default=100_000)
 parser.add_argument("--save_steps", type=int, default=50)
 parser.add_argument("--batch_size", type=int, default=8)
 parser.add_argument("--learning_rate", type=float, default=6e-4)
+parser.add_argument("--compile", action="store_true")
 args = parser.parse_args()
 record_first_step(args.output_dir)
 
@@ -37,6 +38,8 @@ if os.path.exists(checkpoint_path):
     done = checkpoint["step"]
 torch.manual_seed(1337 + done + rank)
 ddp_model = DistributedDataParallel(model)
+if args.compile:
+    ddp_model = torch.compile(ddp_model)
 
 for step in range(done + 1, args.max_steps + 1):
     started = time.time()
