@@ -53,7 +53,7 @@ FRAMEWORKS = ("transformers", "lightning")
 PARALLEL = {"ddp": "DDP", "fsdp2": "FSDP2"}
 #: With this many layers, `benchmarks.transformer` has 83 million parameters, and 1.0 GB of state.
 GIGABYTE_LAYERS = 26
-#: A framework with `State` is killed within this time, in seconds. Its snapshots are at most 3 s apart on 2 cores.
+#: A framework with `State` is killed within this time, in seconds. It is chosen to exceed a snapshot interval.
 SNAPSHOTS_SECONDS = 4.0
 #: A group has made this many steps before it is killed. At first, `State` takes a snapshot at every step.
 SETTLING_STEPS = 8
@@ -187,12 +187,11 @@ def lose_work(
     kills = peer.kills if nodes == 1 else 1
     if moment is None:
         moment = random.Random(number).random()
-    is_script = task.endswith(".py") or peer.name == COMMAND
     with Experiment(peer.module, order, peer.environ) as experiment:
         try:
             group = experiment.wait_for_group("the start of training", PROGRAM_RANKS, START_SECONDS)
             for count in range(kills):
-                if is_script:  # The kill doesn't wait for a script's spares, as in `train_and_kill`.
+                if task.endswith(".py"):  # The kill doesn't wait for a script's spares, as in `train_and_kill`.
                     time.sleep(TRAINING_SECONDS)
                 armed = experiment.wait_until_armed(group, ARMED_SECONDS)
                 # A round's kills are spread evenly over the interval, in the same way for all peers.
@@ -515,7 +514,14 @@ SCENARIOS = {
     ),
     "state-1gb": Scenario(
         # An experiment has only one kill, so a random moment would decide the result.
-        partial(lose_work, what="state-1gb", parallel="fsdp2", layers=GIGABYTE_LAYERS, moment=0.5),
+        partial(
+            lose_work,
+            what="state-1gb",
+            task=_script("fsdp2_state"),
+            parallel="fsdp2",
+            layers=GIGABYTE_LAYERS,
+            moment=0.5,
+        ),
         peers=SCRIPTED,
         what=("state-1gb", "state-1gb-steps"),
         rounds=2,
