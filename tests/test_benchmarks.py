@@ -96,6 +96,22 @@ def test_a_run_of_some_programs_keeps_the_other_lines_of_the_readme(tmp_path: Pa
 
 
 @pytest.mark.heavy
+def test_the_benchmark_of_a_large_state_finds_one_wrong_value() -> None:
+    program = """
+import torch.distributed as dist
+from benchmarks.large_state import Training, Workload
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+training = Training(Workload(gb=0.001, tensors=8, parallel="ddp", step_seconds=0))
+training.step(0)
+training.verify(steps=1, after="a step")
+next(iter(training.entries["optimizer"].state.values()))["exp_avg"][-1, -1] += 1
+training.verify(steps=1, after="the damage")
+"""
+    done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert "wrong values after the damage" in done.stderr
+
+
+@pytest.mark.heavy
 def test_the_gpu_check_reports_a_missing_gpu() -> None:
     """With fake GPUs, .ci/run tests all of it."""
     line = [sys.executable, "-m", "benchmarks.gpu_check"]
