@@ -81,6 +81,36 @@ def test_a_run_of_some_scenarios_replaces_only_their_tables(tmp_path: Path) -> N
     assert "123.45" in page.read_text()
 
 
+def test_a_run_of_some_programs_keeps_the_other_lines_of_the_readme(tmp_path: Path) -> None:
+    (tmp_path / "benchmarks").mkdir()
+    for name in ("README.md", "benchmarks/README.md"):
+        shutil.copy(Path(ROOT, name), tmp_path / name)
+    readme = tmp_path / "README.md"
+    before = readme.read_text().splitlines()
+
+    write_pages(str(tmp_path), [Sample(what, COMMAND, 1, 123.4) for what in ("ddp-compiled-kill", "state-1gb")])
+    after = readme.read_text().splitlines()
+    changed = [new for old, new in zip(before, after, strict=True) if new != old and new.startswith("|")]
+    assert len(changed) == 2
+    assert all("| 123.4 |" in line for line in changed)
+
+
+@pytest.mark.heavy
+def test_the_benchmark_of_a_large_state_finds_one_wrong_value() -> None:
+    program = """
+import torch.distributed as dist
+from benchmarks.large_state import Training, Workload
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+training = Training(Workload(gb=0.001, tensors=8, parallel="ddp", step_seconds=0))
+training.step(0)
+training.verify(steps=1, after="a step")
+next(iter(training.entries["optimizer"].state.values()))["exp_avg"][-1, -1] += 1
+training.verify(steps=1, after="the damage")
+"""
+    done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert "wrong values after the damage" in done.stderr
+
+
 @pytest.mark.heavy
 def test_the_gpu_check_reports_a_missing_gpu() -> None:
     """With fake GPUs, .ci/run tests all of it."""
