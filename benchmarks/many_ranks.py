@@ -17,6 +17,7 @@ import tempfile
 import time
 import zlib
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -24,10 +25,13 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.filesystem import _StorageInfo
 from torch.distributed.checkpoint.storage import WriteResult
 
+from raylaunch.state.candidates import PartLabel, SnapshotId
 from raylaunch.state.checkpoints.checksums import BLOCK_BYTES, CommitMarker, FileChecksums
 from raylaunch.state.checkpoints.planning import Receipt, Region, pickle_metadata, plan
 from raylaunch.state.checkpoints.storage import _ChunkPlanner
 from raylaunch.state.format import Leaf, Mesh, Sharding
+from raylaunch.state.snapshots.parts import PartLayout, PartMetadata
+from raylaunch.state.snapshots.reader import PartLocation, SnapshotReader
 from raylaunch.state.tensors import Chunk
 
 Shape = tuple[int, ...]
@@ -43,6 +47,7 @@ FIRST = "rank 0, first checkpoint"
 LATER = "rank 0, each later checkpoint"
 OTHER = "another rank, each later checkpoint"
 LOAD = "each rank, parsing the metadata once"
+RESTORE = "each rank, restoring at an unchanged layout"
 
 
 class Stopwatch:
@@ -164,11 +169,66 @@ def measure_dcp_checkpoint(world_size: int, watch: Stopwatch) -> None:
             dcp.FileSystemReader(directory).read_metadata()
 
 
+def measure_snapshot(world_size: int, watch: Stopwatch) -> None:
+    """Time rank 0's `SnapshotReader`, with stand-ins for the memory and for the other ranks."""
+    ranks_per_node = min(8, world_size)
+    snapshot = SnapshotId(generation=1, step=1, world_size=world_size)
+    parts_by_rank = []
+    for rank in range(world_size):
+        node_rank, local_rank = divmod(rank, ranks_per_node)
+        labels = {
+            "own": PartLabel.for_rank_part(snapshot, rank),
+            "shared": PartLabel(snapshot=snapshot, node_rank=node_rank, index=local_rank, part_count=ranks_per_node),
+        }
+        parts_by_rank.append(
+            [PartLocation(rank=rank, name=name, label=label, is_mirror=False) for name, label in labels.items()]
+        )
+
+    # The reader gathers the intact originals, and then the needed mirrors. Gathering any tables would be an error.
+    gathered_messages = iter([send(parts_by_rank), send([[]] * world_size)])
+    peers: Any = SimpleNamespace(
+        rank=0,
+        size=world_size,
+        gather=lambda _: receive(next(gathered_messages)),
+        exchange=lambda _: {},
+        is_true_on_any_rank=bool,
+    )
+    describer: Any = SimpleNamespace(offsets=lambda tensor: (0,) * tensor.dim())
+    chunks = next(chunks_by_rank(world_size))
+    node_parts = {"own": part_without_values(chunks), "shared": part_without_values([])}
+
+    with watch.timing(RESTORE):
+        reader = SnapshotReader(
+            snapshot,
+            node_parts=node_parts,
+            assigned_parts=parts_by_rank[0],
+            shard_label=None,
+            ranks_on_node=range(ranks_per_node),
+            peers=peers,
+        )
+        reader.structure()
+        reader.fill({chunk.leaf.key: chunk.tensor for chunk in chunks}, describer=describer)
+
+
+def part_without_values(chunks: list[Chunk]) -> Any:
+    """Return a stand-in for a `SnapshotPart`, which has a real table."""
+    table = PartLayout(chunks, previous=None).table
+    return SimpleNamespace(
+        is_intact=lambda: True,
+        metadata=lambda: PartMetadata(chunks=pickle.loads(table), structure=b""),
+        view=lambda row: torch.empty(row.sizes, device="meta"),
+    )
+
+
 def main() -> None:
     """Print the measurements for each world size on the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("world_sizes", type=int, nargs="+", choices=[2**power for power in range(1, 10)])
-    measurements = {"State's checkpoints": measure_state_checkpoint, "DCP's checkpoints": measure_dcp_checkpoint}
+    measurements = {
+        "State's snapshots": measure_snapshot,
+        "State's checkpoints": measure_state_checkpoint,
+        "DCP's checkpoints": measure_dcp_checkpoint,
+    }
     for world_size in parser.parse_args().world_sizes:
         for title, measure in measurements.items():
             watch = Stopwatch()

@@ -64,7 +64,7 @@ def lose_agent():
         pytest.param("_open_earlier_parts", 1, 2, id="before loading"),
         pytest.param("free_obsolete_parts", 1, 2, id="after loading"),
         pytest.param("mirror", 1, 2, id="first mirror"),
-        pytest.param("copy", 2, 2, id="second snapshot"),
+        pytest.param("commit", 1, 2, id="before the second buffer is reused"),
         pytest.param("copy", 3, GROWS_IN_STEP, id="before a part grows"),
     ],
 )

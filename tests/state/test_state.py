@@ -351,10 +351,12 @@ def test_the_measured_overhead_is_within_the_budget_and_the_ranks_agree(cluster)
     assert outcomes[0][0] == outcomes[1][0]
     for taken, inside, between, (snapshot, _, blocked, seconds) in outcomes:
         settled = taken[5]  # the first snapshots allocate memory, and measure
-        assert overhead / 4 < sum(between[settled:]) / sum(inside[settled:]) < 2 * overhead
+        # The budget covers the snapshots, and not the fixed cost of the poll between all steps.
+        stalls = sum(seconds for step, seconds in enumerate(between) if step >= settled and step in taken)
+        assert overhead / 4 < stalls / sum(inside[settled:]) < 2 * overhead
         assert snapshot == taken[-1]
         assert seconds == pytest.approx(sum(inside) + sum(between), rel=0.05)
-        assert sum(between) / 2 < blocked <= sum(between)
+        assert stalls / 2 < blocked <= sum(between)
 
 
 def test_the_loaded_step_is_reported_exactly_and_a_missing_path_is_mentioned_once(cluster):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from transformers import EarlyStoppingCallback
@@ -54,11 +54,17 @@ class TrainerProgress:
     #: code after `train` reproducible.
     final_generators: dict[str, Any] | None
 
+    def pickle(self) -> bytes:
+        """Pickle only the fields, so that checkpoints don't depend on the import paths of these classes."""
+        return pickle.dumps({**vars(self), "layout": asdict(self.layout)})
+
     @staticmethod
     def unpickle(data: bytes) -> TrainerProgress:
         """Return the progress that a State has saved."""
-        progress: TrainerProgress = pickle.loads(data)  # noqa: S301 - State unpickles its checkpoints too
-        return progress
+        saved = pickle.loads(data)  # noqa: S301 - State unpickles its checkpoints too
+        if isinstance(saved, TrainerProgress):  # Checkpoints of format 0 contain the instance.
+            return TrainerProgress(**vars(saved), mean_sums={})
+        return TrainerProgress(**{**saved, "layout": StepLayout(**saved["layout"])})
 
     @property
     def step(self) -> int:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import pickle
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -99,7 +98,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         """Return the pickled progress."""
         # Pickling keeps State from traversing the whole log history. The key begins with an underscore, because State
         # would otherwise treat the value as a hyperparameter and compare it after a resume.
-        return {"_pickled": self._loaded_progress or pickle.dumps(self._capture_progress())}
+        return {"_pickled": self._loaded_progress or self._capture_progress().pickle()}
 
     def load_state_dict(self, saved: Mapping[str, bytes]) -> None:
         """Store the pickled progress. `on_train_begin` applies it after checking that the expected step was loaded."""
