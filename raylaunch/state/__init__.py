@@ -38,6 +38,7 @@ The public API and the training loop (start reading here):
     saver.py        restores the state, takes snapshots, and writes checkpoints
     schedule.py     decides when a snapshot or a checkpoint is due
     sources.py      lists the available snapshots and checkpoints
+    loading.py      loads some entries of a checkpoint, for `State.load`
     candidates.py   decides which snapshot or checkpoint to load, and which snapshots to free
     timing.py       measures the cost of snapshots, and computes the interval between them
 

@@ -25,8 +25,8 @@ def check_arguments(
     entries: Any, *, path: Any, per_rank: Any, skip_frozen: Any, save_every: Any, overhead: Any
 ) -> None:
     """Raise `StateUsageError` if an argument of `State` is invalid."""
-    _check_entry_names("entries", entries)
-    _check_entry_names("per_rank", per_rank)
+    check_entry_names("entries", entries)
+    check_entry_names("per_rank", per_rank)
     duplicate_names = entries.keys() & per_rank.keys()
     if duplicate_names:
         raise StateUsageError(f"{min(duplicate_names)!r} is in both entries and per_rank")
@@ -42,7 +42,14 @@ def check_arguments(
         raise StateUsageError(f"overhead={overhead!r}: must be a share of the training time, from 0 to 1")
 
 
-def _check_entry_names(argument: str, entries: Any) -> None:
+def check_hyperparameters(choice: Any) -> None:
+    """Raise `StateUsageError` unless `choice` is a valid value of the argument `hyperparameters`."""
+    if choice not in (None, "saved", "program"):
+        raise StateUsageError(f"hyperparameters={choice!r}: must be 'saved', 'program' or None")
+
+
+def check_entry_names(argument: str, entries: Any) -> None:
+    """Raise `StateUsageError` unless `entries` is a mapping with valid names."""
     if not isinstance(entries, Mapping) or not all(map(_is_entry_name, entries)):
         raise StateUsageError(
             f"{argument}: must be a dict with string keys, such as {{'model': model}}. The key 'raylaunch' is reserved"

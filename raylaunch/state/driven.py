@@ -21,6 +21,7 @@ class DrivenState(State):
     def __init__(self, entries: Mapping[str, Any], *, restored_properties: Collection[str], **options: Any) -> None:
         super().__init__(entries, **options)
         self._contents.restored_properties = restored_properties
+        self._loop.omission_check.is_enabled = False  # The integration saves the schedulers in its own entry.
 
     def steps_until_closed(self, *, expected_total: int | None) -> Iterator[int]:
         """Yield step numbers, like `steps`, until `close` is called.

@@ -190,6 +190,10 @@ class Structure(_Record):
     frozen: dict[str, int]
     #: For a pipeline, the first rank of each stage, by the digest of the stage's keys (see `entries/stages.py`).
     stages: dict[str, int] = field(default_factory=dict)
+    #: The world size at which the program has computed `settings`, if it is known.
+    settings_world_size: int | None = None
+    #: The `requires_grad` of each parameter for which the training loop has changed that flag, by key.
+    changed_requires_grad: dict[str, bool] = field(default_factory=dict)
 
 
 def find_definition(module: str, qualname: str, known: Definitions | None = None) -> Any:

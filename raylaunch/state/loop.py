@@ -53,6 +53,7 @@ from raylaunch.state.entries.generators import (
     reseed_generators,
     set_generator_states,
 )
+from raylaunch.state.entries.omissions import OmissionCheck
 from raylaunch.state.format import NO_LOOP, DataOrder, Position, Structure
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
@@ -144,12 +145,22 @@ class TrainingLoop:
         self._fingerprints_before_replay: dict[str, Any] = {}
         self._current_step = StepRecord()
         self._optimizer_hook: Any = None
+        self.omission_check = OmissionCheck(
+            [contents.entries, contents.per_rank],
+            messages=messages,
+            finds_schedulers=peers.rank == 0 and context.generation <= 1,
+        )
         #: The timeout of a `save` call that is deferred to the next boundary, or None if there is no such call.
         self._deferred_save_timeout: float | None = None
         self._has_planned_exit = False
         #: The exception that was already being handled when the loop started, if any.
         self._outer_exception: BaseException | None = None
         self._unsaved_warning: weakref.finalize[Any, Any] | None = None
+
+    @property
+    def is_setting_up(self) -> bool:
+        """Whether the loop hasn't started yet."""
+        return self._phase is LoopPhase.SETTING_UP
 
     def reraise_planned_exit(self) -> None:
         """Raise `PlannedExit` again if the loop has raised it before and the program has caught it."""
@@ -315,13 +326,25 @@ class TrainingLoop:
         if steps < STEPS_LIMIT:
             self._planned_steps = steps
 
+        self._contents.finish_set_up()
+        if len(self._context.world_sizes) > 1:
+            self._contents.reject_training_in_per_rank()  # The constructor hasn't seen the late entries.
+        self.save_after_exception()
+
         # Restore the generators here instead of in the constructor of `State`, because the program may draw random
         # numbers between creating the State and starting the loop.
         self._restore_generators()
         self.position = replace(self.position, loop=self._kind)
         self._phase = LoopPhase.RUNNING
         self._outer_exception = sys.exc_info()[1]
-        hook = torch_private.hidden_from_dynamo(self._current_step.after_optimizer_step)
+        # The global hook must not keep this object alive.
+        listeners = (self._current_step.after_optimizer_step, self.omission_check.after_optimizer_step)
+
+        def after_optimizer_step(optimizer: Any) -> None:
+            for listener in listeners:
+                listener(optimizer)
+
+        hook = torch_private.hidden_from_dynamo(after_optimizer_step)
         self._optimizer_hook = register_optimizer_step_post_hook(hook)
         self._meter.begin(self.position.step, self._planned_steps, has_storage=self._saver.has_storage)
 
@@ -535,12 +558,16 @@ class TrainingLoop:
     def save_after_exception(self) -> None:
         """Write the loaded snapshot as a checkpoint if an exception has caused the restart.
 
-        The program may raise again, even before its loop. That can end the run, which frees the snapshots.
+        The program may raise again, even before its loop. That can end the run, which frees the snapshots. So the
+        constructor of `State` calls this method. With late entries, the checkpoint has to wait until the loop starts.
         """
-        if self._saver.has_loaded_unwritten_steps and FOLLOWS_EXCEPTION in os.environ:
+        is_due = self._saver.has_loaded_unwritten_steps and FOLLOWS_EXCEPTION in os.environ
+        if is_due and not self._peers.is_true_on_any_rank(bool(self._contents.missing_names())):
+            self._saver.has_loaded_unwritten_steps = False
             self._save_outside_loop(must_succeed=False)
 
     def _save_outside_loop(self, *, must_succeed: bool) -> None:
+        self._contents.require_all_entries()
         # Before the loop starts, the saved generator states haven't been applied yet. Apply them temporarily, so that
         # the new checkpoint preserves them.
         generators = get_generator_states()

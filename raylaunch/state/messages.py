@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+from collections.abc import Collection
 
 from raylaunch.core.protocol.agent_socket import SHOW_MESSAGE, SHOW_MESSAGE_ONCE, ask_agent
 
@@ -53,3 +54,9 @@ class Messages:
         if topic not in self._topics:
             self._topics.add(topic)
             self.warn(text)
+
+
+def summarize(descriptions: Collection[str], limit: int = 4) -> str:
+    """Join descriptions for a message, and replace those beyond `limit` with a count."""
+    text = "; ".join(list(descriptions)[:limit])
+    return text if len(descriptions) <= limit else f"{text}; and {len(descriptions) - limit} more"

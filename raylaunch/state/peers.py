@@ -43,11 +43,11 @@ class _StepExchange(NamedTuple):
 class PeerGroup:
     """A gloo process group of all ranks. All ranks must call the constructor together.
 
-    With a single rank, no process group is created, and the collectives return the local values.
+    With a single rank or with `is_alone`, no process group is created, and the collectives return the local values.
     """
 
-    def __init__(self) -> None:
-        is_distributed = dist.is_available() and dist.is_initialized()
+    def __init__(self, *, is_alone: bool = False) -> None:
+        is_distributed = not is_alone and dist.is_available() and dist.is_initialized()
         self.rank: int = dist.get_rank() if is_distributed else 0
         self.size: int = dist.get_world_size() if is_distributed else 1
         self.group: Any = None

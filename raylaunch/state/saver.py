@@ -162,7 +162,7 @@ class Saver:
 
     # -- restoring ---------------------------------------------------------------------------------------------------
 
-    def restore(self, *, first_step: int, may_reset_per_rank: bool) -> Structure | None:
+    def restore(self, *, first_step: int, may_reset_per_rank: bool, is_restart: bool) -> Structure | None:
         """Load the newest intact snapshot or checkpoint, and return its structure, or None if nothing was saved.
 
         Snapshots and checkpoints of steps before `first_step` are ignored.
@@ -177,7 +177,7 @@ class Saver:
         problem = None
         for candidate in sources.candidates:
             try:
-                structure = self._load(candidate, may_reset_per_rank=may_reset_per_rank)
+                structure = self._load(candidate, may_reset_per_rank=may_reset_per_rank, is_restart=is_restart)
             except UnreadableError as error:
                 problem = f"{self._describe(candidate)} can't be loaded: {error}"
                 self._messages.warn(f"{problem}; it is skipped")
@@ -225,7 +225,7 @@ class Saver:
         self._contents.finish_restoring()
         return structure
 
-    def _load(self, candidate: SnapshotId | CheckpointId, *, may_reset_per_rank: bool) -> Structure:
+    def _load(self, candidate: SnapshotId | CheckpointId, *, may_reset_per_rank: bool, is_restart: bool) -> Structure:
         """Load a snapshot or checkpoint into the entries, and return its structure.
 
         Raises:
@@ -246,7 +246,7 @@ class Saver:
                     fill(restoration.targets)
                 else:
                     read_on_all_ranks(lambda: fill(restoration.targets), candidate, self._peers)
-            self._contents.apply(restoration, is_snapshot=isinstance(candidate, SnapshotId))
+            self._contents.apply(structure, restoration, is_restart=is_restart and self._is_from_this_run(candidate))
         except CheckpointError:
             raise
         except StateError as error:  # An older candidate wouldn't match the program either.
@@ -269,6 +269,11 @@ class Saver:
         assert self._snapshot_store is not None
         reader = self._snapshot_store.open_snapshot(candidate)
         return reader.structure(saved_rank), functools.partial(reader.fill, describer=self._contents.describer)
+
+    def _is_from_this_run(self, candidate: SnapshotId | CheckpointId) -> bool:
+        if isinstance(candidate, CheckpointId) and self._checkpoint_store is not None:
+            return self._checkpoint_store.is_from_this_run(candidate)
+        return True
 
     def _describe(self, candidate: SnapshotId | CheckpointId) -> str:
         if isinstance(candidate, CheckpointId) and self._checkpoint_store is not None:

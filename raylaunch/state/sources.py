@@ -14,7 +14,7 @@ from raylaunch.errors import CheckpointError, StateError
 from raylaunch.state import tree
 from raylaunch.state.candidates import CheckpointId, SnapshotId, candidates
 from raylaunch.state.checkpoints.checksums import UnreadableError
-from raylaunch.state.format import Leaf
+from raylaunch.state.format import Leaf, Structure
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.snapshots.memory import SnapshotStore
 
@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, kw_only=True)
 class SavedState:
-    """A summary of a snapshot or checkpoint, without its tensors. `State.peek` returns it.
+    """A summary of a snapshot or checkpoint, without its tensors. `State.peek` and `State.load` return it.
 
     Example:
         ::
@@ -153,11 +153,16 @@ def _read_values(
         pickled_structure, _ = checkpoint_store.open_checkpoint(candidate)
 
     structure = tree.loads_without_definitions(pickled_structure)
+    return summarize_structure(structure, in_memory=isinstance(candidate, SnapshotId))
+
+
+def summarize_structure(structure: Structure, *, in_memory: bool) -> SavedState:
+    """Return the public summary of a saved structure."""
     values = tree.flatten(structure.entries)
     return SavedState(
         step=structure.step,
         world_size=structure.world_size,
         is_complete=structure.position.completed_total is not None,
-        in_memory=isinstance(candidate, SnapshotId),
+        in_memory=in_memory,
         values={key: value for key, value in values if not isinstance(value, (Leaf, tree.Placeholder))},
     )

@@ -11,22 +11,32 @@ import importlib.util
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import torch.distributed as dist
+from torch import nn
 
 from raylaunch.context import Context, get_context
-from raylaunch.errors import StateUsageError
-from raylaunch.state.arguments import check_arguments, check_loader_arguments, check_name, check_path, integer
+from raylaunch.errors import StateError, StateUsageError
+from raylaunch.state.arguments import (
+    check_arguments,
+    check_entry_names,
+    check_hyperparameters,
+    check_loader_arguments,
+    check_name,
+    check_path,
+    integer,
+)
 from raylaunch.state.data import BatchSource
 from raylaunch.state.entries.contents import StateContents
+from raylaunch.state.entries.objects import is_stateful
 from raylaunch.state.format import DataOrder, Position
 from raylaunch.state.loader import Loader
 from raylaunch.state.loop import PEER_TIMEOUT, TrainingLoop
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup, require_descriptors
 from raylaunch.state.permutation import MAX_STORED_PERMUTATION
-from raylaunch.state.saver import Saver
+from raylaunch.state.saver import FRESH_START_ADVICE, Saver
 from raylaunch.state.snapshots.memory import SnapshotStore
 from raylaunch.state.sources import SavedState, peek
 from raylaunch.state.timing import CostMeter
@@ -72,7 +82,7 @@ class State:
         entries: The objects to save, by name. They are restored in place. An entry may be an object with `state_dict`
             and `load_state_dict`, a tensor, a numpy array, a random generator, an immutable value, or a dict, list,
             tuple, deque or dataclass of these. Except for module buffers, each tensor must either be a DTensor or be
-            equal on all ranks. Use `state[name]` to read or set an entry, such as a number. The global random
+            equal on all ranks. Use `state[name]` to read, set or add an entry, such as a number. The global random
             generators of Python, numpy, torch and CUDA are always saved.
         path: Where to write checkpoints: a directory that all nodes share, or an fsspec URL. Checkpoints are unpickled,
             so use only a path that you trust. If None, the state is lost when the run ends.
@@ -87,6 +97,11 @@ class State:
             disables regular snapshots. The value 1 takes a snapshot after every step, regardless of the cost.
         first_step: The step at which `steps` starts, for a program that has loaded a checkpoint in its own format.
             Snapshots and checkpoints of earlier steps are ignored. A `loader` still starts at the first sample.
+        hyperparameters: What to do if the program constructs an optimizer or a scheduler with other values than the
+            saved training did. With "saved", the old training continues. With "program", the weights, the optimizer's
+            moments and the position are kept, and the new scheduler is advanced to the saved scheduler's `last_epoch`.
+            With None, the difference is an error. It is only a warning if the world size has changed too, because many
+            programs scale their learning rate, and the saved values then apply.
 
     Raises:
         StateUsageError: An argument is invalid, the run has several ranks but no process group, or the run's size can
@@ -111,11 +126,13 @@ class State:
         keep: int = 3,
         overhead: float = 0.03,
         first_step: int = 0,
+        hyperparameters: Literal["saved", "program"] | None = None,
     ) -> None:
         per_rank = {} if per_rank is None else per_rank
         check_arguments(
             entries, path=path, per_rank=per_rank, skip_frozen=skip_frozen, save_every=save_every, overhead=overhead
         )
+        check_hyperparameters(hyperparameters)
         keep = integer("keep", keep, minimum=1)
         first_step = integer("first_step", first_step, minimum=0)
         if observer is not None:
@@ -132,7 +149,12 @@ class State:
         messages = Messages(rank=peers.rank, agent=agent_directory)
         meter = CostMeter(context.rank_file)
         self._contents = StateContents(
-            entries, per_rank=per_rank, skip_frozen=skip_frozen, peers=peers, messages=messages
+            entries,
+            per_rank=per_rank,
+            skip_frozen=skip_frozen,
+            peers=peers,
+            messages=messages,
+            hyperparameters=hyperparameters,
         )
         capture = self._contents.capture(step=0, position=None)  # Fail early if a state dict can't be pickled.
         if len(context.world_sizes) > 1:
@@ -159,7 +181,8 @@ class State:
         # The entries in `per_rank` can't be restored at another world size. An elastic run, which allows several world
         # sizes, resets these entries instead of failing.
         may_reset_per_rank = bool(per_rank) and len(context.world_sizes) > 1
-        saved = saver.restore(first_step=first_step, may_reset_per_rank=may_reset_per_rank)
+        is_restart = context.generation > 1 or context.restart_count > 0
+        saved = saver.restore(first_step=first_step, may_reset_per_rank=may_reset_per_rank, is_restart=is_restart)
 
         self._loop = TrainingLoop(
             saved,
@@ -233,6 +256,42 @@ class State:
             checkpoint_store.peers.close()
         return saved
 
+    @staticmethod
+    def load(path: str | os.PathLike[str], entries: dict[str, Any], step: int | None = None) -> SavedState:
+        """Load some entries of a checkpoint, for example the model for inference or for an export.
+
+        The method writes nothing, and needs no process group. A single process can load a model that many ranks have
+        sharded. In a distributed program, each rank that calls the method loads its own tensors or shards. Module
+        buffers come from rank 0. The entries of `per_rank` can't be loaded.
+
+        Example:
+            ::
+
+                model = build_model()
+                raylaunch.State.load("s3://bucket/run-7", {"model": model})
+
+        Args:
+            path: The `path` of the State that has saved. Checkpoints are unpickled, so use only a path that you trust.
+            entries: The objects to restore in place, by their saved names. For a number, or for tensors that the
+                training has added, pass None as the value. The loaded value then replaces None in this dict.
+            step: The step of the checkpoint, or None for the newest checkpoint.
+
+        Returns:
+            A summary of the checkpoint, with its step.
+
+        Raises:
+            StateUsageError: An argument is invalid.
+            CheckpointError: `path` can't be read.
+            StateError: `path` has no checkpoint, or none of this step; or the checkpoint is damaged, or doesn't match
+                the entries. The message lists the saved steps or entries.
+        """
+        from raylaunch.state.loading import load  # DCP takes a second to import.
+
+        check_path(path or "")
+        check_entry_names("entries", entries)
+        step = None if step is None else integer("step", step, minimum=0)
+        return load(os.fspath(path), entries, step=step)
+
     @property
     def step(self) -> int:
         """The number of finished steps, including the steps before a resume.
@@ -272,21 +331,50 @@ class State:
         Raises:
             KeyError: The State has no entry with this name.
         """
-        return self._dict_for_entry(name)[name]
+        value = self._dict_for_entry(name)[name]
+        if value is not None:
+            self._contents.known_names.add(name)
+        return value
 
     def __setitem__(self, name: str, value: Any) -> None:
-        """Replace or add an entry. The value is validated when the state is next saved.
+        """Add or replace an entry.
+
+        Before the loop starts, adding an entry is like passing it to the constructor: the entry is restored at once if
+        the loaded state has it. An entry counts as added if the constructor has received no value or None for the name,
+        and the program hasn't read the entry. Any other assignment replaces the value.
 
         Example:
             ::
 
-                state["best_loss"] = min(state["best_loss"], validation_loss)
+                scheduler = OneCycleLR(optimizer, 0.1, epochs=90, steps_per_epoch=len(loader))
+                state["scheduler"] = scheduler
+                for epoch in state.epochs(90):
+                    ...
+                    state["best_loss"] = min(state["best_loss"], validation_loss)
 
         Raises:
-            StateUsageError: `name` isn't a string, or is the reserved name "raylaunch".
+            StateUsageError: `name` isn't a string or is the reserved name "raylaunch", or the value would replace a
+                restored object such as an optimizer before the loop.
+            StateError: An added entry can't be restored in place, or doesn't match the loaded state.
         """
         check_name(name)
-        self._dict_for_entry(name)[name] = value
+        entries = self._dict_for_entry(name)
+        if self._loop.is_setting_up and name not in self._contents.known_names:
+            try:
+                self._contents.add(name, value)
+            except StateError as error:
+                advice = f". {FRESH_START_ADVICE}" if self.step else ""
+                raise StateError(f"the entry {name!r} can't be added: {error}{advice}") from error
+            return
+
+        # A module may be replaced, because a wrapper such as DDP keeps the restored parameters.
+        replaces_object = is_stateful(value) and value is not entries.get(name) and not isinstance(value, nn.Module)
+        if self._loop.is_setting_up and replaces_object:
+            raise StateUsageError(
+                f"the entry {name!r} exists already, so the new {type(value).__name__} wouldn't be restored. Give the"
+                " State only the final object"
+            )
+        entries[name] = value
 
     def __contains__(self, name: str) -> bool:
         """Return whether the State has an entry with this name, as in `"best_loss" in state`."""

@@ -30,7 +30,7 @@ import pickle
 import sys
 import types
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import cloudpickle
@@ -136,6 +136,16 @@ def children(node: SavedContainer) -> Iterator[tuple[Any, Any]]:
     yield from node.attributes.items()
 
 
+def belongs_to(key: str, names: Iterable[str]) -> bool:
+    """Return whether a dotted key equals one of the given names, or lies below one of them."""
+    return any(f"{key}.".startswith(f"{name}.") for name in names)
+
+
+def leaves(entries: Mapping[str, Any]) -> list[Leaf]:
+    """Return the description of each tensor in some saved entries."""
+    return [value for _, value in flatten(entries) if isinstance(value, Leaf)]
+
+
 def flatten(entries: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Yield `(key, value)` for each leaf and each non-tensor value, with the dotted keys that DCP would use."""
     for name, node in entries.items():
@@ -219,15 +229,25 @@ class Placeholder:
         pass
 
 
-def loads_without_definitions(data: bytes) -> Structure:
+def contains_placeholder(node: Any) -> bool:
+    """Return whether a tree from `loads_without_definitions` lacks a definition."""
+    if isinstance(node, SavedObject):
+        return contains_placeholder(node.state)
+    if isinstance(node, SavedContainer):
+        return node.cls is Placeholder or any(contains_placeholder(child) for _, child in children(node))
+    return node is Placeholder or isinstance(node, Placeholder)
+
+
+def loads_without_definitions(data: bytes, known: Definitions | None = None) -> Structure:
     """Unpickle the result of `dumps`, substituting `Placeholder` for definitions that can't be imported.
 
     `State.peek` needs this because it runs before the entries exist, so it can't look up local classes in them.
+    `State.load` may run in another program, which lacks the classes of the entries that it doesn't load.
     """
 
     def find(module: str, qualname: str) -> Any:
         try:
-            return find_definition(module, qualname)
+            return find_definition(module, qualname, known)
         except StateError:
             return Placeholder
 
@@ -241,7 +261,10 @@ def _unpickle(data: bytes, *, find: Callable[[str, str], Any]) -> Structure:
         def find_class(self, module: str, name: str) -> Any:
             if module in FORMER_MODULES:
                 module = Structure.__module__
-            definition = super().find_class(module, name)
+            try:
+                definition = super().find_class(module, name)
+            except ImportError:
+                return find(module, name)
             return find if definition is find_definition else definition
 
     structure: Structure = StructureUnpickler(io.BytesIO(data)).load()

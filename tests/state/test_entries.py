@@ -423,6 +423,24 @@ def test_the_classes_of_a_script_are_those_of_the_new_process(tmp_path):
     assert printed.split() == ["6", "True"]
 
 
+@pytest.mark.parametrize("build", TRAININGS, ids=lambda build: build.__name__)
+def test_entries_that_are_added_before_the_loop_are_restored_alike(tmp_path, caplog, build):
+    def train_with_late_entries(total):
+        torch.manual_seed(0)
+        training = build()
+        (first_name, first_value), *late_entries = training.entries.items()
+        with raylaunch.State({first_name: first_value}, path=tmp_path / "resumed", **training.options) as state:
+            for name, value in late_entries:
+                state[name] = value
+            for step in state.steps(total):
+                training.step(step, state)
+        return plain(training.result(state))
+
+    train_with_late_entries(3)
+    assert train_with_late_entries(STEPS) == train(build, tmp_path / "undisturbed")
+    assert said(caplog) == []
+
+
 # -- what is refused -------------------------------------------------------------------------------------------------
 
 
@@ -522,7 +540,7 @@ def test_an_object_that_loads_something_else_is_reported(tmp_path, caplog):
 def test_a_trained_parameter_that_is_in_no_entry_is_reported(tmp_path, caplog):
     model = nn.Linear(1, 1)
     optimizer = torch.optim.Adam([*model.parameters(), nn.Parameter(torch.ones(1))])
-    raylaunch.State({"model": model, "adam": optimizer}, path=tmp_path)
+    list(raylaunch.State({"model": model, "adam": optimizer}, path=tmp_path).steps(0))
     (message,) = said(caplog)
     assert "adam" in message
 
@@ -549,41 +567,14 @@ def test_a_cast_of_the_model_is_reported(tmp_path, caplog):
     assert "bfloat16" in message
 
 
-def test_overridden_hyperparameters_are_reported_and_can_be_applied(tmp_path, caplog):
-    def final_rate(rate, total, *, applies=False):
-        optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], lr=rate)
-        scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=total)
-        with raylaunch.State({"optimizer": optimizer, "scheduler": scheduler}, path=tmp_path) as state:
-            if applies and state.step == 10:
-                optimizer.param_groups[0]["lr"] = rate
-                scheduler.T_max = total
-            for _ in state.steps(total):
-                optimizer.step()
-                scheduler.step()
-        return optimizer.param_groups[0]["lr"]
-
-    final_rate(0.1, 10)
-    final_rate(0.1, 10)
-    assert not [message for message in said(caplog) if "T_max" in message]
-    caplog.clear()
-    assert final_rate(0.001, 20, applies=True) == 0
-    (message,) = said(caplog)
-    assert all(
-        fact in message
-        for fact in ("state.step == 10", "optimizer.param_groups.0.lr", "0.001", "0.1", "scheduler.T_max")
-    )
-
-
-@pytest.mark.parametrize("change", ["requires_grad", "group", "removal"])
+@pytest.mark.parametrize("change", ["group", "removal"])
 def test_a_change_of_structure_gets_one_warning(tmp_path, caplog, change):
     def build():
         model = adapted_model()
         optimizer = torch.optim.SGD(model[1].parameters(), lr=0.1)
 
         def step(step, _):
-            if step == 1 and change == "requires_grad":
-                model.requires_grad_(True)
-            elif step == 1 and change == "removal":
+            if step == 1 and change == "removal":
                 model[0].bias = None
             elif step == 1:
                 optimizer.add_param_group({"params": model[0].parameters()})
@@ -594,19 +585,22 @@ def test_a_change_of_structure_gets_one_warning(tmp_path, caplog, change):
     assert len([message for message in said(caplog) if "new process" in message]) == 1
 
 
-def test_an_unfreezing_that_is_repeated_after_a_resume_is_exact(tmp_path):
+def test_freezing_and_unfreezing_in_the_loop_are_restored(tmp_path):
     def build():
         model = adapted_model()
         optimizer = torch.optim.Adam(model.parameters())
 
         def step(_, state):
-            model[0].requires_grad_(state.step >= 2)
+            if state.step == 2:
+                model[0].requires_grad_(True)
+                model[1].bias.requires_grad_(False)
             descend(model, optimizer)
 
         return Training({"model": model, "optimizer": optimizer}, step, lambda _: model, {"skip_frozen": ["model"]})
 
     expected = train(build, tmp_path / "undisturbed")
-    train(build, tmp_path / "resumed", 4)
+    for total in (4, 4, 6):
+        train(build, tmp_path / "resumed", total)
     assert train(build, tmp_path / "resumed") == expected
 
 

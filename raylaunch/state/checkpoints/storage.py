@@ -82,8 +82,9 @@ class CheckpointStore:
         *,
         agent_directory: str | None = None,
         is_restart: bool = False,
+        peers: PeerGroup | None = None,
     ) -> None:
-        self.peers = PeerGroup()
+        self.peers = peers or PeerGroup()
         self._is_current = is_current
         self._messages = messages
         self._describe_error = functools.partial(describe_error, url=path)
@@ -143,15 +144,10 @@ class CheckpointStore:
                 and can't be written.
             StateUsageError: The path is a checkpoint itself.
         """
-        checkpoints = self._on_rank_0(lambda: retry(self._directories.checkpoints, max_retries=LISTING_RETRIES))
+        checkpoints = self.list_checkpoints()
         if not checkpoints and self._is_restart:
             self._reject_vanished_checkpoints()
         self._update_witness(has_checkpoint=bool(checkpoints))
-        if not checkpoints and self._on_rank_0(lambda: self._files.exists(COMMIT_MARKER)):
-            raise StateUsageError(
-                f"path={self.path!r} is a checkpoint, but must be a directory that contains checkpoints. To continue"
-                " from this checkpoint, copy or link it into an empty directory, and pass that directory"
-            )
 
         try:
             probe = self._on_rank_0(self._create_probe)
@@ -162,6 +158,16 @@ class CheckpointStore:
             self._messages.warn(f"{error}. Checkpoints can be loaded, but new ones will fail until this is fixed")
         else:
             self._check_probe(probe)
+        return checkpoints
+
+    def list_checkpoints(self) -> list[CheckpointId]:
+        """Return the committed checkpoints. Unlike `checkpoints`, this method writes nothing."""
+        checkpoints = self._on_rank_0(lambda: retry(self._directories.checkpoints, max_retries=LISTING_RETRIES))
+        if not checkpoints and self._on_rank_0(lambda: self._files.exists(COMMIT_MARKER)):
+            raise StateUsageError(
+                f"path={self.path!r} is a checkpoint, but must be a directory that contains checkpoints. To continue"
+                " from this checkpoint, copy or link it into an empty directory, and pass that directory"
+            )
         return checkpoints
 
     def _reject_vanished_checkpoints(self) -> None:

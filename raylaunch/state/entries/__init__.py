@@ -3,10 +3,12 @@
 The entries are the program's own objects, such as the model and the optimizer. The saved data consists of a tree
 (`state/tree.py`) and the chunks of the tensors (`state/tensors.py`). Begin with `contents.py`:
 
-    contents.py     owns the entries, and checks that they are restored exactly
-    capture.py      converts the entries to a tree and a list of chunks
-    restore.py      applies a saved tree to the entries
-    objects.py      handles the special cases of modules and optimizers
-    stages.py       recognizes the stages of a pipeline
-    generators.py   saves and seeds the global random generators
+    contents.py         owns the entries, and checks that they are restored exactly
+    capture.py          converts the entries to a tree and a list of chunks
+    restore.py          applies a saved tree to the entries
+    objects.py          handles the special cases of modules and optimizers
+    hyperparameters.py  decides between the saved hyperparameters and the program's
+    omissions.py        warns about optimizers and schedulers that are in no entry
+    stages.py           recognizes the stages of a pipeline
+    generators.py       saves and seeds the global random generators
 """

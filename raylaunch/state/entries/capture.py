@@ -6,7 +6,7 @@
 types that can't be restored in place. Values inside a state dict are an exception and may have any picklable type,
 because `load_state_dict` expects copies, just as it would receive them from `torch.load`.
 
-The first traversal runs when the State is created, and the objects that it finds form the `InitialInventory`. A
+The objects that the entries contain when the program gives them to the State form the `InitialInventory`. A
 restarted process runs the same setup code, so it will have equivalent objects under the same keys. Later traversals
 record the *origin* of each object: its key in the inventory. An object with an origin is restored into the new
 process's object with that key. An object without an origin was created during training, so restoring creates it anew.
@@ -54,24 +54,32 @@ class VisitScope:
 
 
 class InitialInventory:
-    """Remembers which objects the entries contained when the State was created, without keeping them alive."""
+    """Remembers which objects the entries contained when they were added, without keeping them alive."""
 
     def __init__(self, traversal: EntryTraversal) -> None:
         #: The keys of all objects that have a state dict.
-        self.stateful_keys = frozenset(traversal.stateful)
+        self.stateful_keys = frozenset[str]()
         #: The keys of the stateful objects that aren't part of another object's state dict.
-        self.required_object_keys = frozenset(traversal.required_object_keys)
+        self.required_object_keys = frozenset[str]()
         self.definitions = traversal.definitions
-        self._keys = {(id(value), type(value)): key for key, value in reversed(traversal.mutable.items())}
+        self._keys: dict[tuple[int, type], str] = {}
 
         # Python may reuse the id of a freed object, and the weak references detect that. Without them, a new tensor
         # could inherit the origin of a freed tensor. If the freed tensor was a view, restoring would write into that
         # view and corrupt its base tensor. Lists and dicts don't support weak references, but a mix-up is harmless for
         # them: the contents are restored into a container that the program no longer uses.
         self._references: dict[str, weakref.ref[Any]] = {}
-        for key in self._keys.values():
-            with contextlib.suppress(TypeError):
-                self._references[key] = weakref.ref(traversal.mutable[key])
+
+    def add(self, traversal: EntryTraversal, names: Collection[str]) -> None:
+        """Record the objects of the entries with the given names."""
+        self.stateful_keys |= {key for key in traversal.stateful if tree.belongs_to(key, names)}
+        self.required_object_keys |= {key for key in traversal.required_object_keys if tree.belongs_to(key, names)}
+        first_keys = {(id(value), type(value)): key for key, value in reversed(traversal.mutable.items())}
+        for identity, key in first_keys.items():
+            if tree.belongs_to(key, names):
+                self._keys[identity] = key
+                with contextlib.suppress(TypeError):
+                    self._references[key] = weakref.ref(traversal.mutable[key])
 
     def origin_of(self, value: Any) -> str | None:
         """Return the key that an object had when the State was created, or None if the object is newer."""
@@ -88,7 +96,7 @@ class EntryTraversal:
         rank: The rank of this process.
         stage: The first rank of this rank's stage, or None without a pipeline (see `stages.py`).
         describer: Computes and caches the layouts of the tensors.
-        inventory: The objects that the first traversal found, or None if this is the first traversal.
+        inventory: The objects of the set-up, or None if this traversal looks for such objects.
         skipped: The keys of the parameters that are omitted as long as they are frozen.
         loader_states: The state dicts to record for the stateful loaders, by key. If this is None, the traversal calls
             each loader's `state_dict` method.
@@ -130,6 +138,8 @@ class EntryTraversal:
         self.module_keys: dict[str, set[str]] = {}
         #: The keys of all module parameters.
         self.parameter_keys: set[str] = set()
+        #: The tensors whose `requires_grad` the program may change: parameters, and tensors outside of state dicts.
+        self.trainable: dict[str, torch.Tensor] = {}
         #: The module parameters that don't require gradients, by key.
         self.frozen: dict[str, torch.Tensor] = {}
         #: The parameter groups of each optimizer, by the optimizer's key.
@@ -151,8 +161,8 @@ class EntryTraversal:
         self._deferred_state_dicts: list[tuple[SavedObject, Any, VisitScope]] = []
         #: The suffixes of the module buffers' names, such as "norm.running_mean".
         self._buffer_suffixes: set[str] = set()
-        #: The memory keys of the trained parameters inside other stateful objects, whose state dicts detach them.
-        self._wrapped_parameters: set[Hashable] = set()
+        #: The parameters inside other stateful objects, whose state dicts detach them, by memory key.
+        self._wrapped_parameters: dict[Hashable, nn.Parameter] = {}
 
     def visit_entries(self, entries: Mapping[str, Any], per_rank: Mapping[str, Any]) -> None:
         """Visit all entries. Raise `StateError` for a value that can't be restored exactly."""
@@ -277,8 +287,8 @@ class EntryTraversal:
             if scope.in_state_dict:
                 return value
             raise StateError(
-                f"{key} is a {type(value).__name__} that was added after the State was created, so a new process has no"
-                " object to load its state into. Create the object before the State, or add only its state_dict()"
+                f"{key} is a {type(value).__name__} that was added during training, so a new process has no"
+                " object to load its state into. Make it an entry before the loop, or add only its state_dict()"
             )
 
         if not scope.in_state_dict:
@@ -320,7 +330,9 @@ class EntryTraversal:
             node, value, scope = self._deferred_state_dicts.pop(0)
             self._visiting.add(id(value))
             state = self._state_dict(node.key, value)
-            self._wrapped_parameters |= set(map(memory_key, objects.wrapped_parameters(value))) - {None}
+            for parameter in objects.wrapped_parameters(value):
+                self._wrapped_parameters[memory_key(parameter)] = parameter
+            self._wrapped_parameters.pop(None, None)
             node.state = self._visit(node.key, state, scope)
             self._visiting.remove(id(value))
 
@@ -371,6 +383,7 @@ class EntryTraversal:
     def _record_parameter(self, key: str, parameter: nn.Parameter, tensor: torch.Tensor) -> None:
         """Record the properties of a module parameter. `tensor` is the parameter's value in the state dict."""
         self.parameter_keys.add(key)
+        self.trainable[key] = parameter
         first_key = self._parameter_names.setdefault(id(parameter), key)
         self.properties[Property("requires_grad", key)] = str(parameter.requires_grad)
         self.properties[Property("shape", key)] = str(tuple(tensor.shape))
@@ -416,7 +429,12 @@ class EntryTraversal:
             # differ between the ranks under DDP, so such copies are recognized by name and treated as buffers too.
             last_component = key.rpartition(".")[2]
             is_buffer = _name_suffix(key) in self._buffer_suffixes or last_component in self._buffer_suffixes
-        is_wrapped_parameter = bool(self._wrapped_parameters) and memory_key(tensor) in self._wrapped_parameters
+        wrapped_parameter = self._wrapped_parameters.get(memory_key(tensor)) if self._wrapped_parameters else None
+        is_wrapped_parameter = wrapped_parameter is not None and wrapped_parameter.requires_grad
+        if wrapped_parameter is not None:
+            self.trainable[key] = wrapped_parameter
+        elif is_parameter or (tensor.is_leaf and not scope.in_state_dict):
+            self.trainable[key] = tensor
         if is_trained or is_parameter or is_wrapped_parameter:
             self.properties[Property("requires_grad", key)] = str(is_trained or is_wrapped_parameter)
 

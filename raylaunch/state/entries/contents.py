@@ -4,12 +4,12 @@
 restored exactly and in place, or the user is told that this is impossible. Problems that can be detected in advance are
 reported by the first save, so that the user doesn't discover them only after a failure.
 
-Two kinds of information are saved for these checks:
+Two kinds of information are saved for these checks. *Settings* are the values with which training began (see
+`hyperparameters.py`). *Properties* are facts that a state dict doesn't restore, such as tied weights. State restores
+`requires_grad` itself, and warns if another property changes during training.
 
-- *Settings* are the values with which training began, such as the initial learning rate. If the user edits such a
-  value and then resumes, loading overwrites the edit. State detects this by comparing the settings, and warns.
-- *Properties* are facts that a state dict doesn't restore, such as `requires_grad`. State warns if a property changes
-  during training, because a resume would lose the change.
+The program may add *late entries* until its loop starts. The constructor of `State` loads all saved tensors anyway, so
+that it can still skip a damaged checkpoint. The tensors of a late entry are kept until the program adds that entry.
 """
 
 from __future__ import annotations
@@ -32,10 +32,11 @@ from raylaunch.state import tree
 from raylaunch.state.entries import objects
 from raylaunch.state.entries.capture import EntryTraversal, InitialInventory, is_array, is_random_generator
 from raylaunch.state.entries.generators import derive_seed, get_generator_states
-from raylaunch.state.entries.restore import Restoration, is_comparable, is_same, short_repr
+from raylaunch.state.entries.hyperparameters import Choice, Hyperparameters
+from raylaunch.state.entries.restore import Restoration, is_comparable
 from raylaunch.state.entries.stages import Stages
-from raylaunch.state.format import Definitions, Leaf, Property, SavedContainer, Structure
-from raylaunch.state.messages import Messages
+from raylaunch.state.format import NO_LOOP, Definitions, Leaf, Property, Structure
+from raylaunch.state.messages import Messages, summarize
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.snapshots.gpus import wait_for_gpus
 from raylaunch.state.tensors import (
@@ -54,10 +55,6 @@ from raylaunch.state.tensors import (
 DIFFERENT_TENSORS_MESSAGE = (
     "the ranks have different tensors in State: set an entry on all ranks, or put it into per_rank"
 )
-#: A message lists at most this many differences.
-MAX_LISTED_DIFFERENCES = 4
-#: A sequence with more items than this counts as data, and not as a setting.
-MAX_SETTING_LENGTH = 64
 #: State restores non-tensor values from the pickled structure. For users of `dcp.load`, a checkpoint also stores each
 #: value under its own key. DCP takes 0.3 ms per value, so these copies are omitted if an entry has more than this many.
 MAX_FLAT_VALUES = 1000
@@ -133,6 +130,17 @@ class CapturedState:
         return flat
 
 
+@dataclass(kw_only=True)
+class _LoadedState:
+    """The loaded state, which is kept for late entries until the loop starts."""
+
+    structure: Structure
+    #: The loaded tensors of the entries that the program may still add, by storage key.
+    tensors: dict[str, torch.Tensor]
+    #: Whether an earlier generation of this run has saved the state.
+    is_restart: bool
+
+
 class StateContents:
     """The entries of a State on one rank. All ranks must call the constructor together.
 
@@ -148,6 +156,7 @@ class StateContents:
         skip_frozen: Collection[str],
         peers: PeerGroup,
         messages: Messages,
+        hyperparameters: Choice = None,
     ) -> None:
         self.entries = dict(entries)
         self.per_rank = dict(per_rank)
@@ -171,6 +180,16 @@ class StateContents:
         self._skipped_checksums: dict[str, int] = {}
         self._loader_states: dict[str, Any] = {}
         self._stage: int | None = None
+        self._hyperparameters = Hyperparameters(hyperparameters, world_size=peers.size, messages=messages)
+        self._loaded: _LoadedState | None = None
+        #: The entries that the program has provided or read. Assigning to any other entry adds a late entry.
+        self.known_names = {name for name, value in (self.entries | self.per_rank).items() if value is not None}
+        self._properties: dict[Property, str] = {}
+        #: The flags at the end of the set-up, and the flags that the loop has changed since then.
+        self._initial_requires_grad: dict[str, bool] = {}
+        self._changed_requires_grad: dict[str, bool] = {}
+        self._loader_seed = torch.initial_seed()
+        self._loader_generator: torch.Generator | None = None
 
         initial = self._traverse()
         self.stages = Stages(_stage_keys(initial, per_rank=self.per_rank), peers)
@@ -179,8 +198,7 @@ class StateContents:
             initial = self._traverse()  # A pipeline stores its tensors under other keys.
         self._initial_traversal: EntryTraversal | None = initial
         self._inventory = InitialInventory(initial)
-        self._settings = _settings_of(initial)
-        self._properties = initial.properties
+        self._register(initial, names=self.entries | self.per_rank)
 
         prefixes = tuple(f"{name}." for name in skip_frozen)
         skipped = {key: tensor for key, tensor in initial.frozen.items() if key.startswith(prefixes)}
@@ -188,7 +206,16 @@ class StateContents:
         self._check_copies(initial.rank_local, step=0)
         self._warn_about_other_gpus()
 
-        stateful_objects = list(initial.stateful.values())
+    def _register(self, traversal: EntryTraversal, *, names: Collection[str]) -> None:
+        """Record the new entries with the given names, as the program has built them."""
+        assert self._inventory is not None
+        self._inventory.add(traversal, names)
+        self._hyperparameters.record_program(traversal, names)
+        for property_id, description in traversal.properties.items():
+            if tree.belongs_to(property_id.key, names):
+                self._properties.setdefault(property_id, description)
+
+        stateful_objects = list(traversal.stateful.values())
         self._has_scaler = any(
             isinstance(value, torch.amp.GradScaler) and value.is_enabled() for value in stateful_objects
         )
@@ -199,13 +226,82 @@ class StateContents:
 
         # A DataLoader draws a seed whenever it creates an iterator, and a resume creates one extra iterator. Give the
         # loaders their own generator, so that the extra draw doesn't shift the training's random numbers.
-        self._loader_seed = torch.initial_seed()
-        self._loader_generator: torch.Generator | None = None
         for value in stateful_objects:
             if isinstance(value, DataLoader) and value.generator is None:
                 self._loader_generator = self._loader_generator or torch.Generator(torch.get_default_device())
                 value.generator = self._loader_generator
         self.seed_loaders(0)
+
+    # -- the set-up --------------------------------------------------------------------------------------------------
+
+    def add(self, name: str, value: Any) -> None:
+        """Add a late entry, and restore the entry if the loaded state has it. This method uses no collectives."""
+        entries = self.per_rank if name in self.per_rank else self.entries
+        was_missing = name in self.missing_names()
+        entries[name] = value
+        self.known_names.add(name)
+        initial = self._traverse(uses_inventory=False)
+        self._register(initial, names=[name])
+        if self._loaded is None:
+            return
+
+        structure = self._loaded.structure
+        selection = _select(structure, names=[name])
+        if not (selection.entries or selection.per_rank) and structure.position.loop == NO_LOOP:
+            return  # The program has called `save` before it added this entry.
+        self._check_same_entries(structure)
+        restoration = Restoration(selection, initial, self.describer, self._hyperparameters.settings)
+        restoration.fill_from(self._loaded.tensors)
+        restoration.apply(self.entries, self.per_rank)
+        self._loader_states |= restoration.loader_states
+
+        traversal = self._traverse()
+        if structure.world_size == self._peers.size:
+            self._report_differences([restoration.differences(traversal)])
+        if was_missing:
+            self._settle_hyperparameters(traversal)
+
+    def missing_names(self) -> set[str]:
+        """Return the names of the loaded entries that can't be restored until the program adds their objects."""
+        return set() if self._loaded is None else self._late_names(self._loaded.structure)
+
+    def _late_names(self, structure: Structure) -> set[str]:
+        names = (structure.entries | structure.per_rank).keys() - self.known_names
+        return {name for name in names if any(tree.belongs_to(key, [name]) for key in structure.object_keys)}
+
+    def require_all_entries(self) -> None:
+        """Raise `StateError` if the program hasn't added a loaded entry, which the next checkpoint would lose."""
+        missing_names = self.missing_names()
+        if missing_names:
+            name = min(missing_names)
+            raise StateError(
+                f"the saved state has the entry {name!r}, but this State doesn't. Pass it to State, or assign"
+                f" state[{name!r}] before the loop and before state.save(). To load only some entries, use State.load"
+            )
+
+    def _settle_hyperparameters(self, traversal: EntryTraversal) -> None:
+        assert self._loaded is not None
+        if self.missing_names():
+            self._hyperparameters.postpone_rates(traversal)
+        else:
+            self._hyperparameters.resolve(traversal, self._loaded.structure, is_restart=self._loaded.is_restart)
+
+    def finish_set_up(self) -> None:
+        """Check that the entries are complete, and repeat the saved loop's changes of `requires_grad`.
+
+        The flags are restored only now, because DDP and the optimizers must see the same flags as at the first start.
+        """
+        self.require_all_entries()
+        traversal = self._traverse()
+        if self._loaded is None:
+            for key in traversal.partly_saved_optimizers():
+                self._messages.warn(
+                    f"{key} trains a parameter that is in no entry, and won't be restored. Add it to State"
+                )
+        self._loaded = None
+        self._initial_requires_grad = {key: tensor.requires_grad for key, tensor in traversal.trainable.items()}
+        for key in self._changed_requires_grad.keys() & traversal.trainable.keys():
+            traversal.trainable[key].requires_grad_(self._changed_requires_grad[key])
 
     # -- the steps ---------------------------------------------------------------------------------------------------
 
@@ -274,6 +370,11 @@ class StateContents:
         }
         if self.has_stepped:
             self._warn_about_changed_properties(traversal.properties)
+            self._changed_requires_grad = {
+                key: tensor.requires_grad
+                for key, tensor in traversal.trainable.items()
+                if tensor.requires_grad != self._initial_requires_grad.get(key, tensor.requires_grad)
+            }
         else:
             chunks = [*traversal.replicated, *traversal.rank_local]
             self._initially_infinite_keys = {chunk.leaf.key for chunk in chunks if first_non_finite([chunk])}
@@ -287,7 +388,9 @@ class StateContents:
             generators=get_generator_states(),
             saved_at=self.saved_at,
             position=position,
-            settings=self._settings,
+            settings=self._hyperparameters.settings,
+            settings_world_size=self._hyperparameters.world_size,
+            changed_requires_grad=self._changed_requires_grad,
             properties=traversal.properties if self.has_stepped else self._properties,
             frozen=self._skipped_checksums,
             stages=self.stages.first_ranks,
@@ -374,14 +477,14 @@ class StateContents:
                 " you create the State"
             )
 
-    def _traverse(self) -> EntryTraversal:
+    def _traverse(self, *, uses_inventory: bool = True) -> EntryTraversal:
         """Traverse the entries, record which GPUs they use, and return the finished traversal."""
         self.describer.trim_cache()
         traversal = EntryTraversal(
             rank=self._peers.rank,
             stage=self._stage,
             describer=self.describer,
-            inventory=self._inventory,
+            inventory=self._inventory if uses_inventory else None,
             skipped=self._skipped_checksums,
             # The `state_dict` of a StatefulDataLoader (torchdata 0.11) starts its iterator. Before the first step, that
             # would lock in the order of the samples before the program has called `set_epoch`.
@@ -423,26 +526,19 @@ class StateContents:
         for property_id in {**self._properties, **properties}:
             before = self._properties.get(property_id, "absent")
             now = properties.get(property_id, "absent")
-            # Adding or removing a plain tensor needs no warning, because restoring recreates the tensor. An added or
-            # removed parameter is still reported, through its "shape" property.
-            is_added_or_removed = property_id.name == "requires_grad" and "absent" in (before, now)
-            if before != now and not is_added_or_removed and property_id.name not in self.restored_properties:
+            if before != now and property_id.name not in ("requires_grad", *self.restored_properties):
                 changes.append(f"the {property_id.name} of {property_id.key} was {before}, and is {now} now")
 
         if changes:
             self._messages.warn_once(
-                f"{_summarize(changes)}. State doesn't restore such a change, so a new process would lack it. Create"
-                " all parameters and parameter groups before you create the State. If you call requires_grad_ during"
-                " training, repeat the call after you create the State, depending on state.step",
+                f"{summarize(changes)}. State doesn't restore such a change, so a new process would lack it. Create"
+                " all parameters and parameter groups before you create the State",
                 topic="properties",
             )
 
     def warn_about_entries(self) -> None:
         """Warn about entries that are incomplete or expensive to save. State calls this only at the first start."""
         traversal = self._traverse()
-        for key in traversal.partly_saved_optimizers():
-            self._messages.warn(f"{key} trains a parameter that is in no entry, and won't be restored. Add it to State")
-
         metrics: list[str] = []
         for key, value in traversal.stateful.items():
             if isinstance(value, torch.nn.Module):
@@ -483,12 +579,12 @@ class StateContents:
 
     def reject_training_in_per_rank(self) -> None:
         """Raise `StateError` if resetting `per_rank` would discard training. All ranks must call this method."""
-        assert self._initial_traversal is not None
-        keys = _trained_keys(self._initial_traversal.properties, self.per_rank)
+        traversal = self._initial_traversal or self._traverse()
+        keys = _trained_keys(traversal.properties, self.per_rank)
         keys += [
             key
-            for key, value in self._initial_traversal.stateful.items()
-            if isinstance(value, torch.optim.Optimizer) and _belongs_to(key, self.per_rank)
+            for key, value in traversal.stateful.items()
+            if isinstance(value, torch.optim.Optimizer) and tree.belongs_to(key, self.per_rank)
         ]
         keys = self._peers.gather_texts(min(keys, default=None))
         if keys:
@@ -524,7 +620,15 @@ class StateContents:
             self._messages.warn(f"{problem}. They keep their initial values, and all other entries are loaded")
             structure.per_rank = {}
 
-        restoration = Restoration(structure, self._initial_traversal, self.describer, self._settings)
+        nodes = structure.entries | structure.per_rank
+        late_nodes = {name: nodes[name] for name in sorted(self._late_names(structure))}
+        restoration = Restoration(
+            _select(structure, names=nodes.keys() - late_nodes.keys()),
+            self._initial_traversal,
+            self.describer,
+            self._hyperparameters.settings,
+            late_leaves=tree.leaves(late_nodes),
+        )
         self._warn_about_changed_classes(structure.properties, self._initial_traversal.properties)
         self._check_frozen(structure, self._initial_traversal)
         return restoration
@@ -540,7 +644,8 @@ class StateContents:
             change = "moved to" if name in newly_per_rank else "removed from"
             raise StateError(f"the entry {name!r} has been {change} per_rank since the state was saved")
 
-        missing_keys = structure.object_keys - self._inventory.required_object_keys
+        expected_keys = {key for key in structure.object_keys if tree.belongs_to(key, self.known_names)}
+        missing_keys = expected_keys - self._inventory.required_object_keys
         if missing_keys:
             raise StateError(
                 f"the saved state has the object {min(missing_keys)}, but this State doesn't. Add it to State(...)"
@@ -575,16 +680,20 @@ class StateContents:
                 " weights before you create the State"
             )
 
-    def apply(self, restoration: Restoration, *, is_snapshot: bool) -> None:
+    def apply(self, structure: Structure, restoration: Restoration, *, is_restart: bool) -> None:
         """Restore the entries, and warn if the result differs from the saved state. All ranks must call this method.
 
         Args:
+            structure: The argument of `prepare`.
             restoration: The result of `prepare`. The caller must have filled its `targets`.
-            is_snapshot: Whether the saved state is a snapshot. A snapshot comes from this run, so the settings are
-                compared only if the world size has changed.
+            is_restart: Whether an earlier generation of this run has saved the state.
         """
         assert self._initial_traversal is not None
-        structure = restoration.structure
+        nodes = structure.entries | structure.per_rank
+        unknown_nodes = {name: nodes[name] for name in nodes.keys() - self.known_names}
+        tensors = {leaf.key: restoration.targets[leaf.key] for leaf in tree.leaves(unknown_nodes)}
+        self._loaded = _LoadedState(structure=structure, tensors=tensors, is_restart=is_restart)
+        self._changed_requires_grad = structure.changed_requires_grad
         restoration.apply(self.entries, self.per_rank)
         self._loader_states = restoration.loader_states
         self.saved_at = structure.saved_at
@@ -601,44 +710,24 @@ class StateContents:
                 del self._skipped_checksums[key]
 
         traversal = self._traverse()
-        is_same_size = structure.world_size == self._peers.size
-        if is_same_size:
-            self._report_differences(restoration.differences(traversal))
-        if not (is_snapshot and is_same_size):
-            self._report_overridden_settings(structure, _settings_of(traversal))
-        self._settings = {**self._settings, **structure.settings}
+        if structure.world_size == self._peers.size:
+            self._report_differences(self._peers.gather(restoration.differences(traversal)))
+        self._settle_hyperparameters(traversal)
 
     def finish_restoring(self) -> None:
         """Drop the references to the initial objects, so that they can be freed if the program replaces them."""
         self._initial_traversal = None
 
-    def _report_differences(self, local_differences: list[str]) -> None:
-        """Gather the differences from all ranks, and warn about the first rank that has any."""
-        for rank, differences in enumerate(self._peers.gather(local_differences)):
+    def _report_differences(self, differences_by_rank: list[list[str]]) -> None:
+        """Warn about the first rank whose restored entries differ from the saved entries."""
+        for rank, differences in enumerate(differences_by_rank):
             if differences:
                 self._messages.warn(
-                    f"the entries on rank {rank} differ from the saved state after loading: {_summarize(differences)}."
+                    f"the entries on rank {rank} differ from the saved state after loading: {summarize(differences)}."
                     " Check that load_state_dict restores everything that state_dict returns, and that the program"
                     " builds the same objects as before"
                 )
                 return
-
-    def _report_overridden_settings(self, structure: Structure, loaded: Mapping[str, Any]) -> None:
-        """Warn about settings that the user has edited since training began, and that loading has overwritten."""
-        overridden = []
-        for key, value in self._settings.items():
-            if is_same(value, structure.settings.get(key)) or is_same(value, loaded.get(key)):
-                continue
-            before = short_repr(structure.settings[key]) if key in structure.settings else "absent"
-            overridden.append(f"{key} is {short_repr(value)} in the program, but was {before} when the training began")
-
-        if overridden:
-            self._messages.warn(
-                f"the saved state overrides values that the program has changed: {_summarize(overridden, limit=8)}. To"
-                " train with the new values from the beginning, save in another directory. In your own loop, you can"
-                " also apply a new value once: assign it after you have created the State, as in `if state.step =="
-                f" {structure.step}: optimizer.param_groups[0]['lr'] = ...`. Set attributes of a scheduler likewise"
-            )
 
 
 def replica_mismatch_error(key: str, ranks: str) -> StateError:
@@ -650,11 +739,18 @@ def replica_mismatch_error(key: str, ranks: str) -> StateError:
     )
 
 
+def _select(structure: Structure, *, names: Collection[str]) -> Structure:
+    """Return a structure with only the entries that have the given names."""
+    entries = {name: node for name, node in structure.entries.items() if name in names}
+    per_rank = {name: node for name, node in structure.per_rank.items() if name in names}
+    return replace(structure, entries=entries, per_rank=per_rank)
+
+
 def _stage_keys(traversal: EntryTraversal, *, per_rank: Collection[str]) -> set[str]:
     """Return the keys of the parameters and the DTensors outside of `per_rank`, which identify a pipeline's stage."""
     keys = {property_id.key for property_id in traversal.properties if property_id.name == "requires_grad"}
     keys |= {key for key, tensor in traversal.tensors.items() if is_sharded(tensor)}
-    return {key for key in keys if not _belongs_to(key, per_rank)}
+    return {key for key in keys if not tree.belongs_to(key, per_rank)}
 
 
 def _trained_keys(properties: Mapping[Property, str], names: Collection[str]) -> list[str]:
@@ -662,13 +758,8 @@ def _trained_keys(properties: Mapping[Property, str], names: Collection[str]) ->
     return [
         property_id.key
         for property_id, value in properties.items()
-        if property_id.name == "requires_grad" and value == "True" and _belongs_to(property_id.key, names)
+        if property_id.name == "requires_grad" and value == "True" and tree.belongs_to(property_id.key, names)
     ]
-
-
-def _belongs_to(key: str, names: Collection[str]) -> bool:
-    """Return whether a dotted key lies within one of the entries with the given names."""
-    return any(f"{key}.".startswith(f"{name}.") for name in names)
 
 
 def _has_gradients(owner: Any) -> bool:
@@ -679,31 +770,3 @@ def _has_gradients(owner: Any) -> bool:
         parameters = [parameter for group in getattr(owner, "param_groups", ()) for parameter in group["params"]]
     gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
     return any(local_shard(gradient).any() for gradient in gradients)
-
-
-def _settings_of(traversal: EntryTraversal) -> dict[str, Any]:
-    """Return the possible hyperparameters in the entries, by key.
-
-    The result also describes the dtype and shape of each tensor, except for module parameters and optimizer state.
-    """
-    settings = {}
-    for key, value in tree.flatten(traversal.entries):
-        if isinstance(value, Leaf):
-            is_learning_rate = ".param_groups." in key and not value.shape and key in traversal.tensors
-            if is_learning_rate:
-                settings[key] = traversal.tensors[key].item()
-            elif key not in traversal.parameter_keys and ".state." not in key:
-                settings[key] = f"{value.dtype} {list(value.shape)}"
-            continue
-        is_top_level_value = key in traversal.entries and not isinstance(traversal.entries[key], SavedContainer)
-        is_internal = "._" in key or key.endswith((".params", ".param_names"))
-        is_data = isinstance(value, (list, tuple)) and len(value) > MAX_SETTING_LENGTH
-        if is_comparable(value) and not (is_top_level_value or is_internal or is_data):
-            settings[key] = value
-    return settings
-
-
-def _summarize(descriptions: list[str], limit: int = MAX_LISTED_DIFFERENCES) -> str:
-    """Join descriptions for a message, and replace those beyond `limit` with a count."""
-    text = "; ".join(descriptions[:limit])
-    return text if len(descriptions) <= limit else f"{text}; and {len(descriptions) - limit} more"

@@ -42,6 +42,21 @@ def is_loader(value: Any) -> bool:
     return is_iterable and not isinstance(value, (nn.Module, Optimizer, LRScheduler, Mapping, Sequence))
 
 
+def is_optimizer(value: Any) -> bool:
+    """Return whether a value is an optimizer with parameter groups, which a wrapper of several optimizers may lack."""
+    return isinstance(value, Optimizer) and hasattr(value, "param_groups")
+
+
+def as_scheduler(value: Any) -> Any:
+    """Return a stateful object if it is a scheduler, which need not derive from torch's class, and otherwise None."""
+    if type(value).__name__ == "AcceleratedScheduler":  # This wrapper has the state dict of its scheduler.
+        value = value.scheduler
+    has_name_of_scheduler = any("Schedule" in cls.__name__ for cls in type(value).__mro__)
+    if has_name_of_scheduler and not isinstance(value, Optimizer) and is_optimizer(getattr(value, "optimizer", None)):
+        return value
+    return None
+
+
 def is_zero_optimizer(value: Any) -> bool:
     """Return whether a value is a `ZeroRedundancyOptimizer`."""
     module = sys.modules.get("torch.distributed.optim")
@@ -52,14 +67,14 @@ def is_zero_optimizer(value: Any) -> bool:
 
 
 def wrapped_parameters(wrapper: Any) -> Iterator[nn.Parameter]:
-    """Yield the dense, trained parameters of the modules in an object's attributes, as in DCP's `AppState` recipe."""
+    """Yield the dense parameters of the modules in an object's attributes, as in DCP's `AppState` recipe."""
     for attribute in getattr(wrapper, "__dict__", {}).values():
         items = attribute if isinstance(attribute, (list, tuple)) else [attribute]
         # Stop at the first other item, because the list may be a large data set.
         for module in itertools.takewhile(lambda item: isinstance(item, nn.Module), items):
             for parameter in module.parameters():
                 is_dense = type(parameter) in PLAIN_TYPES and parameter.layout is torch.strided
-                if parameter.requires_grad and (is_dense or is_sharded(parameter)):
+                if is_dense or is_sharded(parameter):
                     yield parameter
 
 

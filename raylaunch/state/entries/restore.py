@@ -15,7 +15,7 @@ from __future__ import annotations
 import collections
 import copy
 import random
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import torch
@@ -37,6 +37,8 @@ class Restoration:
         initial: The traversal of the program's entries from when the State was created.
         describer: The describer that the traversal used, which has recorded the program's device meshes.
         settings: The program's current settings, in the format of `Structure.settings`.
+        late_leaves: The tensors of the entries that the program will add later. They get targets too.
+        may_shard: Whether new tensors may be DTensors.
 
     Attributes:
         targets: The tensors to fill, by their keys in the snapshot or checkpoint.
@@ -47,7 +49,14 @@ class Restoration:
     """
 
     def __init__(
-        self, structure: Structure, initial: EntryTraversal, describer: TensorDescriber, settings: Mapping[str, Any]
+        self,
+        structure: Structure,
+        initial: EntryTraversal,
+        describer: TensorDescriber,
+        settings: Mapping[str, Any],
+        *,
+        late_leaves: Collection[Leaf] = (),
+        may_shard: bool = True,
     ) -> None:
         self.structure = structure
         self.targets: dict[str, torch.Tensor] = {}
@@ -70,7 +79,7 @@ class Restoration:
 
         for node in (*structure.entries.values(), *structure.per_rank.values()):
             self._prepare(node)
-        self._choose_targets()
+        self._choose_targets(late_leaves, may_shard=may_shard)
 
     # -- phase 1: checking the tree and choosing the targets ---------------------------------------------------------
 
@@ -169,7 +178,7 @@ class Restoration:
         live_objects = self._initial_traversal.tensors if in_module else self._initial_traversal.mutable
         return live_objects.get(node.origin)
 
-    def _choose_targets(self) -> None:
+    def _choose_targets(self, late_leaves: Collection[Leaf], *, may_shard: bool) -> None:
         """Choose the tensor into which each saved tensor is read, reusing the live tensors where possible."""
         leaves = list(self._leaves.values())
         live_tensors = {id(leaf): self._live_object(leaf) for leaf in leaves}
@@ -177,7 +186,7 @@ class Restoration:
         is_unsharded_now = any(
             isinstance(tensor, torch.Tensor) and not is_sharded(tensor) for tensor in formerly_sharded
         )
-        may_shard = torch.distributed.is_initialized() and not is_unsharded_now
+        may_shard = may_shard and torch.distributed.is_initialized() and not is_unsharded_now
 
         # Assign the live tensors first, starting with the modules' tensors. A saved alias of such a tensor has the same
         # key, so it shares the target and becomes an alias again.
@@ -193,7 +202,7 @@ class Restoration:
                 self._restored_objects[id(leaf)] = live_tensor
                 self.targets.setdefault(leaf.key, live_tensor.detach())
 
-        for leaf in leaves:
+        for leaf in (*leaves, *late_leaves):
             if leaf.key in self.targets:
                 continue
             if id(leaf) in self._templates:
@@ -219,6 +228,15 @@ class Restoration:
         assert leaf.origin is not None
         is_parameter = leaf.origin in self._initial_traversal.parameter_keys
         return not is_parameter and self._settings.get(leaf.origin) == self.structure.settings.get(leaf.origin)
+
+    def fill_from(self, tensors: Mapping[str, torch.Tensor]) -> None:
+        """Fill the targets of a late entry from the tensors that were loaded when the State was created."""
+        for key, target in self.targets.items():
+            source = tensors[key]
+            has_same_offsets = self._describer.offsets(source) == self._describer.offsets(target)
+            if not has_same_offsets or local_shard(source).shape != local_shard(target).shape:
+                raise StateError(f"{key} is sharded differently now. Pass its entry to the constructor of State")
+            local_shard(target).copy_(local_shard(source))
 
     # -- phase 3: updating the program's objects ---------------------------------------------------------------------
 
