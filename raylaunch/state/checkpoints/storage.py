@@ -267,7 +267,7 @@ class CheckpointStore:
             name_to_discard = name
             self._on_rank_0(lambda: self._directories.create(name))
             receipts = self._write_files(name, capture, chunks)
-            self._on_rank_0(lambda: self._commit(name, capture.step, receipts))
+            self._on_rank_0(lambda: self._finish(name, capture.step, receipts))
         except CheckpointError:
             self._on_rank_0(lambda: self._clean_up(name_to_discard))
             raise
@@ -317,17 +317,19 @@ class CheckpointStore:
         self._assignment = self.peers.scatter(assignments)
         self._offer = offer
 
-    def _commit(self, name: str, step: int, receipts: list[Receipt]) -> None:
+    def _finish(self, name: str, step: int, receipts: list[Receipt]) -> None:
         """Write the metadata, and then the commit marker. Only rank 0 calls this method."""
         files = CheckpointFiles(self._files)
         with files.create(f"{name}/{METADATA}") as stream:
             stream.write(pickle_metadata(self._planned_tensors, receipts))
         for receipt in receipts:
             files.checksums.update(receipt.checksums)
+        self._commit(name, CommitMarker(step=step, files=files.checksums))
 
+    def _commit(self, name: str, marker: CommitMarker) -> None:
         if not self._is_current():
             raise CheckpointError("this generation has been replaced")
-        self._directories.commit(name, CommitMarker(step=step, files=files.checksums))
+        self._directories.commit(name, marker)
 
     def _clean_up(self, failed_name: str | None) -> None:
         """Delete the directory of a failed checkpoint, and any unfinished directories of earlier attempts."""
