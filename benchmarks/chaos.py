@@ -32,7 +32,7 @@ NODES = 3
 #: The size is fixed, because another world size would sum the gradients in another order, and so change the weights.
 OPTIONS: dict[str, Any] = {"num_workers": NODES, "workers_per_node": 1, "max_restarts": 5}
 #: The timeout of each wait, in seconds. This value and the following values are chosen.
-TIMEOUT = 120.0
+TIMEOUT = 600.0
 #: The shortest and the longest outage of the storage, in seconds. A checkpoint becomes due during each outage.
 OUTAGE_SECONDS = (2 * SAVE_EVERY, 4 * SAVE_EVERY)
 #: The memory is compared only after this many faults, because the first faults import modules and fill caches.

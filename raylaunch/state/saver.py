@@ -535,7 +535,7 @@ class Saver:
         if self._contents.has_stepped:  # Before the first step, the ranks may not have synchronized their weights.
             self._check_tensors(capture)
 
-        chunks = [*capture.rank_local, *capture.share(self._peers.rank, self._peers.size)]
+        chunks = [*capture.rank_local, *capture.checkpoint_share(self._peers.rank, self._peers.size)]
         lacks_memory = False
         if copy_tensors:
             try:

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from test_entries_on_ranks import whole
 from test_state import error_of, first_step, steps_in
 from torch import nn
+from torch.distributed.checkpoint import FileSystemReader
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Shard, distribute_tensor
@@ -100,6 +101,22 @@ def test_neither_steps_nor_checkpoints_wait_for_a_mirror(cluster, tmp_path):
 
     assert cluster.run("ab", run) == [9, 9]
     assert {1, 5, 9} <= set(steps_in(path))
+
+
+@pytest.mark.parametrize(("elements", "file_count"), [(1, 1), (2_500_000, 2)])
+def test_small_replicated_tensors_are_not_spread_over_the_files_of_all_ranks(cluster, tmp_path, elements, file_count):
+    def run(total):
+        tensors = [torch.zeros(elements) for _ in range(4)]
+        for _ in raylaunch.State({"tensors": tensors}, path=tmp_path / "run").steps(total):
+            torch._foreach_add_(tensors, 1)
+        return [tensor[-1].item() for tensor in tensors]
+
+    cluster.run("aaa", run, 1, agents=False)
+    (checkpoint,) = (tmp_path / "run").iterdir()
+    locations = FileSystemReader(checkpoint).read_metadata().storage_data
+    files = {location.relative_path for index, location in locations.items() if index.fqn.startswith("tensors")}
+    assert len(files) == file_count
+    assert cluster.run("aaa", run, 2, agents=False) == [[2] * 4] * 3
 
 
 def test_the_agent_does_not_wait_while_memory_is_freed(tmp_path, monkeypatch):

@@ -61,6 +61,8 @@ MAX_SETTING_LENGTH = 64
 #: State restores non-tensor values from the pickled structure. For users of `dcp.load`, a checkpoint also stores each
 #: value under its own key. DCP takes 0.3 ms per value, so these copies are omitted if an entry has more than this many.
 MAX_FLAT_VALUES = 1000
+#: The replicated tensors of a checkpoint get one more writer for this many bytes (chosen).
+BYTES_PER_WRITER = 32 << 20
 #: `StateContents.value_fingerprints` includes tensors with at most this many elements.
 MAX_FINGERPRINT_ELEMENTS = 1024
 
@@ -112,6 +114,16 @@ class CapturedState:
             shares[middle * count // total].append(chunk)
             position += chunk.tensor.nbytes
         return shares[index]
+
+    def checkpoint_share(self, rank: int, world_size: int) -> list[Chunk]:
+        """Return the replicated tensors that a rank writes into a checkpoint.
+
+        Each rank later reads all of these tensors. If small tensors, such as Adam's step counts, were spread over all
+        ranks, each rank would have to read from every file.
+        """
+        total = sum(chunk.tensor.nbytes for chunk in self.replicated)
+        writer_count = min(world_size, total // BYTES_PER_WRITER + 1)
+        return self.share(rank, writer_count) if rank < writer_count else []
 
     def without_tensors(self) -> CapturedState:
         """Return a copy that doesn't keep the training's tensors alive, but has the same signature."""
