@@ -424,7 +424,7 @@ def test_the_classes_of_a_script_are_those_of_the_new_process(tmp_path):
 
 
 @pytest.mark.parametrize("build", TRAININGS, ids=lambda build: build.__name__)
-def test_entries_that_are_added_before_the_loop_are_restored_alike(tmp_path, caplog, build):
+def test_entries_that_are_added_before_the_loop_are_restored_or_refused(tmp_path, caplog, build):
     def train_with_late_entries(total):
         torch.manual_seed(0)
         training = build()
@@ -436,6 +436,10 @@ def test_entries_that_are_added_before_the_loop_are_restored_alike(tmp_path, cap
                 training.step(step, state)
         return plain(training.result(state))
 
+    if build in (parameters_in_any_order, entries_that_are_also_in_a_state_dict):
+        with pytest.raises(StateError, match="constructor"):
+            train_with_late_entries(3)
+        return
     train_with_late_entries(3)
     assert train_with_late_entries(STEPS) == train(build, tmp_path / "undisturbed")
     assert said(caplog) == []

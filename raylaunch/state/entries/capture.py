@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import itertools
 import random
 import sys
 import types
@@ -391,6 +392,22 @@ class EntryTraversal:
             self.properties[Property("tie", key)] = first_key
         if not parameter.requires_grad:
             self.frozen[key] = tensor
+
+    def claimed_key(self, later: EntryTraversal) -> str | None:
+        """Return the key of a late object that a state dict of this traversal refers to, or None.
+
+        `later` is a traversal that includes a late entry. A resume would load the state dict before that entry exists.
+        """
+        known_ids = {id(value) for value in self.mutable.values()}
+        for key, value in later.mutable.items():
+            if id(value) in self._visited and id(value) not in known_ids and not isinstance(value, tuple):
+                return key
+        for optimizer_key, groups in self.optimizer_parameters.items():
+            later_leaves = itertools.chain(*later.optimizer_parameters[optimizer_key])
+            for leaf, later_leaf in zip(itertools.chain(*groups), later_leaves, strict=True):
+                if leaf.key not in (tree.UNNAMED_PARAMETER, later_leaf.key):
+                    return later_leaf.key
+        return None
 
     def partly_saved_optimizers(self) -> list[str]:
         """Return the keys of the optimizers that train both saved and unsaved parameters."""

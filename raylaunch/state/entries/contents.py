@@ -149,6 +149,8 @@ class _LoadedState:
     structure: Structure
     #: The loaded tensors of the entries that the program may still add, by storage key.
     tensors: dict[str, torch.Tensor]
+    #: See `Restoration.keys_by_memory`.
+    keys_by_memory: dict[Any, str]
     #: Whether an earlier generation of this run has saved the state.
     is_restart: bool
 
@@ -249,20 +251,40 @@ class StateContents:
     def add(self, name: str, value: Any) -> None:
         """Add a late entry, and restore the entry if the loaded state has it. This method uses no collectives."""
         entries = self.per_rank if name in self.per_rank else self.entries
-        was_missing = name in self.missing_names()
-        entries[name] = value
-        self.known_names.add(name)
-        initial = self._traverse(uses_inventory=False)
-        self._register(initial, names=[name])
-        if self._loaded is None:
+        is_missing = name in self.missing_names()
+        is_saved = is_missing or entries.get(name) is not None
+        if value is not None:
+            self.known_names.add(name)
+        if value is None or (tree.is_immutable(value) and not is_missing):
+            if not is_saved:
+                entries[name] = value
             return
 
+        earlier = self._traverse(uses_inventory=False)
+        entries[name] = value
+        initial = self._traverse(uses_inventory=False)
+        claimed_key = earlier.claimed_key(initial)
+        if claimed_key is not None:
+            raise StateError(f"an earlier entry refers to {claimed_key}. Pass both entries to the constructor of State")
+        self._register(initial, names=[name])
+
+        if is_saved:
+            self._restore_late_entry(name, initial, has_objects=is_missing)
+        elif self._loaded is not None and self._loaded.structure.position.loop != NO_LOOP:
+            self._check_same_entries(self._loaded.structure)  # A new object would begin in the middle of the training.
+
+    def _restore_late_entry(self, name: str, initial: EntryTraversal, *, has_objects: bool) -> None:
+        assert self._loaded is not None
         structure = self._loaded.structure
         selection = _select(structure, names=[name])
-        if not (selection.entries or selection.per_rank) and structure.position.loop == NO_LOOP:
-            return  # The program has called `save` before it added this entry.
         self._check_same_entries(structure)
-        restoration = Restoration(selection, initial, self.describer, self._hyperparameters.settings)
+        restoration = Restoration(
+            selection,
+            initial,
+            self.describer,
+            self._hyperparameters.settings,
+            keys_by_memory=self._loaded.keys_by_memory,
+        )
         restoration.fill_from(self._loaded.tensors)
         restoration.apply(self.entries, self.per_rank)
         self._loader_states |= restoration.loader_states
@@ -270,7 +292,7 @@ class StateContents:
         traversal = self._traverse()
         if structure.world_size == self._peers.size:
             self._report_differences([restoration.differences(traversal)])
-        if was_missing:
+        if has_objects:
             self._settle_hyperparameters(traversal)
 
     def missing_names(self) -> set[str]:
@@ -704,7 +726,9 @@ class StateContents:
         nodes = structure.entries | structure.per_rank
         unknown_nodes = {name: nodes[name] for name in nodes.keys() - self.known_names}
         tensors = {leaf.key: restoration.targets[leaf.key] for leaf in tree.leaves(unknown_nodes)}
-        self._loaded = _LoadedState(structure=structure, tensors=tensors, is_restart=is_restart)
+        self._loaded = _LoadedState(
+            structure=structure, tensors=tensors, keys_by_memory=restoration.keys_by_memory, is_restart=is_restart
+        )
         self._changed_requires_grad = structure.changed_requires_grad
         restoration.apply(self.entries, self.per_rank)
         self._loader_states = restoration.loader_states

@@ -39,9 +39,11 @@ class Restoration:
         settings: The program's current settings, in the format of `Structure.settings`.
         late_leaves: The tensors of the entries that the program will add later. They get targets too.
         may_shard: Whether new tensors may be DTensors.
+        keys_by_memory: The attribute of the restoration of the earlier entries, if this restoration adds an entry.
 
     Attributes:
         targets: The tensors to fill, by their keys in the snapshot or checkpoint.
+        keys_by_memory: The key of the saved tensor that each live tensor's memory receives.
         loader_states: A copy of the state dict that was loaded into each stateful loader, by key.
 
     Raises:
@@ -57,10 +59,12 @@ class Restoration:
         *,
         late_leaves: Collection[Leaf] = (),
         may_shard: bool = True,
+        keys_by_memory: dict[Any, str] | None = None,
     ) -> None:
         self.structure = structure
         self.targets: dict[str, torch.Tensor] = {}
         self.loader_states: dict[str, Any] = {}
+        self.keys_by_memory = {} if keys_by_memory is None else keys_by_memory
         self._initial_traversal = initial
         self._describer = describer
         self._settings = settings
@@ -190,7 +194,6 @@ class Restoration:
 
         # Assign the live tensors first, starting with the modules' tensors. A saved alias of such a tensor has the same
         # key, so it shares the target and becomes an alias again.
-        keys_by_memory: dict[Any, str] = {}
         for leaf in sorted(leaves, key=lambda leaf: id(leaf) not in self._module_locations):
             live_tensor = live_tensors[id(leaf)]
             if not self._can_load_in_place(leaf, live_tensor):
@@ -198,7 +201,7 @@ class Restoration:
             # Two tensors that were saved separately may share memory in this process, for example if the setup code
             # runs `teacher.data = student`. Only the first of them can then use that memory as its target.
             memory = memory_key(live_tensor)
-            if memory is None or keys_by_memory.setdefault(memory, leaf.key) == leaf.key:
+            if memory is None or self.keys_by_memory.setdefault(memory, leaf.key) == leaf.key:
                 self._restored_objects[id(leaf)] = live_tensor
                 self.targets.setdefault(leaf.key, live_tensor.detach())
 

@@ -1,0 +1,155 @@
+"""Which training does a new run continue? Late schedulers, changed hyperparameters, and objects that State lacks."""
+
+from __future__ import annotations
+
+import contextlib
+
+import pytest
+import torch
+import torch.distributed as dist
+from test_entries import Holder, said
+from torch import nn
+from torch.optim import lr_scheduler as schedules
+
+import raylaunch
+from raylaunch import StateError
+
+SCHEDULES = {
+    "cosine": schedules.CosineAnnealingLR,
+    "one cycle": lambda optimizer, total: schedules.OneCycleLR(optimizer, 0.1, total_steps=total),
+    "lambda": lambda optimizer, total: schedules.LambdaLR(optimizer, lambda step: 1 - step / total),
+    "milestones": lambda optimizer, total: schedules.MultiStepLR(optimizer, [total - 2]),
+    "sequential": lambda optimizer, total: schedules.SequentialLR(optimizer, phases(optimizer, total), [2]),
+    "chained": lambda optimizer, total: schedules.ChainedScheduler(phases(optimizer, total)),
+}
+
+
+def phases(optimizer, total):
+    return [schedules.LinearLR(optimizer, total_iters=2), schedules.CosineAnnealingLR(optimizer, total)]
+
+
+def train(path, total, *, schedule=None, rate=0.1, is_late=False, fails_at=None, **options):
+    """Return the rate, the momentum and the optimizer's step count in each step."""
+    weight = nn.Parameter(torch.ones(1))
+    optimizer = torch.optim.Adam([weight], lr=rate)
+    entries = {"weight": weight, "optimizer": optimizer}
+    if schedule is not None and not is_late:
+        entries["scheduler"] = schedule(optimizer, total)
+    values = []
+    with contextlib.suppress(InterruptedError), raylaunch.State(entries, path=path, **options) as state:
+        if is_late:
+            state["scheduler"] = schedule(optimizer, total)
+        for step in state.steps(total):
+            if step == fails_at:
+                raise InterruptedError
+            weight.grad = torch.ones(1)
+            optimizer.step()
+            group = optimizer.param_groups[0]
+            values.append((float(group["lr"]), group["betas"][0], int(optimizer.state[weight]["step"])))
+            if schedule is not None:
+                state["scheduler"].step(*[1.0] * isinstance(state["scheduler"], schedules.ReduceLROnPlateau))
+            if step + 1 == fails_at:
+                state.save()
+    return values
+
+
+@pytest.mark.parametrize("is_late", [False, True], ids=["initial", "late"])
+@pytest.mark.parametrize("name", SCHEDULES)
+def test_a_schedule_resumes_and_is_extended_only_on_request(tmp_path, caplog, name, is_late):
+    options = {"schedule": SCHEDULES[name], "is_late": is_late}
+    path = tmp_path / "run"
+    assert train(path, 8, fails_at=5, **options) + train(path, 8, **options) == train(tmp_path / "8", 8, **options)
+    assert said(caplog) == []
+
+    with pytest.raises(StateError, match=r'scheduler.*"saved".*"program".*another path'):
+        train(path, 16, **options)
+    extension = train(path, 16, fails_at=11, hyperparameters="program", **options) + train(path, 16, **options)
+    assert extension == train(tmp_path / "16", 16, **options)[8:]
+
+
+@pytest.mark.parametrize("convert", [float, torch.tensor])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"schedule": SCHEDULES["cosine"], "is_late": True},
+        {"schedule": lambda optimizer, _: schedules.ReduceLROnPlateau(optimizer)},
+    ],
+    ids=["constant", "cosine", "plateau"],
+)
+def test_a_changed_rate_is_an_error_until_the_user_chooses(tmp_path, options, convert):
+    def run(name, rate, **more):
+        return train(tmp_path / name, 8, rate=convert(rate), **options, **more)
+
+    run("run", 0.5, fails_at=2)
+    with pytest.raises(StateError, match=r"0\.25 .* 0\.5"):
+        run("run", 0.25)
+    assert run("run", 0.25, fails_at=4, hyperparameters="saved") == run("old", 0.5)[2:4]
+    assert run("run", 0.25, hyperparameters="program") == run("new", 0.25)[4:]
+
+
+def test_a_rate_that_follows_the_world_size_is_only_a_warning(cluster, tmp_path):
+    def run(total):
+        return train(tmp_path / "run", total, rate=0.1 * dist.get_world_size())[-1][0]
+
+    for total, ranks in enumerate(["a", "aa", "aa"], start=1):
+        assert set(cluster.run(ranks, run, total)) == {0.1}
+        assert any("hyperparameters" in message for message in cluster.messages) == (total > 1)
+        cluster.generation = 0  # The next call is a new run.
+        (tmp_path / "store-1").unlink(missing_ok=True)
+        cluster.lose("a")
+
+
+def test_a_choice_that_is_impossible_is_refused(tmp_path):
+    train(tmp_path / "lambda", 4, schedule=SCHEDULES["lambda"])
+    with pytest.raises(StateError, match='"program"'):
+        train(tmp_path / "lambda", 8, schedule=SCHEDULES["lambda"], hyperparameters="saved")
+
+    def with_two_schedulers(total):
+        optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))])
+        entries = {"optimizer": optimizer, "schedulers": phases(optimizer, total)}
+        raylaunch.State(entries, path=tmp_path / "two", hyperparameters="program").save()
+
+    with_two_schedulers(4)
+    with pytest.raises(StateError, match=r"State\.load"):
+        with_two_schedulers(8)
+
+
+def test_a_late_object_that_is_missing_or_new_is_an_error(tmp_path):
+    late = {"schedule": SCHEDULES["cosine"], "is_late": True}
+    for name, before, after in (("missing", late, {}), ("new", {}, late)):
+        train(tmp_path / name, 8, fails_at=4, **before)
+        with pytest.raises(StateError, match="scheduler"):
+            train(tmp_path / name, 8, **after)
+    with pytest.raises(StateError, match="optimizer"):
+        raylaunch.State({}, path=tmp_path / "missing").save()
+    assert len(train(tmp_path / "missing", 8, **late)) == 4
+
+
+def test_a_late_number_is_restored_unless_the_program_has_read_it(tmp_path):
+    for total in (2, 5):
+        with raylaunch.State({}, per_rank={"own": None}, path=tmp_path) as state:
+            state["steps"] = 0
+            state["own"] = own = torch.zeros(1)
+            state["starts"] = state["starts"] + 1 if "starts" in state else 1
+            for _ in state.steps(total):
+                state["steps"] += 1
+                own += 1
+    assert (state["steps"], own.item(), state["starts"]) == (5, 5, 2)
+
+
+def test_a_restored_object_cannot_be_replaced_before_the_loop():
+    state = raylaunch.State({"holder": Holder()})
+    with pytest.raises(StateError, match="holder"):
+        state["holder"] = Holder()
+
+
+@pytest.mark.parametrize("omitted", ["SGD", "ReduceLROnPlateau", None])
+def test_an_optimizer_or_a_scheduler_in_no_entry_is_reported_at_its_first_step(tmp_path, caplog, omitted):
+    model = nn.Linear(1, 1)
+    model.optimizer = torch.optim.SGD(model.parameters())
+    objects = [model, model.optimizer, schedules.ReduceLROnPlateau(model.optimizer)]
+    wrapper = Holder(objects=[value for value in objects if type(value).__name__ != omitted])
+    for _ in raylaunch.State({"wrapper": wrapper}, path=tmp_path).steps(2):
+        model.optimizer.step()
+        assert [omitted in message for message in said(caplog)] == ([True] if omitted else [])
