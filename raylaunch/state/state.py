@@ -343,7 +343,7 @@ class State:
             seed: The seed for shuffling and augmentation. It must be the same on all ranks.
             group: The data-parallel process group, or None for the default process group. With tensor parallelism, pass
                 `mesh["dp"].get_group()`. A process's rank within this group selects its slice of each global batch, so
-                the members of a tensor-parallel group receive the same samples.
+                the members of a tensor-parallel group receive the same samples. A pipeline requires this argument.
             options: Keyword arguments for `torch.utils.data.DataLoader`, such as `num_workers`, `collate_fn` and
                 `pin_memory`. The arguments `batch_size`, `sampler`, `batch_sampler`, `generator`, `drop_last=False` and
                 `in_order=False` aren't allowed.
@@ -357,6 +357,7 @@ class State:
         """
         self._loop.reraise_planned_exit()
         check_loader_arguments(dataset, options)
+        self._contents.stages.check_loader_group(group)
         rank = self._peers.rank if group is None else dist.get_rank(group)
         world_size = self._peers.size if group is None else dist.get_world_size(group)
         if rank < 0:

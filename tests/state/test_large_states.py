@@ -216,6 +216,20 @@ def test_pipeline_stages_resume_after_a_lost_node_and_at_another_size(cluster, t
         assert cluster.run("ac", train_stages, 4, agents=agents, **options) == [(4, values) for values in expected[::2]]
 
 
+def test_the_stages_of_a_pipeline_do_not_silently_receive_different_samples(cluster):
+    def run():
+        mesh = init_device_mesh("cpu", (2, 1), mesh_dim_names=("pp", "dp"))
+        model = nn.ModuleDict({f"layer{dist.get_rank()}": nn.Linear(1, 1)})
+        with raylaunch.State({"model": model}) as state:
+            with pytest.raises(raylaunch.StateUsageError, match="group="):
+                state.loader(range(8), global_batch_size=2)
+            loader = state.loader(range(8), global_batch_size=2, shuffle=False, group=mesh["dp"].get_group())
+            batches = loader.endless()
+            return [next(batches).tolist() for _ in state.steps(1)]
+
+    assert cluster.run("ab", run) == [[[0, 1]]] * 2
+
+
 def test_a_large_shuffle_is_a_new_permutation_in_each_epoch_and_starts_anywhere():
     length = 20_011
     order = DataOrder(

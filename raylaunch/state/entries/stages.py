@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from raylaunch.errors import StateError
+from raylaunch.errors import StateError, StateUsageError
 from raylaunch.state.format import Structure
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.tensors import Chunk, digest, text_digest
@@ -44,6 +44,16 @@ class Stages:
                 f" rank {self._peers.rank}. Divide the model into the same stages as before"
             )
         return structure.stages[self._stage]
+
+    def check_loader_group(self, group: object) -> None:
+        """Raise `StateUsageError` if the loader would, by default, give each stage of a pipeline different samples."""
+        if self.first_ranks and group is None:
+            raise StateUsageError(
+                "the ranks have different parameters, as in a pipeline, so state.loader needs the data-parallel group."
+                " Otherwise, the labels of the last stage wouldn't belong to the inputs of the first stage. Pass"
+                " group=mesh['dp'].get_group(), even if that group has a single rank. If each rank should receive"
+                " different samples, pass group=dist.group.WORLD"
+            )
 
     def find_mismatch(self, chunks: list[Chunk]) -> str | None:
         """Return the key of a rank-local tensor whose copies are missing or differ. All ranks must call this method.
