@@ -210,7 +210,7 @@ def _memory_cgroups(cgroups: str) -> Iterator[tuple[Path, str, str, str]]:
     A container sees its own cgroup as the root. Slurm sets a job's limit on an ancestor of the process's cgroup.
     """
     own_paths = {"/"}
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(OSError, ValueError):
         for line in Path("/proc/self/cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
             if controllers in ("", "memory"):
