@@ -1,0 +1,58 @@
+"""Makes the random numbers of a user's sampler or data set repeatable, without affecting those of the training."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import sys
+from collections.abc import Iterator
+from types import ModuleType
+from typing import Any
+
+import torch
+
+from raylaunch.state.entries.generators import derive_seed, preserve_cpu_generators, seed_cpu_generators
+
+#: The depth of the search for generators, which reaches `subset.dataset.transform.transforms[0].rng` (chosen).
+SEARCH_DEPTH = 5
+#: Longer containers are taken for data, and aren't searched (chosen).
+MAX_SEARCHED_ITEMS = 32
+
+
+@contextlib.contextmanager
+def seeded_generators(owner: Any, seed: int) -> Iterator[None]:
+    """Seed the global CPU generators and the generators in the attributes of `owner`, and restore them afterwards."""
+    with preserve_cpu_generators(), contextlib.ExitStack() as restores:
+        seed_cpu_generators(seed)
+        numpy_random = sys.modules.get("numpy.random")
+        for path, value in _attributes(owner, path=(), ancestors=()):
+            own_seed = derive_seed(seed, repr(path).encode())
+            if isinstance(value, torch.Generator):
+                restores.callback(value.set_state, value.get_state())
+                value.manual_seed(own_seed)
+            elif type(value) is random.Random:
+                restores.callback(value.setstate, value.getstate())
+                value.seed(own_seed)
+            elif numpy_random and isinstance(value, numpy_random.RandomState):
+                restores.callback(value.set_state, value.get_state(legacy=False))
+                value.seed(own_seed)
+            elif numpy_random and isinstance(value, numpy_random.Generator):
+                bits = value.bit_generator
+                restores.callback(setattr, bits, "state", bits.state)
+                bits.state = type(bits)(own_seed).state
+        yield
+
+
+def _attributes(value: Any, *, path: tuple[Any, ...], ancestors: tuple[int, ...]) -> Iterator[tuple[Any, Any]]:
+    """Yield a value and its nested attributes and items, each with the names and indices that lead to it."""
+    if id(value) in ancestors or isinstance(value, ModuleType | type | str | int | float):
+        return
+    yield path, value
+    if len(path) == SEARCH_DEPTH:
+        return
+
+    children = list(getattr(value, "__dict__", {}).items())
+    if type(value) in (list, tuple, dict) and len(value) <= MAX_SEARCHED_ITEMS:
+        children = list(enumerate(value.values() if isinstance(value, dict) else value))
+    for name, child in children:
+        yield from _attributes(child, path=(*path, name), ancestors=(*ancestors, id(value)))
