@@ -15,8 +15,6 @@ from raylaunch.errors import StateUsageError
 #: The `DataLoader` arguments that would invalidate the saved position in the data, each with advice for the user.
 _REFUSED_LOADER_OPTIONS = {
     "batch_size": "pass global_batch_size, which is the size on all ranks together",
-    "sampler": "the loader shuffles and divides the samples itself; for another sampler, use a StatefulDataLoader",
-    "batch_sampler": "the loader forms the batches itself; for another sampler, use a StatefulDataLoader",
     "generator": "pass seed",
 }
 
@@ -80,7 +78,8 @@ def check_loader_arguments(dataset: Any, options: Mapping[str, Any]) -> None:
     if isinstance(dataset, IterableDataset) or not has_indices:
         raise StateUsageError(
             f"state.loader needs a data set with a length and indices, but received a {type(dataset).__name__}. For"
-            " iterable data, put a StatefulDataLoader into per_rank, and use state.steps"
+            " iterable data, put a StatefulDataLoader into per_rank, and use state.steps, as the guide to State"
+            " shows under 'Read a stream'"
         )
 
     for name, advice in _REFUSED_LOADER_OPTIONS.items():
@@ -92,6 +91,18 @@ def check_loader_arguments(dataset: Any, options: Mapping[str, Any]) -> None:
         )
     if not options.get("in_order", True):
         raise StateUsageError("in_order=False: the position in the data can only be saved if batches arrive in order")
+
+
+def check_sampler(*, sampler: Any, batch_sampler: Any, global_batch_size: Any, shuffle: Any) -> str | None:
+    """Return the name of the sampler argument that is used, if any. Raise `StateUsageError` for a conflict."""
+    if sampler is None and batch_sampler is None:
+        return None
+    if batch_sampler is not None and (sampler is not None or global_batch_size is not None):
+        raise StateUsageError("a batch_sampler forms the global batches, so omit global_batch_size and sampler")
+    name = "sampler" if batch_sampler is None else "batch_sampler"
+    if shuffle:
+        raise StateUsageError(f"a {name} determines the order, so omit shuffle")
+    return name
 
 
 def integer(name: str, value: Any, minimum: int) -> int:

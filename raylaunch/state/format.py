@@ -133,14 +133,26 @@ class DataOrder(_Record):
     seed: int
     #: Whether a Feistel network shuffles the samples instead of `torch.randperm` (see `permutation.py`).
     is_large_shuffle: bool = False
+    #: The argument that gives the order: "sampler", "batch_sampler" or None. With a batch sampler, `global_batch_size`
+    #: is 1, because the loader counts whole batches.
+    sampler: str | None = None
 
-    def remaining_steps(self, samples: int) -> int:
-        """Return the number of complete steps that remain in an epoch after `samples` samples have been consumed."""
-        return max(0, self.length - samples) // (self.global_batch_size * self.batches_per_step)
 
-    def remaining_batches(self, samples: int) -> int:
-        """Return the number of batches that remain in an epoch, counting only complete steps."""
-        return self.remaining_steps(samples) * self.batches_per_step
+@dataclass(frozen=True, kw_only=True)
+class LoaderPosition(_Record):
+    """The progress of one loader."""
+
+    #: The loader's arguments, with the length that the data set had at the beginning of the epoch.
+    order: DataOrder
+    epoch: int = 0
+    #: The number of samples, or of a batch sampler's batches, that all ranks together have consumed in the epoch.
+    items: int = 0
+    #: Identifies the order that the sampler has given for the epoch.
+    sampler_digest: str | None = None
+    #: The length of the data set at the end of the last step or epoch.
+    last_length: int
+    #: The length and the digest that the data set had when the run created the loader.
+    initial_data: tuple[int, str | None] | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -155,8 +167,10 @@ class Position(_Record):
     epoch: int = 0
     #: The number of samples that all ranks together have consumed in the current epoch.
     samples: int = 0
-    #: The arguments of the State's loader, or None if the State has no loader.
+    #: Checkpoints without `loaders` have the arguments of their only loader here.
     order: DataOrder | None = None
+    #: The positions of the loaders, in the order of their creation. `epoch` and `samples` refer to the first loader.
+    loaders: tuple[LoaderPosition, ...] = ()
     #: The `total` argument with which the loop completed, or None if the loop is incomplete.
     completed_total: int | None = None
     #: The number of `save` calls. The `Saver` skips a checkpoint if the position hasn't changed. This counter makes a

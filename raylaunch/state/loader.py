@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator
 from typing import Any
 
+from torch.utils.data import DataLoader
+
+from raylaunch.errors import StateUsageError
 from raylaunch.state.data import BatchSource
 from raylaunch.state.loop import TrainingLoop
 
@@ -20,6 +24,9 @@ class Loader:
     `(global_batch_size / world_size, ...)`. `len(loader)` is the number of batches in a full epoch. Samples at the end
     of an epoch that don't fill a whole step are dropped.
 
+    The State's first loader defines the epochs and the steps. Read further loaders with `endless`, or put them after
+    the first loader in `zip`.
+
     Example:
         ::
 
@@ -29,35 +36,60 @@ class Loader:
                     train_step(batch)
 
     Attributes:
-        dataset: The data set that was passed to `State.loader`.
+        dataset: The data set that was passed to `State.loader`. The program may change its contents between epochs.
+        sampler: The `sampler` argument, or None.
+        batch_sampler: The `batch_sampler` argument, or None.
     """
 
     def __init__(self, source: BatchSource, loop: TrainingLoop) -> None:
         self.dataset = source.dataset
-        self._order = source.order
+        self.sampler = source.sampler if source.order.sampler == "sampler" else None
+        self.batch_sampler = source.sampler if source.order.sampler == "batch_sampler" else None
+        self._source = source
         self._loop = loop
 
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Raise `StateUsageError` for an assignment such as `loader.dataset = other`, which would have no effect."""
+        is_initialized = "_loop" in vars(self)
+        is_argument = name == "global_batch_size" or name in inspect.signature(DataLoader.__init__).parameters
+        if is_initialized and is_argument:
+            raise StateUsageError(
+                f"loader.{name} can't be assigned. Change the object that you have passed to state.loader, such as the"
+                " indices of a Subset or the batch_size of a BatchSampler"
+            )
+        super().__setattr__(name, value)
+
     def __len__(self) -> int:
-        """Return the number of batches in a full epoch, regardless of the current position."""
-        return self._order.remaining_batches(samples=0)
+        """Return the number of batches in a full epoch of the present data, regardless of the current position.
+
+        Raises:
+            TypeError: The sampler has no length.
+        """
+        steps = self._source.steps_per_epoch()
+        if steps is None:
+            raise TypeError("the loader has no length, because its sampler has none")
+        return steps * self._source.order.batches_per_step
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:
         """Yield an `(index, batch)` pair for each remaining batch of the current epoch.
 
         Raises:
             PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
-            StateUsageError: The loader is iterated outside a loop over `State.epochs`, or twice in one epoch.
+            StateUsageError: The loader is iterated outside a loop over `State.epochs`, or twice in one epoch; the epoch
+                is too short for one step; the sampler's order isn't repeatable or differs between the ranks; or a
+                further loader begins or ends before the first loader.
             StateError: An entry can't be saved.
         """
         # As a generator, this method does nothing until the first batch is requested. That matters because `tqdm.auto`
         # creates an extra iterator that it never uses.
-        yield from self._loop.epoch_batches()
+        yield from self._loop.epoch_batches(self._source)
 
     def endless(self) -> Iterator[Any]:
         """Return an infinite iterator over the batches of all epochs, for use in a loop over `State.steps`.
 
         The iterator yields batches without indices. A step may take any number of batches, but all ranks must take the
-        same number. No sample is dropped, because the last batch of an epoch is filled from the next epoch.
+        same number. No sample is dropped, because the last batch of an epoch is filled from the next epoch. All
+        loaders except the first can also be read in this way in a loop over `State.epochs`.
 
         Example:
             ::
@@ -67,20 +99,22 @@ class Loader:
                     train_step(next(batches))
 
         Raises:
-            StateUsageError: Raised by the iterator if a batch is requested outside a loop over `State.steps`.
+            StateUsageError: Raised by the iterator if a batch is requested outside the loop, if the data set shrinks
+                during an epoch, or if the sampler's order isn't repeatable or differs between the ranks.
         """
         self._loop.reraise_planned_exit()
-        return _EndlessBatches(self._loop)
+        return _EndlessBatches(self._source, self._loop)
 
 
 class _EndlessBatches:
     """The iterator of `Loader.endless`. Unlike a generator, it remains usable after it has raised an exception."""
 
-    def __init__(self, loop: TrainingLoop) -> None:
+    def __init__(self, source: BatchSource, loop: TrainingLoop) -> None:
+        self._source = source
         self._loop = loop
 
     def __iter__(self) -> _EndlessBatches:
         return self
 
     def __next__(self) -> Any:
-        return self._loop.next_batch()
+        return self._loop.next_batch(self._source)

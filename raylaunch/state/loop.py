@@ -36,7 +36,7 @@ import os
 import sys
 import weakref
 from collections.abc import Callable, Iterator
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -53,7 +53,7 @@ from raylaunch.state.entries.generators import (
     reseed_generators,
     set_generator_states,
 )
-from raylaunch.state.format import NO_LOOP, DataOrder, Position, Structure
+from raylaunch.state.format import NO_LOOP, LoaderPosition, Position, Structure
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.saver import FRESH_START_ADVICE, Saver
@@ -87,10 +87,9 @@ class EpochSection(enum.Enum):
 
 @dataclass
 class StepRecord:
-    """Records whether an optimizer has stepped in the current step, and how many samples the step has consumed."""
+    """Records whether an optimizer has stepped in the current step."""
 
     optimizer_has_stepped: bool = False
-    samples: int = 0
 
     def after_optimizer_step(self, _optimizer: object) -> None:
         """Record the step of an optimizer."""
@@ -135,8 +134,10 @@ class TrainingLoop:
         self._kind = NO_LOOP
         self._total = 0
         self._planned_steps: int | None = None
-        self._source: BatchSource | None = None
-        self._endless_batches: Iterator[Any] | None = None
+        #: The sources of the loaders, in the order of their creation. The first one defines the epochs and the steps.
+        self.sources: list[BatchSource] = []
+        #: The further loaders that the program has begun to iterate in the current epoch.
+        self._iterated_sources: set[BatchSource] = set()
         self._epoch_section = EpochSection.EPILOGUE
         #: While an epoch's prologue is replayed, these hold the generator states and the value fingerprints from before
         #: the replay.
@@ -159,88 +160,90 @@ class TrainingLoop:
     # -- the loader --------------------------------------------------------------------------------------------------
 
     def attach(self, source: BatchSource) -> None:
-        """Register the source of the loop's batches. All ranks must call this method."""
+        """Register the source of a loader's batches, and restore its position. All ranks must call this method."""
         self._require_open()
-        if self._source is not None:
-            raise StateUsageError(
-                "this State already has a loader. Create the loader once, before the loop, and use a plain DataLoader"
-                " for evaluation"
-            )
         if self._phase is not LoopPhase.SETTING_UP:
             raise StateUsageError("state.loader must be called before the loop begins")
 
-        rank_0_order, *other_orders = self._peers.gather(source.order)
-        for rank, order in enumerate(other_orders, start=1):
-            if order != rank_0_order:
-                raise StateUsageError(
-                    f"the loaders of rank 0 and rank {rank} differ: {_describe_differences(rank_0_order, order)}. Give"
-                    " state.loader the whole data set and the same seed on all ranks; it divides the samples itself"
-                )
+        position = self.position
+        saved = dict(enumerate(position.loaders))
+        if not saved and position.order is not None:
+            saved[0] = LoaderPosition(
+                order=position.order, epoch=position.epoch, items=position.samples, last_length=position.order.length
+            )
+        source.restore(saved.get(len(self.sources)), is_new_run=self._context.generation <= 1)
+        self.sources.append(source)
 
-        saved_order = self.position.order
-        if saved_order is not None and saved_order != source.order:
-            self._warn_about_changed_order(saved_order, rank_0_order)
-
-        self._source = source
-        self.position = replace(self.position, order=source.order)
-
-    def _warn_about_changed_order(self, saved: DataOrder, current: DataOrder) -> None:
-        order_fields = ("length", "shuffle", "seed", "is_large_shuffle")
-        is_reordered = any(getattr(saved, name) != getattr(current, name) for name in order_fields)
-        if is_reordered:
-            consequence = "The order of the samples changes, so the current epoch may repeat or skip some"
-        else:
-            consequence = "The data continues at the same sample, but a step now has a different number of samples"
-        differences = _describe_differences(saved, current)
-        self._messages.warn(f"the loader differs from the saved one: {differences}. {consequence}")
-
-    def next_batch(self) -> Any:
+    def next_batch(self, source: BatchSource) -> Any:
         """Return the next batch of `Loader.endless`."""
         self._require_open()
-        if self._kind == "epochs":
-            raise StateUsageError("endless() belongs to state.steps. Inside state.epochs, iterate the loader itself")
+        if self._kind == "epochs" and source is self.sources[0]:
+            raise StateUsageError(
+                "the first loader defines the epochs, so its endless() belongs to state.steps. Inside state.epochs,"
+                " iterate the loader itself"
+            )
         if self._phase is not LoopPhase.RUNNING:
             raise StateUsageError(
                 "a batch was taken outside of the loop over state.steps, so a resume couldn't repeat it. Call next() in"
                 " the loop's body, or put state.steps first in zip(). Use a plain DataLoader for other purposes"
             )
+        self._reject_batch_in_prologue()
+        return source.take_endless_batch()
 
-        assert self._source is not None
-        if self._endless_batches is None:
-            position = self.position
-            self._endless_batches = self._source.start(epoch=position.epoch, samples=position.samples, count=None)
-        # Count the samples first, because a batch that fails to load is consumed too.
-        self._current_step.samples += self._source.order.global_batch_size
-        return next(self._endless_batches)
-
-    def epoch_batches(self) -> Iterator[tuple[int, Any]]:
-        """Return the remaining batches of the current epoch, each with its index."""
+    def epoch_batches(self, source: BatchSource) -> Iterator[tuple[int, Any]]:
+        """Return a loader's remaining batches of the current epoch, each with its index."""
         self._require_open()
         if self._kind != "epochs" or self._phase is not LoopPhase.RUNNING:
             raise StateUsageError(
                 "the loader can only be iterated inside of a loop over state.epochs. With state.steps, take the batches"
                 " from loader.endless(). Use a plain DataLoader for other purposes"
             )
+        if source is not self.sources[0]:
+            return self._further_batches(source)
         if self._epoch_section is not EpochSection.PROLOGUE:
             raise StateUsageError("the loader can only be iterated once in an epoch. Evaluate with a plain DataLoader")
         self._epoch_section = EpochSection.BATCHES
-        return self._epoch_batches()
+        return self._epoch_batches(source)
 
-    def _epoch_batches(self) -> Iterator[tuple[int, Any]]:
-        assert self._source is not None
-        self._end_prologue_replay()
-        order = self._source.order
+    def _further_batches(self, source: BatchSource) -> Iterator[tuple[int, Any]]:
+        """Yield the batches of a loader other than the first. They count no steps, and begin anew in each epoch."""
+        self._reject_batch_in_prologue()
+        advice = "Take its batches from endless()"
+        if source in self._iterated_sources:
+            raise StateUsageError(f"a further loader can only be iterated once in an epoch. {advice}")
+        self._iterated_sources.add(source)
+
         epoch = self.position.epoch
-        count = order.remaining_batches(self.position.samples)
-        batches = self._source.start(epoch=epoch, samples=self.position.samples, count=count)
-        first_index = order.remaining_batches(samples=0) - count
+        is_read_in_steps = self._epoch_section is EpochSection.BATCHES
+        first_step = self.position.step
+        for index in source.batch_indices(epoch):
+            yield index, source.take_batch()
+            self._require_open()
+            if self.position.epoch != epoch:
+                raise StateUsageError(f"the iterator of a further loader has outlived its epoch. {advice}")
+        # `itertools.cycle` would now repeat the batches from its own memory, which a resume loses.
+        if is_read_in_steps and self.position.step > first_step:
+            raise StateUsageError(
+                f"a further loader has ended before the first loader. {advice}, or create the shorter loader first"
+            )
 
-        for index in range(first_index, first_index + count):
+    def _reject_batch_in_prologue(self) -> None:
+        if self._epoch_section is EpochSection.PROLOGUE:
+            raise StateUsageError(
+                "a further loader was read before the first loader, so a resume would skip a batch. Read it inside or"
+                " below the loop over the loader that was created first, or put that loader first in zip()"
+            )
+
+    def _epoch_batches(self, source: BatchSource) -> Iterator[tuple[int, Any]]:
+        self._end_prologue_replay()
+        order = source.order
+        epoch = self.position.epoch
+
+        for count, index in enumerate(source.batch_indices(epoch)):
             starts_step = index % order.batches_per_step == 0
-            if starts_step and index > first_index:
+            if starts_step and count > 0:
                 self._handle_boundary()
-            batch = next(batches)
-            self._current_step.samples += order.global_batch_size
+            batch = source.take_batch()
             self._current_step.optimizer_has_stepped = False  # The optimizer must step after the last batch of a step.
             try:
                 yield index, batch
@@ -311,7 +314,7 @@ class TrainingLoop:
         self._require_open()
         steps = self._total
         if self._kind == "epochs":
-            steps = self._total * self._steps_per_epoch()
+            steps = self._total * (self._steps_per_epoch() or STEPS_LIMIT)
         if steps < STEPS_LIMIT:
             self._planned_steps = steps
 
@@ -325,19 +328,13 @@ class TrainingLoop:
         self._optimizer_hook = register_optimizer_step_post_hook(hook)
         self._meter.begin(self.position.step, self._planned_steps, has_storage=self._saver.has_storage)
 
-    def _steps_per_epoch(self) -> int:
-        if self._source is None:
+    def _steps_per_epoch(self) -> int | None:
+        if not self.sources:
             raise StateUsageError(
                 "state.epochs counts the batches of state.loader, so call that before the loop. For other sources of"
                 " data, use state.steps"
             )
-        order = self._source.order
-        if not order.remaining_steps(samples=0):
-            raise StateUsageError(
-                f"the data set has {order.length} samples, but one step needs"
-                f" {order.global_batch_size * order.batches_per_step}. Choose a smaller global_batch_size"
-            )
-        return order.remaining_steps(samples=0)
+        return self.sources[0].steps_per_epoch()
 
     def _restore_generators(self) -> None:
         if self._saved_generators is None:
@@ -426,15 +423,12 @@ class TrainingLoop:
         if not self._current_step.optimizer_has_stepped:
             self._contents.warn_about_pending_gradients()
 
-        epoch = self.position.epoch
-        samples = self.position.samples + self._current_step.samples
-        if self._kind == "steps" and self._source is not None:
-            finished_epochs, samples = divmod(samples, self._source.order.length)
-            epoch += finished_epochs
-        self.position = replace(self.position, step=self.position.step + 1, epoch=epoch, samples=samples)
+        self.position = replace(self.position, step=self.position.step + 1)
+        self._record_loader_positions()
+        if self._planned_steps is not None and self.position.step > self._planned_steps:
+            self._planned_steps = 0  # The epochs have grown. A total of 0 is shown as unknown.
 
         self._current_step.optimizer_has_stepped = False
-        self._current_step.samples = 0
         self._contents.has_stepped = True
         self._meter.record_step()
 
@@ -443,12 +437,20 @@ class TrainingLoop:
         is_in_step = self._kind == "steps" or self._epoch_section is EpochSection.BATCHES
         if is_in_step and self._current_step.optimizer_has_stepped:
             self._finish_step()
-        self._current_step.samples = 0
         self._contents.has_stepped = True
 
     def _finish_epoch(self) -> None:
-        self.position = replace(self.position, epoch=self.position.epoch + 1, samples=0, epoch_generators=None)
+        self._require_open()
+        self.sources[0].move_to_epoch(self.position.epoch + 1)
+        self._record_loader_positions()
+        self._iterated_sources.clear()
+        self.position = replace(self.position, epoch_generators=None)
         self._epoch_section = EpochSection.PROLOGUE
+
+    def _record_loader_positions(self) -> None:
+        loaders = tuple(source.finish_step() for source in self.sources)
+        if loaders:
+            self.position = replace(self.position, loaders=loaders, epoch=loaders[0].epoch, samples=loaders[0].items)
 
     # -- the end -----------------------------------------------------------------------------------------------------
 
@@ -576,8 +578,8 @@ class TrainingLoop:
             self._messages.warn("save() has written nothing, because the program has ended before the end of the step")
 
         self._phase = LoopPhase.CLOSED
-        self._endless_batches = None  # Dropping the iterator shuts down the DataLoader's workers.
-        self._source = None
+        while self.sources:
+            self.sources.pop().close()
         if self._optimizer_hook is not None:
             self._optimizer_hook.remove()
         self._cancel_unsaved_warning()
@@ -601,16 +603,6 @@ class TrainingLoop:
         self.reraise_planned_exit()
         if self._phase is LoopPhase.CLOSED:
             raise StateUsageError("this State has been closed. Move this call into its `with` block")
-
-
-def _describe_differences(before: DataOrder, after: DataOrder) -> str:
-    """List the fields in which two data orders differ, with both values of each field."""
-    new_values = asdict(after)
-    differences = []
-    for name, old_value in asdict(before).items():
-        if old_value != new_values[name]:
-            differences.append(f"{name} {old_value} and {new_values[name]}")
-    return ", ".join(differences)
 
 
 def _warn_about_unsaved_steps(step: int) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import importlib.util
 import os
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
@@ -17,15 +17,22 @@ import torch.distributed as dist
 
 from raylaunch.context import Context, get_context
 from raylaunch.errors import StateUsageError
-from raylaunch.state.arguments import check_arguments, check_loader_arguments, check_name, check_path, integer
+from raylaunch.state.arguments import (
+    check_arguments,
+    check_loader_arguments,
+    check_name,
+    check_path,
+    check_sampler,
+    integer,
+)
 from raylaunch.state.data import BatchSource
 from raylaunch.state.entries.contents import StateContents
+from raylaunch.state.entries.generators import derive_seed
 from raylaunch.state.format import DataOrder, Position
 from raylaunch.state.loader import Loader
 from raylaunch.state.loop import PEER_TIMEOUT, TrainingLoop
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup, require_descriptors
-from raylaunch.state.permutation import MAX_STORED_PERMUTATION
 from raylaunch.state.saver import Saver
 from raylaunch.state.snapshots.memory import SnapshotStore
 from raylaunch.state.sources import SavedState, peek
@@ -54,9 +61,9 @@ class State:
     other node, so a snapshot survives the failure of the ranks or of one node. State also writes less frequent
     *checkpoints* to `path`, which outlive the run. Under torchrun or in a single process, it writes only checkpoints.
 
-    A State has one training loop, over either `epochs` or `steps`, and at most one `loader`. Before a planned change or
-    a stop, the loop saves the state and raises `PlannedExit`. The code after the loop therefore runs only when training
-    is complete.
+    A State has one training loop, over either `epochs` or `steps`, and any number of loaders. Before a planned change
+    or a stop, the loop saves the state and raises `PlannedExit`. The code after the loop therefore runs only when
+    training is complete.
 
     Example:
         ::
@@ -130,6 +137,7 @@ class State:
 
         self._peers = peers
         messages = Messages(rank=peers.rank, agent=agent_directory)
+        self._messages = messages
         meter = CostMeter(context.rank_file)
         self._contents = StateContents(
             entries, per_rank=per_rank, skip_frozen=skip_frozen, peers=peers, messages=messages
@@ -247,7 +255,7 @@ class State:
 
     @property
     def epoch(self) -> int:
-        """The number of finished passes over the data set of the State's `loader`, or 0 without a loader.
+        """The number of finished passes over the data set of the State's first `loader`, or 0 without a loader.
 
         Example:
             ::
@@ -310,15 +318,17 @@ class State:
     def loader(
         self,
         dataset: Any,
-        global_batch_size: int,
+        global_batch_size: int | None = None,
         *,
         batches_per_step: int = 1,
-        shuffle: bool = True,
-        seed: int = 0,
+        shuffle: bool | None = None,
+        sampler: Iterable[Any] | None = None,
+        batch_sampler: Iterable[Iterable[Any]] | None = None,
+        seed: int | None = None,
         group: Any = None,
         **options: Any,
     ) -> Loader:
-        """Create the loader for the training data. All ranks must call this method once, before the loop.
+        """Create a loader for training data. All ranks must create their loaders in the same order, before the loop.
 
         The loader divides each global batch among the ranks, and the State saves the number of consumed samples. A
         resume therefore neither repeats nor skips samples, even at a different world size. If the global batch size
@@ -327,6 +337,10 @@ class State:
         While a batch is loaded and collated, the CPU generators of Python, numpy and torch are seeded specifically for
         that batch and rank. Random augmentation is therefore reproduced after a resume at the same world size, with any
         `num_workers`. The random numbers of the training code aren't affected.
+
+        A sampler gives the order for all ranks together. For each epoch, the loader seeds the global generators and the
+        sampler's own generators, calls the sampler's `set_epoch` if that method exists, and iterates the sampler. The
+        order must not depend on earlier iterations.
 
         Example:
             ::
@@ -337,23 +351,26 @@ class State:
         Args:
             dataset: The whole data set. It must be map-style and have a length, like a `torch.utils.data.Dataset`.
             global_batch_size: The number of samples in one batch, summed over all data-parallel ranks. It must be at
-                least the number of those ranks.
+                least the number of those ranks. It is required unless there is a `batch_sampler`.
             batches_per_step: The number of batches whose gradients are accumulated in one step of a loop over `epochs`.
-            shuffle: Whether to reshuffle the samples for each epoch.
-            seed: The seed for shuffling and augmentation. It must be the same on all ranks.
+            shuffle: Whether to reshuffle the samples for each epoch. The default is True unless there is a sampler.
+            sampler: Yields the indices of an epoch, like a `WeightedRandomSampler`. It may be infinite.
+            batch_sampler: Yields the indices of each global batch. If a batch has fewer samples than there are ranks,
+                samples are repeated so that each rank receives one.
+            seed: The seed for shuffling, sampling and augmentation. It must be the same on all ranks. The default is 0
+                for the first loader, and another fixed number for each further loader.
             group: The data-parallel process group, or None for the default process group. With tensor parallelism, pass
                 `mesh["dp"].get_group()`. A process's rank within this group selects its slice of each global batch, so
                 the members of a tensor-parallel group receive the same samples.
             options: Keyword arguments for `torch.utils.data.DataLoader`, such as `num_workers`, `collate_fn` and
-                `pin_memory`. The arguments `batch_size`, `sampler`, `batch_sampler`, `generator`, `drop_last=False` and
-                `in_order=False` aren't allowed.
+                `pin_memory`. The arguments `batch_size`, `generator`, `drop_last=False` and `in_order=False` aren't
+                allowed.
 
         Returns:
             The loader. Iterate over it inside `epochs`, or use `Loader.endless` with `steps`.
 
         Raises:
-            StateUsageError: An argument is invalid or differs between the ranks, the State already has a loader, or the
-                loop has already started.
+            StateUsageError: An argument is invalid or differs between the ranks, or the loop has already started.
         """
         self._loop.reraise_planned_exit()
         check_loader_arguments(dataset, options)
@@ -362,18 +379,35 @@ class State:
         if rank < 0:
             raise StateUsageError(f"group: rank {self._peers.rank} isn't a member. Pass each rank's own group")
 
+        sampler_name = check_sampler(
+            sampler=sampler, batch_sampler=batch_sampler, global_batch_size=global_batch_size, shuffle=shuffle
+        )
+        items_per_batch = 1
+        if batch_sampler is None:
+            items_per_batch = integer("global_batch_size", global_batch_size, minimum=world_size)
+        if seed is None:  # With one seed, two data sets of equal length would form the same pairs in every epoch.
+            seed = derive_seed(len(self._loop.sources)) if self._loop.sources else 0
         order = DataOrder(
             length=integer("len(dataset)", len(dataset), minimum=1),
-            global_batch_size=integer("global_batch_size", global_batch_size, minimum=world_size),
+            global_batch_size=items_per_batch,
             batches_per_step=integer("batches_per_step", batches_per_step, minimum=1),
-            shuffle=bool(shuffle),
+            shuffle=sampler_name is None if shuffle is None else bool(shuffle),
             seed=integer("seed", seed, minimum=0),
-            is_large_shuffle=bool(shuffle) and len(dataset) > MAX_STORED_PERMUTATION,
+            sampler=sampler_name,
         )
 
         options.pop("drop_last", None)
         try:
-            source = BatchSource(dataset, order=order, rank=rank, world_size=world_size, options=options)
+            source = BatchSource(
+                dataset,
+                order=order,
+                sampler=sampler if batch_sampler is None else batch_sampler,
+                rank=rank,
+                world_size=world_size,
+                options=options,
+                peers=self._peers,
+                messages=self._messages,
+            )
         except (TypeError, ValueError) as error:
             raise StateUsageError(f"the DataLoader refuses the arguments of state.loader: {error}") from error
         self._loop.attach(source)
@@ -409,7 +443,7 @@ class State:
     def epochs(self, total: int) -> Iterator[int]:
         """Iterate over the remaining epoch numbers, like `range(state.epoch, total)`.
 
-        Each epoch must iterate once over the State's `loader`. The state is saved between the steps of that inner loop
+        Each epoch must iterate once over the first `loader`. The state is saved between the steps of that inner loop
         and between epochs, and a checkpoint is written after the last epoch. As with `steps`, a saved loop that was
         already complete is skipped.
 
@@ -431,8 +465,7 @@ class State:
         Raises:
             PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
             StateUsageError: `total` isn't a non-negative integer; the State is closed, already has a loop, has no
-                loader or starts at a `first_step`; the data set is too small for one step; or an epoch didn't iterate
-                over the loader.
+                loader or starts at a `first_step`; or an epoch didn't iterate over the loader.
             CheckpointError: A trained tensor contains NaN or infinity, or the final checkpoint can't be written.
             StateError: An entry can't be saved, or the saved training used `steps`.
         """

@@ -316,8 +316,8 @@ def loader_of(state, **options):
     return state.loader(range(8), 2, **options)
 
 
-def in_epochs(state, body):
-    loader = loader_of(state)
+def in_epochs(state, body, **options):
+    loader = loader_of(state, **options)
     for _ in state.epochs(2):
         body(loader)
 
@@ -325,7 +325,7 @@ def in_epochs(state, body):
 MISUSES = {
     "two loops": lambda state: [state.steps(1), state.steps(2)],
     "steps inside of epochs": lambda state: in_epochs(state, lambda _: state.steps(1)),
-    "two loaders": lambda state: [loader_of(state), loader_of(state)],
+    "another data set": lambda state: setattr(loader_of(state), "dataset", range(4)),
     "a loader inside of the loop": lambda state: [loader_of(state) for _ in state.steps(1)],
     "the loader outside of the loop": lambda state: list(loader_of(state)),
     "the loader with steps": lambda state: list(zip(state.steps(1), loader_of(state), strict=False)),
@@ -334,11 +334,13 @@ MISUSES = {
     "the loader twice in an epoch": lambda state: in_epochs(state, lambda loader: [list(loader), list(loader)]),
     "an epoch without the loader": lambda state: in_epochs(state, lambda _: None),
     "epochs without a loader": lambda state: next(state.epochs(1)),
-    "too few samples": lambda state: [loader_of(state, batches_per_step=5), next(state.epochs(1))],
+    "too few samples": lambda state: in_epochs(state, list, batches_per_step=5),
     "iterable data": lambda state: state.loader(Stream(), 2),
     "a DataLoader": lambda state: state.loader(DataLoader(range(8)), 2),
     "batch_size": lambda state: loader_of(state, batch_size=2),
-    "a sampler": lambda state: loader_of(state, sampler=range(8)),
+    "a sampler with shuffle": lambda state: loader_of(state, sampler=range(8), shuffle=True),
+    "a batch sampler with a batch size": lambda state: loader_of(state, batch_sampler=[[0]]),
+    "no batch size": lambda state: state.loader(range(8)),
     "drop_last": lambda state: loader_of(state, drop_last=False),
     "an unknown argument": lambda state: loader_of(state, workers=2),
     "a loop after close": lambda state: [state.close(), state.steps(1)],
