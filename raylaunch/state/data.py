@@ -30,7 +30,8 @@ from raylaunch.state.format import DataOrder, LoaderPosition
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.permutation import MAX_STORED_PERMUTATION
-from raylaunch.state.sampling import EpochOrder, sampler_length
+from raylaunch.state.sampling import EpochOrder, sampler_length, set_sampler_epoch
+from raylaunch.state.seeding import seeded_generators
 
 _MIXED_USE_MESSAGE = "a loader can't be both iterated and read with endless(). Create a loader for each purpose"
 
@@ -81,6 +82,8 @@ class BatchSource:
         self._is_endless: bool | None = None
         self._epoch_order: EpochOrder | None = None
         self._epoch_at_step_start = 0
+        #: The epoch that `len(loader)` describes. It is 0 even in a resumed set-up, which must build the same schedule.
+        self._announced_epoch = 0
         self._batches: Iterator[Any] | None = None
 
         self._requests = _RequestSampler(rank=rank, world_size=world_size)
@@ -113,11 +116,17 @@ class BatchSource:
                 )
             self.position = replace(self.position, initial_data=(self.order.length, digest))
 
+    def announce_epoch(self, epoch: int) -> None:
+        """Tell the sampler its epoch, so that `len(loader)` is already right above the loop over the loader."""
+        self._announced_epoch = epoch
+        with seeded_generators(self.sampler, derive_seed(self.order.seed, epoch)):
+            set_sampler_epoch(self.sampler, epoch)
+
     def steps_per_epoch(self) -> int | None:
         """Return the number of steps in a full epoch of the present data, or None if the sampler has no length."""
         length: int | None = len(self.dataset)
         if self.sampler is not None:
-            length = sampler_length(self.sampler, seed=self.order.seed, epoch=self.position.epoch)
+            length = sampler_length(self.sampler, seed=self.order.seed, epoch=self._announced_epoch)
         return None if length is None else length // self._items_per_step
 
     def batch_indices(self, epoch: int) -> Iterator[int]:
@@ -269,9 +278,9 @@ class BatchSource:
         is_resized_for_new_epoch = self.position.items == 0 and length != self.order.length
         if length != self.position.last_length and not is_resized_for_new_epoch:
             self._messages.warn(
-                f"the length of the data set is {length}, but was {self.position.last_length} before the resume, so"
-                " samples may be repeated or skipped. If the loop changes the data set, derive the data from the"
-                " epoch's number above the loop over the loader, or keep the data set's indices in an entry"
+                f"the length of the data set is {length}, but was {self.position.last_length} before the resume."
+                " Unless that is intended, derive the data from the epoch's number above the loop over the loader, or"
+                " keep the data set's indices in an entry, because State doesn't save the data set"
             )
 
 

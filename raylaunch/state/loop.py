@@ -358,6 +358,7 @@ class TrainingLoop:
             else:
                 self.position = replace(self.position, epoch_generators=get_generator_states())
             self._epoch_section = EpochSection.PROLOGUE
+            self.sources[0].announce_epoch(self.position.epoch)
             yield self.position.epoch
 
             if self._epoch_section is EpochSection.PROLOGUE:

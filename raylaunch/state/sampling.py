@@ -53,6 +53,14 @@ class EpochOrder:
         return self._buffer[start : start + count]
 
 
+def set_sampler_epoch(sampler: Any, epoch: int) -> None:
+    """Call the sampler's `set_epoch`, if that method exists."""
+    for level in (getattr(sampler, "sampler", None), sampler):  # torch's `BatchSampler` doesn't forward the call.
+        set_epoch = getattr(level, "set_epoch", None)
+        if set_epoch is not None:
+            set_epoch(epoch)
+
+
 def sampler_length(sampler: Any, *, seed: int, epoch: int) -> int | None:
     """Return the length of a sampler, or None if it has none."""
     # Some batch samplers form random batches in order to count them, and keep them for the next iteration.
@@ -77,11 +85,7 @@ def _sampler_blocks(sampler: Any, order: DataOrder, epoch: int) -> Iterator[list
     """Yield at least one block. If possible, it is the whole epoch, so that later changes can't affect the epoch."""
     is_batched = order.sampler == "batch_sampler"
     with seeded_generators(sampler, derive_seed(order.seed, epoch)):
-        for level in (getattr(sampler, "sampler", None), sampler):  # torch's `BatchSampler` doesn't forward the call.
-            set_epoch = getattr(level, "set_epoch", None)
-            if set_epoch is not None:
-                set_epoch(epoch)
-
+        set_sampler_epoch(sampler, epoch)
         size = BATCHES_PER_BLOCK if is_batched else BLOCK_SIZE
         length = sampler_length(sampler, seed=order.seed, epoch=epoch)
         samples_per_item = BLOCK_SIZE // size

@@ -1,4 +1,4 @@
-"""Makes the random numbers of a user's sampler or data set repeatable, without affecting those of the training."""
+"""Makes the random numbers of a user's sampler or data set repeatable, without affecting the training."""
 
 from __future__ import annotations
 

@@ -115,6 +115,20 @@ def test_a_batch_sampler_gives_the_batches_of_a_plain_loader():
     assert seen == expected
 
 
+def test_the_length_is_that_of_the_current_epoch_but_a_resumed_set_up_sees_the_first(tmp_path):
+    class SizedBuckets(Buckets):
+        count = 3
+
+        def __len__(self):
+            return self.count
+
+    read(tmp_path, range(9), batch_sampler=SizedBuckets(), fails_at=4)
+    with raylaunch.State({}, path=tmp_path) as state:
+        loader = state.loader(range(9), batch_sampler=SizedBuckets())
+        assert len(loader) == 3
+        assert [(len(loader), len(list(loader))) for _ in state.epochs(3)] == [(4, 3), (5, 5)]
+
+
 def test_a_sampler_that_depends_on_earlier_epochs_is_refused_at_once():
     with pytest.raises(StateUsageError, match="shuffle a copy"):
         read(None, range(9), global_batch_size=3, sampler=InPlace(range(9)), fails_at=0)
