@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import logging
+import sys
 
 import digits  # The workers find digits.py in the job's working directory, or in their container image.
 
@@ -47,4 +48,7 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except raylaunch.RunPausedError:  # The training has called state.pause().
+        sys.exit(75)  # slurm.sh requeues the job after this code.

@@ -29,8 +29,9 @@ srun --no-kill raylaunch cluster --nnodes=2:4 -- \
     python -u examples/on_a_cluster.py --workers 2:4 --checkpoints "$SLURM_SUBMIT_DIR/checkpoints"
 code=$?
 
-# 143 means that SIGTERM has stopped the run. scancel ends this script too, so a cancelled job isn't requeued.
-if ((code == 143)); then
+# 143 means that SIGTERM has stopped the run, and 75 that the program has called state.pause(). scancel ends this script
+# too, so a cancelled job isn't requeued.
+if ((code == 143 || code == 75)); then
     scontrol requeue "$SLURM_JOB_ID"
 fi
 exit "$code"

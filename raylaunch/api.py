@@ -181,6 +181,7 @@ def run(
             exception's type.
         NoProgressError: The run reached the limit set by `no_progress`.
         RunStoppedError: The run was stopped with `raylaunch stop`.
+        RunPausedError: The function has called `State.pause`. This is a subclass of `RunStoppedError`.
         PlacementTimeout: The resources for the minimum number of workers didn't become available within
             `timeouts.placement`, either at the start or after a failure.
         KeyboardInterrupt: The user pressed Ctrl-C, or the calling Ray task was cancelled. The run is stopped first.

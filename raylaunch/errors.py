@@ -6,6 +6,7 @@
     ├── RunFailedError        The run didn't succeed. Its `root_cause` describes why.
     │   ├── NoProgressError   Too many consecutive generations failed without progress.
     │   ├── RunStoppedError   The run was stopped with `raylaunch stop`.
+    │   │   └── RunPausedError  The program has called `State.pause`.
     │   └── PlacementTimeout  The resources didn't become available in time (also a TimeoutError).
     ├── StateError            A `State` can't be saved or restored (also a RuntimeError).
     │   ├── CheckpointError   The storage failed, perhaps only temporarily.
@@ -286,7 +287,7 @@ class PlannedExit(SystemExit):
 
     This happens when the run grows, gives up a draining node, or is stopped. Like `sys.exit(0)`, the exception exits
     the function or script without an error, and `except Exception` doesn't catch it. Unless the run was stopped,
-    raylaunch then starts the program again.
+    raylaunch then starts the program again. `State.pause` stops the run, and raises this exception too.
     """
 
     def __init__(self, code: int = 0) -> None:
@@ -393,6 +394,10 @@ class RunStoppedError(RunFailedError):
     """The run was stopped on request, for example with `raylaunch stop`."""
 
 
+class RunPausedError(RunStoppedError):
+    """The program has stopped the run with `State.pause`. A new run with the same path continues the training."""
+
+
 def combine_with_cause(error: RunFailedError, cause: BaseException | None) -> RunFailedError:
     """Combine the error of a run with the exception that a rank raised, and return the error to raise.
 
@@ -471,7 +476,7 @@ def _namespace_for(cause: BaseException) -> dict[str, Any]:
 
 def _importable_type(cls: type[RunFailedError]) -> type[RunFailedError]:
     """Return the nearest base class that pickle can import. The combined classes are created at run time."""
-    importable_classes = (PlacementTimeout, NoProgressError, RunStoppedError, RunFailedError)
+    importable_classes = (PlacementTimeout, NoProgressError, RunPausedError, RunStoppedError, RunFailedError)
     return next(base for base in cls.__mro__ if base in importable_classes)
 
 
@@ -578,6 +583,7 @@ __all__ = [
     "RaylaunchError",
     "RunFailedError",
     "RunInUseError",
+    "RunPausedError",
     "RunStoppedError",
     "StateError",
     "StateUsageError",

@@ -190,3 +190,19 @@ def forget_persistent_workers(loader: Any) -> None:
     The existing workers would keep using the batch sampler of the original loader.
     """
     vars(loader)["_iterator"] = None
+
+
+def set_initial_cuda_seed(seed: int) -> None:
+    """Seed the generators of the GPUs when CUDA is initialized, before the program's own seeds and states apply.
+
+    torch 2.13 would apply `torch.cuda.manual_seed_all` last, and so overwrite a pending `torch.cuda.set_rng_state`.
+    """
+    cuda = sys.modules["torch"].cuda
+
+    def seed_generators() -> None:
+        for generator in cuda.default_generators:
+            generator.manual_seed(seed)
+
+    call_at_initialization = getattr(cuda, "_lazy_call", None)
+    if call_at_initialization is not None:
+        call_at_initialization(seed_generators)

@@ -37,12 +37,13 @@ import sys
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, replace
-from typing import Any
+from typing import Any, NoReturn
 
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from raylaunch import torch_private
 from raylaunch.context import STEPS_LIMIT, Context
+from raylaunch.core.protocol.events import StateAction
 from raylaunch.core.system.env import FOLLOWS_EXCEPTION
 from raylaunch.errors import PlannedExit, StateError, StateUsageError
 from raylaunch.state.data import BatchSource
@@ -56,12 +57,14 @@ from raylaunch.state.entries.generators import (
 from raylaunch.state.format import NO_LOOP, DataOrder, Position, Structure
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
+from raylaunch.state.run_link import RunLink
 from raylaunch.state.saver import FRESH_START_ADVICE, Saver
 from raylaunch.state.timing import CostMeter
 
 #: How long a rank waits for the other ranks to break out of the loop or to call `save`, in seconds. This leaves enough
 #: time for one rank to write a log or a small model first.
 PEER_TIMEOUT = 120.0
+PAUSE_ADVICE = "To leave and continue in the next run, call only state.pause(), without a break or an exit"
 
 
 class LoopPhase(enum.Enum):
@@ -111,6 +114,7 @@ class TrainingLoop:
         context: Context,
         meter: CostMeter,
         messages: Messages,
+        run_link: RunLink,
         at_boundary: Callable[[Position], None] | None,
     ) -> None:
         self.position: Position = Position(step=first_step) if saved is None else saved.position
@@ -122,6 +126,7 @@ class TrainingLoop:
         self._context = context
         self._meter = meter
         self._messages = messages
+        self._run_link = run_link
         #: The function that `state.observer` has returned. It is None except under `testing.check_resume`.
         self._at_boundary = at_boundary
         has_saved_loop = self.position.loop != NO_LOOP
@@ -146,6 +151,8 @@ class TrainingLoop:
         self._optimizer_hook: Any = None
         #: The timeout of a `save` call that is deferred to the next boundary, or None if there is no such call.
         self._deferred_save_timeout: float | None = None
+        #: Whether the next requested save is that of `pause`.
+        self._is_pausing = False
         self._has_planned_exit = False
         #: The exception that was already being handled when the loop started, if any.
         self._outer_exception: BaseException | None = None
@@ -315,6 +322,7 @@ class TrainingLoop:
         if steps < STEPS_LIMIT:
             self._planned_steps = steps
 
+        self._run_link.begin_loop(has_resumed=self.position.loop != NO_LOOP)
         # Restore the generators here instead of in the constructor of `State`, because the program may draw random
         # numbers between creating the State and starting the loop.
         self._restore_generators()
@@ -368,6 +376,7 @@ class TrainingLoop:
                     f"epoch {self.position.epoch} hasn't iterated the State's loader, so its steps weren't counted."
                     " Write `for index, batch in loader`, or use state.steps with other sources of data"
                 )
+            self._reject_pause_with_skipped_batches()
             self._count_or_discard_interrupted_step()
             self._finish_epoch()
 
@@ -398,8 +407,10 @@ class TrainingLoop:
         try:
             self._contents.seed_loaders(self.position.step)
             if self._deferred_save_timeout is not None:
-                self._require_same_step("call state.save()", self._deferred_save_timeout)
+                self._require_same_step(self._describe_save(), self._deferred_save_timeout)
                 self._deferred_save_timeout = None
+                if self._peers.is_true_on_any_rank(self._is_pausing):
+                    self._save_and_exit()
                 self._save_between_steps(with_snapshot=not self._saver.has_storage)
             self._saver.save_if_due(self.position.step, self.position)
         except BaseException:
@@ -460,6 +471,8 @@ class TrainingLoop:
         self._deferred_save_timeout = None
         self._saver.save_now(self.position.step, self.position, must_succeed=True)
         self._phase = LoopPhase.COMPLETE
+        self._is_pausing = False
+        self._run_link.report(StateAction.COMPLETED)
         if self._at_boundary is not None:
             self._at_boundary(self.position)
 
@@ -481,10 +494,19 @@ class TrainingLoop:
 
         The current epoch counts as finished if the program has started to iterate over the loader in that epoch.
         """
+        self._reject_pause_with_skipped_batches()
         self._count_or_discard_interrupted_step()
         if self._kind == "epochs" and self._epoch_section is not EpochSection.PROLOGUE:
             self._finish_epoch()
         self._require_same_step("leave the loop", timeout)
+        if self._is_pausing:
+            self._messages.warn(
+                "after a break, the resume may not be exact: the last step counts only if an optimizer has stepped, and"
+                f" the code below the break is skipped. {PAUSE_ADVICE}"
+            )
+            self._save_and_exit()
+        if self._deferred_save_timeout is not None:
+            self._messages.warn(f"a break marks the training as complete, even after save(). {PAUSE_ADVICE}")
         self._complete()
 
     def _require_same_step(self, action: str, timeout: float) -> None:
@@ -529,8 +551,45 @@ class TrainingLoop:
             self._complete_after_break(timeout)
             self._cancel_unsaved_warning()
         else:
-            self._require_same_step("call state.save()", timeout)
+            self._require_same_step(self._describe_save(), timeout)
+            if self._is_pausing:
+                self._save_and_exit()
             self._save_outside_loop(must_succeed=True)
+
+    def _describe_save(self) -> str:
+        return "call state.pause()" if self._is_pausing else "call state.save()"
+
+    def pause(self, timeout: float) -> None:
+        """Implement `State.pause`, which is a `save` that is followed by an exit."""
+        self._require_open()
+        if self._at_boundary is not None:  # `testing.check_resume` ignores the path, and compares whole trainings.
+            return
+        if not self._saver.has_storage:
+            raise StateUsageError("pause() can't save the training for the next run. Give the State a path")
+        if self._was_ended_by_exception():
+            raise StateUsageError("pause() can't save after an exception in the loop, because a step may be half done")
+        self._is_pausing = True
+        self.save(timeout)
+
+    def _reject_pause_with_skipped_batches(self) -> None:
+        if self._is_pausing and self._epoch_section is EpochSection.BATCHES:
+            raise StateUsageError(
+                "pause() has saved nothing, because the program has left the loop over the loader, and the next run"
+                f" would skip the rest of the epoch. {PAUSE_ADVICE}. If your epochs end early on purpose, call pause()"
+                " above the loop over the loader"
+            )
+
+    def _save_and_exit(self) -> NoReturn:
+        """Carry out a pause. The end of the run frees the snapshots, so the checkpoint must succeed."""
+        self._deferred_save_timeout = None
+        self._context.progress(self.position.step)
+        self._save_outside_loop(must_succeed=True)
+        self._cancel_unsaved_warning()
+        self._messages.warn(f"paused after {self.position.step} steps. To continue, run the program with the same path")
+        self._peers.barrier()  # The first report starts the timeout of the stop.
+        self._run_link.report(StateAction.PAUSED)
+        self._has_planned_exit = True
+        raise PlannedExit
 
     def save_after_exception(self) -> None:
         """Write the loaded snapshot as a checkpoint if an exception has caused the restart.
@@ -573,7 +632,11 @@ class TrainingLoop:
         if self._phase is LoopPhase.RUNNING and not self._has_planned_exit:
             self._saver.wait_briefly()
         if self._deferred_save_timeout is not None:
-            self._messages.warn("save() has written nothing, because the program has ended before the end of the step")
+            method = "pause()" if self._is_pausing else "save()"
+            advice = f". {PAUSE_ADVICE}" if isinstance(sys.exc_info()[1], SystemExit) else ""
+            self._messages.warn(
+                f"{method} has written nothing, because the program has ended before the end of the step{advice}"
+            )
 
         self._phase = LoopPhase.CLOSED
         self._endless_batches = None  # Dropping the iterator shuts down the DataLoader's workers.
@@ -616,6 +679,7 @@ def _describe_differences(before: DataOrder, after: DataOrder) -> str:
 def _warn_about_unsaved_steps(step: int) -> None:
     logging.getLogger("raylaunch").warning(
         "State: the loop was left at step %d, and the steps since the last checkpoint weren't saved. To save them after"
-        " a break, use `with raylaunch.State(...) as state`, or call state.close()",
+        " a break, use `with raylaunch.State(...) as state`, or call state.close(). %s",
         step,
+        PAUSE_ADVICE,
     )

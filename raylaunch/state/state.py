@@ -26,6 +26,7 @@ from raylaunch.state.loop import PEER_TIMEOUT, TrainingLoop
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup, require_descriptors
 from raylaunch.state.permutation import MAX_STORED_PERMUTATION
+from raylaunch.state.run_link import RunLink
 from raylaunch.state.saver import Saver
 from raylaunch.state.snapshots.memory import SnapshotStore
 from raylaunch.state.sources import SavedState, peek
@@ -76,6 +77,7 @@ class State:
             generators of Python, numpy, torch and CUDA are always saved.
         path: Where to write checkpoints: a directory that all nodes share, or an fsspec URL. Checkpoints are unpickled,
             so use only a path that you trust. If None, the state is lost when the run ends.
+            The path must be the same after a restart, or the State raises `StateUsageError`.
         per_rank: Entries that differ between the ranks, such as a `StatefulDataLoader`. They can't be restored at a
             different world size, so a run whose size can change refuses trained parameters and optimizers here.
         skip_frozen: The names of the entries whose frozen parameters aren't saved, such as `["model"]` for LoRA. A
@@ -125,6 +127,8 @@ class State:
         context = get_context()
         peers = _create_peer_group(context)
         agent_directory = _agent_directory(context)
+        run_link = RunLink(path)
+        run_link.open()
         ordinal = State._count
         State._count += 1
 
@@ -170,6 +174,7 @@ class State:
             context=context,
             meter=meter,
             messages=messages,
+            run_link=run_link,
             at_boundary=None if observer is None else observer(self._contents, saver),
         )
         self._loop.save_after_exception()
@@ -220,6 +225,7 @@ class State:
         context = get_context()
         peers = _create_peer_group(context)
         agent_directory = _agent_directory(context)
+        RunLink(path).open()
         # The constructor of the State will show the same warnings, so mute them here.
         messages = Messages(rank=peers.rank, agent=agent_directory, is_muted=True)
         snapshot_store = (
@@ -466,6 +472,34 @@ class State:
             StateError: An entry can't be saved.
         """
         self._loop.save(timeout)
+
+    def pause(self, timeout: float = PEER_TIMEOUT) -> None:
+        """Write a checkpoint and exit, so that the next run continues. All ranks must call this at the same step.
+
+        Inside the loop, the method returns immediately, and takes effect at the end of the step, as `save` does. The
+        loop then raises `PlannedExit`, so the program needs no `break`. If no step remains, the loop completes instead.
+
+        The run ends as stopped: `raylaunch.run` raises `RunPausedError`, and `raylaunch run` exits with the code 75.
+        Under torchrun or plain Python, the process exits with the code 0.
+
+        Example:
+            ::
+
+                for step in state.steps(100_000):
+                    train_step(next(batches))
+                    if time_is_up():  # This must be the same on all ranks.
+                        state.pause()
+
+        Args:
+            timeout: How long to wait for the other ranks to call this method, in seconds.
+
+        Raises:
+            PlannedExit: The checkpoint has been written.
+            CheckpointError: The checkpoint can't be written, so the run isn't paused.
+            StateUsageError: The State has no path or is closed, an exception has ended the loop, the program has left
+                the loop over the loader, or another rank hasn't called this method within the timeout.
+        """
+        self._loop.pause(timeout)
 
     def close(self, timeout: float = PEER_TIMEOUT) -> None:
         """Write the final checkpoint, mark the loop as complete, and release the State's threads and process groups.

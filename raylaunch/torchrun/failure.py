@@ -23,6 +23,7 @@ from raylaunch.errors import (
     Failure,
     NoProgressError,
     RunFailedError,
+    RunPausedError,
     RunStoppedError,
     printable,
     signal_name,
@@ -30,6 +31,8 @@ from raylaunch.errors import (
 
 #: The exit code for a `NoProgressError`. It tells a job scheduler that another attempt would fail in the same way.
 NO_PROGRESS_EXIT_CODE = 94
+#: The exit code for a `RunPausedError`. It is EX_TEMPFAIL of sysexits.h, which asks the caller to try again later.
+PAUSED_EXIT_CODE = 75
 #: The maximum number of lines that the table shows from a traceback or from a rank's stderr.
 MAX_TRACEBACK_LINES = 40
 #: The maximum number of failures that the table lists besides the root cause. A large run can have thousands.
@@ -49,6 +52,7 @@ def exit_code(error: BaseException) -> int:
 
     - 2 if the error is a `ConfigError`.
     - 130 after Ctrl-C or `raylaunch stop`.
+    - 75 after `State.pause`.
     - 94 if the run made no progress.
     - N if the process that caused the failure exited with code N.
     - 128 + N if signal N terminated that process or stopped the launcher.
@@ -64,6 +68,8 @@ def exit_code(error: BaseException) -> int:
     """
     if isinstance(error, ConfigError):
         return 2
+    if isinstance(error, RunPausedError):
+        return PAUSED_EXIT_CODE
     if isinstance(error, (KeyboardInterrupt, RunStoppedError)):
         return 128 + signal.SIGINT
     if isinstance(error, SystemExit):

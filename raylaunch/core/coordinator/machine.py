@@ -224,6 +224,7 @@ HANDLERS: dict[type[events.Event], Handler[CoordinatorState]] = {
     events.FirstStep: handlers.first_step,
     events.EarlierRanksRemain: recovery.earlier_ranks_remain,
     events.StepReached: handlers.step_reached,
+    events.StateUsed: handlers.state_used,
     events.StopRequested: handlers.stop_requested,
     events.ReleaseRequested: handlers.release_requested,
     events.Tick: handlers.tick,

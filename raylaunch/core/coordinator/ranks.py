@@ -229,6 +229,9 @@ def build_promotions(
     generation: int,
     restart_count: int,
     follows_exception: bool,
+    seed: int,
+    state_paths: tuple[str, ...],
+    interrupted_path: str,
     gpus_per_worker: float,
 ) -> list[Promote]:
     """Return one `Promote` command per node, for the spares in the bundles that `RankOrder.order` has returned."""
@@ -260,6 +263,9 @@ def build_promotions(
             restart_count=restart_count,
             devices=devices,
             follows_exception=follows_exception,
+            seed=seed,
+            state_paths=state_paths,
+            interrupted_path=interrupted_path,
         )
         commands.append(
             Promote(

@@ -24,7 +24,7 @@ from raylaunch.core.coordinator.restart_policy import RestartPolicy
 from raylaunch.core.coordinator.root_cause import Incidents, RecoveryRecord
 from raylaunch.core.protocol.commands import Outcome
 from raylaunch.core.protocol.costs import Costs, Recovery, Saved
-from raylaunch.core.protocol.events import StepReached, StepSource
+from raylaunch.core.protocol.events import StateAction, StateUsed, StepReached, StepSource
 from raylaunch.errors import SIGTERM
 
 #: A save request expires this many seconds after its first delivery. Until then, it is sent to every new generation,
@@ -32,6 +32,8 @@ from raylaunch.errors import SIGTERM
 SAVE_SECONDS = 600.0
 #: The highest step of a run that hasn't made any step. It compares lower than every real step.
 NO_STEP = -1
+#: The number of State's paths that a run remembers. Chosen so that they fit into a variable of the environment.
+MAX_STATE_PATHS = 30
 
 
 class StepTotals(NamedTuple):
@@ -203,6 +205,28 @@ class Progress:
 
 
 @dataclass(slots=True, eq=False)
+class StateHistory:
+    """The use of `raylaunch.State` in a run's generations. `state/run_link.py` checks the paths."""
+
+    #: The first generation that has entered the loop of a State.
+    first_generation: int | None = None
+    #: The latest paths that the program has opened.
+    paths: tuple[str, ...] = ()
+    #: The path of the latest loop, or "" if that loop is complete or has no path.
+    interrupted_path: str = ""
+
+    def record(self, event: StateUsed) -> None:
+        """Record that a path was opened, or that a loop has begun or is complete."""
+        if event.action is StateAction.OPENED:
+            self.paths = (*self.paths, event.path)[-MAX_STATE_PATHS:]
+        elif event.action is StateAction.BEGAN:
+            self.first_generation = self.first_generation or event.generation
+            self.interrupted_path = event.path
+        else:
+            self.interrupted_path = ""
+
+
+@dataclass(slots=True, eq=False)
 class SaveRequest:
     """A request that the ranks save a checkpoint and continue."""
 
@@ -221,6 +245,9 @@ class Run:
     requested_at: float = 0.0
     #: The number of the run's first generation. In a launcher, the numbers continue from run to run.
     first_generation: int = 1
+    #: See `RunRequested.seed`.
+    seed: int = 0
+    state_history: StateHistory = field(default_factory=StateHistory)
     progress: Progress = field(default_factory=Progress)
     restarts: RestartPolicy = field(default_factory=RestartPolicy)
     incidents: Incidents = field(default_factory=Incidents)
@@ -233,6 +260,7 @@ class Run:
     #: Why and how the run ends, once that is decided.
     end_reason: str = ""
     outcome: Outcome = Outcome.FAILED
+    is_paused: bool = False
     #: When the ranks of a stopped run are killed.
     stop_deadline: float = 0.0
     #: The signal that the ranks receive if they ignore a request to exit.
@@ -284,6 +312,18 @@ class Run:
         # A delayed step report can arrive after the run has failed with NO_PROGRESS. It is too late to restart, but the
         # outcome must no longer claim that there was no progress.
         self.outcome = Outcome.FAILED
+
+    def seed_of(self, generation: int) -> int:
+        """Return the seed for the ranks of a new generation.
+
+        State's loop restores the generators, so a repeated seed only repeats the set-up. Any other program needs a new
+        seed, or it would draw the same batches again.
+        """
+        return self.seed + (self.state_history.first_generation or generation)
+
+    def record_pause(self) -> None:
+        """Record that the program itself stops the run."""
+        self.is_paused = True
 
     def request_save(self, reason: str) -> None:
         """Record that the ranks should save a checkpoint."""

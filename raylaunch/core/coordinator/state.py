@@ -251,12 +251,13 @@ class CoordinatorState:
         """Record that the launcher is closed, so that the end of the current run releases the placement groups."""
         self.keeps_groups = False
 
-    def begin_run(self, spec: RunSpec, *, ray_start_seconds: float) -> None:
+    def begin_run(self, spec: RunSpec, *, ray_start_seconds: float, seed: int) -> None:
         """Begin a run. In a launcher, the generation numbers continue from the previous run."""
         self.spec = spec
         self.run = Run(
             requested_at=self.now - ray_start_seconds,
             first_generation=self.generation.number + 1,
+            seed=seed,
             restarts=RestartPolicy(max_restarts=spec.max_restarts, no_progress=spec.no_progress),
         )
         self.generation = Generation(self.generation.number)

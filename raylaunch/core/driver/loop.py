@@ -29,6 +29,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import secrets
 import threading
 import time
 from collections import deque
@@ -245,7 +246,8 @@ class DriverLoop:
                     if hooks.run_began is not None:
                         hooks.run_began(run)
                 ray_start_seconds = connection.take_start_seconds()
-                self.post(events.RunRequested(spec=run.spec, ray_start_seconds=ray_start_seconds))
+                seed = secrets.randbits(48)  # The driver's program may have seeded `random`.
+                self.post(events.RunRequested(spec=run.spec, ray_start_seconds=ray_start_seconds, seed=seed))
 
     def _post_stop(self, run: RunHandle, reason: str, signal: int = SIGTERM, by_signal: bool = False) -> None:
         if run is not self._current_run:

@@ -23,7 +23,14 @@ import ray.exceptions
 
 from raylaunch.core.protocol.commands import Finish, Outcome
 from raylaunch.core.protocol.config import RunConfig
-from raylaunch.errors import NoProgressError, PlacementTimeout, RunFailedError, RunStoppedError, combine_with_cause
+from raylaunch.errors import (
+    NoProgressError,
+    PlacementTimeout,
+    RunFailedError,
+    RunPausedError,
+    RunStoppedError,
+    combine_with_cause,
+)
 from raylaunch.options import RunSpec
 from raylaunch.result import RunResult
 
@@ -129,7 +136,7 @@ class RunHandle:
         error_classes = {
             Outcome.NO_ROOM: PlacementTimeout,
             Outcome.NO_PROGRESS: NoProgressError,
-            Outcome.STOPPED: RunStoppedError,
+            Outcome.STOPPED: RunPausedError if finish.is_paused else RunStoppedError,
         }
         error_class = error_classes.get(finish.outcome, RunFailedError)
         error = error_class(message, finish.root_cause, failures, self.spec.run_id, self.journal)

@@ -30,8 +30,10 @@ from raylaunch.core.protocol.agent_socket import (
     IS_CURRENT,
     SHOW_MESSAGE,
     SHOW_MESSAGE_ONCE,
+    STATE_USED,
 )
 from raylaunch.core.protocol.config import WorkerConfig
+from raylaunch.core.protocol.events import StateAction, StateUsed
 from raylaunch.core.protocol.messages import AgentEvent, UserMessage
 from raylaunch.core.system.background import Background
 from raylaunch.core.system.linux import is_own_user
@@ -61,6 +63,9 @@ class RequestServer:
             HEARTBEAT: heartbeat,
             SHOW_MESSAGE: lambda text: self._forward(UserMessage(text)),
             SHOW_MESSAGE_ONCE: lambda message: self._forward(UserMessage(text=message["text"], topic=message["topic"])),
+            STATE_USED: lambda fields: self._forward(
+                StateUsed(generation=fields["generation"], action=StateAction(fields["action"]), path=fields["path"])
+            ),
         }
         self._listener = _listen(config.directory)
         self._server: asyncio.Task[asyncio.AbstractServer] | None = None

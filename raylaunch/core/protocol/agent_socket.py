@@ -23,6 +23,8 @@ HEARTBEAT = "heartbeat"
 SHOW_MESSAGE = "notice"
 #: Asks the agent to show a `text` to the user, unless a message on the same `topic` has already been shown.
 SHOW_MESSAGE_ONCE = "notice_once"
+#: Asks the agent to emit a `StateUsed` event with the given fields.
+STATE_USED = "state_used"
 #: Asks the agent to keep a snapshot's memfd open. The arguments are the snapshot's name and the memfd's path.
 KEEP_SNAPSHOT = "keep_snapshot"
 #: Asks the agent to close the memfds of the named snapshots.

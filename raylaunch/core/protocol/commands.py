@@ -127,6 +127,11 @@ class Assignment:
     #: Whether the program has raised an exception, and no later generation has made progress. `State` then writes the
     #: state that it loads as a checkpoint.
     follows_exception: bool = False
+    #: Together with the rank, this number determines the initial state of the global random generators.
+    seed: int | None = None
+    #: See `StateHistory` in `coordinator/run.py`.
+    state_paths: tuple[str, ...] = ()
+    interrupted_path: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -248,6 +253,8 @@ class Finish(Command):
 
     outcome: Outcome
     reason: str
+    #: Whether the program itself has stopped the run, with `State.pause`.
+    is_paused: bool = False
     root_cause: Failure | None = None
     #: All failures of the incident that ended the run. An incident groups the failures that share a root cause.
     failures: tuple[Failure, ...] = ()

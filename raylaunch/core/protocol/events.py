@@ -50,6 +50,8 @@ class RunRequested(Event):
 
     spec: RunSpec
     ray_start_seconds: float = 0.0
+    #: A random number, from which the ranks' seeds are derived.
+    seed: int = 0
 
 
 @dataclass(kw_only=True)
@@ -318,6 +320,24 @@ class StepReached(Event):
     def _sort_key(self) -> tuple[int, bool, int, int, StateReport]:
         is_reported_by_program = self.source is StepSource.PROGRAM
         return self.generation, is_reported_by_program, self.loop, self.step, self.saved or StateReport()
+
+
+class StateAction(str, enum.Enum):
+    """The ways in which a program uses a `raylaunch.State`."""
+
+    OPENED = "opened"  # it has looked for a saved state in a new path
+    BEGAN = "began"  # it has entered the loop
+    COMPLETED = "completed"  # the latest loop has ended as the program intended
+    PAUSED = "paused"  # `State.pause` has written its checkpoint, and the ranks are exiting
+
+
+@dataclass(kw_only=True)
+class StateUsed(Event):
+    """A rank has used a `raylaunch.State`. `path` is empty if that State has no path."""
+
+    generation: int
+    action: StateAction
+    path: str = ""
 
 
 @dataclass(kw_only=True)

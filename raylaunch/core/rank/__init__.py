@@ -19,6 +19,7 @@ The other modules can be read in any order:
 - `cpu_pickler.py` pickles return values, and `log_settings.py` copies the driver's logging configuration.
 - `network_interface.py` chooses the network interface for gloo.
 - `preload.py` imports modules ahead of the promotion, and `import_hooks.py` observes imports.
+- `seeds.py` seeds the global random generators.
 - `stop_warning.py` warns if a stop would leave too little time to save.
 - `hooks.py` lists the points at which a worker calls plugins.
 

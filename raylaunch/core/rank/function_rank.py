@@ -47,7 +47,7 @@ from raylaunch.core.pickling.pickled_call import Dumps, NoRetry, PayloadError, l
 from raylaunch.core.protocol.agent_socket import SHOW_MESSAGE, ask_agent
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.worker_calls import RankSettings, unhealthy_node_ending, unsendable_result_ending
-from raylaunch.core.rank import cpu_pickler, log_settings, process_group, rank_setup
+from raylaunch.core.rank import cpu_pickler, log_settings, process_group, rank_setup, seeds
 from raylaunch.core.rank.collateral import is_collateral
 from raylaunch.core.rank.hooks import ShardGetter, load_rank_hooks
 from raylaunch.core.rank.preload import add_code_path, describe_import_error, gc_paused, import_without_rank
@@ -105,6 +105,7 @@ class FunctionRank(WorkerProcess):
         with contextlib.suppress(OSError):  # If this fails, `enter_driver_directory` warns the user at the promotion.
             os.chdir(self._config.cwd)
 
+        seeds.seed_spare()
         try:
             with gc_paused():
                 rank_dependencies = self._import_preload_modules()
@@ -179,6 +180,7 @@ class FunctionRank(WorkerProcess):
         log_settings.install_handler(driver.logs)
 
         enter_context(replace(context_from_environment(os.environ), _shards=self._shards))
+        seeds.seed_rank()
         for plugin in self._hooks:
             if plugin.before_function_loads is not None:
                 plugin.before_function_loads(config.directory)

@@ -24,6 +24,10 @@ JOB_DIRECTORY = "RAYLAUNCH_JOB_DIRECTORY"
 NODE_RANK_REQUEST = "RAYLAUNCH_NODE_RANK"
 #: A rank has this variable if `Assignment.follows_exception` is True.
 FOLLOWS_EXCEPTION = "RAYLAUNCH_FOLLOWS_EXCEPTION"
+#: These variables contain the fields of `Assignment` with the same names, unless the fields are empty.
+SEED = "RAYLAUNCH_SEED"
+STATE_PATHS = "RAYLAUNCH_STATE_PATHS"
+INTERRUPTED_PATH = "RAYLAUNCH_INTERRUPTED_PATH"
 #: Slurm's variables that describe a job. A rank keeps them, unlike the variables that describe a task of `srun`.
 _SLURM_JOB_VARIABLES = (
     *("SLURM_JOB*", "SLURM_ARRAY_*", "SLURM_SUBMIT_*", "SLURM_RESTART_COUNT", "SLURM_CLUSTER_NAME", "SLURM_CONF"),
@@ -54,7 +58,8 @@ RANK_VARIABLES = {
 }
 #: The variables that are set at a promotion, and whose values can change with every generation.
 GENERATION_VARIABLES = frozenset(
-    {"MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE", "RAYLAUNCH_GENERATION", FOLLOWS_EXCEPTION}
+    {"MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE", "RAYLAUNCH_GENERATION"}
+    | {FOLLOWS_EXCEPTION, SEED, STATE_PATHS, INTERRUPTED_PATH}
 )
 #: RAYLAUNCH_WORLD_SIZES doesn't list the sizes of a range that is longer than this.
 MAX_EXPANDED_SIZES = 1024
@@ -201,6 +206,12 @@ def rank_env(
     }
     if assignment.follows_exception:
         variables[FOLLOWS_EXCEPTION] = "1"
+    if assignment.seed is not None:
+        variables[SEED] = f"{assignment.seed}-{rank}"
+    if assignment.state_paths:
+        variables[STATE_PATHS] = "\n".join(assignment.state_paths)
+    if assignment.interrupted_path:
+        variables[INTERRUPTED_PATH] = assignment.interrupted_path
     return variables
 
 

@@ -29,6 +29,7 @@ from raylaunch.integrations.transformers.contents import (
 from raylaunch.integrations.transformers.data import RepeatableSampler
 from raylaunch.state import State
 from raylaunch.state.entries.generators import get_generator_states, set_generator_states
+from raylaunch.state.run_link import report_early_stop
 
 #: These fields of `TrainerState` aren't copied from a snapshot. Trainer computes them from the current arguments, or
 #: has already read them from the stub checkpoint (see resume.py).
@@ -335,6 +336,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
                     self._state.save()
                     self._advance(state)
                 raise _StoppedError
+            report_early_stop()
             get_context().progress(state.global_step)
         self.resources.close()
 

@@ -31,6 +31,7 @@ from dataclasses import dataclass
 from importlib.machinery import ExtensionFileLoader, ModuleSpec
 from pathlib import Path
 
+from raylaunch.core.rank import seeds
 from raylaunch.core.rank.import_hooks import SpecObserver, load_within
 from raylaunch.core.rank.preload import watch_environ
 from raylaunch.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
@@ -272,6 +273,12 @@ class ImportRecorder:
         )
         if cutoff is not None:
             return cutoff
+
+        # A spare makes this import before it gets the rank's seed. The program must draw the same numbers either way.
+        touched_generators = effects.changed_parts(self._state, state_before) & self._unused_generators
+        if touched_generators:
+            seeds.undo_draws(touched_generators)
+            self._state = effects.process_state()
 
         # Update the baseline, so that the library's changes are not attributed to the program later.
         effects.apply_env_changes(library_changes, self._baseline_environ)

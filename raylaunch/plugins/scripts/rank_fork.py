@@ -22,7 +22,6 @@ import importlib.machinery
 import io
 import os
 import pickle
-import random
 import runpy
 import signal
 import socket
@@ -37,7 +36,7 @@ from typing import Any, NoReturn
 
 from raylaunch.core.protocol.exit_record import record_session
 from raylaunch.core.protocol.rank_command import Entry
-from raylaunch.core.rank import rank_setup
+from raylaunch.core.rank import rank_setup, seeds
 from raylaunch.core.rank.function_rank import ending_from_setup_error
 from raylaunch.core.rank.hooks import load_rank_hooks
 from raylaunch.core.rank.import_hooks import when_imported
@@ -156,6 +155,7 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
         _keep_exit_record_open(request.exit_record)
         # Do this before changing `sys.path`, because it imports modules that the user's files could shadow.
         rank_setup.publish_progress(Path(request.exit_record), load_rank_hooks(request.plugins))
+        seeds.seed_rank()
         _set_import_path(request)
         _record_imports(request, early_imports)
         _RUNNERS[request.entry](request.target, main)
@@ -286,14 +286,9 @@ def _keep_exit_record_open(exit_record: str) -> None:
 
 def _reseed(head: ScriptHead) -> None:
     """Reseed the random number generators, because all forks would otherwise draw the same numbers."""
-    random.seed()
     for generator in head.random_generators:
         generator.seed()
-    # NumPy 2.4 imports and seeds `numpy.random` on first use. That takes 15 ms, so don't trigger the import here.
-    if "numpy.random" in sys.modules:
-        sys.modules["numpy.random"].seed()
-    if "torch" in sys.modules:  # torch 2.13 seeds the CPU generator when it is imported, and CUDA's when CUDA starts
-        sys.modules["torch"].default_generator.seed()
+    seeds.seed_spare()
 
 
 def _set_multiprocessing_dir(cwd: str) -> None:

@@ -200,6 +200,7 @@ def finish_run(
         Finish(
             outcome=outcome,
             reason=reason,
+            is_paused=state.run.is_paused,
             root_cause=cause,
             failures=failures,
             culprit=culprit,

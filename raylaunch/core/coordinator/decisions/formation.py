@@ -203,6 +203,9 @@ def _form_generation(state: CoordinatorState) -> None:
         generation=state.generation.number + 1,
         restart_count=state.run.restarts.total,
         follows_exception=state.run.restarts.errors.has_unresolved_exception,
+        seed=state.run.seed_of(state.generation.number + 1),
+        state_paths=state.run.state_history.paths,
+        interrupted_path=state.run.state_history.interrupted_path,
         gpus_per_worker=state.spec.gpus_per_worker,
     )
     mismatched_spares = spares.find_mismatched(state, promotions)

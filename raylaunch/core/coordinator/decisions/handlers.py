@@ -54,13 +54,13 @@ def run_requested(state: CoordinatorState, event: events.RunRequested) -> None:
     state.output.explain(f"a run of {_describe_size(event.spec)} workers was requested")
     if state.phase is Phase.NEW:
         state.reserve(event.spec, for_launcher=False)
-        state.begin_run(event.spec, ray_start_seconds=event.ray_start_seconds)
+        state.begin_run(event.spec, ray_start_seconds=event.ray_start_seconds, seed=event.seed)
         state.enter(Phase.RENDEZVOUS)
         return
 
     for incident in tuple(state.run.incidents.open):
         failures.settle(state, incident)
-    state.begin_run(event.spec, ray_start_seconds=event.ray_start_seconds)
+    state.begin_run(event.spec, ray_start_seconds=event.ray_start_seconds, seed=event.seed)
     exclusion.readmit(state, exclusion.excluded_nodes(state), reason="another run begins")
     if not state.cluster.groups and state.placement.retry_at is None:
         # The previous run failed for lack of capacity, and released the launcher's placement groups.
@@ -585,6 +585,19 @@ def step_reached(state: CoordinatorState, event: events.StepReached) -> None:
             if hooks.new_highest_step is not None:
                 hooks.new_highest_step(state, event.generation)
     recovery.warn_if_started_over(state)
+
+
+def state_used(state: CoordinatorState, event: events.StateUsed) -> None:
+    """Record what later generations must know about the program's State, or stop the run for a pause."""
+    is_ending = state.phase in (Phase.HELD, Phase.STOPPING, Phase.SETTLING)
+    if is_ending or event.generation < state.run.first_generation:
+        state.output.ignore("the run is over, or about to end")
+    elif event.action is events.StateAction.PAUSED:
+        # The checkpoint exists, so the pause holds even if its generation has failed in the meantime.
+        state.run.record_pause()
+        stop_requested(state, events.StopRequested(at=state.now, reason="the program has called state.pause()"))
+    else:
+        state.run.state_history.record(event)
 
 
 def tick(state: CoordinatorState, event: events.Tick) -> None:
