@@ -11,6 +11,7 @@ dist.init_process_group("gloo")
 restart = os.environ["TORCHELASTIC_RESTART_COUNT"]
 value = torch.tensor([0.0]).cuda()
 with raylaunch.State({}, per_rank={"value": value}, path="checkpoints") as state:
+    say(f"seed-{restart}-{RANK}", torch.cuda.initial_seed())
     for step in state.steps(2):
         value.copy_(torch.tensor([10.0 * int(RANK) + step]))
         torch.cuda.manual_seed(7 + int(RANK))
@@ -24,6 +25,7 @@ def test_a_gpus_state_survives_a_restart(script):
     run = script("--nproc-per-node=2 --max-restarts=1", SCRIPT, on=["two"])
     assert run.exit_code() == 0, run.stderr
     assert [said(run, f"value-1-{rank}") for rank in range(2)] == [[1.0, 7, True], [11.0, 8, True]]
+    assert said(run, "seed-0-0") == said(run, "seed-1-0") != said(run, "seed-1-1")
 
 
 #: The steps run on a stream of their own, which neither waits for the default stream nor is waited for.

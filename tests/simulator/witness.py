@@ -230,7 +230,7 @@ class Witness:
             self.dead_nodes.add(event.node)
         elif isinstance(event, e.NodeDraining):
             self.draining = True
-        elif isinstance(event, e.StopRequested):
+        elif isinstance(event, e.StopRequested) or getattr(event, "action", None) is e.StateAction.PAUSED:
             self.stop_requested = True
         elif isinstance(event, e.ReleaseRequested):
             self.stop_requested, self.held = True, False

@@ -14,12 +14,14 @@ import tempfile
 import threading
 import traceback
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import cloudpickle
 import torch.distributed as dist
 
+from raylaunch.core.coordinator.run import Run
 from raylaunch.core.protocol.agent_socket import (
     AGENT_SOCKET,
     DROP_SNAPSHOTS,
@@ -28,8 +30,11 @@ from raylaunch.core.protocol.agent_socket import (
     SHOW_MESSAGE,
     SHOW_MESSAGE_ONCE,
     SNAPSHOTS,
+    STATE_USED,
 )
 from raylaunch.core.protocol.commands import Assignment
+from raylaunch.core.protocol.events import StateAction, StateUsed
+from raylaunch.core.rank import seeds
 from raylaunch.core.system.env import rank_env
 from raylaunch.plugins.snapshots.agent import SnapshotHolder
 
@@ -76,6 +81,8 @@ class Requests(socketserver.StreamRequestHandler):
                 node.cluster.messages.append(value)
             elif kind == SHOW_MESSAGE_ONCE:
                 node.cluster.messages.append(value["text"])
+            elif kind == STATE_USED:
+                node.cluster.events.append(StateUsed(**{**value, "action": StateAction(value["action"])}))
             answers = {IS_CURRENT: not node.cluster.fenced}
             answer = node.snapshots.keep(*value) if kind == KEEP_SNAPSHOT else answers.get(kind, True)
         self.wfile.write(b"yes\n" if answer else b"no\n")
@@ -94,6 +101,10 @@ class Cluster:
         self.fenced = False
         self.elastic = False
         self.follows_exception = False
+        #: If a test sets this, the generations belong to one run, which chooses their seeds and remembers their paths.
+        self.coordinated_run: Run | None = None
+        #: What the last generation has told the coordinator.
+        self.events: list[StateUsed] = []
         #: What the last generation has told the user.
         self.messages: list[str] = []
 
@@ -105,6 +116,8 @@ class Cluster:
         Returns each rank's value or exception; None for a killed one.
         """
         self.generation, self.messages = self.generation + 1, []
+        inherited_fields = self._inherited_fields()
+        self.events = []
         forks, names = multiprocessing.get_context("forkserver"), list(dict.fromkeys(ranks))
         forks.set_forkserver_preload(PRELOAD)
         store, processes = self.folder / f"store-{self.generation}", []
@@ -113,6 +126,7 @@ class Cluster:
             assignment = Assignment(
                 self.generation, *place, "127.0.0.1", 1, 0, follows_exception=self.follows_exception
             )
+            assignment = replace(assignment, **inherited_fields)
             env = rank_env(
                 assignment, run_id="r", max_restarts=9, error_file="", virtual_local_rank=False, use_gpu=False
             )
@@ -137,6 +151,15 @@ class Cluster:
         files = [store.with_suffix(f".{rank}") for rank in range(len(ranks))]
         return [cloudpickle.loads(file.read_bytes()) if file.exists() else None for file in files]
 
+    def _inherited_fields(self) -> dict[str, Any]:
+        if self.coordinated_run is None:
+            return {}
+        history = self.coordinated_run.state_history
+        for event in self.events:
+            history.record(event)
+        seed = self.coordinated_run.seed_of(self.generation)
+        return {"seed": seed, "state_paths": history.paths, "interrupted_path": history.interrupted_path}
+
     def lose(self, names: str) -> None:
         for name in list(names):
             self.nodes.pop(name).end()
@@ -149,6 +172,7 @@ def _rank(env: dict[str, str], store: Path, call: bytes) -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo", f"file://{store}", rank=int(env["RANK"]), world_size=int(env["WORLD_SIZE"]))
     function, args, kwargs = cloudpickle.loads(call)
+    seeds.seed_rank()
     try:
         result = function(*args, **kwargs)
         dist.barrier()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
+import random
 import signal
 import time
 from pathlib import Path
@@ -11,6 +13,7 @@ from pathlib import Path
 import counting
 import psutil
 import pytest
+import torch
 from command_lines import said
 from harness import LONGEST, cli, eventually
 from steps import any_rank, record_step, steps_made, wait_for_steps
@@ -87,6 +90,28 @@ def test_a_script_resumes_from_memory_and_saves_when_it_is_stopped(one_node, com
     assert status.costs.repeated_steps in (10 - step, 11 - step), "rank 0 may have finished step 10"
     assert f"checkpoint of step {last}" in format_details(status, time.time())
     assert History(status.journal).runs[-1].saved == saved
+
+
+def fail_and_pause(path: Path) -> tuple[int, bool]:
+    """Return the first step, and whether the set-up has drawn the same numbers as in the very first generation."""
+    numbers = (random.random(), torch.rand(()).item())
+    with raylaunch.State({"numbers": numbers}, path=path, overhead=1) as state:
+        first_step = state.step
+        for step in state.steps(9):
+            if step == 3 and not raylaunch.get_context().restart_count:
+                os.kill(os.getpid(), signal.SIGKILL)
+            if step == 5:
+                assert state["numbers"] == numbers
+                state.pause()
+    return first_step, state["numbers"] == numbers
+
+
+def test_a_restart_repeats_the_set_up_and_a_pause_stops_the_run(one_node, tmp_path, caplog):
+    with raylaunch.Launcher(num_workers=1, spares=0, log_dir=tmp_path) as launcher:
+        with pytest.raises(raylaunch.RunPausedError):
+            launcher.run(fail_and_pause, args=(tmp_path / "state",), max_restarts=1)
+        assert "saved step 6" in caplog.text
+        assert launcher.run(fail_and_pause, args=(tmp_path / "state",))[0] == (6, False)
 
 
 def fail_in_step_5() -> None:

@@ -16,6 +16,7 @@ from raylaunch.errors import (
     NoProgressError,
     PlacementTimeout,
     RunFailedError,
+    RunPausedError,
     RunStoppedError,
 )
 from raylaunch.torchrun.execution import SignalExit
@@ -48,6 +49,7 @@ def failure(kind: EndKind, rank: int = 1, **ending) -> Failure:
         (PlacementTimeout("no room"), 1),
         (NoProgressError("stuck", failure(EndKind.EXITED, exit_code=3)), 94),
         (RunStoppedError("`raylaunch stop` was called"), 130),
+        (RunPausedError("the program has called state.pause()"), 75),
         (ConfigError("--nnodes=0"), 2),
         (ConnectionError("no cluster"), 1),
         (KeyboardInterrupt(), 130),

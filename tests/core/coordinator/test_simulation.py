@@ -320,9 +320,9 @@ class FreeRestarts(Mutant):
 class SharedBudget(Mutant):
     """Charges a run for the failures of the one before."""
 
-    def begin_run(self, spec: RunSpec, *, ray_start_seconds: float) -> None:
+    def begin_run(self, spec: RunSpec, *, ray_start_seconds: float, seed: int) -> None:
         restarts = self.run.restarts.total
-        super().begin_run(spec, ray_start_seconds=ray_start_seconds)
+        super().begin_run(spec, ray_start_seconds=ray_start_seconds, seed=seed)
         self.run.restarts.total = restarts
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:

@@ -49,6 +49,7 @@ FIELDS: dict[type[e.Event], tuple[Any, ...]] = {
     e.EarlierRanksRemain: (1, "host", (4711,), 27.0),
     e.FirstStep: (1,),
     e.StepReached: (100, 1),
+    e.StateUsed: (1, e.StateAction.PAUSED),
     e.StopRequested: ("enough",),
     e.ReleaseRequested: ("the launcher was left",),
     e.Tick: (),

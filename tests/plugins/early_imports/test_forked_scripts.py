@@ -48,6 +48,7 @@ SETTING = "import os\nVALUE = os.environ.get('SETTING')"
 
 def variables(rank: int, generation: int) -> dict[str, str]:
     assignment = Assignment(generation, rank, rank, 0, 2, 2, 1, "127.0.0.1", 2000 + generation, generation - 1)
+    assignment = replace(assignment, seed=7)
     return rank_env(assignment, run_id="r", max_restarts=1, error_file="", virtual_local_rank=False, use_gpu=False)
 
 
@@ -341,6 +342,16 @@ def test_forks_draw_other_numbers_from_a_librarys_generator_unless_it_has_a_seed
     made = project({"train": "import lib\nprint(lib.free.random(), lib.seeded.random())", "lib": lib})
     one, other = (made.fork(rank, 1)[0].split() for rank in range(2))
     assert (one[0] == other[0], one[1] == other[1], made.early()) == (False, True, ["lib"])
+
+
+def test_a_seed_gives_the_same_numbers_whether_or_not_a_library_has_drawn_in_the_spare(project):
+    draws = "import random, numpy\nNUMBERS = random.random(), numpy.random.rand()\n"
+    made = project({"train": f"print()\nimport lib\n{draws}print(*NUMBERS)", "lib": draws})
+    numbers, other_ranks_numbers = (made.fork(rank, 1)[0].split() for rank in range(2))
+    assert len({*numbers, *other_ranks_numbers}) == 4
+    assert made.early() == []
+    assert made.fork(0, 2)[0].split() == numbers
+    assert made.early() == ["lib"]
 
 
 def test_forks_share_the_head_and_preload_unless_it_reads_the_rank(project):

@@ -1,0 +1,79 @@
+"""What the coordinator does with the events of a `State`: seeds, paths and pauses."""
+
+from __future__ import annotations
+
+import pytest
+from story_driver import SIGABRT, Story
+
+from raylaunch.core.coordinator.state import Phase
+from raylaunch.core.protocol import events as e
+from raylaunch.core.protocol.commands import Outcome
+from raylaunch.core.protocol.events import StateAction
+
+
+def restart_after(story, *actions):
+    """Let a rank die after these actions of its State, and return an assignment of the next generation."""
+    story.warm()
+    for action in actions:
+        story.send(e.StateUsed, story.generation, action, "/run")
+    story.lose(story.rank(0))
+    story.wait(30)
+    story.join()
+    return story.assignment(1)
+
+
+def test_seeds_repeat_only_after_a_loop_and_paths_are_passed_on():
+    story = Story(2, max_restarts=-1).run("a", "a")
+    first = story.assignment(1)
+    second = restart_after(story, StateAction.OPENED)
+    third = restart_after(story, StateAction.BEGAN)
+    fourth = restart_after(story, StateAction.BEGAN, StateAction.COMPLETED)
+    assert first.seed != second.seed == third.seed == fourth.seed
+    assert [one.interrupted_path for one in (second, third, fourth)] == ["", "/run", ""]
+    assert fourth.state_paths == ("/run",)
+
+
+def test_a_launchers_next_run_inherits_nothing():
+    story = Story(2, held=True).hold("a", "a")
+    story.request()
+    story.join()
+    first = story.assignment(0)
+    story.send(e.StateUsed, 1, StateAction.BEGAN, "/run")
+    story.succeed()
+    story.request()
+    for late_action in StateAction:
+        story.send(e.StateUsed, 1, late_action, "/run")
+    story.start()
+    second = story.assignment(0)
+    assert second.seed != first.seed
+    assert (second.state_paths, second.interrupted_path) == ((), "")
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_a_pause_stops_the_run_however_the_ranks_exit(crashes):
+    story = Story(2).run("a", "b")
+    story.asks = True
+    for worker in (story.rank(0), story.rank(1)):
+        story.send(e.StateUsed, 1, StateAction.PAUSED)
+        assert story.phase is Phase.STOPPING
+        if crashes:
+            story.lose(worker, SIGABRT)
+        else:
+            story.send(e.WorkerReturned, worker, 1)
+            story.send(e.ResultCollected, worker, 1)
+    assert (story.finish.outcome, story.finish.is_paused, story.finish.restarts) == (Outcome.STOPPED, True, 0)
+
+
+def test_a_pause_holds_if_a_failure_has_overtaken_it():
+    story = Story(2).run("a", "b")
+    story.lose(story.rank(1))
+    story.send(e.StateUsed, 1, StateAction.PAUSED)
+    assert story.finish.is_paused
+
+
+def test_a_pause_does_not_replace_the_users_stop():
+    story = Story(2).run("a", "b")
+    story.send(e.StopRequested, "enough")
+    story.send(e.StateUsed, 1, StateAction.PAUSED)
+    story.wait(story.spec.stop_seconds + 1)
+    assert not story.finish.is_paused
