@@ -23,6 +23,7 @@ except ModuleNotFoundError:
 import raylaunch.state.checkpoints.storage  # noqa: F401
 from raylaunch.context import get_context
 from raylaunch.errors import PlannedExit, StateUsageError
+from raylaunch.integrations.calls import call_suffix, record_call
 from raylaunch.integrations.common import warn_once
 from raylaunch.integrations.lightning import support
 from raylaunch.integrations.lightning.fit import CHECKPOINT_KEY, FitHandler
@@ -43,7 +44,8 @@ class Snapshots(Callback):  # type: ignore[misc]
 
     Args:
         path: Where to write checkpoints: a directory that all nodes share, or an fsspec URL. Use a separate path for
-            each experiment. Its files are unpickled, so use only a path that you trust.
+            each experiment. If a process calls `fit` several times, each later call gets a subdirectory. The files
+            are unpickled, so use only a path that you trust.
         save_every: The interval between checkpoints, in seconds.
         keep: The number of checkpoints to keep in `path`.
         overhead: The fraction of the training time that may be spent on snapshots, from 0 to 1.
@@ -91,7 +93,6 @@ class Snapshots(Callback):  # type: ignore[misc]
             "skip_frozen": list(skip_frozen),
         }
         self._handler: FitHandler | None = None
-        self._finished_fits = 0
 
     def setup(self, trainer: Any, _module: Any, stage: str) -> None:
         """Create a handler if Lightning is setting up `fit` for real training."""
@@ -105,9 +106,8 @@ class Snapshots(Callback):  # type: ignore[misc]
         # Run first, so that the state is loaded before the other callbacks start, and saved before they finish.
         trainer.callbacks = [self, *(callback for callback in trainer.callbacks if callback is not self)]
 
-        # A program may call `fit` several times, and repeats all calls after a restart. Each call has its own path, so
-        # that a completed call finds its own final state.
-        path = f"{self._path}/fit-{self._finished_fits + 1}" if self._finished_fits else self._path
+        suffix = call_suffix(self._path)
+        path = f"{self._path}/fit{suffix}" if suffix else self._path
         self._handler = FitHandler(trainer, path, self._options)
         self._handler.set_up()
 
@@ -160,7 +160,7 @@ class Snapshots(Callback):  # type: ignore[misc]
 
     def on_exception(self, trainer: Any, _module: Any, exception: BaseException) -> None:
         """Close the handler without saving, because the current step may be incomplete."""
-        self._release()
+        self._release(error=exception)
         if isinstance(exception, PlannedExit):
             # Lightning is about to tell each logger that training has failed, but a planned exit isn't a failure.
             for logger in trainer.loggers:
@@ -169,14 +169,13 @@ class Snapshots(Callback):  # type: ignore[misc]
 
     def teardown(self, *_: Any, **__: Any) -> None:
         """Close the handler after `fit` has completed."""
-        if self._handler is not None:
-            self._finished_fits += 1
-        self._release()
+        self._release(error=None)
 
-    def _release(self) -> None:
+    def _release(self, *, error: BaseException | None) -> None:
         handler = self._handler
         self._handler = None
         if handler is not None:
+            record_call(self._path, error=error, has_trained=handler.has_trained)
             handler.release()
 
 

@@ -19,12 +19,13 @@ from typing import Any
 import torch
 
 from raylaunch.integrations.lightning.support import CHECKPOINT_ATTRIBUTES, is_instance_by_name
+from raylaunch.integrations.metrics import find_metrics, save_metrics
 from raylaunch.state.entries.objects import make_name_unwrapper
 from raylaunch.state.format import SmallTensor
 from raylaunch.state.tensors import local_shard
 
-#: Tensors up to this size are converted to plain values, which every rank saves for itself. State saves an ordinary
-#: tensor only once and requires it to be equal on all ranks, but scores and statistics often differ between ranks.
+#: Tensors up to this size, such as scores, are converted to plain values, which every rank saves for itself. State
+#: compares larger tensors between the ranks at each save, and saves equal tensors only once.
 _SMALL_TENSOR_BYTES = 8192
 #: The hooks that run again before the first step of a resumed training.
 _REPEATED_HOOKS = ("on_fit_start", "on_train_start", "on_train_epoch_start")
@@ -153,12 +154,22 @@ def save_extras(trainer: Any) -> dict[str, Any]:
         "checkpoint": checkpoint,
         "callback_metrics": dict(trainer.callback_metrics),
         "logged_metrics": dict(trainer.logged_metrics),
+        "metrics": save_metrics(find_metrics(module, owners=trainer.callbacks)),
         # The writers are the `ModelCheckpoint` callbacks.
         "writers": {
             callback.state_key: _checkpoint_attributes(callback) for callback in _checkpoint_callbacks(trainer)
         },
     }
     return dict(_map_values(extras, _pack))
+
+
+def share_items_of_rank_0(trainer: Any, checkpoint: dict[str, Any]) -> None:
+    """Add the items that only rank 0 has saved. Hooks may expect them, because Lightning gives them to all ranks."""
+    strategy = trainer.strategy
+    for key in strategy.broadcast(list(checkpoint)):
+        if not strategy.reduce_boolean_decision(key in checkpoint, all=True):
+            item = _map_values(checkpoint.get(key), lambda value: value.cpu() if torch.is_tensor(value) else value)
+            checkpoint.setdefault(key, strategy.broadcast(item))
 
 
 def load_extras(trainer: Any, saved: dict[str, Any], *, callbacks_without_dirpath: Collection[Any]) -> None:

@@ -13,8 +13,9 @@ from collections.abc import Callable
 from typing import Any
 
 from raylaunch.context import get_context
+from raylaunch.integrations.calls import absolute_url
 from raylaunch.integrations.common import warn_once
-from raylaunch.integrations.lightning.files import absolute_url, exists, read_json, write_json
+from raylaunch.integrations.lightning.files import exists, read_json, write_json
 from raylaunch.integrations.lightning.support import CONNECTOR_NAMES, has_stopped_early, missing_attributes
 
 #: How many recent checkpoints the index lists. Older entries are useful because `ModelCheckpoint` may delete newer

@@ -12,21 +12,16 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
-import os
 from collections.abc import Callable
 from typing import Any
 
 from fsspec.core import url_to_fs
 
+from raylaunch.integrations.calls import absolute_url
 from raylaunch.integrations.lightning.support import is_instance_by_name, wrap_method
 
 #: The number of recent checkpoints that are recorded.
 _MAX_RECORDED_FILES = 100
-
-
-def absolute_url(path: Any) -> str:
-    """Return a URL as it is, and a local path as an absolute path."""
-    return str(path) if "://" in str(path) else os.path.realpath(path)
 
 
 def exists(url: str) -> bool:

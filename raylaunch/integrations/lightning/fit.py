@@ -38,7 +38,7 @@ from raylaunch.integrations.lightning.resume import FitProgress, PendingResume
 from raylaunch.integrations.lightning.support import is_instance_by_name, missing_attributes, wrap_method
 from raylaunch.state import SavedState, State
 from raylaunch.state.driven import DrivenState
-from raylaunch.state.entries.generators import get_generator_states, preserve_cpu_generators
+from raylaunch.state.entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
 
 #: The key under which the position in the data is stored in a Lightning checkpoint.
 CHECKPOINT_KEY = "raylaunch"
@@ -94,6 +94,11 @@ class FitHandler:
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the handler as None. A loader's spawned workers may receive a pickled copy of the `Trainer`."""
         return type(None), ()
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether this call of `fit` has reached a batch."""
+        return self._boundary_step is not None
 
     # -- the start ---------------------------------------------------------------------------------------------------
 
@@ -277,6 +282,9 @@ class FitHandler:
             # `ModelCheckpoint` never deletes the file in `_ckpt_path`, so this protects the user's checkpoint.
             vars(self._connector)["_ckpt_path"] = self._user_ckpt_path
             self._resume.on_train_start()
+            progress = self._resume.progress
+            if progress.loader_epoch == self.loaders.creation_epoch:  # The data may depend on the epoch.
+                common.warn_if_data_changed(progress.data_digest, self.loaders.data_digest, path=self._path)
 
     def on_train_epoch_start(self) -> None:
         """Continue a pending resume, and record the generator states and the numbers of parameter groups.
@@ -427,6 +435,7 @@ class FitHandler:
             is_in_epoch=self._is_in_epoch,
             has_validated=self.loaders.has_validated,
             has_stopped_early=support.has_stopped_early(trainer),
+            data_digest=self.loaders.data_digest,
         )
         return {"progress": pickle.dumps(vars(progress)), "extras": contents.save_extras(trainer)}
 
@@ -463,17 +472,21 @@ class FitHandler:
         The other `on_train_end` hooks run after this save, and run again if the completed program is restarted.
         """
         self._is_in_epoch = False
+        self._epoch_generators = get_generator_states()
         if self._fallback is not None:
             self._fallback.complete()
             return
 
         if self._resume is not None:
             # The resume is still pending, so the loaded training had no steps left.
-            if self._resume.progress.has_stopped_early:
+            progress = self._resume.progress
+            if progress.has_stopped_early:
                 advice = "It has stopped early, which is final"
             else:
                 advice = "To train longer, raise max_epochs, max_steps or max_time"
             self._finish_resume()
+            # The program may go on to draw the data and the initial weights of its next training.
+            set_generator_states(progress.epoch_generators)
             common.warn_once(
                 f"the training in {self._path} is already complete, after {self._trainer.global_step} steps. {advice}."
                 " To begin again, choose another path",

@@ -10,6 +10,7 @@ from typing import Any
 
 from raylaunch.integrations.lightning import data
 from raylaunch.integrations.lightning.resizing import WorldSizeAdapter
+from raylaunch.state.data_digest import dataset_digest
 from raylaunch.state.entries.generators import preserve_cpu_generators
 
 
@@ -25,6 +26,8 @@ class LoaderTracker:
         self.creation_epoch = 0
         #: The batch sampler of `train_loader`, or None if the loader is unsupported or doesn't exist yet.
         self.batch_sampler: data.ResumableBatchSampler | None = None
+        #: The `dataset_digest` of `train_loader`.
+        self.data_digest: str | None = None
         #: Whether any validation batch has run, including before a restart.
         self.has_validated = False
 
@@ -49,6 +52,7 @@ class LoaderTracker:
             loader, rank=size_adapter.rank, world_size=size_adapter.world_size
         )
         if self._fallback_reason is None:
+            self.data_digest = dataset_digest(loader.dataset, loader=loader)
             self.batch_sampler = data.ResumableBatchSampler(
                 loader,
                 trainer=trainer,

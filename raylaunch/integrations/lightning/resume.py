@@ -19,6 +19,7 @@ from typing import Any
 
 from raylaunch.integrations.lightning import contents, data, support
 from raylaunch.integrations.lightning.resizing import WorldSizeAdapter
+from raylaunch.integrations.metrics import find_metrics, load_metrics
 from raylaunch.state.entries.generators import set_generator_states
 
 
@@ -35,7 +36,7 @@ class FitProgress:
     structure: dict[str, Any]
     #: The number of parameter groups of each optimizer before the `on_train_epoch_start` hooks ran.
     group_counts: list[int]
-    #: The states of the global random generators before the `on_train_epoch_start` hooks ran.
+    #: The states of the global random generators before the `on_train_epoch_start` or `on_train_end` hooks ran.
     epoch_generators: dict[str, Any]
     #: The epoch in which the training loader was created.
     loader_epoch: int
@@ -45,6 +46,8 @@ class FitProgress:
     has_validated: bool
     #: Whether the program had stopped training for good, for example through `EarlyStopping`.
     has_stopped_early: bool
+    #: The `dataset_digest` of the training data.
+    data_digest: str | None = None
 
     @staticmethod
     def unpickle(value: bytes) -> FitProgress:
@@ -87,6 +90,7 @@ class PendingResume:
             progress.position = trainer.strategy.broadcast(progress.position)
         size_adapter.scale_counters(progress.loop, saved_world_size=progress.position["ranks"])
 
+        contents.share_items_of_rank_0(trainer, self._extras["checkpoint"])
         self._backup = contents.ModelBackup(trainer, skip_frozen=skip_frozen)
         contents.load_extras(trainer, self._extras, callbacks_without_dirpath=callbacks_without_dirpath)
 
@@ -130,6 +134,8 @@ class PendingResume:
         self._backup.restore()
         contents.load_structure(self._trainer, self.progress.structure)
         contents.load_extras(self._trainer, self._extras, callbacks_without_dirpath=self._callbacks_without_dirpath)
+        metrics = find_metrics(self._trainer.lightning_module, owners=self._trainer.callbacks)
+        load_metrics(metrics, self._extras.get("metrics", {}), is_resized=not self._is_same_size)
         if self.progress.is_in_epoch:
             self._load_counters()
             self._size_adapter.set_accumulation(self.progress.position["batches_per_step"])

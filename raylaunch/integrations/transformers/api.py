@@ -5,25 +5,24 @@ It first tries to train with State (resume.py), and otherwise uses Trainer's own
 
 from __future__ import annotations
 
-import collections
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from transformers import TrainerCallback
 
 from raylaunch.context import get_context
 from raylaunch.errors import CheckpointError, StateUsageError
+from raylaunch.integrations.calls import call_suffix, record_call
 from raylaunch.integrations.transformers.fallback import train_with_checkpoints
 from raylaunch.integrations.transformers.resume import train_with_state
 from raylaunch.integrations.transformers.support import UnsupportedTrainerError, has_adapters
+from raylaunch.state.arguments import check_arguments
 
 #: A placeholder for the default `path`, which is a subdirectory of Trainer's `output_dir`.
 IN_OUTPUT_DIR = "<in output_dir>"
 #: The name of that subdirectory. The leading underscore keeps `push_to_hub` from uploading it.
 _STATE_DIRECTORY = "_raylaunch"
-#: The number of `train` calls that this process has completed, for each `output_dir`.
-_finished_trainings: collections.Counter[str] = collections.Counter()
 
 
 def train(
@@ -50,10 +49,12 @@ def train(
         trainer: A `transformers.Trainer`, or an instance of a subclass.
         resume_from_checkpoint: The path of a Trainer checkpoint, or True for the latest complete checkpoint in
             `output_dir`, if any. Training starts from this checkpoint unless State has saved newer progress.
+            False demands a new training, and is refused if an earlier run has saved a training in the same place.
         path: The directory or URL for State's checkpoints. The default is `_raylaunch` in `output_dir`, which all nodes
-            must then share. If None, the state is kept only in memory.
+            must then share. If None, the state is kept only in memory. If a process trains several times, each call
+            gets its own directory.
         skip_frozen: Pass `["model"]` to leave frozen parameters out of the snapshots, or `[]` to save them. By default,
-            they are left out only for a PEFT model.
+            they are left out only for a PEFT model. Embeddings that may have been resized are always saved.
         save_every: The interval between the checkpoints of State or of the fallback, in seconds.
         keep: The number of these checkpoints to keep. The checkpoints of `save_strategy` aren't affected.
         overhead: The fraction of the training time that may be spent on snapshots, from 0 to 1.
@@ -83,17 +84,26 @@ def train(
 
     # This callback stays installed, because `evaluate` often follows training. Remove any earlier instance first.
     trainer.pop_callback(_EvaluationProgress)
-    trainer.add_callback(_EvaluationProgress())
+    progress = _EvaluationProgress()
+    trainer.add_callback(progress)
 
-    output_dir = os.path.abspath(trainer.args.output_dir)
-    earlier_trainings = _finished_trainings[output_dir]
-    has_default_path = path == IN_OUTPUT_DIR
-    if has_default_path:
-        # A restarted program repeats all of its `train` calls, so each call needs its own directory.
-        name = f"{_STATE_DIRECTORY}-{earlier_trainings + 1}" if earlier_trainings else _STATE_DIRECTORY
-        path = os.path.join(output_dir, name)
     if skip_frozen is None:
         skip_frozen = ["model"] if has_adapters(trainer.model) else []
+    check_arguments(
+        {"model": None}, path=path, per_rank={}, skip_frozen=skip_frozen, save_every=save_every, overhead=overhead
+    )
+
+    default_path = os.path.join(os.path.abspath(trainer.args.output_dir), _STATE_DIRECTORY)
+    suffix = call_suffix(default_path)
+    # The calls in `output_dir` are counted even with another `path`, because the fallback saves in `output_dir`.
+    counted_paths = {default_path}
+    has_default_path = path == IN_OUTPUT_DIR
+    if has_default_path:
+        path = default_path + suffix
+    elif path is not None:
+        counted_paths.add(os.fspath(path))
+        if call_suffix(path):
+            path = os.path.join(path, f"train{call_suffix(path)}")
     state_options = {
         "path": path,
         "skip_frozen": skip_frozen,
@@ -102,36 +112,45 @@ def train(
         "overhead": overhead,
     }
 
-    fallback_reason = None
     try:
-        output = train_with_state(trainer, resume_from_checkpoint, state_options=state_options, options=options)
+        output = _train(trainer, resume_from_checkpoint, suffix=suffix, state_options=state_options, options=options)
+    except BaseException as error:
+        for counted_path in counted_paths:
+            record_call(counted_path, error=error, has_trained=progress.has_trained)
+        if has_default_path and isinstance(error, CheckpointError):
+            raise CheckpointError(
+                f"{error}. train() saves in output_dir by default. Pass path=... with a directory that all nodes share"
+                " or a URL, or path=None to keep snapshots only in memory"
+            ) from error
+        raise
+    for counted_path in counted_paths:
+        record_call(counted_path, error=None, has_trained=progress.has_trained)
+    return output
+
+
+def _train(
+    trainer: Any, requested: Any, *, suffix: str, state_options: Mapping[str, Any], options: Mapping[str, Any]
+) -> Any:
+    """Train with State if possible, and otherwise with the fallback. `suffix` is the `call_suffix` of `output_dir`."""
+    try:
+        return train_with_state(
+            trainer, requested, is_first_call=not suffix, state_options=state_options, options=options
+        )
     except UnsupportedTrainerError as error:
         # Run the fallback outside this handler, so that this error isn't chained to every later exception.
-        fallback_reason = str(error)
-    except CheckpointError as error:
-        if not has_default_path:
-            raise
-        raise CheckpointError(
-            f"{error}. train() saves in output_dir by default. Pass path=... with a directory that all nodes share or a"
-            " URL, or path=None to keep snapshots only in memory"
-        ) from error
-
-    if fallback_reason is not None:
-        if earlier_trainings and not resume_from_checkpoint:
-            raise StateUsageError(
-                f"this program has already trained in {output_dir}. The new training would resume from those"
-                f" checkpoints, because {fallback_reason}. Give each training its own output_dir"
-            )
-        output = train_with_checkpoints(
-            trainer, resume_from_checkpoint, reason=fallback_reason, save_every=save_every, keep=keep, options=options
-        )
-
-    _finished_trainings[output_dir] += 1
-    return output
+        reason = str(error)
+    return train_with_checkpoints(
+        trainer, requested, reason=reason, suffix=suffix, state_options=state_options, options=options
+    )
 
 
 class _EvaluationProgress(TrainerCallback):  # type: ignore[misc]
     """Reports progress during evaluation and gradient accumulation, so that neither is mistaken for a hang."""
+
+    has_trained = False
+
+    def on_step_begin(self, *_: Any, **__: Any) -> None:
+        self.has_trained = True
 
     def on_prediction_step(self, *_: Any, **__: Any) -> None:
         get_context().progress()

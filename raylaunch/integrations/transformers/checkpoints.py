@@ -104,7 +104,7 @@ def read_checkpoint(directory: Path) -> TrainerCheckpoint | None:
     # ZeRO-3 may write its directory despite `save_only_model`, but then neither generators nor a scheduler are saved.
     has_training_files = bool(rank_files or _list(directory, SCHEDULER_FILE))
     # The fallback always saves the optimizer, even if a subclass of Trainer gives the files other names.
-    is_from_fallback = directory.parent.name == FALLBACK_DIRECTORY
+    is_from_fallback = directory.parent.name.startswith(FALLBACK_DIRECTORY)
     return TrainerCheckpoint(
         path=str(directory),
         step=step,
@@ -165,6 +165,22 @@ def reject_missing_checkpoint(requested: Any, output_dir: str) -> None:
             f"resume_from_checkpoint={requested!r} is missing, or isn't a complete checkpoint of Trainer."
             " Pass a directory with a trainer_state.json, or True for the newest checkpoint in output_dir"
         )
+
+
+def earlier_training_error(path: object) -> StateUsageError:
+    """Return the error for `resume_from_checkpoint=False` in a directory that an earlier run has used."""
+    return StateUsageError(
+        f"resume_from_checkpoint=False asks for a new training, but an earlier run has saved a training in {path}."
+        " To continue that training, omit resume_from_checkpoint. For a new training, choose another output_dir, and"
+        " another path if you pass one to train()"
+    )
+
+
+def has_later_calls(output_dir: str) -> bool:
+    """Return whether a second call of `train` has used a directory. All ranks must call this function."""
+    directories = _list(Path(output_dir), "_raylaunch*-2*") if get_context().rank == 0 else []
+    (directories,) = broadcast_object_list([directories])
+    return bool(directories)
 
 
 def _is_checkpoint_in_output_dir(requested: Any, output_dir: str) -> bool:

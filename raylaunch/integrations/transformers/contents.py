@@ -1,22 +1,25 @@
 """The data that is saved in addition to the tensors: `TrainerState`, the running sums for logging, and the callbacks.
 
 snapshots.py pickles a `TrainerProgress` into every snapshot and State checkpoint. resume.py reads it to choose the
-starting point, before any tensors are loaded.
+starting point, before any tensors are loaded. This module also decides which untrained weights are saved.
 """
 
 from __future__ import annotations
 
 import pickle
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from transformers import EarlyStoppingCallback
+import torch
+from transformers import EarlyStoppingCallback, PreTrainedModel
 from transformers.trainer_callback import ExportableState
 
 from raylaunch.context import get_context
+from raylaunch.integrations.common import is_restart, warn_once
 from raylaunch.integrations.transformers.checkpoints import TrainerCheckpoint
 from raylaunch.integrations.transformers.data import StepLayout
+from raylaunch.state.entries.objects import make_name_unwrapper
 
 #: The key of the pickled `TrainerProgress` in `SavedState.values`.
 PROGRESS_KEY = "progress._pickled"
@@ -53,6 +56,12 @@ class TrainerProgress:
     #: The states of the global random generators when training finished, or None if it hasn't finished. They make the
     #: code after `train` reproducible.
     final_generators: dict[str, Any] | None
+    #: The ID of the run that has saved the progress.
+    run_id: str | None = None
+    #: The `dataset_digest` of the training data.
+    data_digest: str | None = None
+    #: The result of `save_metrics`.
+    metrics: dict[str, bytes] = field(default_factory=dict)
 
     def pickle(self) -> bytes:
         """Pickle only the fields, so that checkpoints don't depend on the import paths of these classes."""
@@ -71,15 +80,17 @@ class TrainerProgress:
         """The number of finished steps."""
         return int(self.fields["global_step"])
 
+    def is_from_this_run(self) -> bool:
+        """Return whether an earlier generation of this run has saved the progress."""
+        # Comparing run IDs isn't enough, because torchrun may give all runs the same ID.
+        return is_restart() and self.run_id == get_context().run_id
+
     def is_stopped(self) -> bool:
         """Return whether a callback stopped training, and that decision still applies.
 
         Early stopping is final. Any other stop, such as a time limit, applies only to restarts within the same run.
         """
-        context = get_context()
-        # Comparing run IDs isn't enough, because torchrun may give all runs the same ID.
-        is_restart = context.generation > 1 or context.restart_count > 0
-        return self.is_stopped_early or (is_restart and self.stopped_in_run == context.run_id)
+        return self.is_stopped_early or (self.stopped_in_run is not None and self.is_from_this_run())
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -124,3 +135,57 @@ def _exportable_callbacks(trainer: Any) -> dict[str, list[Any]]:
         if isinstance(callback, ExportableState):
             callbacks_by_class.setdefault(type(callback).__name__, []).append(callback)
     return callbacks_by_class
+
+
+def moving_reference(trainer: Any) -> Any:
+    """Return TRL's reference model if it follows the trained model, as with `sync_ref_model`, and otherwise None."""
+    for callback in trainer.callback_handler.callbacks:
+        if any(cls.__name__ == "SyncRefModelCallback" for cls in type(callback).__mro__):
+            return callback.ref_model
+    return None
+
+
+def warn_about_moving_reference(trainer: Any) -> None:
+    """Warn if the training has a reference model that Trainer's own checkpoints would lose."""
+    if getattr(trainer.args, "sync_ref_model", False):
+        warn_once(
+            "Trainer's checkpoints omit the reference model that sync_ref_model changes. A resume from such a"
+            " checkpoint returns the reference model to its initial weights",
+            topic="reference model",
+        )
+
+
+def without_resized_embeddings(skip_frozen: Collection[str], model: Any) -> Collection[str]:
+    """Narrow `skip_frozen` so that resized embeddings are saved. Their new rows are random, although frozen."""
+    base_model = next((module for module in model.modules() if isinstance(module, PreTrainedModel)), None)
+    if not skip_frozen or base_model is None or not _may_be_resized(base_model):
+        return skip_frozen
+
+    layers = [base_model.get_input_embeddings(), base_model.get_output_embeddings()]
+    saved_ids = {id(weight) for layer in layers if layer is not None for weight in layer.parameters()}
+    unwrap_name = make_name_unwrapper(model)
+
+    def skipped_keys(module: torch.nn.Module, prefix: str) -> Iterator[str]:
+        key = f"model.{unwrap_name(prefix)}"
+        is_selected = any(key.startswith(f"{name}.") for name in skip_frozen)
+        if is_selected and saved_ids.isdisjoint(map(id, module.parameters())):
+            yield key.rstrip(".")
+        else:
+            for name, child in module.named_children():
+                yield from skipped_keys(child, prefix=f"{prefix}{name}.")
+
+    return list(skipped_keys(model, prefix=""))
+
+
+def _may_be_resized(model: Any) -> bool:
+    """Return whether a model has token embeddings whose size isn't known to be that of the pretrained model."""
+    try:
+        size = model.config.get_text_config().vocab_size
+        model.get_input_embeddings()
+    except (AttributeError, NotImplementedError, ValueError):
+        return False
+    try:
+        pretrained = type(model.config).from_pretrained(model.name_or_path, local_files_only=True)
+    except (OSError, ValueError):  # The model wasn't created by `from_pretrained`, or its files are gone.
+        return True
+    return bool(pretrained.get_text_config().vocab_size != size)

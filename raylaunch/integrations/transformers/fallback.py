@@ -20,16 +20,18 @@ from transformers.trainer_utils import SaveStrategy
 
 from raylaunch.context import get_context
 from raylaunch.errors import PlannedExit, StateUsageError
-from raylaunch.integrations.common import warn_once
+from raylaunch.integrations.common import is_restart, warn_once
 from raylaunch.integrations.transformers.checkpoints import (
     FALLBACK_DIRECTORY,
     TrainerCheckpoint,
+    earlier_training_error,
     find_checkpoint,
+    has_later_calls,
     prune_checkpoints,
     record_layout,
     reject_missing_checkpoint,
 )
-from raylaunch.integrations.transformers.contents import restore_callbacks
+from raylaunch.integrations.transformers.contents import restore_callbacks, warn_about_moving_reference
 from raylaunch.integrations.transformers.data import StepLayout, adapted_accumulation
 from raylaunch.integrations.transformers.support import (
     SAVING_ATTRIBUTES,
@@ -42,14 +44,20 @@ from raylaunch.state.arguments import check_save_every, integer
 
 
 def train_with_checkpoints(
-    trainer: Any, requested: Any, *, reason: str, save_every: float, keep: int, options: Mapping[str, Any]
+    trainer: Any, requested: Any, *, reason: str, suffix: str, state_options: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Any:
     """Train from the newest checkpoint that has an optimizer. `reason` explains why State isn't used."""
+    save_every = state_options["save_every"]
     check_save_every(save_every)
-    keep = integer("keep", keep, minimum=1)
+    keep = integer("keep", state_options["keep"], minimum=1)
     args = trainer.args
-    newest_checkpoint = find_checkpoint(requested=True, output_dir=args.output_dir)
-    own_checkpoint = find_checkpoint(requested=True, output_dir=os.path.join(args.output_dir, FALLBACK_DIRECTORY))
+    directory = os.path.join(args.output_dir, FALLBACK_DIRECTORY + suffix)
+    # Several calls overwrite each other's checkpoints in `output_dir`, so each call then relies on its own directory.
+    owns_output_dir = not suffix and not has_later_calls(args.output_dir)
+    if suffix:
+        os.makedirs(directory, exist_ok=True)  # After a restart, `has_later_calls` finds this directory.
+    newest_checkpoint = find_checkpoint(requested=owns_output_dir, output_dir=args.output_dir)
+    own_checkpoint = find_checkpoint(requested=True, output_dir=directory)
     requested_checkpoint = find_checkpoint(requested, args.output_dir)
     found_checkpoints = filter(None, [requested_checkpoint, newest_checkpoint, own_checkpoint])
     candidates = [candidate for candidate in found_checkpoints if candidate.has_optimizer]
@@ -57,6 +65,9 @@ def train_with_checkpoints(
     checkpoint = max(candidates, key=lambda candidate: candidate.step, default=requested_checkpoint)
     if checkpoint is None:
         reject_missing_checkpoint(requested, args.output_dir)
+    elif requested is False and not is_restart():
+        raise earlier_training_error(checkpoint.path)
+    warn_about_moving_reference(trainer)
 
     current_layout = StepLayout.from_arguments(args)
     initial_layout = current_layout
@@ -88,7 +99,7 @@ def train_with_checkpoints(
 
     with contextlib.ExitStack() as stack:
         if not missing:
-            saver = _SavingCallback(trainer, save_every=save_every, keep=keep, can_resume=bool(candidates))
+            saver = _SavingCallback(trainer, directory=directory, owns_output_dir=owns_output_dir, save_every=save_every, keep=keep, can_resume=bool(candidates))
             stack.enter_context(override_attributes(trainer, get_batch_samples=saver.get_batch_samples))
             trainer.add_callback(saver)
             stack.callback(trainer.remove_callback, saver)
@@ -172,7 +183,9 @@ class _SavingCallback(TrainerCallback):  # type: ignore[misc]
     none of the three.
     """
 
-    def __init__(self, trainer: Any, *, save_every: float, keep: int, can_resume: bool) -> None:
+    def __init__(self, trainer: Any, *, directory: str, owns_output_dir: bool, save_every: float, keep: int, can_resume: bool) -> None:
+        self._directory = directory
+        self._owns_output_dir = owns_output_dir
         self._trainer = trainer
         self._get_batch_samples = trainer.get_batch_samples
         self._save_every = save_every
@@ -190,6 +203,8 @@ class _SavingCallback(TrainerCallback):  # type: ignore[misc]
 
     def on_save(self, args: Any, state: Any, _control: Any, **_: Any) -> None:
         """Begin a new interval if training can resume from the checkpoint that the user's strategy has caused."""
+        if not self._owns_output_dir:
+            return
         self._trainer.accelerator.wait_for_everyone()
         checkpoint = find_checkpoint(os.path.join(args.output_dir, f"checkpoint-{state.global_step}"), args.output_dir)
         if checkpoint is not None and checkpoint.has_optimizer and checkpoint.step == state.global_step:
@@ -221,7 +236,7 @@ class _SavingCallback(TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         if trainer.state.global_step == self._saved_step:
             return
-        directory = os.path.join(trainer.args.output_dir, FALLBACK_DIRECTORY)
+        directory = self._directory
         os.makedirs(directory, exist_ok=True)
         with override_attributes(
             trainer.args,

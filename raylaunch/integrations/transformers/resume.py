@@ -19,24 +19,26 @@ from typing import Any
 from transformers import TrainerState
 
 from raylaunch.errors import StateUsageError
-from raylaunch.integrations.common import prefers_state, warn_once
+from raylaunch.integrations.common import prefers_state, warn_if_data_changed, warn_once
 from raylaunch.integrations.transformers import support
-from raylaunch.integrations.transformers.checkpoints import find_checkpoint, reject_missing_checkpoint
-from raylaunch.integrations.transformers.contents import PROGRESS_KEY, StartingPoint, TrainerProgress
+from raylaunch.integrations.transformers.checkpoints import earlier_training_error, find_checkpoint, reject_missing_checkpoint
+from raylaunch.integrations.transformers.contents import PROGRESS_KEY, StartingPoint, TrainerProgress, warn_about_moving_reference
 from raylaunch.integrations.transformers.data import RepeatableSampler, StepLayout, adapted_accumulation
 from raylaunch.integrations.transformers.snapshots import StateCallback
 from raylaunch.integrations.transformers.support import override_attributes, skip_training_if_finished
 from raylaunch.state import State
+from raylaunch.state.data_digest import dataset_digest
 
 
 def train_with_state(
-    trainer: Any, requested: Any, *, state_options: Mapping[str, Any], options: Mapping[str, Any]
+    trainer: Any, requested: Any, *, is_first_call: bool, state_options: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Any:
     """Train with snapshots, and return the `TrainOutput`.
 
     Args:
         trainer: The Trainer.
         requested: The user's `resume_from_checkpoint`.
+        is_first_call: Whether this is the process's first training in `output_dir`.
         state_options: The keyword arguments for `State`.
         options: The keyword arguments for `trainer.train`.
 
@@ -58,11 +60,15 @@ def train_with_state(
     if start.progress is None and start.checkpoint is None:
         reject_missing_checkpoint(requested, args.output_dir)
 
+    data_digest = dataset_digest(loader.dataset, loader=loader)
+    if start.progress is not None:
+        warn_if_data_changed(start.progress.data_digest, data_digest, path=state_options["path"] or args.output_dir)
+
     accumulation = adapted_accumulation(initial_layout, current_layout)
     sampler = RepeatableSampler(
         loader, initial=initial_layout, current=current_layout, even_batches=trainer.accelerator.even_batches
     )
-    callback = StateCallback(trainer, start=start, sampler=sampler, state_options=state_options)
+    callback = StateCallback(trainer, start=start, sampler=sampler, data_digest=data_digest, state_options=state_options)
 
     with contextlib.ExitStack() as stack:
         checkpoint_path = None
@@ -71,7 +77,8 @@ def train_with_state(
         elif start.checkpoint is not None:
             checkpoint_path = start.checkpoint.path
             start.checkpoint.warn_if_weights_only()
-            is_stopped = start.checkpoint.is_stopped_early and requested is True
+            warn_about_moving_reference(trainer)
+            is_stopped = start.checkpoint.is_stopped_early and requested is True and is_first_call
             stack.enter_context(skip_training_if_finished(trainer, start.checkpoint.step, is_stopped=is_stopped))
             if args.ignore_data_skip:
                 warn_once("ignore_data_skip has no effect: finished batches are skipped at no cost", topic="data skip")
@@ -106,6 +113,8 @@ def _find_starting_point(args: Any, requested: Any, path: Any) -> StartingPoint:
     if PROGRESS_KEY not in saved_state.values:
         raise StateUsageError(f"{path} has the State of another program. Pass another path to train()")
     progress = TrainerProgress.unpickle(saved_state.values[PROGRESS_KEY])
+    if requested is False and not progress.is_from_this_run():
+        raise earlier_training_error(path)
     if checkpoint is None or not checkpoint.has_optimizer or prefers_state(saved_state, checkpoint.step):
         return StartingPoint(layout=progress.layout, progress=progress, in_memory=saved_state.in_memory)
     return StartingPoint(layout=checkpoint.layout or progress.layout, checkpoint=checkpoint)

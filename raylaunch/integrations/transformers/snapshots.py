@@ -18,16 +18,19 @@ from transformers import TrainerCallback
 from raylaunch.context import get_context
 from raylaunch.errors import StateError
 from raylaunch.integrations.common import warn_once
+from raylaunch.integrations.metrics import find_metrics, load_metrics, save_metrics
 from raylaunch.integrations.transformers import support
 from raylaunch.integrations.transformers.checkpoints import record_layout
 from raylaunch.integrations.transformers.contents import (
     StartingPoint,
     TrainerProgress,
     export_callbacks,
+    moving_reference,
     restore_callbacks,
+    without_resized_embeddings,
 )
 from raylaunch.integrations.transformers.data import RepeatableSampler
-from raylaunch.state import State
+from raylaunch.state.driven import DrivenState
 from raylaunch.state.entries.generators import get_generator_states, set_generator_states
 
 #: These fields of `TrainerState` aren't copied from a snapshot. Trainer computes them from the current arguments, or
@@ -58,6 +61,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         trainer: The Trainer.
         start: The point from which training continues.
         sampler: The sampler of the training loader.
+        data_digest: The `dataset_digest` of the training data.
         state_options: The keyword arguments for `State`.
 
     Attributes:
@@ -67,13 +71,14 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
     """
 
     def __init__(
-        self, trainer: Any, *, start: StartingPoint, sampler: RepeatableSampler, state_options: Mapping[str, Any]
+        self, trainer: Any, *, start: StartingPoint, sampler: RepeatableSampler, data_digest: str | None, state_options: Mapping[str, Any]
     ) -> None:
         self.resources = contextlib.ExitStack()
         self.train_loss: float | None = None
         self._trainer = trainer
         self._start = start
         self._sampler = sampler
+        self._data_digest = data_digest
         self._sum_names = support.running_sum_names(trainer)
         self._mean_sums: dict[str, torch.Tensor] = {}
         self._state_options = dict(state_options)
@@ -136,7 +141,14 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             is_stopped_early=is_stopped and self._evaluated_step == state.global_step,
             stopped_in_run=get_context().run_id if is_stopped else None,
             final_generators=get_generator_states() if self._is_finished else None,
+            run_id=get_context().run_id,
+            data_digest=self._data_digest,
+            metrics=save_metrics(self._find_metrics()),
         )
+
+    def _find_metrics(self) -> dict[str, Any]:
+        trainer = self._trainer
+        return find_metrics(trainer.model, owners=[trainer, *trainer.callback_handler.callbacks])
 
     def _average_sums(self) -> None:
         """Average the per-rank sums for the next save. All ranks must call this method, unlike `state_dict`.
@@ -164,6 +176,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         restore_callbacks(trainer, progress.callbacks)
 
         is_resized = progress.world_size != trainer.args.world_size
+        load_metrics(self._find_metrics(), progress.metrics, is_resized=is_resized)
         sums = progress.sums | progress.mean_sums if is_resized else progress.sums
         for name, value in sums.items():
             if isinstance(getattr(trainer, name, None), torch.Tensor):
@@ -215,13 +228,20 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             restore_callbacks(trainer, state.stateful_callbacks)
         record_layout(state, start.layout)
 
-    def _create_state(self, objects: Mapping[str, Any]) -> State:
+    def _create_state(self, objects: Mapping[str, Any]) -> DrivenState:
         """Create the State from the objects that Trainer passes to its callbacks. This loads any saved state."""
         model = objects["model"]
         entries = {"model": model, "optimizer": objects["optimizer"], "scheduler": objects["lr_scheduler"]}
         if self._trainer.accelerator.scaler is not None:
             entries["scaler"] = self._trainer.accelerator.scaler
-        return State({**entries, "progress": self}, first_step=self._first_step, **self._state_options)
+        reference_model = moving_reference(self._trainer)
+        if reference_model is not None:
+            entries["reference_model"] = reference_model
+        entries["progress"] = self
+
+        skip_frozen = without_resized_embeddings(self._state_options["skip_frozen"], model)
+        options = self._state_options | {"skip_frozen": skip_frozen}
+        return DrivenState(entries, restored_properties=(), first_step=self._first_step, **options)
 
     def _check_loaded_step(self, step: int) -> None:
         """Raise an error unless State has loaded the step at which Trainer is positioned.

@@ -1,0 +1,39 @@
+"""Gives each call of `train` or `fit` its own directory, for programs that train several times with one path.
+
+A restarted program repeats all of its calls, so a call is identified by its number. A program may also catch an error,
+and then either retry the training or go on to the next one. If the error doesn't recur after a restart, the same number
+may stand for another training. A call's name therefore also depends on which of the earlier calls have raised.
+"""
+
+from __future__ import annotations
+
+import collections
+import os
+import zlib
+from typing import Any
+
+from raylaunch.errors import StateError
+
+#: For each path, whether each earlier call of this process has returned normally.
+outcomes_by_path: dict[str, list[bool]] = collections.defaultdict(list)
+
+
+def absolute_url(path: Any) -> str:
+    """Return a URL as it is, and a local path as an absolute path."""
+    return str(path) if "://" in str(path) else os.path.realpath(path)
+
+
+def call_suffix(path: Any) -> str:
+    """Return the suffix for the directory of the next call: "" for the first call, "-2" for the second, and so on."""
+    outcomes = outcomes_by_path[absolute_url(path)]
+    if not outcomes:
+        return ""
+    errors = "" if all(outcomes) else f"-{zlib.crc32(bytes(outcomes)):08x}"
+    return f"-{len(outcomes) + 1}{errors}"
+
+
+def record_call(path: Any, *, error: BaseException | None, has_trained: bool) -> None:
+    """Record the end of a call. A refused call doesn't count, so that a corrected call finds the same directory."""
+    is_refused = isinstance(error, StateError) and not has_trained
+    if not is_refused:
+        outcomes_by_path[absolute_url(path)].append(error is None)
