@@ -6,6 +6,8 @@ State and drives it from the framework's callbacks. All of this code runs in the
 - `lightning/` provides the callback `Snapshots`.
 - `transformers/` provides the function `train`.
 - `common.py` contains the rules and messages that both integrations share.
+- `calls.py` separates the trainings of a program that trains several times.
+- `metrics.py` saves the states of torchmetrics.
 
 Training can resume from three sources:
 

@@ -85,6 +85,16 @@ def warn_if_data_changed(saved_digest: str | None, digest: str | None, *, path: 
         )
 
 
+def warn_if_choice_is_ignored(hyperparameters: str | None) -> None:
+    """Warn if the user has passed `hyperparameters`, although the framework loads its own checkpoint."""
+    if hyperparameters is not None:
+        warn_once(
+            f"{hyperparameters=} applies only to a saved State. From its own checkpoint, the framework restores the"
+            " optimizer and the scheduler as it does without raylaunch",
+            topic="hyperparameters",
+        )
+
+
 def missing_names(owners_by_name: Mapping[str, object]) -> list[str]:
     """Return the names of the attributes that don't exist.
 

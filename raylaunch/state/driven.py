@@ -5,7 +5,21 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
+from raylaunch.state import tree
+from raylaunch.state.entries.capture import EntryTraversal
+from raylaunch.state.entries.contents import StateContents
+from raylaunch.state.entries.hyperparameters import settings_of
 from raylaunch.state.state import State
+from raylaunch.state.tensors import TensorDescriber
+
+
+def read_settings(entries: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the current settings of optimizers and schedulers that will be entries of a `DrivenState`."""
+    traversal = EntryTraversal(
+        rank=0, stage=None, describer=TensorDescriber(), inventory=None, skipped=(), loader_states=None
+    )
+    traversal.visit_entries(entries, per_rank={})
+    return settings_of(traversal)
 
 
 class DrivenState(State):
@@ -15,13 +29,36 @@ class DrivenState(State):
         entries: See `State`.
         restored_properties: The names of the properties that the integration restores itself, such as "requires_grad".
             State doesn't warn when they change.
+        program_settings: The result of `read_settings` for the newly constructed objects. The framework's checkpoint or
+            the user's hooks may have changed these objects since then, which mustn't count as an edit of the program.
         options: The other arguments of `State`.
     """
 
-    def __init__(self, entries: Mapping[str, Any], *, restored_properties: Collection[str], **options: Any) -> None:
+    def __init__(
+        self,
+        entries: Mapping[str, Any],
+        *,
+        restored_properties: Collection[str],
+        program_settings: Mapping[str, Any],
+        **options: Any,
+    ) -> None:
+        self._program_settings = program_settings
         super().__init__(entries, **options)
         self._contents.restored_properties = restored_properties
         self._loop.omission_check.is_enabled = False  # The integration saves the schedulers in its own entry.
+
+    def _create_contents(self, entries: Mapping[str, Any], **options: Any) -> StateContents:
+        contents = StateContents(entries, is_driven=True, **options)
+        names = {key.partition(".")[0] for key in self._program_settings}
+        settings = contents.hyperparameters.settings
+        other_settings = {key: value for key, value in settings.items() if not tree.belongs_to(key, names)}
+        contents.hyperparameters.settings = {**other_settings, **self._program_settings}
+        return contents
+
+    @property
+    def has_new_hyperparameters(self) -> bool:
+        """Whether `hyperparameters="program"` has changed the loaded optimizers or schedulers."""
+        return self._contents.hyperparameters.has_applied_program
 
     def steps_until_closed(self, *, expected_total: int | None) -> Iterator[int]:
         """Yield step numbers, like `steps`, until `close` is called.

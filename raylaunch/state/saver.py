@@ -470,14 +470,16 @@ class Saver:
         result = vote.combine(self._snapshot_peers)
 
         if result.signatures_differ:
-            raise StateError(DIFFERENT_TENSORS_MESSAGE)
+            raise StateError(DIFFERENT_TENSORS_MESSAGE + self._contents.per_rank_advice)
         if result.any_non_finite:
             key = self._snapshot_peers.gather_texts(non_finite_key)[0]
             raise not_finite_error(key, step=step, finite_step=self._contents.finite_step)
         if result.spot_checks_differ:
             # Each rank copies only a share of its replica, so the mismatch may be a NaN that no copy contains.
             self._contents.require_finite(replicated, step=step, peers=self._snapshot_peers)
-            raise replica_mismatch_error(spot_check_key or "a tensor", "the ranks")
+            raise replica_mismatch_error(
+                spot_check_key or "a tensor", "the ranks", advice=self._contents.per_rank_advice
+            )
         if result.pin_error:
             text = f"memory can't be pinned (CUDA error {result.pin_error}), so snapshots are slower"
             self._messages.warn_once(text, topic="pinning")

@@ -148,7 +148,7 @@ class State:
         self._peers = peers
         messages = Messages(rank=peers.rank, agent=agent_directory)
         meter = CostMeter(context.rank_file)
-        self._contents = StateContents(
+        self._contents = self._create_contents(
             entries,
             per_rank=per_rank,
             skip_frozen=skip_frozen,
@@ -582,6 +582,10 @@ class State:
             StateError: An entry can't be saved.
         """
         self._loop.close(timeout)
+
+    def _create_contents(self, entries: Mapping[str, Any], **options: Any) -> StateContents:
+        """Create the contents. `DrivenState` overrides this method to adjust them before anything is loaded."""
+        return StateContents(entries, **options)
 
     def _dict_for_entry(self, name: str) -> dict[str, Any]:
         """Return the dict in which the entry `name` belongs: `per_rank` if it is there, and otherwise `entries`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import pickle
 import threading
@@ -9,6 +10,7 @@ import threading
 import pytest
 
 import raylaunch
+from raylaunch.integrations import calls
 
 # Lightning warns about each of the small settings that make these trainings fast.
 pytestmark = [pytest.mark.proof, pytest.mark.filterwarnings("ignore")]
@@ -284,6 +286,7 @@ def test_the_package_pytorch_lightning_works_too(tmp_path):
     from raylaunch.integrations.lightning import Snapshots
 
     def train():
+        calls.outcomes_by_path.clear()
         callback = pickle.loads(pickle.dumps(Snapshots(tmp_path / "state")))
         trainer = pytorch_lightning.Trainer(
             accelerator="cpu", max_steps=2, limit_val_batches=0, default_root_dir=tmp_path, callbacks=[callback]
@@ -293,3 +296,72 @@ def test_the_package_pytorch_lightning_works_too(tmp_path):
         return model.layer.weight.tolist()
 
     assert train() == train()
+
+
+@quick
+@pytest.mark.usefixtures("saves_every_step")
+def test_each_fold_is_a_training_of_its_own(trainings, tmp_path, caplog):
+    """The first fold raises, the second finishes, and the third is interrupted. Each fold draws its data."""
+    import lightning
+    import torch
+
+    def program(*, plain=False, interrupted_at=None, seed=0):
+        calls.outcomes_by_path.clear()
+        torch.manual_seed(seed)
+        weights = []
+        for failing_step in (1, None, interrupted_at):
+            model = trainings.Model(tmp_path, trainings.crashes_at(("training", failing_step)))
+            loader = torch.utils.data.DataLoader(list(enumerate(torch.randn(8, 4))), batch_size=4)
+            callbacks = [] if plain else [trainings.Snapshots(tmp_path / "state")]
+            trainer = lightning.Trainer(max_epochs=2, logger=False, enable_checkpointing=False, callbacks=callbacks)
+            with contextlib.suppress(trainings.CrashError):
+                trainer.fit(model, loader)
+            weights.append(model.head.weight.tolist())
+        return weights
+
+    expected = program(plain=True)
+    assert program(interrupted_at=3)[:2] == expected[:2]
+    assert program() == expected
+    assert "data has changed" not in caplog.text
+    program(seed=1)
+    assert "data has changed" in caplog.text
+
+
+@quick
+def test_a_retry_that_a_restart_omits_is_not_taken_for_the_next_fold(tmp_path):
+    calls.record_call(tmp_path / "retried", error=OSError(), has_trained=True)
+    calls.record_call(tmp_path / "restarted", error=None, has_trained=True)
+    assert calls.call_suffix(tmp_path / "retried") != calls.call_suffix(tmp_path / "restarted")
+
+
+@quick
+@pytest.mark.usefixtures("saves_every_step")
+def test_a_finished_schedule_is_extended_only_on_request(trainings, tmp_path):
+    def rates(folder, options, *, crash_at=None):
+        def point(kind, step):
+            if kind == "training":
+                found[step] = trainer.optimizers[0].param_groups[0]["lr"]
+                trainings.crashes_at((kind, crash_at))(kind, step)
+
+        found = {}
+        trainer, model = trainings.build("Usual", folder, point, options=options)
+        with contextlib.suppress(trainings.CrashError):
+            trainer.fit(model)
+        return found
+
+    expected = rates(tmp_path / "plain", None)
+    trainings.train("Usual", tmp_path, options={}, max_epochs=1)
+    with pytest.raises(raylaunch.StateError, match=r'total_steps.*hyperparameters="program"'):
+        rates(tmp_path, {})
+    extended = rates(tmp_path, {"hyperparameters": "program"}, crash_at=4) | rates(tmp_path, {})
+    assert extended == pytest.approx({step: expected[step] for step in (3, 4, 5)})
+
+
+@quick
+def test_a_rate_that_a_hook_sets_is_no_changed_hyperparameter(trainings, tmp_path, monkeypatch):
+    def warm_up(model):
+        model.trainer.optimizers[0].param_groups[0]["lr"] = 0.01 * (1 + model.current_epoch)
+
+    monkeypatch.setattr(trainings.Model, "on_train_epoch_start", warm_up)
+    trainings.train("Model", tmp_path, options={}, max_epochs=1)
+    assert trainings.train("Model", tmp_path, options={})["rates"] == [0.02]

@@ -212,3 +212,16 @@ def test_a_nan_is_undone_and_the_restart_leaves_a_checkpoint(cluster, tmp_path):
     assert list(tmp_path.glob("line/state/**/.committed"))
     cluster.lose("a")
     assert cluster.run("a", train, "Usual", tmp_path / "line") == expected
+
+
+@quick
+def test_metrics_and_averages_may_differ_between_the_ranks(cluster, tmp_path):
+    expected = cluster.run("ab", train, "Averages", tmp_path / "plain", options=None, agents=False)
+    assert isinstance(expected[0], dict), expected
+    cluster.run("ab", train, "Averages", tmp_path, dies_at=("training", 3))
+    assert cluster.messages == []
+    assert cluster.run("ab", train, "Averages", tmp_path) == expected
+    assert len(cluster.messages) == 1
+    results = {(folder / "notes-0").read_text().rpartition("result=")[2] for folder in (tmp_path, tmp_path / "plain")}
+    assert len(results) == 1
+    assert cluster.run("a", train, "Averages", tmp_path, agents=False)[0]["weights"] == expected[0]["weights"]

@@ -504,3 +504,67 @@ def test_deepspeed_without_zero_refuses_a_size_that_changes_the_global_batch(clu
     run(cluster, "a", "line", leave_at=1, **zero(0))
     with pytest.raises(StateUsageError, match="world size of 1"):
         run(cluster, "ab", "line", **zero(0))
+
+
+@quick
+@pytest.mark.parametrize("kind", ["", "own_loading"], ids=["state", "fallback"])
+def test_a_call_after_an_error_begins_at_step_0(cluster, kind):
+    arguments = {"kind": kind, "max_steps": 4, "failures": [(IN_STEP, 3)], "retry_options": {}, **BY_STEPS}
+    expected = run(cluster, "a", "plain", plain=True, **arguments)
+    assert run(cluster, "a", "line", options={"path": cluster.folder / "state"}, **arguments) == expected
+
+
+@quick
+def test_after_a_restart_the_fallback_ignores_the_checkpoints_of_a_later_call(cluster):
+    arguments = {"kind": "own_loading", "max_steps": 2, "calls": 2, **BY_STEPS}
+    expected = run(cluster, "a", "line", **arguments)
+    assert run(cluster, "a", "line", **arguments)["weights"] == expected["weights"]
+
+
+@quick
+@pytest.mark.parametrize("kind", ["", "own_loading"], ids=["state", "fallback"])
+def test_a_request_not_to_resume_is_refused_in_a_used_directory(cluster, kind):
+    arguments = {"kind": kind, "resume": False, "max_steps": 3, **BY_STEPS}
+    assert run_through(cluster, "a", [(IN_STEP, 2)], **arguments)["steps"] == [2]
+    begin_another_run(cluster)
+    with pytest.raises(StateUsageError, match="resume_from_checkpoint=False"):
+        run(cluster, "a", "line", **arguments)
+
+
+@quick
+def test_a_new_run_loads_resized_embeddings_and_reports_other_data(cluster):
+    expected = run(cluster, "a", "line", kind="new_token", max_steps=2)
+    assert cluster.messages == []
+    begin_another_run(cluster)
+    assert run(cluster, "a", "line", kind="new_token", max_steps=2, length=17)["weights"] == expected["weights"]
+    assert any("data has changed" in message for message in cluster.messages)
+
+
+@quick
+@pytest.mark.parametrize("kind", ["dpo", "metric"])
+def test_a_moving_reference_model_and_a_metric_are_restored(cluster, kind):
+    expected = run(cluster, "a", "plain", plain=True, kind=kind, max_steps=4)
+    result = run_through(cluster, "a", [(IN_STEP, 2)], kind=kind, max_steps=4)
+    assert result["steps"] == [2, 3]
+    assert result["weights"] == expected["weights"]
+
+
+@quick
+def test_a_finished_schedule_is_extended_only_on_request(cluster):
+    run(cluster, "a", "line", max_steps=2)
+    arguments = {"max_steps": 4, "learning_rate": 0.1, "logging_steps": 1}
+    begin_another_run(cluster)
+    with pytest.raises(StateError, match=r'initial_lr.*hyperparameters="program"'):
+        run(cluster, "a", "line", **arguments)
+    begin_another_run(cluster)
+    result = run(cluster, "a", "line", retry_options={"hyperparameters": "program"}, **arguments)
+    assert [entry["learning_rate"] for entry in result["log"][:-1]] == pytest.approx([0.05, 0.025])
+
+
+@quick
+def test_values_from_the_users_checkpoint_are_no_changed_hyperparameters(cluster):
+    arguments = {"lr_scheduler_type": "reduce_lr_on_plateau", **BY_STEPS}
+    run(cluster, "a", "line", plain=True, max_steps=2, **arguments)
+    for step in (2, 3):
+        begin_another_run(cluster)
+        assert run(cluster, "a", "line", resume=True, max_steps=step + 1, **arguments)["steps"] == [step]

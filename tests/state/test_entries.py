@@ -644,6 +644,15 @@ def test_skip_frozen_is_suggested_once_and_leaves_the_base_out(tmp_path, caplog)
     assert checkpoint_bytes(tmp_path) < 1e5
 
 
+@pytest.mark.parametrize("is_submodule", [False, True])
+def test_skip_frozen_is_not_suggested_for_a_teacher(tmp_path, caplog, is_submodule):
+    modules = {"student": nn.Linear(50, 50), "teacher": nn.Linear(50, 50).requires_grad_(False)}
+    modules["student"].bias.requires_grad_(False)
+    entries = {"model": nn.ModuleDict(modules)} if is_submodule else modules
+    train(lambda: Training(entries, lambda *_: None, lambda _: None), tmp_path, 1)
+    assert said(caplog) == []
+
+
 def test_tied_weights_are_stored_once(tmp_path):
     model = nn.Sequential(nn.Linear(500, 500), nn.Linear(500, 500))
     model[1].weight = model[0].weight

@@ -10,7 +10,7 @@ import functools
 import os
 import sys
 from collections.abc import Callable, Collection
-from typing import Any
+from typing import Any, Literal
 
 try:
     from lightning.pytorch import Callback
@@ -27,7 +27,7 @@ from raylaunch.integrations.calls import call_suffix, record_call
 from raylaunch.integrations.common import warn_once
 from raylaunch.integrations.lightning import support
 from raylaunch.integrations.lightning.fit import CHECKPOINT_KEY, FitHandler
-from raylaunch.state.arguments import check_arguments, integer
+from raylaunch.state.arguments import check_arguments, check_hyperparameters, integer
 
 
 class Snapshots(Callback):  # type: ignore[misc]
@@ -51,6 +51,8 @@ class Snapshots(Callback):  # type: ignore[misc]
         overhead: The fraction of the training time that may be spent on snapshots, from 0 to 1.
         skip_frozen: The names of modules whose frozen parameters never change and needn't be saved. "model" is the
             `LightningModule`, and "model.backbone" is its attribute `backbone`. PEFT models are detected automatically.
+        hyperparameters: Which values apply if the optimizer or the schedule differs from the saved training: "saved" or
+            "program". With None, a difference in a new run is an error. See `State`.
 
     Raises:
         StateUsageError: An argument is invalid.
@@ -78,9 +80,11 @@ class Snapshots(Callback):  # type: ignore[misc]
         keep: int = 3,
         overhead: float = 0.03,
         skip_frozen: Collection[str] = (),
+        hyperparameters: Literal["saved", "program"] | None = None,
     ) -> None:
         if path is None:
             raise StateUsageError("path=None: Snapshots needs a directory that all nodes share, or a URL")
+        check_hyperparameters(hyperparameters)
         check_arguments(
             {"model": None}, path=path, per_rank={}, skip_frozen=skip_frozen, save_every=save_every, overhead=overhead
         )
@@ -91,6 +95,7 @@ class Snapshots(Callback):  # type: ignore[misc]
             "keep": integer("keep", keep, 1),
             "overhead": overhead,
             "skip_frozen": list(skip_frozen),
+            "hyperparameters": hyperparameters,
         }
         self._handler: FitHandler | None = None
 

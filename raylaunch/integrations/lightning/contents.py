@@ -20,7 +20,7 @@ import torch
 
 from raylaunch.integrations.lightning.support import CHECKPOINT_ATTRIBUTES, is_instance_by_name
 from raylaunch.integrations.metrics import find_metrics, save_metrics
-from raylaunch.state.entries.objects import make_name_unwrapper
+from raylaunch.state.entries.objects import as_scheduler, make_name_unwrapper
 from raylaunch.state.format import SmallTensor
 from raylaunch.state.tensors import local_shard
 
@@ -77,6 +77,8 @@ def _unpacked_copy(value: Any, device: torch.device) -> Any:
     if isinstance(value, SmallTensor):
         tensor = torch.tensor(value.values, dtype=value.dtype, device="cpu" if value.is_on_cpu else device)
         return tensor.reshape(value.shape)
+    if as_scheduler(value) is not None:  # A copy of a nested scheduler would change only a copy of the optimizer.
+        return value
     return value.detach().clone() if isinstance(value, torch.Tensor) else copy.deepcopy(value)
 
 
@@ -122,6 +124,11 @@ def _checkpoint_attributes(callback: Any) -> dict[str, Any]:
     return {name: getattr(callback, name) for name in CHECKPOINT_ATTRIBUTES if hasattr(callback, name)}
 
 
+def scheduler_states(trainer: Any) -> list[Any]:
+    """Return the state dicts of the schedulers, in containers that later steps don't change."""
+    return [_map_values(config.scheduler.state_dict(), lambda value: value) for config in trainer.lr_scheduler_configs]
+
+
 def save_extras(trainer: Any) -> dict[str, Any]:
     """Return the logged metrics and the contents of a Lightning checkpoint, without the weights and the optimizers."""
     module = trainer.lightning_module
@@ -136,7 +143,7 @@ def save_extras(trainer: Any) -> dict[str, Any]:
         "state_dict": dict(weights),
         "loops": {"fit_loop": trainer.fit_loop.state_dict()},
         "callbacks": _nonempty_states((callback.state_key, callback) for callback in trainer.callbacks),
-        "lr_schedulers": [config.scheduler.state_dict() for config in trainer.lr_scheduler_configs],
+        "lr_schedulers": scheduler_states(trainer),
         **_nonempty_states(_stateful_objects(trainer).items()),
     }
     for callback in trainer.callbacks:

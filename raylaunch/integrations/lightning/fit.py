@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
-from raylaunch.errors import PlannedExit, StateUsageError
+from raylaunch.errors import PlannedExit, StateError, StateUsageError
 from raylaunch.integrations import common
 from raylaunch.integrations.lightning import contents, support
 from raylaunch.integrations.lightning.fallback import CheckpointFallback, read_index
@@ -37,7 +37,7 @@ from raylaunch.integrations.lightning.resizing import WorldSizeAdapter
 from raylaunch.integrations.lightning.resume import FitProgress, PendingResume
 from raylaunch.integrations.lightning.support import is_instance_by_name, missing_attributes, wrap_method
 from raylaunch.state import SavedState, State
-from raylaunch.state.driven import DrivenState
+from raylaunch.state.driven import DrivenState, read_settings
 from raylaunch.state.entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
 
 #: The key under which the position in the data is stored in a Lightning checkpoint.
@@ -79,6 +79,10 @@ class FitHandler:
         self._steps: Iterator[int] | None = None
         self._entry = contents.ComputedEntry(self._compute_entry)
         self._optimizers: list[Any] = []
+        #: The schedulers from `configure_optimizers` are entries, so that State can compare their hyperparameters.
+        self._scheduler_entries: dict[str, Any] = {}
+        self._has_scheduler_entries = True
+        self._program_settings: dict[str, Any] = {}
         #: The number of parameter groups that each optimizer had when training began.
         self._first_group_counts: list[int] = []
 
@@ -192,6 +196,7 @@ class FitHandler:
 
     def _prepare_user_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Adapt the user's checkpoint and the Trainer to the current world size, before Lightning resumes from it."""
+        common.warn_if_choice_is_ignored(self._state_options["hyperparameters"])
         position = checkpoint.get(CHECKPOINT_KEY)
         self._user_position = {}
         if position is None:
@@ -223,6 +228,11 @@ class FitHandler:
         If the strategy reads the user's checkpoint only after this hook, `_choose_starting_point` loads the State.
         """
         self._first_group_counts = self._count_groups()
+        for number, config in enumerate(self._trainer.lr_scheduler_configs):
+            self._scheduler_entries[f"scheduler{number}"] = config.scheduler
+        if self._fallback is None:
+            with contextlib.suppress(StateError):  # An optimizer that State refuses may still cause the fallback.
+                self._program_settings = read_settings(self._optimizer_entries())
         if self._saved_progress is not None and not self._trainer.strategy.restore_checkpoint_after_setup:
             self._load_state()
 
@@ -231,9 +241,19 @@ class FitHandler:
         trainer = self._trainer
         assert self._saved_progress is not None
         contents.load_structure(trainer, self._saved_progress.structure)
+        self._has_scheduler_entries = self._saved_progress.has_scheduler_entries
         self._create_state(first_step=0)
         if not self._entry.pinned_contents:
             raise StateUsageError(f"the saved state in {self._path} has disappeared or is damaged. Choose another path")
+
+        assert self._state is not None
+        if self._state.has_new_hyperparameters and self._has_scheduler_entries:
+            # The extras are loaded last, and would bring the old schedule back.
+            self._entry.pinned_contents["extras"]["checkpoint"]["lr_schedulers"] = contents.scheduler_states(trainer)
+            # Added groups keep their saved values, because they have missed a part of the schedule.
+            for optimizer, count in zip(trainer.optimizers, self._first_group_counts, strict=True):
+                del optimizer.param_groups[count:]
+            contents.load_structure(trainer, self._saved_progress.structure)
 
         self._resume = PendingResume(
             trainer,
@@ -254,16 +274,25 @@ class FitHandler:
         """Create the State, whose constructor loads the latest snapshot or checkpoint."""
         trainer = self._trainer
         self._optimizers = list(trainer.optimizers)
-        entries = {"model": trainer.lightning_module, "lightning": self._entry}
-        entries |= {f"optimizer{number}": optimizer for number, optimizer in enumerate(self._optimizers)}
+        entries = {"model": trainer.lightning_module, **self._optimizer_entries(), "lightning": self._entry}
         scaler = getattr(trainer.precision_plugin, "scaler", None)
         if scaler is not None:
             entries["scaler"] = scaler
 
         options = self._state_options | {"skip_frozen": self._skip_frozen_keys()}
         self._state = DrivenState(
-            entries, restored_properties=contents.RESTORED_PROPERTIES, path=self._path, first_step=first_step, **options
+            entries,
+            restored_properties=contents.RESTORED_PROPERTIES,
+            program_settings=self._program_settings,
+            path=self._path,
+            first_step=first_step,
+            **options,
         )
+
+    def _optimizer_entries(self) -> dict[str, Any]:
+        """Return the optimizers and their schedulers, by their names in the State."""
+        entries = {f"optimizer{number}": optimizer for number, optimizer in enumerate(self._trainer.optimizers)}
+        return entries | self._scheduler_entries if self._has_scheduler_entries else entries
 
     def _skip_frozen_keys(self) -> list[str]:
         """Return the keys of the modules whose frozen parameters aren't saved."""
@@ -436,6 +465,7 @@ class FitHandler:
             has_validated=self.loaders.has_validated,
             has_stopped_early=support.has_stopped_early(trainer),
             data_digest=self.loaders.data_digest,
+            has_scheduler_entries=self._has_scheduler_entries,
         )
         return {"progress": pickle.dumps(vars(progress)), "extras": contents.save_extras(trainer)}
 
@@ -443,6 +473,7 @@ class FitHandler:
 
     def _fall_back(self, reason: str, *, index: dict[str, Any] | None) -> None:
         """Switch to Lightning's checkpoints. If State was in use, write a checkpoint now to preserve the progress."""
+        common.warn_if_choice_is_ignored(self._state_options["hyperparameters"])
         has_progress = self._state is not None
         self._abort_state()
         self._fallback = CheckpointFallback(

@@ -48,6 +48,8 @@ class FitProgress:
     has_stopped_early: bool
     #: The `dataset_digest` of the training data.
     data_digest: str | None = None
+    #: Whether the schedulers are entries of the State. Older checkpoints have them only in the extras.
+    has_scheduler_entries: bool = False
 
     @staticmethod
     def unpickle(value: bytes) -> FitProgress:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import Any, Literal
 
 from transformers import TrainerCallback
 
@@ -17,7 +17,7 @@ from raylaunch.integrations.calls import call_suffix, record_call
 from raylaunch.integrations.transformers.fallback import train_with_checkpoints
 from raylaunch.integrations.transformers.resume import train_with_state
 from raylaunch.integrations.transformers.support import UnsupportedTrainerError, has_adapters
-from raylaunch.state.arguments import check_arguments
+from raylaunch.state.arguments import check_arguments, check_hyperparameters
 
 #: A placeholder for the default `path`, which is a subdirectory of Trainer's `output_dir`.
 IN_OUTPUT_DIR = "<in output_dir>"
@@ -34,6 +34,7 @@ def train(
     save_every: float = 600,
     keep: int = 3,
     overhead: float = 0.03,
+    hyperparameters: Literal["saved", "program"] | None = None,
     **options: Any,
 ) -> Any:
     """Run `trainer.train()` with snapshots between steps, and resume automatically after a restart.
@@ -58,6 +59,8 @@ def train(
         save_every: The interval between the checkpoints of State or of the fallback, in seconds.
         keep: The number of these checkpoints to keep. The checkpoints of `save_strategy` aren't affected.
         overhead: The fraction of the training time that may be spent on snapshots, from 0 to 1.
+        hyperparameters: Which values apply if the optimizer or the schedule differs from the saved training: "saved" or
+            "program". With None, a difference in a new run is an error. See `State`.
         options: Keyword arguments for `trainer.train`, such as `ignore_keys_for_eval`.
 
     Returns:
@@ -89,6 +92,7 @@ def train(
 
     if skip_frozen is None:
         skip_frozen = ["model"] if has_adapters(trainer.model) else []
+    check_hyperparameters(hyperparameters)
     check_arguments(
         {"model": None}, path=path, per_rank={}, skip_frozen=skip_frozen, save_every=save_every, overhead=overhead
     )
@@ -110,6 +114,7 @@ def train(
         "save_every": save_every,
         "keep": keep,
         "overhead": overhead,
+        "hyperparameters": hyperparameters,
     }
 
     try:

@@ -20,7 +20,7 @@ from transformers.trainer_utils import SaveStrategy
 
 from raylaunch.context import get_context
 from raylaunch.errors import PlannedExit, StateUsageError
-from raylaunch.integrations.common import is_restart, warn_once
+from raylaunch.integrations.common import is_restart, warn_if_choice_is_ignored, warn_once
 from raylaunch.integrations.transformers.checkpoints import (
     FALLBACK_DIRECTORY,
     TrainerCheckpoint,
@@ -44,7 +44,13 @@ from raylaunch.state.arguments import check_save_every, integer
 
 
 def train_with_checkpoints(
-    trainer: Any, requested: Any, *, reason: str, suffix: str, state_options: Mapping[str, Any], options: Mapping[str, Any]
+    trainer: Any,
+    requested: Any,
+    *,
+    reason: str,
+    suffix: str,
+    state_options: Mapping[str, Any],
+    options: Mapping[str, Any],
 ) -> Any:
     """Train from the newest checkpoint that has an optimizer. `reason` explains why State isn't used."""
     save_every = state_options["save_every"]
@@ -99,7 +105,14 @@ def train_with_checkpoints(
 
     with contextlib.ExitStack() as stack:
         if not missing:
-            saver = _SavingCallback(trainer, directory=directory, owns_output_dir=owns_output_dir, save_every=save_every, keep=keep, can_resume=bool(candidates))
+            saver = _SavingCallback(
+                trainer,
+                directory=directory,
+                owns_output_dir=owns_output_dir,
+                save_every=save_every,
+                keep=keep,
+                can_resume=bool(candidates),
+            )
             stack.enter_context(override_attributes(trainer, get_batch_samples=saver.get_batch_samples))
             trainer.add_callback(saver)
             stack.callback(trainer.remove_callback, saver)
@@ -109,6 +122,7 @@ def train_with_checkpoints(
         if checkpoint is not None:
             warn_once(f"continuing from {checkpoint.path}", topic=checkpoint.path)
             checkpoint.warn_if_weights_only()
+            warn_if_choice_is_ignored(state_options["hyperparameters"])
             if not missing_attributes(trainer, "set_initial_training_values"):
                 is_stopped = checkpoint.is_stopped_early and checkpoint == newest_checkpoint
                 stack.enter_context(skip_training_if_finished(trainer, checkpoint.step, is_stopped=is_stopped))
@@ -183,7 +197,9 @@ class _SavingCallback(TrainerCallback):  # type: ignore[misc]
     none of the three.
     """
 
-    def __init__(self, trainer: Any, *, directory: str, owns_output_dir: bool, save_every: float, keep: int, can_resume: bool) -> None:
+    def __init__(
+        self, trainer: Any, *, directory: str, owns_output_dir: bool, save_every: float, keep: int, can_resume: bool
+    ) -> None:
         self._directory = directory
         self._owns_output_dir = owns_output_dir
         self._trainer = trainer

@@ -19,10 +19,19 @@ from typing import Any
 from transformers import TrainerState
 
 from raylaunch.errors import StateUsageError
-from raylaunch.integrations.common import prefers_state, warn_if_data_changed, warn_once
+from raylaunch.integrations.common import prefers_state, warn_if_choice_is_ignored, warn_if_data_changed, warn_once
 from raylaunch.integrations.transformers import support
-from raylaunch.integrations.transformers.checkpoints import earlier_training_error, find_checkpoint, reject_missing_checkpoint
-from raylaunch.integrations.transformers.contents import PROGRESS_KEY, StartingPoint, TrainerProgress, warn_about_moving_reference
+from raylaunch.integrations.transformers.checkpoints import (
+    earlier_training_error,
+    find_checkpoint,
+    reject_missing_checkpoint,
+)
+from raylaunch.integrations.transformers.contents import (
+    PROGRESS_KEY,
+    StartingPoint,
+    TrainerProgress,
+    warn_about_moving_reference,
+)
 from raylaunch.integrations.transformers.data import RepeatableSampler, StepLayout, adapted_accumulation
 from raylaunch.integrations.transformers.snapshots import StateCallback
 from raylaunch.integrations.transformers.support import override_attributes, skip_training_if_finished
@@ -68,7 +77,9 @@ def train_with_state(
     sampler = RepeatableSampler(
         loader, initial=initial_layout, current=current_layout, even_batches=trainer.accelerator.even_batches
     )
-    callback = StateCallback(trainer, start=start, sampler=sampler, data_digest=data_digest, state_options=state_options)
+    callback = StateCallback(
+        trainer, start=start, sampler=sampler, data_digest=data_digest, state_options=state_options
+    )
 
     with contextlib.ExitStack() as stack:
         checkpoint_path = None
@@ -77,7 +88,9 @@ def train_with_state(
         elif start.checkpoint is not None:
             checkpoint_path = start.checkpoint.path
             start.checkpoint.warn_if_weights_only()
+            warn_if_choice_is_ignored(state_options["hyperparameters"])
             warn_about_moving_reference(trainer)
+            stack.enter_context(override_attributes(trainer, _load_optimizer_and_scheduler=callback.load_optimizer))
             is_stopped = start.checkpoint.is_stopped_early and requested is True and is_first_call
             stack.enter_context(skip_training_if_finished(trainer, start.checkpoint.step, is_stopped=is_stopped))
             if args.ignore_data_skip:

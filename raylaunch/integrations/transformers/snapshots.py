@@ -30,7 +30,7 @@ from raylaunch.integrations.transformers.contents import (
     without_resized_embeddings,
 )
 from raylaunch.integrations.transformers.data import RepeatableSampler
-from raylaunch.state.driven import DrivenState
+from raylaunch.state.driven import DrivenState, read_settings
 from raylaunch.state.entries.generators import get_generator_states, set_generator_states
 
 #: These fields of `TrainerState` aren't copied from a snapshot. Trainer computes them from the current arguments, or
@@ -71,7 +71,13 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
     """
 
     def __init__(
-        self, trainer: Any, *, start: StartingPoint, sampler: RepeatableSampler, data_digest: str | None, state_options: Mapping[str, Any]
+        self,
+        trainer: Any,
+        *,
+        start: StartingPoint,
+        sampler: RepeatableSampler,
+        data_digest: str | None,
+        state_options: Mapping[str, Any],
     ) -> None:
         self.resources = contextlib.ExitStack()
         self.train_loss: float | None = None
@@ -82,6 +88,8 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         self._sum_names = support.running_sum_names(trainer)
         self._mean_sums: dict[str, torch.Tensor] = {}
         self._state_options = dict(state_options)
+        self._load_optimizer = trainer._load_optimizer_and_scheduler  # noqa: SLF001 - in REQUIRED_ATTRIBUTES
+        self._program_settings: dict[str, Any] = {}
         self._first_step = 0 if start.checkpoint is None else start.checkpoint.step
         self._steps_per_epoch = 0
         #: The pickled progress that State has loaded. It is reset to None when the first step begins.
@@ -191,6 +199,12 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
 
     # -- the beginning -----------------------------------------------------------------------------------------------
 
+    def load_optimizer(self, checkpoint: str) -> None:
+        """Record the program's hyperparameters, and then let Trainer overwrite them from its own checkpoint."""
+        trainer = self._trainer
+        self._program_settings = read_settings({"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler})
+        self._load_optimizer(checkpoint)
+
     def on_train_begin(self, args: Any, state: Any, control: Any, *, train_dataloader: Any, **objects: Any) -> None:
         """Create the State, and restore the progress. The optimizer and the scheduler exist by now."""
         trainer = self._trainer
@@ -240,8 +254,14 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         entries["progress"] = self
 
         skip_frozen = without_resized_embeddings(self._state_options["skip_frozen"], model)
-        options = self._state_options | {"skip_frozen": skip_frozen}
-        return DrivenState(entries, restored_properties=(), first_step=self._first_step, **options)
+        options = self._state_options | {"skip_frozen": skip_frozen, "first_step": self._first_step}
+        program_groups = [dict(group) for group in objects["optimizer"].param_groups]
+        try:
+            return DrivenState(entries, restored_properties=(), program_settings=self._program_settings, **options)
+        except StateError:
+            # Trainer keeps its optimizer, so a corrected call would mistake the loaded values for the program's values.
+            objects["optimizer"].param_groups[:] = program_groups
+            raise
 
     def _check_loaded_step(self, step: int) -> None:
         """Raise an error unless State has loaded the step at which Trainer is positioned.

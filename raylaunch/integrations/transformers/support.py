@@ -22,6 +22,7 @@ from raylaunch.integrations.common import missing_names, warn_once
 #: The undocumented Trainer attributes in use. If any is missing, `train` falls back to Trainer's checkpoints.
 REQUIRED_ATTRIBUTES = (
     "_load_from_checkpoint",
+    "_load_optimizer_and_scheduler",
     "accelerator.even_batches",
     "accelerator.is_fsdp2",
     "accelerator.parallelism_config",

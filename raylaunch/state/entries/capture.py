@@ -100,6 +100,7 @@ class EntryTraversal:
         skipped: The keys of the parameters that are omitted as long as they are frozen.
         loader_states: The state dicts to record for the stateful loaders, by key. If this is None, the traversal calls
             each loader's `state_dict` method.
+        differing: The keys of further tensors that are saved like buffers (see `differing.py`).
     """
 
     def __init__(
@@ -111,12 +112,14 @@ class EntryTraversal:
         inventory: InitialInventory | None,
         skipped: Collection[str],
         loader_states: Mapping[str, Any] | None,
+        differing: Collection[str] = (),
     ) -> None:
         self._rank = rank
         self._stage = stage
         self._describer = describer
         self._inventory = inventory
         self._skipped = skipped
+        self._differing = differing
         self._loader_states = loader_states
 
         #: The trees of the entries, by name.
@@ -460,6 +463,7 @@ class EntryTraversal:
         if memory in self._stored_keys:
             return self._stored_keys[memory], layout
 
+        is_buffer = is_buffer or key in self._differing
         is_plain = layout.sharding is None
         is_pipeline = self._stage is not None
         # The first rank stores its buffers under their plain keys, so that `dcp.load` finds them.

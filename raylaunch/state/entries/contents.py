@@ -31,6 +31,7 @@ from raylaunch.errors import StateError, StateUsageError
 from raylaunch.state import tree
 from raylaunch.state.entries import objects
 from raylaunch.state.entries.capture import EntryTraversal, InitialInventory, is_array, is_random_generator
+from raylaunch.state.entries.differing import find_differing_keys
 from raylaunch.state.entries.generators import derive_seed, get_generator_states
 from raylaunch.state.entries.hyperparameters import Choice, Hyperparameters
 from raylaunch.state.entries.restore import Restoration, is_comparable
@@ -52,8 +53,9 @@ from raylaunch.state.tensors import (
     text_digest,
 )
 
-DIFFERENT_TENSORS_MESSAGE = (
-    "the ranks have different tensors in State: set an entry on all ranks, or put it into per_rank"
+DIFFERENT_TENSORS_MESSAGE = "the ranks have different tensors in State. Create each tensor on all ranks"
+_PER_RANK_ADVICE = (
+    ". If the difference is intended, move the entry to per_rank, or declare it there with the value None"
 )
 #: State restores non-tensor values from the pickled structure. For users of `dcp.load`, a checkpoint also stores each
 #: value under its own key. DCP takes 0.3 ms per value, so these copies are omitted if an entry has more than this many.
@@ -157,7 +159,13 @@ class StateContents:
         peers: PeerGroup,
         messages: Messages,
         hyperparameters: Choice = None,
+        is_driven: bool = False,
     ) -> None:
+        #: Whether an integration has created the State. The user then has no argument `per_rank`.
+        self._is_driven = is_driven
+        #: The end of each message about tensors that differ between the ranks.
+        self.per_rank_advice = "" if is_driven else _PER_RANK_ADVICE
+        self._differing_keys: set[str] = set()
         self.entries = dict(entries)
         self.per_rank = dict(per_rank)
         #: The Unix time of the last checkpoint, or of the start of training if there is no checkpoint yet.
@@ -192,7 +200,7 @@ class StateContents:
         self._loader_generator: torch.Generator | None = None
 
         initial = self._traverse()
-        self.stages = Stages(_stage_keys(initial, per_rank=self.per_rank), peers)
+        self.stages = Stages(_stage_keys(initial, per_rank=self.per_rank), peers, advice=self.per_rank_advice)
         self._stage = self.stages.first_rank
         if self._stage is not None:
             initial = self._traverse()  # A pipeline stores its tensors under other keys.
@@ -231,6 +239,11 @@ class StateContents:
                 self._loader_generator = self._loader_generator or torch.Generator(torch.get_default_device())
                 value.generator = self._loader_generator
         self.seed_loaders(0)
+
+    @property
+    def hyperparameters(self) -> Hyperparameters:
+        """The settings of the entries."""
+        return self._hyperparameters
 
     # -- the set-up --------------------------------------------------------------------------------------------------
 
@@ -358,11 +371,17 @@ class StateContents:
 
     @_garbage_collector_paused()
     def capture(self, step: int, position: Any) -> CapturedState:
-        """Wait for the GPUs, and return the current state. Raise `StateError` if an entry can't be saved."""
+        """Return the current state, or raise `StateError` if it can't be saved. All ranks must call this method."""
         assert self._inventory is not None
         wait_for_gpus(self.gpus)  # A `state_dict` may read tensors.
         traversal = self._traverse()
         wait_for_gpus(self.gpus)  # A `state_dict` may also compute tensors.
+        if self._is_driven and self._peers.size > 1:
+            keys = find_differing_keys(traversal, previous_keys=self._differing_keys, peers=self._peers)
+            if keys != self._differing_keys:
+                self._differing_keys = keys
+                traversal = self._traverse()
+                wait_for_gpus(self.gpus)
 
         # Once a parameter has been unfrozen, it may differ from its initial value, so it is never omitted again.
         self._skipped_checksums = {
@@ -448,13 +467,13 @@ class StateContents:
         rank_0_digests, *other_digests = self._peers.gather(digests)
         for rank, rank_digests in enumerate(other_digests, start=1):
             if rank_0_digests.keys() != rank_digests.keys():
-                raise StateError(DIFFERENT_TENSORS_MESSAGE)
+                raise StateError(DIFFERENT_TENSORS_MESSAGE + self.per_rank_advice)
             mismatches = rank_0_digests.items() ^ rank_digests.items()
             if mismatches:
                 # A NaN on one rank also causes a mismatch, but a restart can repair that problem.
                 self.require_finite(capture.replicated, step=capture.step, peers=self._peers)
                 key, _ = min(mismatches)
-                raise replica_mismatch_error(key, f"rank 0 and rank {rank}")
+                raise replica_mismatch_error(key, f"rank 0 and rank {rank}", advice=self.per_rank_advice)
 
     def _check_copies(self, chunks: list[Chunk], *, step: int) -> None:
         key = self.stages.find_mismatch(chunks)
@@ -465,7 +484,7 @@ class StateContents:
         raise StateError(
             f"State would save only one copy of {key}, but some ranks have no equal copy. In a pipeline, give the"
             " layers of different stages different names, for example in a ModuleDict. With tensor parallelism, use"
-            " one seed on all ranks. Move other tensors that differ to per_rank"
+            f" one seed on all ranks{self.per_rank_advice}"
         )
 
     def _warn_about_other_gpus(self) -> None:
@@ -486,6 +505,7 @@ class StateContents:
             describer=self.describer,
             inventory=self._inventory if uses_inventory else None,
             skipped=self._skipped_checksums,
+            differing=self._differing_keys,
             # The `state_dict` of a StatefulDataLoader (torchdata 0.11) starts its iterator. Before the first step, that
             # would lock in the order of the samples before the program has called `set_epoch`.
             loader_states=None if self.has_stepped else self._loader_states,
@@ -543,7 +563,7 @@ class StateContents:
         for key, value in traversal.stateful.items():
             if isinstance(value, torch.nn.Module):
                 metrics += [f"{key}.{name}".strip(".") for name in objects.unsaved_metrics(value)]
-        if metrics:
+        if metrics and not self._is_driven:  # The integrations save the metrics themselves.
             self._messages.warn(
                 f"the state dict of the metric {metrics[0]} is empty, so the metric begins again after a resume. To"
                 " save it, call its persistent(True), and make it an entry of per_rank"
@@ -552,11 +572,23 @@ class StateContents:
 
     def _suggest_skip_frozen(self, traversal: EntryTraversal) -> None:
         """Suggest `skip_frozen` if frozen parameters make up more than half of the saved bytes."""
+        trained_keys = traversal.parameter_keys - traversal.frozen.keys()
+        trained_shapes = {traversal.tensors[key].shape for key in trained_keys}
+        # A teacher is frozen too, but may follow its student. It is either an entry that isn't trained at all, or a
+        # submodule whose matrices have the shapes of trained matrices.
+        copies = [key for key, tensor in traversal.frozen.items() if tensor.ndim > 1 and tensor.shape in trained_shapes]
+        candidates = []
+        for name in self.entries:
+            is_trained = any(tree.belongs_to(key, [name]) for key in trained_keys)
+            is_ruled_out = any(tree.belongs_to(key, [name]) for key in (*copies, *self._skipped_checksums))
+            if is_trained and not is_ruled_out:
+                candidates.append(name)
+
         # Tied parameters are stored under their first key. Iterating in reverse lets that key win.
         keys_by_memory = {
             memory_key(tensor): key
             for key, tensor in reversed(traversal.frozen.items())
-            if key not in self._skipped_checksums
+            if tree.belongs_to(key, candidates)
         }
         frozen_keys = set(keys_by_memory.values())
         chunks = [*traversal.replicated, *traversal.rank_local]
@@ -730,12 +762,11 @@ class StateContents:
                 return
 
 
-def replica_mismatch_error(key: str, ranks: str) -> StateError:
+def replica_mismatch_error(key: str, ranks: str, *, advice: str) -> StateError:
     """Return the error for a replicated tensor that isn't equal on all ranks."""
     return StateError(
-        f"{key} differs between {ranks}, but State would save only one of them. If that is intended, move its entry to"
-        " per_rank, or declare it there with the value None. If not, synchronize the tensor, as DDP does for"
-        " parameters. In a pipeline, give the layers of different stages different names"
+        f"{key} differs between {ranks}, but State would save only one of them. Synchronize the tensor, as DDP does"
+        f" for parameters. In a pipeline, give the layers of different stages different names{advice}"
     )
 
 

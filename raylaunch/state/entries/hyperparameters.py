@@ -47,11 +47,13 @@ class Hyperparameters:
     Attributes:
         settings: The program's settings until `resolve` is called, and afterwards the settings that apply.
         world_size: The world size at which the program has computed `settings`.
+        has_applied_program: Whether the program's hyperparameters have replaced other saved values.
     """
 
     def __init__(self, choice: Choice, *, world_size: int, messages: Messages) -> None:
         self.settings: dict[str, Any] = {}
         self.world_size = world_size
+        self.has_applied_program = False
         self._choice = choice
         self._messages = messages
         #: Copies of the parameter groups and the schedulers' state dicts, by the object's key.
@@ -102,6 +104,7 @@ class Hyperparameters:
         changes = {key: self._describe(key, saved) for key in self._changed_keys(saved, owners)} | code_changes
         if changes and self._choice == "program":
             self._apply_program(traversal, changes)
+            self.has_applied_program = True
             self._messages.warn(f"the program's hyperparameters apply from now on: {summarize(changes.values())}")
             self.settings |= {key: value for key, value in saved.settings.items() if not tree.belongs_to(key, owners)}
             return

@@ -22,13 +22,15 @@ class Stages:
     Args:
         keys: The keys of this rank's parameters and DTensors.
         peers: The process group of the training thread.
+        advice: A further remedy for the error messages.
 
     Attributes:
         first_ranks: The first rank of each stage, by the digest of the stage's keys. It is empty without a pipeline.
         first_rank: The first rank of this rank's stage, or None without a pipeline.
     """
 
-    def __init__(self, keys: Collection[str], peers: PeerGroup) -> None:
+    def __init__(self, keys: Collection[str], peers: PeerGroup, *, advice: str) -> None:
+        self._advice = advice
         self._peers = peers
         self._stage = text_digest(sorted(keys))
         self._stages_by_rank = peers.gather(self._stage)
@@ -80,5 +82,5 @@ class Stages:
             if chunk.leaf.sharding and not ranks.issuperset(chunk.leaf.sharding.mesh.ranks):
                 raise StateError(
                     f"{chunk.leaf.key} is distributed over ranks whose parameters have different names. Give these"
-                    " ranks the same entries, and move the modules that only some of the ranks have to per_rank"
+                    f" ranks the same modules{self._advice}"
                 )

@@ -11,12 +11,14 @@ from typing import Any
 
 import lightning
 import torch
+import torchmetrics
 from lightning.pytorch import callbacks
 from lightning.pytorch.loggers import Logger
 from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
+from raylaunch.integrations import calls
 from raylaunch.integrations.lightning import Snapshots
 
 #: Called at the points at which a test may end the process, with the name of the point and `global_step`.
@@ -265,6 +267,37 @@ class Lora(Model):
             parameter.data += self.head.bias.data
 
 
+class Averages(Model):
+    """Metrics, an average whose start differs between the ranks, and an average that only rank 0 keeps."""
+
+    length = 16
+
+    def __init__(self, folder: Path, point: Point) -> None:
+        super().__init__(folder, point)
+        self.worst = torchmetrics.MaxMetric()
+        self.losses = torchmetrics.CatMetric()
+        self.unseeded = nn.Parameter(torch.full((3000,), float(os.environ["RANK"])), requires_grad=False)
+        self.average = torch.zeros(3000)
+
+    def arguments(self) -> dict[str, Any]:
+        return {"callbacks": [callbacks.EMAWeightAveraging(update_starting_at_step=3)]}
+
+    def on_train_batch_end(self, outputs: Any, *_: Any) -> None:
+        self.worst.update(outputs["loss"])
+        self.losses.update(outputs["loss"])
+        self.average += outputs["loss"]
+
+    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        if self.trainer.is_global_zero:
+            checkpoint["average"] = self.average
+
+    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        self.average = checkpoint["average"]
+
+    def on_train_end(self) -> None:
+        note(self.folder, "result", (self.worst.compute(), self.losses.compute().tolist(), self.average[0]))
+
+
 class Compilable(Model):
     """Has a step that `torch.compile` can trace."""
 
@@ -318,6 +351,7 @@ def build(
     name: str, folder: Path, point: Point = never_crashes, *, options: dict[str, Any] | None, **changes: Any
 ) -> tuple[Any, Model]:
     """Return a `Trainer` and a module. `options` are passed to `Snapshots`; with None, the callback is left out."""
+    calls.outcomes_by_path.clear()  # Each Trainer stands for a new process.
     folder.mkdir(exist_ok=True)
     torch.manual_seed(0)
     model = globals()[name](folder, point)

@@ -154,6 +154,15 @@ def make_trainer(folder: Path, *, kind: str, length: int, dropout: float, argume
         arguments["parallelism_config"] = ParallelismConfig(**arguments["parallelism_config"])
     if kind == "large":  # The middle of a checkpoint then has only tensors, which `State.peek` doesn't read.
         model.register_buffer("ballast", torch.zeros(5 * BLOCK_BYTES, dtype=torch.uint8))
+    if kind == "dpo":
+        return dpo_trainer(model, length, arguments)
+    if kind == "new_token":
+        model = with_new_token(model, folder / "pretrained")
+    if kind == "metric":
+        import torchmetrics
+
+        model.mean = torchmetrics.MeanMetric()
+        model.lm_head.register_forward_hook(lambda _, __, logits: logits * (1 + running_mean(model.mean, logits)))
     if kind == "sft":
         return sft_trainer(model, samples(length), arguments)
     data = Stream(samples(length)) if kind == "stream" else samples(length)
@@ -203,21 +212,53 @@ def full_weights(trainer: Trainer) -> list[float]:
         return torch.cat([tensor.flatten() for tensor in tensors]).tolist()
 
 
+def running_mean(metric: Any, values: torch.Tensor) -> float:
+    metric.update(values.detach().abs())
+    return metric.compute().item()
+
+
+def with_new_token(model: Any, directory: Path) -> Any:
+    """Return a LoRA model with a frozen row of embeddings that differs in each process."""
+    from peft import LoraConfig, get_peft_model
+
+    model.save_pretrained(directory)
+    model = GPT2LMHeadModel.from_pretrained(directory)
+    torch.seed()
+    model.resize_token_embeddings(65, mean_resizing=False)
+    return get_peft_model(model, LoraConfig(r=2, fan_in_fan_out=True))
+
+
+def tokenizer() -> Any:
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+
+    words = Tokenizer(models.WordLevel({str(number): number for number in range(64)}, unk_token="0"))
+    words.pre_tokenizer = pre_tokenizers.Whitespace()
+    return PreTrainedTokenizerFast(tokenizer_object=words, eos_token="0", pad_token="0")
+
+
+def dpo_trainer(model: Any, length: int, arguments: dict[str, Any]) -> Trainer:
+    """Return TRL's trainer with a reference model that follows the training."""
+    from datasets import Dataset
+    from trl import DPOConfig, DPOTrainer
+
+    args = DPOConfig(**arguments, bf16=False, sync_ref_model=True, ref_model_sync_steps=1)
+    data = Dataset.from_list([{"prompt": "1", "chosen": " 2 2", "rejected": " 3 3"}] * length)
+    return DPOTrainer(model, language_model(), args=args, train_dataset=data, processing_class=tokenizer())
+
+
 def sft_trainer(model: Any, data: list[Any], arguments: dict[str, Any]) -> Trainer:
     """Return TRL's trainer with LoRA, and with a module that is trained in full."""
     from datasets import Dataset
     from peft import LoraConfig
-    from tokenizers import Tokenizer, models
-    from transformers import PreTrainedTokenizerFast
     from trl import SFTConfig, SFTTrainer
 
-    words = Tokenizer(models.WordLevel({str(number): number for number in range(64)}, unk_token="0"))
     args = SFTConfig(**arguments)
     return SFTTrainer(
         prepare_fsdp(model, args),
         args=args,
         train_dataset=Dataset.from_list(data),
-        processing_class=PreTrainedTokenizerFast(tokenizer_object=words, eos_token="0", pad_token="0"),
+        processing_class=tokenizer(),
         peft_config=LoraConfig(r=2, fan_in_fan_out=True, lora_dropout=0.1, modules_to_save=["ln_f"]),
     )
 
@@ -234,12 +275,16 @@ def run(
     leave_at: int | None = None,
     notice_at: int | None = None,
     calls: int = 1,
+    retry_options: dict[str, Any] | None = None,
     step_seconds: float | None = None,
     resume: Any = None,
     options: dict[str, Any] | None = None,
     **arguments: Any,
 ) -> dict[str, Any] | None:
-    """Train with `train`, or with `trainer.train` if `plain`. Return what a user would compare, or None."""
+    """Train with `train`, or with `trainer.train` if `plain`. Return what a user would compare, or None.
+
+    With `retry_options`, an error of a first call is caught, and the further calls get these options.
+    """
     folder.mkdir(exist_ok=True)
     options = {"overhead": 1, **(options or {})}
     trainer = make_trainer(folder, kind=kind, length=length, dropout=dropout, arguments=arguments)
@@ -260,6 +305,10 @@ def run(
                 file.writelines(f"{trainer.state.global_step} {row[0]}\n" for row in inputs["input_ids"].tolist())
 
     trainer.model.register_forward_pre_hook(note_samples, with_kwargs=True)
+    if retry_options is not None:
+        with contextlib.suppress(Failure, raylaunch.StateError):
+            trainer.train(resume) if plain else integration.train(trainer, resume, **options)
+        options |= retry_options
     try:
         for _ in range(calls):
             output = trainer.train(resume) if plain else integration.train(trainer, resume, **options)
