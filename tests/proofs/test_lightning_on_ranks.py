@@ -225,3 +225,18 @@ def test_metrics_and_averages_may_differ_between_the_ranks(cluster, tmp_path):
     results = {(folder / "notes-0").read_text().rpartition("result=")[2] for folder in (tmp_path, tmp_path / "plain")}
     assert len(results) == 1
     assert cluster.run("a", train, "Averages", tmp_path, agents=False)[0]["weights"] == expected[0]["weights"]
+
+
+@quick
+def test_trained_weights_that_differ_are_refused_without_advice_about_per_rank(cluster, tmp_path):
+    def run():
+        from lightning.pytorch.callbacks import LambdaCallback
+
+        def drift(trainer, model, *_):
+            model.head.bias.data += trainer.global_rank
+
+        return train("Model", tmp_path, callbacks=[LambdaCallback(on_train_batch_end=drift)])
+
+    message = str(next(filter(None, cluster.run("ab", run))))
+    assert "head.bias" in message
+    assert "per_rank" not in message

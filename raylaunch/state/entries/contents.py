@@ -575,8 +575,9 @@ class StateContents:
         trained_keys = traversal.parameter_keys - traversal.frozen.keys()
         trained_shapes = {traversal.tensors[key].shape for key in trained_keys}
         # A teacher is frozen too, but may follow its student. It is either an entry that isn't trained at all, or a
-        # submodule whose matrices have the shapes of trained matrices.
+        # submodule that has this name or the shapes of the trained matrices.
         copies = [key for key, tensor in traversal.frozen.items() if tensor.ndim > 1 and tensor.shape in trained_shapes]
+        copies += [key for key in traversal.frozen if "teacher" in key]
         candidates = []
         for name in self.entries:
             is_trained = any(tree.belongs_to(key, [name]) for key in trained_keys)

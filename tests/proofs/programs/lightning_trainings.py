@@ -276,7 +276,7 @@ class Averages(Model):
         super().__init__(folder, point)
         self.worst = torchmetrics.MaxMetric()
         self.losses = torchmetrics.CatMetric()
-        self.unseeded = nn.Parameter(torch.full((3000,), float(os.environ["RANK"])), requires_grad=False)
+        self.teacher = nn.Parameter(torch.full((3000,), float(os.environ["RANK"])), requires_grad=False)
         self.average = torch.zeros(3000)
 
     def arguments(self) -> dict[str, Any]:

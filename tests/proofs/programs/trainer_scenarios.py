@@ -30,7 +30,7 @@ from raylaunch.integrations.transformers import fallback, support
 from raylaunch.state.checkpoints.checksums import BLOCK_BYTES
 
 #: The logged values that depend on the clock.
-TIMES = ("runtime", "per_second")
+TIMES = ("runtime", "per_second", "preparation_time")
 
 
 class Failure(Exception):
