@@ -178,7 +178,7 @@ def without_resized_embeddings(skip_frozen: Collection[str], model: Any) -> Coll
 
 
 def _may_be_resized(model: Any) -> bool:
-    """Return whether a model has token embeddings whose size isn't known to be that of the pretrained model."""
+    """Return whether a model has token embeddings whose size may differ from the pretrained size."""
     try:
         size = model.config.get_text_config().vocab_size
         model.get_input_embeddings()
