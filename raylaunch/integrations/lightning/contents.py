@@ -19,12 +19,13 @@ from typing import Any
 import torch
 
 from raylaunch.integrations.lightning.support import CHECKPOINT_ATTRIBUTES, is_instance_by_name
-from raylaunch.state.entries.objects import make_name_unwrapper
+from raylaunch.integrations.metrics import find_metrics, save_metrics
+from raylaunch.state.entries.objects import as_scheduler, make_name_unwrapper
 from raylaunch.state.format import SmallTensor
 from raylaunch.state.tensors import local_shard
 
-#: Tensors up to this size are converted to plain values, which every rank saves for itself. State saves an ordinary
-#: tensor only once and requires it to be equal on all ranks, but scores and statistics often differ between ranks.
+#: Tensors up to this size, such as scores, are converted to plain values, which every rank saves for itself. State
+#: compares larger tensors between the ranks at each save, and saves equal tensors only once.
 _SMALL_TENSOR_BYTES = 8192
 #: The hooks that run again before the first step of a resumed training.
 _REPEATED_HOOKS = ("on_fit_start", "on_train_start", "on_train_epoch_start")
@@ -76,6 +77,8 @@ def _unpacked_copy(value: Any, device: torch.device) -> Any:
     if isinstance(value, SmallTensor):
         tensor = torch.tensor(value.values, dtype=value.dtype, device="cpu" if value.is_on_cpu else device)
         return tensor.reshape(value.shape)
+    if as_scheduler(value) is not None:  # A copy of a nested scheduler would change only a copy of the optimizer.
+        return value
     return value.detach().clone() if isinstance(value, torch.Tensor) else copy.deepcopy(value)
 
 
@@ -121,6 +124,11 @@ def _checkpoint_attributes(callback: Any) -> dict[str, Any]:
     return {name: getattr(callback, name) for name in CHECKPOINT_ATTRIBUTES if hasattr(callback, name)}
 
 
+def scheduler_states(trainer: Any) -> list[Any]:
+    """Return the state dicts of the schedulers, in containers that later steps don't change."""
+    return [_map_values(config.scheduler.state_dict(), lambda value: value) for config in trainer.lr_scheduler_configs]
+
+
 def save_extras(trainer: Any) -> dict[str, Any]:
     """Return the logged metrics and the contents of a Lightning checkpoint, without the weights and the optimizers."""
     module = trainer.lightning_module
@@ -135,7 +143,7 @@ def save_extras(trainer: Any) -> dict[str, Any]:
         "state_dict": dict(weights),
         "loops": {"fit_loop": trainer.fit_loop.state_dict()},
         "callbacks": _nonempty_states((callback.state_key, callback) for callback in trainer.callbacks),
-        "lr_schedulers": [config.scheduler.state_dict() for config in trainer.lr_scheduler_configs],
+        "lr_schedulers": scheduler_states(trainer),
         **_nonempty_states(_stateful_objects(trainer).items()),
     }
     for callback in trainer.callbacks:
@@ -153,12 +161,22 @@ def save_extras(trainer: Any) -> dict[str, Any]:
         "checkpoint": checkpoint,
         "callback_metrics": dict(trainer.callback_metrics),
         "logged_metrics": dict(trainer.logged_metrics),
+        "metrics": save_metrics(find_metrics(module, owners=trainer.callbacks)),
         # The writers are the `ModelCheckpoint` callbacks.
         "writers": {
             callback.state_key: _checkpoint_attributes(callback) for callback in _checkpoint_callbacks(trainer)
         },
     }
     return dict(_map_values(extras, _pack))
+
+
+def share_items_of_rank_0(trainer: Any, checkpoint: dict[str, Any]) -> None:
+    """Add the items that only rank 0 has saved. Hooks may expect them, because Lightning gives them to all ranks."""
+    strategy = trainer.strategy
+    for key in strategy.broadcast(list(checkpoint)):
+        if not strategy.reduce_boolean_decision(key in checkpoint, all=True):
+            item = _map_values(checkpoint.get(key), lambda value: value.cpu() if torch.is_tensor(value) else value)
+            checkpoint.setdefault(key, strategy.broadcast(item))
 
 
 def load_extras(trainer: Any, saved: dict[str, Any], *, callbacks_without_dirpath: Collection[Any]) -> None:

@@ -18,16 +18,19 @@ from transformers import TrainerCallback
 from raylaunch.context import get_context
 from raylaunch.errors import StateError
 from raylaunch.integrations.common import warn_once
+from raylaunch.integrations.metrics import find_metrics, load_metrics, save_metrics
 from raylaunch.integrations.transformers import support
 from raylaunch.integrations.transformers.checkpoints import record_layout
 from raylaunch.integrations.transformers.contents import (
     StartingPoint,
     TrainerProgress,
     export_callbacks,
+    moving_reference,
     restore_callbacks,
+    without_resized_embeddings,
 )
 from raylaunch.integrations.transformers.data import RepeatableSampler
-from raylaunch.state import State
+from raylaunch.state.driven import DrivenState, read_settings
 from raylaunch.state.entries.generators import get_generator_states, set_generator_states
 from raylaunch.state.run_link import report_early_stop
 
@@ -59,6 +62,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         trainer: The Trainer.
         start: The point from which training continues.
         sampler: The sampler of the training loader.
+        data_digest: The `dataset_digest` of the training data.
         state_options: The keyword arguments for `State`.
 
     Attributes:
@@ -68,16 +72,25 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
     """
 
     def __init__(
-        self, trainer: Any, *, start: StartingPoint, sampler: RepeatableSampler, state_options: Mapping[str, Any]
+        self,
+        trainer: Any,
+        *,
+        start: StartingPoint,
+        sampler: RepeatableSampler,
+        data_digest: str | None,
+        state_options: Mapping[str, Any],
     ) -> None:
         self.resources = contextlib.ExitStack()
         self.train_loss: float | None = None
         self._trainer = trainer
         self._start = start
         self._sampler = sampler
+        self._data_digest = data_digest
         self._sum_names = support.running_sum_names(trainer)
         self._mean_sums: dict[str, torch.Tensor] = {}
         self._state_options = dict(state_options)
+        self._load_optimizer = trainer._load_optimizer_and_scheduler  # noqa: SLF001 - in REQUIRED_ATTRIBUTES
+        self._program_settings: dict[str, Any] = {}
         self._first_step = 0 if start.checkpoint is None else start.checkpoint.step
         self._steps_per_epoch = 0
         #: The pickled progress that State has loaded. It is reset to None when the first step begins.
@@ -137,7 +150,14 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             is_stopped_early=is_stopped and self._evaluated_step == state.global_step,
             stopped_in_run=get_context().run_id if is_stopped else None,
             final_generators=get_generator_states() if self._is_finished else None,
+            run_id=get_context().run_id,
+            data_digest=self._data_digest,
+            metrics=save_metrics(self._find_metrics()),
         )
+
+    def _find_metrics(self) -> dict[str, Any]:
+        trainer = self._trainer
+        return find_metrics(trainer.model, owners=[trainer, *trainer.callback_handler.callbacks])
 
     def _average_sums(self) -> None:
         """Average the per-rank sums for the next save. All ranks must call this method, unlike `state_dict`.
@@ -165,6 +185,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         restore_callbacks(trainer, progress.callbacks)
 
         is_resized = progress.world_size != trainer.args.world_size
+        load_metrics(self._find_metrics(), progress.metrics, is_resized=is_resized)
         sums = progress.sums | progress.mean_sums if is_resized else progress.sums
         for name, value in sums.items():
             if isinstance(getattr(trainer, name, None), torch.Tensor):
@@ -178,6 +199,12 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         self._has_evaluated = progress.has_evaluated
 
     # -- the beginning -----------------------------------------------------------------------------------------------
+
+    def load_optimizer(self, checkpoint: str) -> None:
+        """Record the program's hyperparameters, and then let Trainer overwrite them from its own checkpoint."""
+        trainer = self._trainer
+        self._program_settings = read_settings({"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler})
+        self._load_optimizer(checkpoint)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, *, train_dataloader: Any, **objects: Any) -> None:
         """Create the State, and restore the progress. The optimizer and the scheduler exist by now."""
@@ -216,13 +243,26 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             restore_callbacks(trainer, state.stateful_callbacks)
         record_layout(state, start.layout)
 
-    def _create_state(self, objects: Mapping[str, Any]) -> State:
+    def _create_state(self, objects: Mapping[str, Any]) -> DrivenState:
         """Create the State from the objects that Trainer passes to its callbacks. This loads any saved state."""
         model = objects["model"]
         entries = {"model": model, "optimizer": objects["optimizer"], "scheduler": objects["lr_scheduler"]}
         if self._trainer.accelerator.scaler is not None:
             entries["scaler"] = self._trainer.accelerator.scaler
-        return State({**entries, "progress": self}, first_step=self._first_step, **self._state_options)
+        reference_model = moving_reference(self._trainer)
+        if reference_model is not None:
+            entries["reference_model"] = reference_model
+        entries["progress"] = self
+
+        skip_frozen = without_resized_embeddings(self._state_options["skip_frozen"], model)
+        options = self._state_options | {"skip_frozen": skip_frozen, "first_step": self._first_step}
+        program_groups = [dict(group) for group in objects["optimizer"].param_groups]
+        try:
+            return DrivenState(entries, restored_properties=(), program_settings=self._program_settings, **options)
+        except StateError:
+            # Trainer keeps its optimizer, so a corrected call would mistake the loaded values for the program's values.
+            objects["optimizer"].param_groups[:] = program_groups
+            raise
 
     def _check_loaded_step(self, step: int) -> None:
         """Raise an error unless State has loaded the step at which Trainer is positioned.
