@@ -25,6 +25,7 @@ training waits for the checkpoint.
 from __future__ import annotations
 
 import functools
+import os
 import time
 from collections import deque
 from collections.abc import Callable
@@ -34,6 +35,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 
 from raylaunch.core.rank.progress import wait_until
+from raylaunch.core.system.env import LAST_SUSPECT_STEP
 from raylaunch.errors import CheckpointError, StateError
 from raylaunch.state.candidates import CheckpointId, SnapshotId
 from raylaunch.state.checkpoints.checksums import UnreadableError
@@ -147,6 +149,8 @@ class Saver:
         #: The step at which the last snapshot was begun.
         self._snapshot_step = NOT_SAVED
         self._vote_count = 0
+        #: The steps in which an earlier generation's NaN may have arisen. `restore` determines them.
+        self._suspect_steps = range(0)
         #: The signature of the replicated tensors when they were last compared in full between the ranks.
         self._checked_signature: float | None = None
         #: The signature of the replicated tensors in the last snapshot that passed the vote.
@@ -219,6 +223,8 @@ class Saver:
         self._meter.record_checkpoint(max(checkpoint_steps, default=NOT_SAVED))
         self.has_loaded_unwritten_steps = self.has_storage and step > max(checkpoint_steps, default=first_step)
         self._contents.finite_step = step
+        if LAST_SUSPECT_STEP in os.environ:
+            self._suspect_steps = range(step, int(os.environ[LAST_SUSPECT_STEP]) + 1)
         # A snapshot may come from a node whose clock is ahead.
         checkpoint_age = max(0.0, time.time() - self._contents.saved_at)
         self._schedule.checkpoint_at = time.monotonic() - checkpoint_age + self._save_every
@@ -285,6 +291,8 @@ class Saver:
     def save_if_due(self, step: int, position: Any) -> None:
         """Take a snapshot and begin a checkpoint, if they are due at this step."""
         poll = self._schedule.finish_poll()
+        if step - 1 in self._suspect_steps:
+            self._require_finite(step, position)
         snapshot_is_due = not poll.snapshot_is_too_early and not self._would_wait_for_mirror(step, poll)
         checkpoint_is_due = self.has_storage and poll.checkpoint_is_due and not poll.is_writing
         if not poll.is_writing:
@@ -361,6 +369,7 @@ class Saver:
         """Check all live tensors, because snapshots and checkpoints may be disabled, and contain only one replica."""
         capture = self._contents.capture(step, position)
         self._contents.require_finite([*capture.replicated, *capture.rank_local], step=step, peers=self._peers)
+        self._contents.finite_step = step
 
     def wait_briefly(self) -> None:
         """Wait a limited time for the background threads, because the program may destroy their process groups."""

@@ -101,6 +101,7 @@ class Cluster:
         self.fenced = False
         self.elastic = False
         self.follows_exception = False
+        self.last_suspect_step: int | None = None
         #: If a test sets this, the generations belong to one run, which chooses their seeds and remembers their paths.
         self.coordinated_run: Run | None = None
         #: What the last generation has told the coordinator.
@@ -124,7 +125,13 @@ class Cluster:
         for rank, name in enumerate(ranks):
             place = rank, ranks[:rank].count(name), names.index(name), len(ranks), ranks.count(name), len(names)
             assignment = Assignment(
-                self.generation, *place, "127.0.0.1", 1, 0, follows_exception=self.follows_exception
+                self.generation,
+                *place,
+                "127.0.0.1",
+                1,
+                0,
+                follows_exception=self.follows_exception,
+                last_suspect_step=self.last_suspect_step,
             )
             assignment = replace(assignment, **inherited_fields)
             env = rank_env(

@@ -54,6 +54,11 @@ def test_a_nan_in_one_shard_is_undone_or_leaves_a_finite_checkpoint(cluster, tmp
     assert resumed.weights == undisturbed.weights
 
 
+def test_a_nan_that_returns_is_found_in_its_own_step(cluster):
+    for cluster.last_suspect_step, steps in ((None, "8 steps, from step 0"), (7, "4 steps, from step 3")):
+        assert steps in str(divergence_of(cluster.run("ab", train, "fsdp", during=diverges_at(3), overhead=0)))
+
+
 @pytest.mark.parametrize("bad_step", [0, 3, 7], ids=["full check", "spot check", "last step"])
 def test_a_nan_in_one_replica_is_a_divergence_and_not_a_mismatch(cluster, bad_step):
     def train_replicas():

@@ -6,7 +6,8 @@ Two kinds of error end a run when they return:
   from the same lines, and the run has made no progress in between. Scripts are restarted as under torchrun.
 - A *divergence* is a NaN or an infinity that `State` has found. State checks only when it saves, so it finds the same
   NaN at different steps, which may look like progress. The error therefore names the range of steps in which the NaN
-  has arisen, and the divergence has returned if two ranges overlap.
+  has arisen, and the divergence has returned if two ranges overlap. After the restart, State checks each step of the
+  range, so the second error names the exact step.
 
 A generation that follows an exception first writes a checkpoint (`Assignment.follows_exception`). An error counts as
 repeated only in a generation that was promoted after the first report, so the run ends only after that checkpoint.
@@ -50,6 +51,11 @@ class ErrorHistory:
     def has_unresolved_exception(self) -> bool:
         """Whether the program has raised an exception, and no later generation has made progress."""
         return self._generation_after_exception is not None
+
+    @property
+    def last_suspect_step(self) -> int | None:
+        """The last step in which the latest NaN may have arisen, or None if the current loop has had no NaN."""
+        return None if self._divergence is None else self._divergence.last_step
 
     def record(self, failure: Failure, *, next_generation: int) -> str | None:
         """Record a rank's failure. If the failure repeats an earlier error, return why the run must end."""

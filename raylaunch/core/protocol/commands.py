@@ -127,6 +127,8 @@ class Assignment:
     #: Whether the program has raised an exception, and no later generation has made progress. `State` then writes the
     #: state that it loads as a checkpoint.
     follows_exception: bool = False
+    #: After a NaN, `State` checks its tensors after every step, up to this step.
+    last_suspect_step: int | None = None
     #: Together with the rank, this number determines the initial state of the global random generators.
     seed: int | None = None
     #: See `StateHistory` in `coordinator/run.py`.

@@ -24,6 +24,8 @@ JOB_DIRECTORY = "RAYLAUNCH_JOB_DIRECTORY"
 NODE_RANK_REQUEST = "RAYLAUNCH_NODE_RANK"
 #: A rank has this variable if `Assignment.follows_exception` is True.
 FOLLOWS_EXCEPTION = "RAYLAUNCH_FOLLOWS_EXCEPTION"
+#: The value of `Assignment.last_suspect_step`, unless that is None.
+LAST_SUSPECT_STEP = "RAYLAUNCH_LAST_SUSPECT_STEP"
 #: These variables contain the fields of `Assignment` with the same names, unless the fields are empty.
 SEED = "RAYLAUNCH_SEED"
 STATE_PATHS = "RAYLAUNCH_STATE_PATHS"
@@ -59,7 +61,7 @@ RANK_VARIABLES = {
 #: The variables that are set at a promotion, and whose values can change with every generation.
 GENERATION_VARIABLES = frozenset(
     {"MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE", "RAYLAUNCH_GENERATION"}
-    | {FOLLOWS_EXCEPTION, SEED, STATE_PATHS, INTERRUPTED_PATH}
+    | {FOLLOWS_EXCEPTION, LAST_SUSPECT_STEP, SEED, STATE_PATHS, INTERRUPTED_PATH}
 )
 #: RAYLAUNCH_WORLD_SIZES doesn't list the sizes of a range that is longer than this.
 MAX_EXPANDED_SIZES = 1024
@@ -206,6 +208,8 @@ def rank_env(
     }
     if assignment.follows_exception:
         variables[FOLLOWS_EXCEPTION] = "1"
+    if assignment.last_suspect_step is not None:
+        variables[LAST_SUSPECT_STEP] = str(assignment.last_suspect_step)
     if assignment.seed is not None:
         variables[SEED] = f"{assignment.seed}-{rank}"
     if assignment.state_paths:

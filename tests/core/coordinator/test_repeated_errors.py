@@ -102,6 +102,12 @@ def test_the_run_does_not_end_before_a_generation_was_told_to_save():
     assert not fail(story, typo(), step=0)
 
 
+def test_the_generation_after_a_nan_checks_the_suspect_steps():
+    story = start()
+    assert fail(story, nan(4, 8), step=8)
+    assert story.assignment(0).last_suspect_step == 7
+
+
 def test_a_nan_at_the_same_steps_of_a_later_loop_is_a_new_nan():
     story = start()
     assert fail(story, nan(4, 8), step=8)

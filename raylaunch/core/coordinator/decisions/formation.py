@@ -203,6 +203,7 @@ def _form_generation(state: CoordinatorState) -> None:
         generation=state.generation.number + 1,
         restart_count=state.run.restarts.total,
         follows_exception=state.run.restarts.errors.has_unresolved_exception,
+        last_suspect_step=state.run.restarts.errors.last_suspect_step,
         seed=state.run.seed_of(state.generation.number + 1),
         state_paths=state.run.state_history.paths,
         interrupted_path=state.run.state_history.interrupted_path,
