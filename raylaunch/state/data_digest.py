@@ -11,6 +11,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from raylaunch.state.seeding import seeded_generators
+from raylaunch.state.tensors import text_digest
 
 #: The number of samples in a digest. They are spread evenly over the data set (chosen).
 DIGEST_SAMPLES = 5
@@ -55,11 +56,6 @@ def read_samples(dataset: Any, indices: list[Any]) -> Any:
     if getattr(dataset, "__getitems__", None):
         return dataset.__getitems__(indices)
     return [dataset[index] for index in indices]
-
-
-def text_digest(value: Any) -> str:
-    """Return a digest of a value's `repr`."""
-    return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
 
 
 def _digest_in_worker(_samples: Any) -> str | None:

@@ -12,11 +12,11 @@ import itertools
 from collections.abc import Iterator
 from typing import Any
 
-from raylaunch.state.data_digest import text_digest
 from raylaunch.state.entries.generators import derive_seed
 from raylaunch.state.format import DataOrder, LoaderPosition
 from raylaunch.state.permutation import BLOCK_SIZE, MAX_STORED_PERMUTATION, index_blocks
 from raylaunch.state.seeding import seeded_generators
+from raylaunch.state.tensors import text_digest
 
 #: The number of batches that are drawn at a time from a batch sampler that may be infinite (chosen).
 BATCHES_PER_BLOCK = 256

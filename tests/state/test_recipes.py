@@ -168,6 +168,7 @@ RECIPES = {
         "weights": [1, 2, 3] * 512,
         "sample_losses_on_all_ranks": lambda _: torch.rand(3 * 512),
     },
+    "Add a scheduler that needs the loader": lambda _: {},
     "Read several datasets": lambda _: {"extra_dataset": range(300)},
     "Change the data between epochs": lambda _: {"dataset": range(6 * 512)},
 }
@@ -182,14 +183,47 @@ def test_a_recipe(tmp_path, caplog, heading):
     assert said(caplog) == []
 
 
-@pytest.mark.heavy
+def test_train_longer(tmp_path):
+    def program(training, epochs=4):
+        run_recipe(recipe("Train longer, or with other hyperparameters").replace("120", str(epochs)), training)
+
+    for name in ("undisturbed", "disturbed"):
+        _, _, short_weights = attempt(lambda training: program(training, epochs=2), tmp_path / name)
+    assert_resumes_exactly(program, tmp_path, fails_at=[7, 10], epochs=4)
+    assert attempt(program, tmp_path / "disturbed", epochs=4)[2] != short_weights
+
+
+def test_load_export_and_go_back(tmp_path, monkeypatch):
+    from safetensors.torch import load_file
+
+    def run(heading, training):
+        code = recipe(heading).replace("s3://bucket", str(tmp_path)).replace("40_000", "2")
+        return run_recipe(code, training, **RECIPES[first_heading](training))
+
+    monkeypatch.chdir(tmp_path)
+    first_heading = "Count steps and accumulate gradients"
+    for steps in (2, 4):
+        _, _, weights = attempt(lambda training: run(first_heading, training), tmp_path, steps=steps)
+
+    assert values_of(run("Load the weights for inference", Training())["model"].state_dict()) == weights
+    run("Export to safetensors", Training())
+    assert values_of(load_file("model.safetensors")) == weights
+
+    def goes_back(training):
+        return run("Go back before a loss spike", training)["scheduler"].last_epoch
+
+    assert assert_resumes_exactly(goes_back, tmp_path, fails_at=[6]) == 9
+
+
+@pytest.mark.proof
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("workers", "length"),
     [("num_workers=0", 100), ("num_workers=2", 100), ("num_workers=1, persistent_workers=True", 128)],
 )
 def test_read_a_stream(tmp_path, workers, length):
     """The second failure is at the end of an epoch, whose last batch is either complete or incomplete."""
-    datasets = pytest.importorskip("datasets")
+    import datasets
 
     def program(training):
         stream = datasets.Dataset.from_dict({"id": range(length)}).to_iterable_dataset(num_shards=4)
@@ -270,9 +304,10 @@ def add_the_inner_optimizer(training):
             outer.param_groups[0]["lr"] *= 0.9
 
 
-@pytest.mark.heavy
+@pytest.mark.proof
+@pytest.mark.quick
 def test_make_a_metric_persistent(tmp_path):
-    torchmetrics = pytest.importorskip("torchmetrics")
+    import torchmetrics
 
     def program(training):
         metric = torchmetrics.SumMetric()
