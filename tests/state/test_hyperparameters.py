@@ -153,3 +153,20 @@ def test_an_optimizer_or_a_scheduler_in_no_entry_is_reported_at_its_first_step(t
     for _ in raylaunch.State({"wrapper": wrapper}, path=tmp_path).steps(2):
         model.optimizer.step()
         assert [omitted in message for message in said(caplog)] == ([True] if omitted else [])
+
+
+def test_a_late_scheduler_does_not_mistake_restored_items_for_the_programs(tmp_path):
+    def run(total, *, eps, **options):
+        weight = nn.Parameter(torch.ones(1))
+        optimizer = torch.optim.Adam([{"params": [weight], "k": 0}], eps=eps)
+        with raylaunch.State({"weight": weight, "optimizer": optimizer}, path=tmp_path, **options) as state:
+            state["scheduler"] = schedules.StepLR(optimizer, 1)
+            for _ in state.steps(total):
+                optimizer.param_groups[0]["k"] += 1  # Prodigy counts its steps in this way.
+        return optimizer.param_groups[0]["k"], optimizer.param_groups[0]["eps"]
+
+    run(2, eps=0.1)
+    assert run(4, eps=0.1) == (4, 0.1)
+    with pytest.raises(StateError, match="eps"):
+        run(6, eps=0.2)
+    assert run(6, eps=0.2, hyperparameters="program") == (6, 0.2)

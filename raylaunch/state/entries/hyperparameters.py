@@ -66,8 +66,11 @@ class Hyperparameters:
         owners = list(names)
         if any(tree.belongs_to(key, names) for key in traversal.stateful):
             for key, optimizer in _optimizers(traversal).items():
-                self._program_groups[key] = _copy_groups(optimizer)
-                owners.append(key)
+                groups = self._program_groups.setdefault(key, _copy_groups(optimizer))
+                # A late scheduler may have changed the rates. The other items already have their saved values.
+                for index, (group, current) in enumerate(zip(groups, optimizer.param_groups, strict=False)):
+                    _set_items(group, current, names=_RATES)
+                    owners += [f"{key}.param_groups.{index}.{name}" for name in _RATES]
         self.settings |= {key: value for key, value in settings_of(traversal).items() if tree.belongs_to(key, owners)}
         for key, scheduler in _schedulers(traversal).items():
             if tree.belongs_to(key, names):
