@@ -170,3 +170,17 @@ def test_a_late_scheduler_does_not_mistake_restored_items_for_the_programs(tmp_p
     with pytest.raises(StateError, match="eps"):
         run(6, eps=0.2)
     assert run(6, eps=0.2, hyperparameters="program") == (6, 0.2)
+
+
+def test_accelerates_wrapper_does_not_hide_another_class(tmp_path):
+    class AcceleratedOptimizer(torch.optim.Optimizer):
+        def __init__(self, optimizer):
+            vars(self).update(vars(optimizer), optimizer=optimizer)
+
+    def run(optimizer_class):
+        optimizer = optimizer_class([nn.Parameter(torch.ones(1))])
+        raylaunch.State({"optimizer": AcceleratedOptimizer(optimizer)}, path=tmp_path).save()
+
+    run(torch.optim.Adam)
+    with pytest.raises(StateError, match="class RAdam"):
+        run(torch.optim.RAdam)

@@ -307,7 +307,7 @@ class EntryTraversal:
         if isinstance(value, nn.Module):
             return SavedObject(key=key, state=self._visit_module(key, value, scope))
 
-        self.properties[Property("class", key)] = type(value).__name__
+        self.properties[Property("class", key)] = type(objects.without_accelerate(value)).__name__
         differs_between_ranks = objects.is_loader(value) or objects.is_zero_optimizer(value)
         if differs_between_ranks and not (scope.per_rank or scope.in_state_dict):
             raise StateError(

@@ -270,7 +270,8 @@ def _changed_code(traversal: EntryTraversal, saved: Structure) -> dict[str, str]
     for key, value in (_optimizers(traversal) | _schedulers(traversal)).items():
         current_class = traversal.properties.get(Property("class", key))
         saved_class = saved.properties.get(Property("class", key), current_class)
-        if saved_class != current_class:
+        # Older checkpoints name only the wrapper.
+        if saved_class not in (current_class, "AcceleratedOptimizer", "AcceleratedScheduler"):
             changes[key] = f"{key} has the class {current_class} in the program, but had {saved_class}"
         elif type(value) is LambdaLR:
             try:

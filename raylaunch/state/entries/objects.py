@@ -47,10 +47,15 @@ def is_optimizer(value: Any) -> bool:
     return isinstance(value, Optimizer) and hasattr(value, "param_groups")
 
 
+def without_accelerate(value: Any) -> Any:
+    """Remove Accelerate's wrappers from an optimizer or a scheduler. A wrapper has the state dict of its object."""
+    attribute = {"AcceleratedOptimizer": "optimizer", "AcceleratedScheduler": "scheduler"}.get(type(value).__name__)
+    return value if attribute is None else without_accelerate(getattr(value, attribute))
+
+
 def as_scheduler(value: Any) -> Any:
     """Return a stateful object if it is a scheduler, which need not derive from torch's class, and otherwise None."""
-    if type(value).__name__ == "AcceleratedScheduler":  # This wrapper has the state dict of its scheduler.
-        value = value.scheduler
+    value = without_accelerate(value)
     has_name_of_scheduler = any("Schedule" in cls.__name__ for cls in type(value).__mro__)
     if has_name_of_scheduler and not isinstance(value, Optimizer) and is_optimizer(getattr(value, "optimizer", None)):
         return value
