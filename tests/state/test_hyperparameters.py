@@ -184,3 +184,26 @@ def test_accelerates_wrapper_does_not_hide_another_class(tmp_path):
     run(torch.optim.Adam)
     with pytest.raises(StateError, match="class RAdam"):
         run(torch.optim.RAdam)
+
+
+def test_a_schedule_of_timm_is_extended(tmp_path):
+    class Scheduler:
+        def __init__(self, optimizer, total):
+            self.optimizer = optimizer
+            self.t_initial = total
+
+        def state_dict(self):
+            return {"t_initial": self.t_initial, "t_in_epochs": False}
+
+        def load_state_dict(self, state):
+            vars(self).update(state)
+
+        def step_update(self, step):
+            self.optimizer.param_groups[0]["lr"] = 1 - step / self.t_initial
+
+    for total in (2, 4):
+        optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))])
+        entries = {"optimizer": optimizer, "scheduler": Scheduler(optimizer, total)}
+        for step in raylaunch.State(entries, path=tmp_path, hyperparameters="program").steps(total):
+            entries["scheduler"].step_update(step)
+        assert optimizer.param_groups[0]["lr"] == 1 / total

@@ -187,6 +187,9 @@ class Hyperparameters:
                     program_state = self._program_schedules[key]
                     names = [name for name in program_state if f"{key}.{name}" in keys]
                     _set_items(vars(scheduler), program_state, names=names)
+            elif all(map(_is_stateless, schedulers.values())):
+                for key, scheduler in schedulers.items():
+                    scheduler.load_state_dict(self._program_schedules[key])
             else:
                 # Start from the program's rates, because `CosineAnnealingLR` computes each rate from the last rate.
                 _set_rates(optimizer, program_groups)
@@ -282,6 +285,11 @@ def _changed_code(traversal: EntryTraversal, saved: Structure) -> dict[str, str]
             if not math.isclose(rate, saved_rate, rel_tol=1e-5):
                 changes[key] = f"{key} gives the rate {rate:g} at its step {value.last_epoch}, but gave {saved_rate:g}"
     return changes
+
+
+def _is_stateless(scheduler: Any) -> bool:
+    """Return whether a scheduler has timm's interface, in which the program passes the position to each call."""
+    return hasattr(scheduler, "step_update") and "t_in_epochs" in scheduler.state_dict()
 
 
 def _last_epoch(state: dict[str, Any]) -> int | None:
