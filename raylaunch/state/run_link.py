@@ -38,6 +38,7 @@ class RunLink:
         rank_file = self._context.rank_file
         self._agent = None if rank_file is None else str(rank_file.parent)
         self._earlier_paths = os.environ.get(STATE_PATHS, "").splitlines()
+        self._interrupted_path = os.environ.get(INTERRUPTED_PATH, "")
         self._path = "" if path is None else os.fspath(path)
         if self._path and "://" not in self._path:  # Hydra can put the time into the working directory.
             self._path = os.path.abspath(self._path)
@@ -47,7 +48,9 @@ class RunLink:
         is_new = self._path not in _opened_paths and self._path not in self._earlier_paths
         if self._path and is_new:
             self._check_time_in_path()
-            self.report(StateAction.OPENED)
+            # `begin_loop` may refuse this path, and the next generation must then refuse it too.
+            if self._interrupted_path in ("", self._path, *_opened_paths):
+                self.report(StateAction.OPENED)
         _opened_paths.add(self._path)
 
     def _check_time_in_path(self) -> None:
@@ -68,7 +71,7 @@ class RunLink:
 
     def begin_loop(self, *, has_resumed: bool) -> None:
         """Report the start of the loop. Raise `StateUsageError` if it takes the place of an interrupted loop."""
-        interrupted_path = os.environ.get(INTERRUPTED_PATH, "")
+        interrupted_path = self._interrupted_path
         is_new_training = self._path and not has_resumed and self._path not in self._earlier_paths
         if is_new_training and interrupted_path and interrupted_path not in _opened_paths:
             raise StateUsageError(
