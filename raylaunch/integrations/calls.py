@@ -13,6 +13,7 @@ import zlib
 from typing import Any
 
 from raylaunch.errors import StateError
+from raylaunch.state.run_link import RunLink
 
 #: For each path, whether each earlier call of this process has returned normally.
 outcomes_by_path: dict[str, list[bool]] = collections.defaultdict(list)
@@ -37,3 +38,4 @@ def record_call(path: Any, *, error: BaseException | None, has_trained: bool) ->
     is_refused = isinstance(error, StateError) and not has_trained
     if not is_refused:
         outcomes_by_path[absolute_url(path)].append(error is None)
+        RunLink(path).allow_other_calls()  # This call may have ended differently before a restart.

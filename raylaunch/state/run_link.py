@@ -53,6 +53,11 @@ class RunLink:
                 self.report(StateAction.OPENED)
         _opened_paths.add(self._path)
 
+    def allow_other_calls(self) -> None:
+        """Let the program skip the interrupted loop if that loop was a later `train` or `fit` with this path."""
+        if self._interrupted_path.startswith((f"{self._path.rstrip('/')}/", f"{self._path}-")):
+            _opened_paths.add(self._interrupted_path)
+
     def _check_time_in_path(self) -> None:
         recent_time = find_recent_time(self._path, now=time.time())
         if recent_time is None:

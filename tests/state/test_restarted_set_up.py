@@ -17,6 +17,7 @@ import raylaunch
 from raylaunch.core.coordinator.run import Run
 from raylaunch.core.rank import seeds
 from raylaunch.core.system.env import SEED
+from raylaunch.integrations.calls import call_suffix, record_call
 from raylaunch.state.run_link import find_recent_time
 
 NOW = 1_798_553_159
@@ -120,3 +121,15 @@ def test_finished_phases_may_be_repeated_or_skipped(one_run, tmp_path):
     assert one_run.run("a", train, phases[1], dies=True) == [None]
     assert one_run.run("a", train, *phases[:3], dies=True) == [None]
     assert one_run.run("a", train, *phases[2:]) == expected
+
+
+@pytest.mark.parametrize("subdirectory", ["", "/fit"])
+def test_a_caught_error_need_not_recur(one_run, tmp_path, subdirectory):
+    def second_call(first_error):
+        path = tmp_path / "run"
+        record_call(path, error=first_error, has_trained=True)
+        return train(f"{path}{subdirectory}{call_suffix(path)}", dies=first_error is not None)
+
+    expected = one_run.run("a", train, tmp_path / "undisturbed")
+    assert one_run.run("a", second_call, MemoryError()) == [None]
+    assert one_run.run("a", second_call, None) == expected
