@@ -63,15 +63,17 @@ class Hyperparameters:
 
     def record_program(self, traversal: EntryTraversal, names: Collection[str]) -> None:
         """Record the values of the new entries with the given names, before these entries are restored."""
-        owners = list(names)
+        rate_keys: set[str] = set()
         if any(tree.belongs_to(key, names) for key in traversal.stateful):
             for key, optimizer in _optimizers(traversal).items():
                 groups = self._program_groups.setdefault(key, _copy_groups(optimizer))
                 # A late scheduler may have changed the rates. The other items already have their saved values.
                 for index, (group, current) in enumerate(zip(groups, optimizer.param_groups, strict=False)):
                     _set_items(group, current, names=_RATES)
-                    owners += [f"{key}.param_groups.{index}.{name}" for name in _RATES]
-        self.settings |= {key: value for key, value in settings_of(traversal).items() if tree.belongs_to(key, owners)}
+                    rate_keys |= {f"{key}.param_groups.{index}.{name}" for name in _RATES}
+        for key, value in settings_of(traversal).items():
+            if key in rate_keys or tree.belongs_to(key, names):
+                self.settings[key] = value
         for key, scheduler in _schedulers(traversal).items():
             if tree.belongs_to(key, names):
                 self._program_schedules[key] = _copy(scheduler.state_dict())
