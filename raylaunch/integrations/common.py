@@ -69,12 +69,6 @@ def prefers_state(saved: SavedState | None, checkpoint_step: int) -> bool:
     return saved is not None and (saved.in_memory or saved.step >= checkpoint_step)
 
 
-def is_restart() -> bool:
-    """Return whether an earlier generation of this run has existed, under raylaunch or torchrun."""
-    context = get_context()
-    return context.generation > 1 or context.restart_count > 0
-
-
 def warn_if_data_changed(saved_digest: str | None, digest: str | None, *, path: object) -> None:
     """Warn if two results of `dataset_digest` show that the saved training had other samples."""
     if saved_digest and digest and saved_digest != digest:

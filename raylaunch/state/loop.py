@@ -58,7 +58,7 @@ from raylaunch.state.entries.omissions import OmissionCheck
 from raylaunch.state.format import NO_LOOP, LoaderPosition, Position, Structure
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
-from raylaunch.state.run_link import RunLink
+from raylaunch.state.run_link import RunLink, is_first_generation
 from raylaunch.state.saver import FRESH_START_ADVICE, Saver
 from raylaunch.state.timing import CostMeter
 
@@ -154,7 +154,7 @@ class TrainingLoop:
         self.omission_check = OmissionCheck(
             [contents.entries, contents.per_rank],
             messages=messages,
-            finds_schedulers=peers.rank == 0 and context.generation <= 1,
+            finds_schedulers=peers.rank == 0 and is_first_generation(),
         )
         #: The timeout of a `save` call that is deferred to the next boundary, or None if there is no such call.
         self._deferred_save_timeout: float | None = None
@@ -189,7 +189,7 @@ class TrainingLoop:
             saved[0] = LoaderPosition(
                 order=position.order, epoch=position.epoch, items=position.samples, last_length=position.order.length
             )
-        source.restore(saved.get(len(self.sources)), is_new_run=self._context.generation <= 1)
+        source.restore(saved.get(len(self.sources)), is_new_run=is_first_generation())
         self.sources.append(source)
 
     def next_batch(self, source: BatchSource) -> Any:

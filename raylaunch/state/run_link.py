@@ -17,7 +17,7 @@ import time
 from raylaunch.context import get_context
 from raylaunch.core.protocol.agent_socket import STATE_USED, ask_agent
 from raylaunch.core.protocol.events import StateAction
-from raylaunch.core.system.env import INTERRUPTED_PATH, STATE_PATHS
+from raylaunch.core.system.env import FIRST_GENERATION, INTERRUPTED_PATH, STATE_PATHS
 from raylaunch.errors import StateUsageError
 from raylaunch.state.messages import DELIVERY_TIMEOUT, Messages
 
@@ -101,6 +101,16 @@ class RunLink:
         is_delivered = ask_agent(self._agent, f"{STATE_USED} {json.dumps(fields)}", DELIVERY_TIMEOUT)
         if is_pause and not is_delivered:
             raise ConnectionError("the state is saved, but the node's agent hasn't confirmed the pause")
+
+
+def is_first_generation() -> bool:
+    """Return False if raylaunch has started this run's program before."""
+    return get_context().generation <= int(os.environ.get(FIRST_GENERATION, "1"))
+
+
+def is_restart() -> bool:
+    """Return whether an earlier generation of this run has existed, under raylaunch or torchrun."""
+    return not is_first_generation() or get_context().restart_count > 0
 
 
 def report_early_stop() -> None:

@@ -37,7 +37,7 @@ from raylaunch.state.loader import Loader
 from raylaunch.state.loop import PEER_TIMEOUT, TrainingLoop
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup, require_descriptors
-from raylaunch.state.run_link import RunLink
+from raylaunch.state.run_link import RunLink, is_restart
 from raylaunch.state.saver import FRESH_START_ADVICE, Saver
 from raylaunch.state.snapshots.memory import SnapshotStore
 from raylaunch.state.sources import SavedState, peek
@@ -187,8 +187,7 @@ class State:
         # The entries in `per_rank` can't be restored at another world size. An elastic run, which allows several world
         # sizes, resets these entries instead of failing.
         may_reset_per_rank = bool(per_rank) and len(context.world_sizes) > 1
-        is_restart = context.generation > 1 or context.restart_count > 0
-        saved = saver.restore(first_step=first_step, may_reset_per_rank=may_reset_per_rank, is_restart=is_restart)
+        saved = saver.restore(first_step=first_step, may_reset_per_rank=may_reset_per_rank, is_restart=is_restart())
 
         self._loop = TrainingLoop(
             saved,

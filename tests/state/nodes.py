@@ -165,7 +165,12 @@ class Cluster:
         for event in self.events:
             history.record(event)
         seed = self.coordinated_run.seed_of(self.generation)
-        return {"seed": seed, "state_paths": history.paths, "interrupted_path": history.interrupted_path}
+        return {
+            "seed": seed,
+            "state_paths": history.paths,
+            "interrupted_path": history.interrupted_path,
+            "first_generation": self.coordinated_run.first_generation,
+        }
 
     def lose(self, names: str) -> None:
         for name in list(names):

@@ -16,10 +16,11 @@ from transformers import EarlyStoppingCallback, PreTrainedModel
 from transformers.trainer_callback import ExportableState
 
 from raylaunch.context import get_context
-from raylaunch.integrations.common import is_restart, warn_once
+from raylaunch.integrations.common import warn_once
 from raylaunch.integrations.transformers.checkpoints import TrainerCheckpoint
 from raylaunch.integrations.transformers.data import StepLayout
 from raylaunch.state.entries.objects import make_name_unwrapper
+from raylaunch.state.run_link import is_restart
 
 #: The key of the pickled `TrainerProgress` in `SavedState.values`.
 PROGRESS_KEY = "progress._pickled"

@@ -20,7 +20,7 @@ from transformers.trainer_utils import SaveStrategy
 
 from raylaunch.context import get_context
 from raylaunch.errors import PlannedExit, StateUsageError
-from raylaunch.integrations.common import is_restart, warn_if_choice_is_ignored, warn_once
+from raylaunch.integrations.common import warn_if_choice_is_ignored, warn_once
 from raylaunch.integrations.transformers.checkpoints import (
     FALLBACK_DIRECTORY,
     TrainerCheckpoint,
@@ -41,6 +41,7 @@ from raylaunch.integrations.transformers.support import (
     skip_training_if_finished,
 )
 from raylaunch.state.arguments import check_save_every, integer
+from raylaunch.state.run_link import is_restart
 
 
 def train_with_checkpoints(

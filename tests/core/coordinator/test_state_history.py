@@ -46,6 +46,7 @@ def test_a_launchers_next_run_inherits_nothing():
     story.start()
     second = story.assignment(0)
     assert second.seed != first.seed
+    assert second.first_generation == second.generation == 2
     assert (second.state_paths, second.interrupted_path) == ((), "")
 
 

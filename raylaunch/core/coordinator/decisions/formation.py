@@ -207,6 +207,7 @@ def _form_generation(state: CoordinatorState) -> None:
         seed=state.run.seed_of(state.generation.number + 1),
         state_paths=state.run.state_history.paths,
         interrupted_path=state.run.state_history.interrupted_path,
+        first_generation=state.run.first_generation,
         gpus_per_worker=state.spec.gpus_per_worker,
     )
     mismatched_spares = spares.find_mismatched(state, promotions)
