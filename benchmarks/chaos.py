@@ -50,6 +50,9 @@ MOMENTS = (TRAINING, CHECKPOINT, RECOVERY)
 MARKER_VARIABLE = "CHAOS_DIRECTORY"
 #: Parts of the command lines of the processes that an idle cluster has, apart from this program's own children.
 IDLE_COMMANDS = ("ray::IDLE", "ray::DashboardAgent", "ray::RuntimeEnvAgent")
+#: While a lost bundle can't be placed, the GCS of Ray 2.60 retries without a pause, and records a metric for each
+#: attempt (ray-project/ray#65970). On a small machine, that work must not starve the ranks.
+RAY_SETTINGS = {"RAY_worker_niceness": "0", "RAY_enable_metrics_collection": "0"}
 
 
 class Chaos:
@@ -396,6 +399,7 @@ def main() -> None:
     logging.basicConfig(format="%(asctime)s  %(message)s", datefmt="%H:%M:%S")
     directory = Path(tempfile.mkdtemp(prefix="raylaunch-chaos-"))
     os.environ[MARKER_VARIABLE] = str(directory)
+    os.environ.update(RAY_SETTINGS)
     narrate(f"seed {options.seed}; the journal, the ranks' output and the checkpoints are in {directory}")
 
     with LocalCluster(nodes=NODES, cpus=1) as cluster:

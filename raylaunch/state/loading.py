@@ -23,7 +23,7 @@ from raylaunch.state.tensors import TensorDescriber, element_sum, is_sharded
 
 
 def load(path: str, entries: dict[str, Any], *, step: int | None) -> SavedState:
-    """See `State.load`."""
+    """Choose a checkpoint, and restore the entries. `State.load` describes the arguments and the errors."""
     store = CheckpointStore(
         path,
         keep=1,

@@ -19,6 +19,7 @@ from raylaunch.core.protocol.agent_socket import STATE_USED, ask_agent
 from raylaunch.core.protocol.events import StateAction
 from raylaunch.core.system.env import FIRST_GENERATION, INTERRUPTED_PATH, STATE_PATHS
 from raylaunch.errors import StateUsageError
+from raylaunch.state.checkpoints.urls import without_password
 from raylaunch.state.messages import DELIVERY_TIMEOUT, Messages
 
 #: A time in a path counts as the time of the start if it is at most this old. Chosen to cover a slow set-up.
@@ -39,7 +40,7 @@ class RunLink:
         self._agent = None if rank_file is None else str(rank_file.parent)
         self._earlier_paths = os.environ.get(STATE_PATHS, "").splitlines()
         self._interrupted_path = os.environ.get(INTERRUPTED_PATH, "")
-        self._path = "" if path is None else os.fspath(path)
+        self._path = "" if path is None else without_password(os.fspath(path))  # The journal records the path.
         if self._path and "://" not in self._path:  # Hydra can put the time into the working directory.
             self._path = os.path.abspath(self._path)
 

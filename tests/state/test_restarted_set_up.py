@@ -18,7 +18,7 @@ from raylaunch.core.coordinator.run import Run
 from raylaunch.core.rank import seeds
 from raylaunch.core.system.env import SEED
 from raylaunch.integrations.calls import call_suffix, record_call
-from raylaunch.state.run_link import find_recent_time
+from raylaunch.state.run_link import RunLink, find_recent_time
 
 NOW = 1_798_553_159
 
@@ -89,6 +89,12 @@ def test_the_time_in_a_path_is_a_warning_and_then_an_error(one_run, tmp_path, op
     one_run.run("a", opens, first)
     assert sum("run_id" in message for message in one_run.messages) == 1
     assert str(first) in error_of(one_run.run("a", opens, second))
+
+
+def test_the_run_never_learns_the_password_of_a_path(caplog):
+    RunLink(time.strftime("sftp://me:secret@host/%H-%M-%S")).open()
+    assert "host" in caplog.text
+    assert "secret" not in caplog.text
 
 
 def test_the_runs_id_is_a_stable_path(one_run, tmp_path):
