@@ -115,6 +115,18 @@ def test_a_choice_that_is_impossible_is_refused(tmp_path):
         with_two_schedulers(8)
 
 
+class Decay(Holder):
+    def step(self):
+        self.optimizer.param_groups[0]["lr"] -= 0.1 / self.total
+
+
+def test_a_hand_written_schedule_is_never_extended_at_a_rate_of_zero(tmp_path):
+    options = {"schedule": lambda optimizer, total: Decay(optimizer=optimizer, total=total)}
+    train(tmp_path, 4, **options)
+    with pytest.raises(StateError, match=r"State\.load"):
+        train(tmp_path, 8, hyperparameters="program", **options)
+
+
 def test_a_late_object_that_is_missing_or_new_is_an_error(tmp_path):
     late = {"schedule": SCHEDULES["cosine"], "is_late": True}
     for name, before, after in (("missing", late, {}), ("new", {}, late)):

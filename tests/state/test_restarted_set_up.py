@@ -115,7 +115,7 @@ def test_a_new_loop_replaces_the_interrupted_one_only_on_purpose(one_run, tmp_pa
 
     expected = one_run.run("a", train, tmp_path / "undisturbed")
     one_run.run("a", train, tmp_path / "version_0", dies=True)
-    for _ in range(2):  # The error causes another restart.
+    for _ in range(2):  # A program that wraps the error is restarted again.
         assert "version_0" in error_of(one_run.run("a", train, tmp_path / "version_1"))
     assert one_run.run("a", gives_up) == expected
 

@@ -56,8 +56,11 @@ def without_accelerate(value: Any) -> Any:
 def as_scheduler(value: Any) -> Any:
     """Return a stateful object if it is a scheduler, which need not derive from torch's class, and otherwise None."""
     value = without_accelerate(value)
-    has_name_of_scheduler = any("Schedule" in cls.__name__ for cls in type(value).__mro__)
-    if has_name_of_scheduler and not isinstance(value, Optimizer) and is_optimizer(getattr(value, "optimizer", None)):
+    if isinstance(value, (Optimizer, nn.Module, Mapping)):
+        return None
+    steps_optimizer = callable(getattr(value, "step", None)) and is_optimizer(getattr(value, "optimizer", None))
+    # A class that bundles a whole training may have these attributes too, but it also has the model.
+    if steps_optimizer and (isinstance(value, LRScheduler) or next(wrapped_parameters(value), None) is None):
         return value
     return None
 
