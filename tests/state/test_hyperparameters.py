@@ -213,6 +213,9 @@ def test_a_schedule_of_timm_is_extended(tmp_path):
         def step_update(self, step):
             self.optimizer.param_groups[0]["lr"] = 1 - step / self.t_initial
 
+        def step(self, epoch):
+            pass
+
     for total in (2, 4):
         optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))])
         entries = {"optimizer": optimizer, "scheduler": Scheduler(optimizer, total)}
