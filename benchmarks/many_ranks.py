@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import collections
 import contextlib
+import gc
 import pickle
 import random
 import tempfile
@@ -197,6 +198,7 @@ def measure_snapshot(world_size: int, watch: Stopwatch) -> None:
     chunks = next(chunks_by_rank(world_size))
     node_parts = {"own": part_without_values(chunks), "shared": part_without_values([])}
 
+    gc.collect()  # A full collection would take longer than the restore, and would hit only some world sizes.
     with watch.timing(RESTORE):
         reader = SnapshotReader(
             snapshot,
