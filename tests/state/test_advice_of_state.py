@@ -32,7 +32,7 @@ def test_a_tensor_of_one_rank_is_put_into_per_rank(cluster, tmp_path):
 
     cluster.run("aa", counts, tmp_path / "run", 2, agents=False)
     said = error_of(cluster.run("aa", counts, tmp_path / "run", 5, during=adds))
-    advised = {re.findall(r"put it into (\w+)", said)[0]: {"best": None}}
+    advised = {re.findall(r"move the entry to (\w+)", said)[0]: {"best": None}}
     assert cluster.run("aa", counts, tmp_path / "run", 5, during=adds, agents=False, **advised) == [2, 2]
     cluster.lose("a")
     assert cluster.run("aa", counts, tmp_path / "run", 6, **advised) == [5, 5]
@@ -44,7 +44,7 @@ def test_an_entry_that_differs_is_moved_to_per_rank(cluster, tmp_path):
 
     seen = {"seen": torch.zeros(1)}
     said = error_of(cluster.run("aa", counts, tmp_path / "run", 3, seen, during=differs))
-    advised = {re.findall(r"move its entry to (\w+)", said)[0]: seen}
+    advised = {re.findall(r"move the entry to (\w+)", said)[0]: seen}
     assert cluster.run("aa", counts, tmp_path / "run", 3, during=differs, agents=False, **advised) == [0, 0]
 
 
