@@ -103,9 +103,10 @@ class Chaos:
         elif moment == RECOVERY and kind.can_hit_recovery:
             self.kill_rank()
             allowed_restarts += 1
-            if kind is KINDS["write-outage"] and status.saved is not None and status.saved.snapshot_step is not None:
+            if kind is KINDS["write-outage"]:
                 # Without its storage, a restart continues from the snapshot, even if a checkpoint is newer (ADR 32).
-                saved_step = min(saved_step, status.saved.snapshot_step)
+                # Each generation takes a snapshot before its first step.
+                saved_step = min(saved_step, self.progress().first_step)
             time.sleep(self.random.uniform(0, 1))
         kind.inject(self)
 
