@@ -37,13 +37,13 @@ dist.init_process_group("gloo")
 def simulated(name):
     return ctypes.c_long.in_dll(ctypes.CDLL(None), f"simulated_{name}").value
 value = torch.tensor([0.0]).cuda()
-state = raylaunch.State({}, per_rank={"value": value})
+state = raylaunch.State({}, per_rank={"value": value}, overhead=1)  # no snapshot is skipped, at any pace
 if state.step:
     say(f"loaded-{RANK}", [state.step, len(value), value.cpu().unique().tolist()])
     sys.exit()
 results = [torch.full([size], 10.0 * int(RANK) + step + 1).cuda() for step, size in enumerate([1, 10**6, 10**6])]
 stream = torch.cuda.Stream()
-for step in state.steps(9):  # the first three steps begin with a snapshot, at any pace
+for step in state.steps(9):
     with torch.cuda.stream(stream):
         if step == 1:  # outgrows its slot
             value.data = torch.empty(10**6, device="cuda")
