@@ -33,11 +33,7 @@ The public API and the training loop (start reading here):
     arguments.py    validation of the public arguments
     driven.py       a subclass of `State` for frameworks that control the loop
     loop.py         counts steps, epochs and samples, and finds the points at which the state can be saved
-    data.py         selects and loads the batches
-    sampling.py     draws the order of an epoch
-    permutation.py  shuffles the samples
-    seeding.py      seeds the generators of a sampler or a data set
-    data_digest.py  identifies a data set by a few samples
+    data/           selects and loads the batches
     saver.py        restores the state, takes snapshots, and writes checkpoints
     schedule.py     decides when a snapshot or a checkpoint is due
     sources.py      lists the available snapshots and checkpoints

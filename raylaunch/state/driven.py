@@ -15,9 +15,7 @@ from raylaunch.state.tensors import TensorDescriber
 
 def read_settings(entries: Mapping[str, Any]) -> dict[str, Any]:
     """Return the current settings of optimizers and schedulers that will be entries of a `DrivenState`."""
-    traversal = EntryTraversal(
-        rank=0, stage=None, describer=TensorDescriber(), inventory=None, skipped=(), loader_states=None
-    )
+    traversal = EntryTraversal(rank=0, stage=None, describer=TensorDescriber(), inventory=None, skipped=())
     traversal.visit_entries(entries, per_rank={})
     return settings_of(traversal)
 
@@ -44,7 +42,7 @@ class DrivenState(State):
     ) -> None:
         self._program_settings = program_settings
         super().__init__(entries, **options)
-        self._contents.restored_properties = restored_properties
+        self._contents.parameter_changes.restored_properties = restored_properties
         self._loop.omission_check.is_enabled = False  # The integration saves the schedulers in its own entry.
 
     def _create_contents(self, entries: Mapping[str, Any], **options: Any) -> StateContents:

@@ -131,7 +131,7 @@ class DataOrder(_Record):
     batches_per_step: int
     shuffle: bool
     seed: int
-    #: Whether a Feistel network shuffles the samples instead of `torch.randperm` (see `permutation.py`).
+    #: Whether a Feistel network shuffles the samples instead of `torch.randperm` (see `data/permutation.py`).
     is_large_shuffle: bool = False
     #: The argument that gives the order: "sampler", "batch_sampler" or None. With a batch sampler, `global_batch_size`
     #: is 1, because the loader counts whole batches.
@@ -208,6 +208,10 @@ class Structure(_Record):
     settings_world_size: int | None = None
     #: The `requires_grad` of each parameter for which the training loop has changed that flag, by key.
     changed_requires_grad: dict[str, bool] = field(default_factory=dict)
+    #: For each parameter that the loop has replaced with another of the model's parameters: the key of that parameter.
+    added_ties: dict[str, str] = field(default_factory=dict)
+    #: For each parameter whose dtype or shape the loop has changed: the dtype and the shape that the set-up gave it.
+    initial_formats: dict[str, tuple[torch.dtype, tuple[int, ...]]] = field(default_factory=dict)
 
 
 def find_definition(module: str, qualname: str, known: Definitions | None = None) -> Any:

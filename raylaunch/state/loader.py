@@ -1,4 +1,4 @@
-"""The public class `Loader`. It delegates to `loop.py`, which tracks the position and takes batches from `data.py`."""
+"""The public class `Loader`. It delegates to `loop.py`, which tracks the position and takes batches from `data/`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from raylaunch.errors import StateUsageError
-from raylaunch.state.data import BatchSource
+from raylaunch.state.data.batches import BatchSource
 from raylaunch.state.loop import TrainingLoop
 
 

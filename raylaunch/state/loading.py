@@ -55,7 +55,7 @@ def load(path: str, entries: dict[str, Any], *, step: int | None) -> SavedState:
 def _restore(store: CheckpointStore, checkpoint: CheckpointId, entries: dict[str, Any]) -> Structure:
     """Restore the entries, and return the whole saved structure."""
     describer = TensorDescriber()
-    traversal = EntryTraversal(rank=0, stage=None, describer=describer, inventory=None, skipped=(), loader_states={})
+    traversal = EntryTraversal(rank=0, stage=None, describer=describer, inventory=None, skipped=())
     traversal.visit_entries(entries, per_rank={})
 
     pickled_structure, fill = store.open_checkpoint(checkpoint, saved_rank=0)

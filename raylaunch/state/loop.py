@@ -46,7 +46,7 @@ from raylaunch.context import STEPS_LIMIT, Context
 from raylaunch.core.protocol.events import StateAction
 from raylaunch.core.system.env import FOLLOWS_EXCEPTION
 from raylaunch.errors import PlannedExit, StateError, StateUsageError
-from raylaunch.state.data import BatchSource
+from raylaunch.state.data.batches import BatchSource
 from raylaunch.state.entries.contents import StateContents
 from raylaunch.state.entries.generators import (
     derive_seed,
@@ -426,7 +426,7 @@ class TrainingLoop:
         """Save the state if a save is due, and raise `PlannedExit` if a notice asks the ranks to exit."""
         self._require_open()
         try:
-            self._contents.seed_loaders(self.position.step)
+            self._contents.loaders.seed(self.position.step)
             if self._deferred_save_timeout is not None:
                 self._require_same_step(self._describe_save(), self._deferred_save_timeout)
                 self._deferred_save_timeout = None

@@ -39,12 +39,8 @@ from raylaunch.core.system.env import LAST_SUSPECT_STEP
 from raylaunch.errors import CheckpointError, StateError
 from raylaunch.state.candidates import CheckpointId, SnapshotId
 from raylaunch.state.checkpoints.checksums import UnreadableError
-from raylaunch.state.entries.contents import (
-    DIFFERENT_TENSORS_MESSAGE,
-    CapturedState,
-    StateContents,
-    replica_mismatch_error,
-)
+from raylaunch.state.entries.captured import CapturedState
+from raylaunch.state.entries.contents import DIFFERENT_TENSORS_MESSAGE, StateContents, replica_mismatch_error
 from raylaunch.state.format import Structure
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup

@@ -28,7 +28,7 @@ from raylaunch.state.arguments import (
     check_sampler,
     integer,
 )
-from raylaunch.state.data import BatchSource
+from raylaunch.state.data.batches import BatchSource
 from raylaunch.state.entries.contents import StateContents
 from raylaunch.state.entries.generators import derive_seed
 from raylaunch.state.entries.objects import is_stateful

@@ -11,7 +11,7 @@ import pytest
 from starting import CHANGED, PATIENCE_SECONDS, AsFunction, AsScript, moves_while_evaluating, world_size_of_accelerate
 
 from raylaunch import Timeouts
-from raylaunch.state.data_digest import DIGEST_SAMPLES
+from raylaunch.state.data.digest import DIGEST_SAMPLES
 
 pytestmark = pytest.mark.proof
 

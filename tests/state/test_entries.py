@@ -608,6 +608,56 @@ def test_freezing_and_unfreezing_in_the_loop_are_restored(tmp_path):
     assert train(build, tmp_path / "resumed") == expected
 
 
+def widen(model):
+    model[0].weight.data = torch.cat([model[0].weight.data, torch.rand(1, 4)])
+    model[1].weight.data = torch.cat([model[1].weight.data, torch.rand(4, 1)], dim=1)
+
+
+CHANGES = {
+    "tie to the first": lambda model: setattr(model[1], "weight", model[0].weight),
+    "tie to the second": lambda model: setattr(model[0], "weight", model[1].weight),
+    "dtype": nn.Module.double,
+    "shape": widen,
+}
+
+
+def changing_training(change, width=4):
+    """The layers have different rates, so the result shows which of two tied parameters has survived."""
+    model = nn.Sequential(nn.Linear(4, width, bias=False), nn.Linear(width, 4, bias=False))
+    optimizer = torch.optim.Adam([{"params": model[0].parameters()}, {"params": model[1].parameters(), "lr": 0.1}])
+
+    def step(step, _):
+        if step == 2:
+            change(model)
+            optimizer.state.clear()
+        descend(model, optimizer)
+
+    return Training({"model": model, "optimizer": optimizer}, step, lambda _: [model, optimizer])
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_the_loops_change_of_a_parameter_is_restored(tmp_path, caplog, name):
+    build = functools.partial(changing_training, CHANGES[name])
+    expected = train(build, tmp_path / "undisturbed")
+    train(build, tmp_path / "resumed", total=4)
+    with raylaunch.State(build().entries, path=tmp_path / "resumed") as state:
+        state.save()  # A checkpoint before the loop must pass the changes on.
+    train(build, tmp_path / "resumed", total=6)
+    assert train(build, tmp_path / "resumed") == expected
+    assert said(caplog) == []
+
+
+def test_an_edited_shape_is_not_mistaken_for_the_loops_change(tmp_path):
+    train(lambda: changing_training(widen), tmp_path, total=4)
+    with pytest.raises(StateError, match="another model"):
+        train(lambda: changing_training(widen, width=3), tmp_path)
+
+
+def test_a_replaced_module_is_not_mistaken_for_a_tie(tmp_path, caplog):
+    train(lambda: changing_training(lambda model: model.add_module("1", model[0])), tmp_path)
+    assert ["new process" in message for message in said(caplog)] == [True]
+
+
 # -- wrappers, and frozen parameters ---------------------------------------------------------------------------------
 
 

@@ -61,8 +61,9 @@ def test_a_schedule_resumes_and_is_extended_only_on_request(tmp_path, caplog, na
     assert train(path, 8, fails_at=5, **options) + train(path, 8, **options) == train(tmp_path / "8", 8, **options)
     assert said(caplog) == []
 
-    with pytest.raises(StateError, match=r'scheduler.*"saved".*"program".*another path'):
+    with pytest.raises(StateError, match=r'scheduler.*"program".*another path') as error:
         train(path, 16, **options)
+    assert ('"saved"' in str(error.value)) == (name != "lambda")
     extension = train(path, 16, fails_at=11, hyperparameters="program", **options) + train(path, 16, **options)
     assert extension == train(tmp_path / "16", 16, **options)[8:]
 
@@ -113,6 +114,22 @@ def test_a_choice_that_is_impossible_is_refused(tmp_path):
     with_two_schedulers(4)
     with pytest.raises(StateError, match=r"State\.load"):
         with_two_schedulers(8)
+
+
+def test_a_function_that_reads_another_counter_has_not_changed(tmp_path):
+    def run(total):
+        step = 0
+        optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], lr=1)
+        scheduler = schedules.LambdaLR(optimizer, lambda _: 0.5**step)
+        with raylaunch.State({"optimizer": optimizer, "scheduler": scheduler}, path=tmp_path) as state:
+            for _ in state.steps(total):
+                step = state.step
+                optimizer.step()
+                scheduler.step()
+        return scheduler.get_last_lr()
+
+    assert run(total=2) == [0.5]
+    assert run(total=3) == [0.25]
 
 
 class Decay(Holder):

@@ -24,8 +24,8 @@ from raylaunch.core.rank.progress import wait_until
 from raylaunch.core.system.linux import free_memory, open_memory_file
 from raylaunch.plugins.snapshots.agent import SnapshotHolder
 from raylaunch.state.candidates import shard_part_indices
+from raylaunch.state.data.permutation import index_blocks
 from raylaunch.state.format import DataOrder
-from raylaunch.state.permutation import index_blocks
 from raylaunch.state.snapshots import memory, parts, reader
 
 

@@ -18,8 +18,8 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Subse
 
 import raylaunch
 from raylaunch import StateUsageError
-from raylaunch.state import sampling
-from raylaunch.state.data_digest import dataset_digest
+from raylaunch.state.data import sampling
+from raylaunch.state.data.digest import dataset_digest
 
 
 class Buckets:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
+import itertools
 import os
 import random
 import re
@@ -222,7 +223,7 @@ def test_load_export_and_go_back(tmp_path, monkeypatch):
     [("num_workers=0", 100), ("num_workers=2", 100), ("num_workers=1, persistent_workers=True", 128)],
 )
 def test_read_a_stream(tmp_path, workers, length):
-    """The second failure is at the end of an epoch, whose last batch is either complete or incomplete."""
+    """Some failures precede a worker's first batch after a resume or in an epoch. The last is at an epoch's end."""
     import datasets
 
     def program(training):
@@ -231,7 +232,41 @@ def test_read_a_stream(tmp_path, workers, length):
         names = run_recipe(code, training, stream=stream, train_step=lambda batch: training.step(batch["id"]))
         return names["state"]["stream_epoch"]
 
-    assert assert_resumes_exactly(program, tmp_path, fails_at=[5, 12], steps=14) == 3
+    assert assert_resumes_exactly(program, tmp_path, fails_at=[5, 6, 9, 12], steps=14) == 3
+
+
+@pytest.mark.proof
+@pytest.mark.quick
+def test_shuffle_a_stream(tmp_path, caplog):
+    import datasets
+
+    def program(training, shuffle=None):
+        stream = datasets.Dataset.from_dict({"id": range(128)}).to_iterable_dataset(num_shards=4)
+        code = shuffle or recipe("Shuffle a stream").replace("10_000", "40")
+        code += recipe("Read a stream").replace("num_workers=4", "num_workers=2")
+        run_recipe(code, training, random=random, stream=stream, train_step=lambda batch: training.step(batch["id"]))
+
+    assert_resumes_exactly(program, tmp_path, fails_at=[5, 6])
+    assert "Shuffle a stream" not in caplog.text
+    attempt(lambda training: program(training, shuffle="stream = stream.shuffle(0).map(dict)\n"), tmp_path, steps=1)
+    assert "Shuffle a stream" in caplog.text
+
+
+def test_pause_and_continue_in_the_next_job(tmp_path):
+    def program(training, pauses_after=0):
+        steps = itertools.count(1)
+        run_recipe(
+            recipe("Pause and continue in the next job"),
+            training,
+            entries=training.entries,
+            time_is_up_on_all_ranks=lambda: next(steps) == pauses_after,
+            export=lambda _: None,
+        )
+
+    with pytest.raises(raylaunch.PlannedExit):
+        attempt(lambda training: program(training, pauses_after=4), tmp_path / "disturbed")
+    assert raylaunch.State.peek(tmp_path / "disturbed/run-7").step == 4
+    assert_resumes_exactly(program, tmp_path, fails_at=[7])
 
 
 # -- the guide's prose, and its table "What State cannot see" --------------------------------------------------------
@@ -267,7 +302,7 @@ def keep_a_hidden_state_in_per_rank(training):
 @remedy
 def prefetch_with_workers_and_count_with_the_index(training):
     with training.state() as state:
-        loader = state.loader(range(99), 2, num_workers=1, persistent_workers=True)
+        loader = state.loader(range(99), 2, num_workers=1, persistent_workers=True, pin_memory=True)
         for _ in state.epochs(3):
             for index, batch in loader:
                 if index == 3:
@@ -510,6 +545,7 @@ def rename_a_tensor_with_an_ambiguous_name(training):
             training.step(state["sums"]["loss"].add_(batch) * state["sums_loss"].add_(1))
 
 
+@pytest.mark.filterwarnings("ignore:.*pin_memory")  # Without a GPU, torch pins nothing.
 @pytest.mark.parametrize("program", REMEDIES, ids=lambda program: program.__name__)
 def test_a_remedy(tmp_path, caplog, program):
     assert_resumes_exactly(program, tmp_path)
@@ -550,8 +586,54 @@ def pass_the_group_and_keep_reduced_dtensors_in_the_entries(training):
             training.step(next(batches) + state["full"])
 
 
+def make_each_group_one_sample_or_gather_the_embeddings(training):
+    from torch.distributed.nn.functional import all_gather
+
+    training.model = nn.parallel.DistributedDataParallel(training.model)
+    groups = torch.arange(12.0).view(6, 2)
+    with training.state() as state:
+        loader = state.loader(groups, global_batch_size=2)
+        scattered_batches = state.loader(groups.view(12, 1), batch_sampler=groups.int().tolist()).endless()
+        for _ in state.epochs(3):
+            for _, batch in loader:
+                assert batch.diff().item() == 1
+                embeddings = training.model(next(scattered_batches).sin())
+                torch.cat(all_gather(embeddings)).var().backward()
+                training.step(batch)
+
+
+def wait_longer_for_a_busy_rank_and_declare_its_tensor_in_per_rank(training):
+    training.model = nn.parallel.DistributedDataParallel(training.model)
+    state = training.state(per_rank={"last": None})
+    for batch in batches_of(state):
+        training.step(batch if state["last"] is None else batch + state["last"])
+        if dist.get_rank() == 0:
+            state["last"] = batch
+        if state.step == 5:
+            state.save(timeout=600)
+        if state.step == 7:
+            break
+    state.close(timeout=600)
+    return None if state["last"] is None else state["last"].tolist()
+
+
+def name_the_stages_differently_and_pass_the_world_as_the_group(training):
+    stage = nn.ModuleDict({f"stage{dist.get_rank()}": training.model})
+    with training.state(model=stage) as state:
+        batches = state.loader(range(6), 2, group=dist.group.WORLD).endless()
+        for _ in state.steps(9):
+            training.step(next(batches))
+
+
 @pytest.mark.parametrize(
-    "program", [move_zero_to_per_rank_and_break_together, pass_the_group_and_keep_reduced_dtensors_in_the_entries]
+    "program",
+    [
+        move_zero_to_per_rank_and_break_together,
+        pass_the_group_and_keep_reduced_dtensors_in_the_entries,
+        make_each_group_one_sample_or_gather_the_embeddings,
+        wait_longer_for_a_busy_rank_and_declare_its_tensor_in_per_rank,
+        name_the_stages_differently_and_pass_the_world_as_the_group,
+    ],
 )
 def test_a_remedy_on_ranks(cluster, tmp_path, program):
     def on_ranks():

@@ -10,7 +10,7 @@ from typing import Any
 
 from raylaunch.integrations.lightning import data
 from raylaunch.integrations.lightning.resizing import WorldSizeAdapter
-from raylaunch.state.data_digest import dataset_digest
+from raylaunch.state.data.digest import dataset_digest
 from raylaunch.state.entries.generators import preserve_cpu_generators
 
 

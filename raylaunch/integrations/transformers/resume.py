@@ -36,7 +36,7 @@ from raylaunch.integrations.transformers.data import RepeatableSampler, StepLayo
 from raylaunch.integrations.transformers.snapshots import StateCallback
 from raylaunch.integrations.transformers.support import override_attributes, skip_training_if_finished
 from raylaunch.state import State
-from raylaunch.state.data_digest import dataset_digest
+from raylaunch.state.data.digest import dataset_digest
 
 
 def train_with_state(

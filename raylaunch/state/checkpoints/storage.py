@@ -41,7 +41,8 @@ from raylaunch.state.checkpoints.files import METADATA, CheckpointFiles, Checkpo
 from raylaunch.state.checkpoints.planning import Assignment, Offer, Receipt, Region, pickle_metadata, plan
 from raylaunch.state.checkpoints.urls import describe_error, without_password
 from raylaunch.state.entries.capture import rank_key
-from raylaunch.state.entries.contents import DIFFERENT_TENSORS_MESSAGE, CapturedState
+from raylaunch.state.entries.captured import CapturedState
+from raylaunch.state.entries.contents import DIFFERENT_TENSORS_MESSAGE
 from raylaunch.state.format import FORMAT_VERSION, Leaf
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup

@@ -5,8 +5,13 @@ The entries are the program's own objects, such as the model and the optimizer. 
 
     contents.py         owns the entries, and checks that they are restored exactly
     capture.py          converts the entries to a tree and a list of chunks
+    captured.py         divides the captured chunks among the ranks that save them
     restore.py          applies a saved tree to the entries
     objects.py          handles the special cases of modules and optimizers
+    parameters.py       restores the loop's changes of `requires_grad`, of ties, and of shapes
+    frozen.py           verifies the parameters that `skip_frozen` omits
+    loaders.py          seeds and checks the loaders that are entries, such as a `StatefulDataLoader`
+    differing.py        finds the tensors that differ between the ranks, for the integrations
     hyperparameters.py  decides between the saved hyperparameters and the program's
     omissions.py        warns about optimizers and schedulers that are in no entry
     stages.py           recognizes the stages of a pipeline

@@ -21,7 +21,7 @@ import random
 import sys
 import types
 import weakref
-from collections.abc import Collection, Hashable, Mapping
+from collections.abc import Callable, Collection, Hashable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NoReturn
 
@@ -99,8 +99,7 @@ class EntryTraversal:
         describer: Computes and caches the layouts of the tensors.
         inventory: The objects of the set-up, or None if this traversal looks for such objects.
         skipped: The keys of the parameters that are omitted as long as they are frozen.
-        loader_states: The state dicts to record for the stateful loaders, by key. If this is None, the traversal calls
-            each loader's `state_dict` method.
+        read_loader: Returns the state dict of a stateful loader, given its key and the loader (see `loaders.py`).
         differing: The keys of further tensors that are saved like buffers (see `differing.py`).
     """
 
@@ -112,7 +111,7 @@ class EntryTraversal:
         describer: TensorDescriber,
         inventory: InitialInventory | None,
         skipped: Collection[str],
-        loader_states: Mapping[str, Any] | None,
+        read_loader: Callable[[str, Any], Any] = lambda _key, _loader: None,
         differing: Collection[str] = (),
     ) -> None:
         self._rank = rank
@@ -121,7 +120,7 @@ class EntryTraversal:
         self._inventory = inventory
         self._skipped = skipped
         self._differing = differing
-        self._loader_states = loader_states
+        self._read_loader = read_loader
 
         #: The trees of the entries, by name.
         self.entries: dict[str, Any] = {}
@@ -343,10 +342,8 @@ class EntryTraversal:
     def _state_dict(self, key: str, value: Any) -> Any:
         if objects.is_zero_optimizer(value):
             return objects.zero_state_dict(value)
-        if self._loader_states is not None and objects.is_loader(value):
-            return self._loader_states.get(key)
         try:
-            state = value.state_dict()
+            state = self._read_loader(key, value) if objects.is_loader(value) else value.state_dict()
         except (AttributeError, TypeError, NotImplementedError) as error:
             raise StateError(f"the state_dict of {key} has raised {error!r}") from error
         return dict(state) if state is value else state  # A subclass of dict may return itself.

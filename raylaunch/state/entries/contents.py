@@ -5,8 +5,8 @@ restored exactly and in place, or the user is told that this is impossible. Prob
 reported by the first save, so that the user doesn't discover them only after a failure.
 
 Two kinds of information are saved for these checks. *Settings* are the values with which training began (see
-`hyperparameters.py`). *Properties* are facts that a state dict doesn't restore, such as tied weights. State restores
-`requires_grad` itself, and warns if another property changes during training.
+`hyperparameters.py`). *Properties* are facts that a state dict doesn't restore, such as tied weights (see
+`parameters.py`).
 
 The program may add *late entries* until its loop starts. The constructor of `State` loads all saved tensors anyway, so
 that it can still skip a damaged checkpoint. The tensors of a late entry are kept until the program adds that entry.
@@ -15,28 +15,31 @@ that it can still skip a damaged checkpoint. The tensors of a late entry are kep
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import pickle
 import time
 import weakref
-import zlib
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader
 
 from raylaunch.errors import StateError, StateUsageError
 from raylaunch.state import tree
 from raylaunch.state.entries import objects
 from raylaunch.state.entries.capture import EntryTraversal, InitialInventory, is_array, is_random_generator
+from raylaunch.state.entries.captured import CapturedState
 from raylaunch.state.entries.differing import find_differing_keys
-from raylaunch.state.entries.generators import derive_seed, get_generator_states
+from raylaunch.state.entries.frozen import SkippedParameters
+from raylaunch.state.entries.generators import get_generator_states
 from raylaunch.state.entries.hyperparameters import Choice, Hyperparameters
+from raylaunch.state.entries.loaders import StatefulLoaders
+from raylaunch.state.entries.parameters import ParameterChanges
 from raylaunch.state.entries.restore import Restoration, is_comparable
 from raylaunch.state.entries.stages import Stages
-from raylaunch.state.format import NO_LOOP, Definitions, Leaf, Property, Structure
+from raylaunch.state.format import NO_LOOP, Leaf, Property, Structure
 from raylaunch.state.messages import Messages, summarize
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.snapshots.gpus import wait_for_gpus
@@ -44,11 +47,9 @@ from raylaunch.state.tensors import (
     Chunk,
     TensorDescriber,
     digest,
-    element_sum,
     first_non_finite,
     is_sharded,
     local_shard,
-    memory_key,
     not_finite_error,
     text_digest,
 )
@@ -57,11 +58,6 @@ DIFFERENT_TENSORS_MESSAGE = "the ranks have different tensors in State. Create e
 _PER_RANK_ADVICE = (
     ". If the difference is intended, move the entry to per_rank, or declare it there with the value None"
 )
-#: State restores non-tensor values from the pickled structure. For users of `dcp.load`, a checkpoint also stores each
-#: value under its own key. DCP takes 0.3 ms per value, so these copies are omitted if an entry has more than this many.
-MAX_FLAT_VALUES = 1000
-#: The replicated tensors of a checkpoint get one more writer for this many bytes (chosen).
-BYTES_PER_WRITER = 32 << 20
 #: `StateContents.value_fingerprints` includes tensors with at most this many elements.
 MAX_FINGERPRINT_ELEMENTS = 1024
 
@@ -76,72 +72,6 @@ def _garbage_collector_paused() -> Iterator[None]:
     finally:
         if was_enabled:
             gc.enable()
-
-
-@dataclass(kw_only=True)
-class CapturedState:
-    """The state of one rank between two steps. The chunks refer to the live training tensors, not to copies."""
-
-    step: int
-    #: The pickled `Structure`.
-    structure: bytes
-    #: The tensors that are equal on all ranks.
-    replicated: list[Chunk]
-    #: The tensors that may differ between the ranks: shards, module buffers, and the tensors in `per_rank`.
-    rank_local: list[Chunk]
-    #: The frozen parameters that `skip_frozen` omits, by key.
-    skipped: dict[str, torch.Tensor]
-    definitions: Definitions
-
-    def signature(self) -> int:
-        """Return a checksum of the keys and shapes of the replicated tensors.
-
-        All ranks must have the same signature, because each rank computes on its own which replicated tensors it
-        saves. If the ranks had different lists of tensors, some tensors might not be saved by any rank.
-        """
-        keys_and_shapes = [(chunk.leaf.key, chunk.leaf.shape) for chunk in self.replicated]
-        return zlib.crc32(repr(keys_and_shapes).encode())
-
-    def share(self, index: int, count: int) -> list[Chunk]:
-        """Divide the replicated tensors into `count` shares of about equal size, and return the share `index`."""
-        shares: list[list[Chunk]] = [[] for _ in range(count)]
-        # Each chunk goes to the share that contains its middle byte. Adding 1 keeps the share's index below `count`.
-        total = sum(chunk.tensor.nbytes for chunk in self.replicated) + 1
-        position = 0
-        for chunk in self.replicated:
-            middle = position + chunk.tensor.nbytes // 2
-            shares[middle * count // total].append(chunk)
-            position += chunk.tensor.nbytes
-        return shares[index]
-
-    def checkpoint_share(self, rank: int, world_size: int) -> list[Chunk]:
-        """Return the replicated tensors that a rank writes into a checkpoint.
-
-        Each rank later reads all of these tensors. If small tensors, such as Adam's step counts, were spread over all
-        ranks, each rank would have to read from every file.
-        """
-        total = sum(chunk.tensor.nbytes for chunk in self.replicated)
-        writer_count = min(world_size, total // BYTES_PER_WRITER + 1)
-        return self.share(rank, writer_count) if rank < writer_count else []
-
-    def without_tensors(self) -> CapturedState:
-        """Return a copy that doesn't keep the training's tensors alive, but has the same signature."""
-        empty_tensor = torch.empty(0, device="cpu")
-        replicated = [chunk._replace(tensor=empty_tensor) for chunk in self.replicated]
-        return replace(self, replicated=replicated, rank_local=[], skipped={})
-
-    def flat_entries(self) -> dict[str, Any]:
-        """Return the entries as a flat dict with the keys that DCP would use. A `Leaf` stands for each tensor.
-
-        If a tensor is stored under another key, as a tied weight is, its `Leaf.key` differs from its key in the dict.
-        """
-        flat: dict[str, Any] = {}
-        for name, node in tree.loads(self.structure, self.definitions).entries.items():
-            values = dict(tree.flatten({name: node}))
-            leaves = {key: value for key, value in values.items() if isinstance(value, Leaf)}
-            non_tensor_count = len(values) - len(leaves)
-            flat.update(leaves if non_tensor_count > MAX_FLAT_VALUES else values)
-        return flat
 
 
 @dataclass(kw_only=True)
@@ -193,25 +123,17 @@ class StateContents:
         self.finite_step = 0
         #: The keys of the trained tensors that weren't finite before this process took its first step.
         self._initially_infinite_keys: set[str] = set()
-        #: The names of the properties that an integration restores itself, so that their changes need no warning.
-        self.restored_properties: Collection[str] = ()
+        self.hyperparameters = Hyperparameters(hyperparameters, world_size=peers.size, messages=messages)
+        self.parameter_changes = ParameterChanges(messages)
+        self.loaders = StatefulLoaders(rank=peers.rank, messages=messages)
         self._peers = peers
         self._messages = messages
         self._inventory: InitialInventory | None = None
-        #: The checksums of the frozen parameters that `skip_frozen` omits, by key.
-        self._skipped_checksums: dict[str, int] = {}
-        self._loader_states: dict[str, Any] = {}
+        self._skipped = SkippedParameters(describer=self.describer, peers=peers)
         self._stage: int | None = None
-        self._hyperparameters = Hyperparameters(hyperparameters, world_size=peers.size, messages=messages)
         self._loaded: _LoadedState | None = None
         #: The entries that the program has provided or read. Assigning to any other entry adds a late entry.
         self.known_names = {name for name, value in (self.entries | self.per_rank).items() if value is not None}
-        self._properties: dict[Property, str] = {}
-        #: The flags at the end of the set-up, and the flags that the loop has changed since then.
-        self._initial_requires_grad: dict[str, bool] = {}
-        self._changed_requires_grad: dict[str, bool] = {}
-        self._loader_seed = torch.initial_seed()
-        self._loader_generator: torch.Generator | None = None
 
         initial = self._traverse()
         self.stages = Stages(_stage_keys(initial, per_rank=self.per_rank), peers, advice=self.per_rank_advice)
@@ -222,9 +144,7 @@ class StateContents:
         self._inventory = InitialInventory(initial)
         self._register(initial, names=self.entries | self.per_rank)
 
-        prefixes = tuple(f"{name}." for name in skip_frozen)
-        skipped = {key: tensor for key, tensor in initial.frozen.items() if key.startswith(prefixes)}
-        self._skipped_checksums = self._checksums(skipped)
+        self._skipped.select(initial, names=skip_frozen)
         self._check_copies(initial.rank_local, step=0)
         self._warn_about_other_gpus()
 
@@ -232,10 +152,9 @@ class StateContents:
         """Record the new entries with the given names, as the program has built them."""
         assert self._inventory is not None
         self._inventory.add(traversal, names)
-        self._hyperparameters.record_program(traversal, names)
-        for property_id, description in traversal.properties.items():
-            if tree.belongs_to(property_id.key, names):
-                self._properties.setdefault(property_id, description)
+        self.hyperparameters.record_program(traversal, names)
+        self.parameter_changes.register(traversal, names)
+        self.loaders.register(traversal, names)
 
         stateful_objects = list(traversal.stateful.values())
         self._has_scaler = any(
@@ -245,19 +164,6 @@ class StateContents:
             value for value in stateful_objects if isinstance(value, (torch.nn.Module, torch.optim.Optimizer))
         ]
         self._parameter_owners = [weakref.ref(value) for value in parameter_owners]
-
-        # A DataLoader draws a seed whenever it creates an iterator, and a resume creates one extra iterator. Give the
-        # loaders their own generator, so that the extra draw doesn't shift the training's random numbers.
-        for value in stateful_objects:
-            if isinstance(value, DataLoader) and value.generator is None:
-                self._loader_generator = self._loader_generator or torch.Generator(torch.get_default_device())
-                value.generator = self._loader_generator
-        self.seed_loaders(0)
-
-    @property
-    def hyperparameters(self) -> Hyperparameters:
-        """The settings of the entries."""
-        return self._hyperparameters
 
     # -- the set-up --------------------------------------------------------------------------------------------------
 
@@ -295,12 +201,12 @@ class StateContents:
             selection,
             initial,
             self.describer,
-            self._hyperparameters.settings,
+            self.hyperparameters.settings,
             keys_by_memory=self._loaded.keys_by_memory,
         )
         restoration.fill_from(self._loaded.tensors)
         restoration.apply(self.entries, self.per_rank)
-        self._loader_states |= restoration.loader_states
+        self.loaders.states |= restoration.loader_states
 
         traversal = self._traverse()
         if structure.world_size == self._peers.size:
@@ -329,15 +235,12 @@ class StateContents:
     def _settle_hyperparameters(self, traversal: EntryTraversal) -> None:
         assert self._loaded is not None
         if self.missing_names():
-            self._hyperparameters.postpone_rates(traversal)
+            self.hyperparameters.postpone_rates(traversal)
         else:
-            self._hyperparameters.resolve(traversal, self._loaded.structure, is_restart=self._loaded.is_restart)
+            self.hyperparameters.resolve(traversal, self._loaded.structure, is_restart=self._loaded.is_restart)
 
     def finish_set_up(self) -> None:
-        """Check that the entries are complete, and repeat the saved loop's changes of `requires_grad`.
-
-        The flags are restored only now, because DDP and the optimizers must see the same flags as at the first start.
-        """
+        """Check that the entries are complete, and repeat the saved loop's changes of the parameters."""
         self.require_all_entries()
         traversal = self._traverse()
         if self._loaded is None:
@@ -346,16 +249,9 @@ class StateContents:
                     f"{key} trains a parameter that is in no entry, and won't be restored. Add it to State"
                 )
         self._loaded = None
-        self._initial_requires_grad = {key: tensor.requires_grad for key, tensor in traversal.trainable.items()}
-        for key in self._changed_requires_grad.keys() & traversal.trainable.keys():
-            traversal.trainable[key].requires_grad_(self._changed_requires_grad[key])
+        self.parameter_changes.begin_loop(traversal)
 
     # -- the steps ---------------------------------------------------------------------------------------------------
-
-    def seed_loaders(self, step: int) -> None:
-        """Make the seed that a stateful loader draws for a new epoch depend only on the step."""
-        if self._loader_generator is not None:
-            self._loader_generator.manual_seed(derive_seed(self._loader_seed, step, self._peers.rank))
 
     def warn_about_pending_gradients(self) -> None:
         """Warn once if any parameter has a gradient. The loop calls this after a step in which no optimizer stepped."""
@@ -392,7 +288,7 @@ class StateContents:
         summaries: dict[str, Any] = {}
         for key, value in self.values().items():
             if isinstance(value, torch.Tensor):
-                summaries[key] = digest(value) if value.numel() <= MAX_FINGERPRINT_ELEMENTS else None
+                summaries[key] = digest(value) if value.numel() <= MAX_FINGERPRINT_ELEMENTS else value.shape
             elif is_comparable(value):
                 summaries[key] = repr(value)
             elif isinstance(value, torch.Generator):
@@ -417,17 +313,9 @@ class StateContents:
                 traversal = self._traverse()
                 wait_for_gpus(self.gpus)
 
-        # Once a parameter has been unfrozen, it may differ from its initial value, so it is never omitted again.
-        self._skipped_checksums = {
-            key: checksum for key, checksum in self._skipped_checksums.items() if key in traversal.frozen
-        }
+        self._skipped.exclude_unfrozen(traversal)
         if self.has_stepped:
-            self._warn_about_changed_properties(traversal.properties)
-            self._changed_requires_grad = {
-                key: tensor.requires_grad
-                for key, tensor in traversal.trainable.items()
-                if tensor.requires_grad != self._initial_requires_grad.get(key, tensor.requires_grad)
-            }
+            self.parameter_changes.update(traversal)
         else:
             chunks = [*traversal.replicated, *traversal.rank_local]
             self._initially_infinite_keys = {chunk.leaf.key for chunk in chunks if first_non_finite([chunk])}
@@ -441,11 +329,13 @@ class StateContents:
             generators=get_generator_states(),
             saved_at=self.saved_at,
             position=position,
-            settings=self._hyperparameters.settings,
-            settings_world_size=self._hyperparameters.world_size,
-            changed_requires_grad=self._changed_requires_grad,
-            properties=traversal.properties if self.has_stepped else self._properties,
-            frozen=self._skipped_checksums,
+            settings=self.hyperparameters.settings,
+            settings_world_size=self.hyperparameters.world_size,
+            changed_requires_grad=self.parameter_changes.requires_grad,
+            added_ties=self.parameter_changes.ties,
+            initial_formats=self.parameter_changes.initial_formats,
+            properties=self.parameter_changes.properties,
+            frozen=self._skipped.checksums,
             stages=self.stages.first_ranks,
         )
         try:
@@ -458,7 +348,7 @@ class StateContents:
             structure=pickled_structure,
             replicated=self._mark_deliberate_infinities(traversal.replicated),
             rank_local=self._mark_deliberate_infinities(traversal.rank_local),
-            skipped={key: traversal.frozen[key] for key in self._skipped_checksums},
+            skipped={key: traversal.frozen[key] for key in self._skipped.checksums},
             definitions=self._inventory.definitions,
         )
 
@@ -485,13 +375,7 @@ class StateContents:
         if self._peers.size > 1:
             self._check_replicas(capture)
         self._check_copies(capture.rank_local, step=capture.step)
-
-        changed_checksums = self._checksums(capture.skipped).items() - self._skipped_checksums.items()
-        if changed_checksums:
-            key, _ = min(changed_checksums)
-            raise StateError(
-                f"{key} has changed although it is frozen, so State must save it. Remove its entry from skip_frozen"
-            )
+        self._skipped.require_unchanged(capture.skipped)
 
     def _check_replicas(self, capture: CapturedState) -> None:
         digests = {chunk.leaf.key: digest(chunk.tensor) for chunk in capture.replicated}
@@ -538,57 +422,15 @@ class StateContents:
             stage=self._stage,
             describer=self.describer,
             inventory=self._inventory if uses_inventory else None,
-            skipped=self._skipped_checksums,
+            skipped=self._skipped.checksums,
             differing=self._differing_keys,
-            # The `state_dict` of a StatefulDataLoader (torchdata 0.11) starts its iterator. Before the first step, that
-            # would lock in the order of the samples before the program has called `set_epoch`.
-            loader_states=None if self.has_stepped else self._loader_states,
+            read_loader=functools.partial(self.loaders.state_dict, has_stepped=self.has_stepped),
         )
         traversal.visit_entries(self.entries, self.per_rank)
         self.gpus |= {
             chunk.tensor.device for chunk in (*traversal.replicated, *traversal.rank_local) if chunk.leaf.on_gpu
         }
         return traversal
-
-    def _checksums(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
-        """Return each full tensor's checksum, which doesn't depend on the sharding. All ranks must call this method."""
-        checksums = {key: element_sum(local_shard(tensor)) for key, tensor in tensors.items()}
-        sharded = {key: tensor for key, tensor in tensors.items() if is_sharded(tensor)}
-        if not self._peers.is_true_on_any_rank(bool(sharded)):
-            return checksums
-
-        local_shards = {
-            (key, self.describer.offsets(tensor)): checksums[key]
-            for key, tensor in sharded.items()
-            if local_shard(tensor).numel()
-        }
-        # Replicas of a shard have the same offsets, so they count once.
-        all_shards = {}
-        for rank_shards in self._peers.gather(local_shards):
-            all_shards.update(rank_shards)
-        checksums.update(dict.fromkeys(sharded, 0))
-        for (key, _), value in all_shards.items():
-            if key in sharded:  # The other keys belong to other stages of a pipeline.
-                checksums[key] += value
-        return checksums
-
-    def _warn_about_changed_properties(self, properties: Mapping[Property, str]) -> None:
-        if properties == self._properties:
-            return
-
-        changes = []
-        for property_id in {**self._properties, **properties}:
-            before = self._properties.get(property_id, "absent")
-            now = properties.get(property_id, "absent")
-            if before != now and property_id.name not in ("requires_grad", *self.restored_properties):
-                changes.append(f"the {property_id.name} of {property_id.key} was {before}, and is {now} now")
-
-        if changes:
-            self._messages.warn_once(
-                f"{summarize(changes)}. State doesn't restore such a change, so a new process would lack it. Create"
-                " all parameters and parameter groups before you create the State",
-                topic="properties",
-            )
 
     def warn_about_entries(self) -> None:
         """Warn about entries that are incomplete or expensive to save. State calls this only at the first start."""
@@ -602,40 +444,7 @@ class StateContents:
                 f"the state dict of the metric {metrics[0]} is empty, so the metric begins again after a resume. To"
                 " save it, call its persistent(True), and make it an entry of per_rank"
             )
-        self._suggest_skip_frozen(traversal)
-
-    def _suggest_skip_frozen(self, traversal: EntryTraversal) -> None:
-        """Suggest `skip_frozen` if frozen parameters make up more than half of the saved bytes."""
-        trained_keys = traversal.parameter_keys - traversal.frozen.keys()
-        trained_shapes = {traversal.tensors[key].shape for key in trained_keys}
-        # A teacher is frozen too, but may follow its student. It is either an entry that isn't trained at all, or a
-        # submodule that has this name or the shapes of the trained matrices.
-        copies = [key for key, tensor in traversal.frozen.items() if tensor.ndim > 1 and tensor.shape in trained_shapes]
-        copies += [key for key in traversal.frozen if "teacher" in key]
-        candidates = []
-        for name in self.entries:
-            is_trained = any(tree.belongs_to(key, [name]) for key in trained_keys)
-            is_ruled_out = any(tree.belongs_to(key, [name]) for key in (*copies, *self._skipped_checksums))
-            if is_trained and not is_ruled_out:
-                candidates.append(name)
-
-        # Tied parameters are stored under their first key. Iterating in reverse lets that key win.
-        keys_by_memory = {
-            memory_key(tensor): key
-            for key, tensor in reversed(traversal.frozen.items())
-            if tree.belongs_to(key, candidates)
-        }
-        frozen_keys = set(keys_by_memory.values())
-        chunks = [*traversal.replicated, *traversal.rank_local]
-        frozen_bytes = sum(chunk.tensor.nbytes for chunk in chunks if chunk.leaf.key in frozen_keys)
-        total_bytes = sum(chunk.tensor.nbytes for chunk in chunks)
-
-        if 2 * frozen_bytes > total_bytes:
-            names = [name for name in self.entries if any(key.startswith(f"{name}.") for key in frozen_keys)]
-            self._messages.warn(
-                f"{frozen_bytes / total_bytes:.0%} of each snapshot are frozen parameters. If they never change, and"
-                f" the program loads them itself, skip_frozen={names!r} makes snapshots cheaper"
-            )
+        self._skipped.suggest(traversal, self._messages)
 
     # -- loading -----------------------------------------------------------------------------------------------------
 
@@ -693,11 +502,11 @@ class StateContents:
             _select(structure, names=nodes.keys() - late_nodes.keys()),
             self._initial_traversal,
             self.describer,
-            self._hyperparameters.settings,
+            self.hyperparameters.settings,
             late_leaves=tree.leaves(late_nodes),
         )
         self._warn_about_changed_classes(structure.properties, self._initial_traversal.properties)
-        self._check_frozen(structure, self._initial_traversal)
+        self._skipped.require_saved_values(structure, self._initial_traversal)
         return restoration
 
     def _check_same_entries(self, structure: Structure) -> None:
@@ -729,24 +538,6 @@ class StateContents:
                     " Unless the two classes have the same state dict, use the old class, or choose another path"
                 )
 
-    def _check_frozen(self, structure: Structure, initial: EntryTraversal) -> None:
-        """Raise `StateError` unless the parameters that the saved state omits have the same values in this process."""
-        missing_keys = structure.frozen.keys() - initial.tensors.keys()
-        if missing_keys:
-            raise StateError(f"it was saved from another model: the program's model lacks {min(missing_keys)}")
-
-        unchecked_tensors = {
-            key: initial.tensors[key] for key in structure.frozen if key not in self._skipped_checksums
-        }
-        checksums = self._skipped_checksums | self._checksums(unchecked_tensors)
-        mismatches = structure.frozen.items() - checksums.items()
-        if mismatches:
-            key, _ = min(mismatches)
-            raise StateError(
-                f"the frozen parameter {key} was left out by skip_frozen, and has other values now. Load the original"
-                " weights before you create the State"
-            )
-
     def apply(self, structure: Structure, restoration: Restoration, *, is_restart: bool) -> None:
         """Restore the entries, and warn if the result differs from the saved state. All ranks must call this method.
 
@@ -762,21 +553,11 @@ class StateContents:
         self._loaded = _LoadedState(
             structure=structure, tensors=tensors, keys_by_memory=restoration.keys_by_memory, is_restart=is_restart
         )
-        self._changed_requires_grad = structure.changed_requires_grad
+        self.parameter_changes.load(structure)
         restoration.apply(self.entries, self.per_rank)
-        self._loader_states = restoration.loader_states
+        self.loaders.states = restoration.loader_states
         self.saved_at = structure.saved_at
-        self._properties = structure.properties
-
-        # A parameter that `skip_frozen` selects may still be in the saved state, for example if the user added that
-        # argument after the state was saved. If loading has changed such a parameter, the program's setup doesn't
-        # reproduce its values, so State must continue to save it.
-        loaded_parameters = {
-            key: self._initial_traversal.tensors[key] for key in self._skipped_checksums if key not in structure.frozen
-        }
-        for key, checksum in self._checksums(loaded_parameters).items():
-            if checksum != self._skipped_checksums[key]:
-                del self._skipped_checksums[key]
+        self._skipped.exclude_overwritten(structure, self._initial_traversal)
 
         traversal = self._traverse()
         if structure.world_size == self._peers.size:

@@ -39,6 +39,7 @@ _RATES = ("lr", "initial_lr", "max_lr", "min_lr", "betas", "momentum", "max_mome
 _PROGRESS = ("last_epoch", "_last_lr", "_step_count")
 #: The items of a parameter group that only select an implementation, and often depend on the device.
 _IMPLEMENTATION = ("foreach", "fused", "capturable")
+_NEW_TRAINING_ADVICE = "load the model with State.load, and train in a new directory"
 
 
 class Hyperparameters:
@@ -114,17 +115,17 @@ class Hyperparameters:
             self.settings |= {key: value for key, value in saved.settings.items() if not tree.belongs_to(key, owners)}
             return
 
+        problem = f"the hyperparameters have changed: {summarize(changes.values(), limit=8)}"
+        advice = 'pass hyperparameters="program" to continue with the new values'
+        if code_changes.keys() & _optimizers(traversal).keys():
+            advice = _NEW_TRAINING_ADVICE
+        is_edited = not (is_resized or is_restart)
+        if code_changes and is_edited:
+            raise StateError(f"{problem}. State can't restore code, so undo the change, or {advice}")
         if changes and self._choice is None:
-            problem = f"the hyperparameters have changed: {summarize(changes.values(), limit=8)}"
-            advice = 'pass hyperparameters="program" to continue with the new values'
-            if not (is_resized or is_restart):
+            if is_edited:
                 raise StateError(f'{problem}. Pass hyperparameters="saved" to continue the old training, or {advice}')
             self._messages.warn(f"{problem}. Training continues with the saved values. Alternatively, {advice}")
-        elif code_changes and not (is_resized or is_restart):
-            raise StateError(
-                f"{summarize(code_changes.values())}, and State can't restore code. Undo the change, or pass"
-                ' hyperparameters="program"'
-            )
         new_settings = {key: value for key, value in self.settings.items() if key not in changes}
         self.settings = new_settings | saved.settings
         self.world_size = saved_world_size
@@ -278,7 +279,7 @@ def _changed_code(traversal: EntryTraversal, saved: Structure) -> dict[str, str]
         # Older checkpoints name only the wrapper.
         if saved_class not in (current_class, "AcceleratedOptimizer", "AcceleratedScheduler"):
             changes[key] = f"{key} has the class {current_class} in the program, but had {saved_class}"
-        elif type(value) is LambdaLR:
+        elif type(value) is LambdaLR and not _reads_other_counter(value.lr_lambdas[0]):
             try:
                 rate = float(value.base_lrs[0] * value.lr_lambdas[0](value.last_epoch))
             except Exception:  # noqa: S112 - the function may use variables that the program assigns later
@@ -287,6 +288,15 @@ def _changed_code(traversal: EntryTraversal, saved: Structure) -> dict[str, str]
             if not math.isclose(rate, saved_rate, rel_tol=1e-5):
                 changes[key] = f"{key} gives the rate {rate:g} at its step {value.last_epoch}, but gave {saved_rate:g}"
     return changes
+
+
+def _reads_other_counter(function: Any) -> bool:
+    """Return whether a `LambdaLR` ignores its step, and reads a variable instead, which may not be restored yet."""
+    try:
+        function(None)
+        return bool(function.__code__.co_names or function.__code__.co_freevars)
+    except Exception:  # A function that computes with its step fails for None.
+        return False
 
 
 def _is_stateless(scheduler: Any) -> bool:
@@ -332,6 +342,5 @@ def _set_items(target: dict[str, Any], source: dict[str, Any], *, names: Iterabl
 
 def _cannot_apply_error(reason: str) -> StateError:
     return StateError(
-        f'hyperparameters="program" is impossible, because {reason}. To keep the weights, load the model with'
-        " State.load, and train in a new directory"
+        f'hyperparameters="program" is impossible, because {reason}. To keep the weights, {_NEW_TRAINING_ADVICE}'
     )

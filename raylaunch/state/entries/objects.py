@@ -119,7 +119,7 @@ def replace_tensor(module: nn.Module, name: str, tensor: torch.Tensor) -> None:
     owner, attribute = find_owner(module, name)
     current = getattr(owner, attribute, None)
     if isinstance(current, nn.Parameter):
-        current.data = tensor
+        current.data = tensor.to(current.device)
     elif owner is not None and hasattr(owner, attribute):
         setattr(owner, attribute, tensor)
 
@@ -167,11 +167,11 @@ def parameter_states(saved: SavedObject) -> dict[Any, Any]:
     return states.items
 
 
-def align_parameters(saved: SavedObject, current_groups: list[list[Leaf]]) -> None:
+def align_parameters(saved: SavedObject, current_groups: list[list[Leaf]], *, added_ties: Mapping[str, str]) -> None:
     """Renumber an optimizer's saved states in place, to match the current order of its parameters.
 
     torch matches states to parameters by position. The positions can differ between processes, for example if the
-    program iterates over a set of parameter names.
+    program iterates over a set of parameter names. The two keys of an item in `added_ties` count as one name.
 
     Raises:
         StateError: The optimizer's parameters differ from the saved parameters.
@@ -187,7 +187,7 @@ def align_parameters(saved: SavedObject, current_groups: list[list[Leaf]]) -> No
 
     saved_indices: list[int] = []
     for group_index, (saved_group, current_group) in enumerate(zip(saved.parameters, current_groups, strict=True)):
-        order = _saved_positions(saved.key, saved_group, current_group)
+        order = _saved_positions(saved.key, saved_group, current_group, added_ties=added_ties)
         saved_indices += [len(saved_indices) + position for position in order]
         if order != sorted(order):
             saved_group[:] = [saved_group[position] for position in order]
@@ -203,10 +203,12 @@ def align_parameters(saved: SavedObject, current_groups: list[list[Leaf]]) -> No
     states.update(renumbered)
 
 
-def _saved_positions(key: str, saved_group: list[Leaf], current_group: list[Leaf]) -> list[int]:
+def _saved_positions(
+    key: str, saved_group: list[Leaf], current_group: list[Leaf], *, added_ties: Mapping[str, str]
+) -> list[int]:
     """Return, for each parameter of a group, its position in the saved group."""
-    positions = {leaf.key: position for position, leaf in enumerate(saved_group)}
-    current_names = [leaf.key for leaf in current_group]
+    positions = {added_ties.get(leaf.key, leaf.key): position for position, leaf in enumerate(saved_group)}
+    current_names = [added_ties.get(leaf.key, leaf.key) for leaf in current_group]
     has_unnamed_parameter = UNNAMED_PARAMETER in positions or UNNAMED_PARAMETER in current_names
     has_duplicate_names = len(positions) < len(saved_group)
     if has_unnamed_parameter or has_duplicate_names:

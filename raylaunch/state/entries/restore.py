@@ -25,6 +25,7 @@ from raylaunch.errors import StateError
 from raylaunch.state import tree
 from raylaunch.state.entries import objects
 from raylaunch.state.entries.capture import EntryTraversal, is_array
+from raylaunch.state.entries.parameters import format_of
 from raylaunch.state.format import Leaf, Property, SavedContainer, SavedObject, SavedValue, Structure
 from raylaunch.state.tensors import TensorDescriber, digest, is_sharded, local_shard, memory_key
 
@@ -109,7 +110,8 @@ class Restoration:
         if isinstance(live_object, nn.Module):
             self._prepare_module(node, live_object)
         elif node.parameters is not None and node.key in self._initial_traversal.optimizer_parameters:
-            objects.align_parameters(node, self._initial_traversal.optimizer_parameters[node.key])
+            groups = self._initial_traversal.optimizer_parameters[node.key]
+            objects.align_parameters(node, groups, added_ties=self.structure.added_ties)
             self._find_templates(node, live_object)
 
     def _prepare_module(self, node: SavedObject, module: nn.Module) -> None:
@@ -134,13 +136,25 @@ class Restoration:
                 continue
 
             self._module_locations[id(leaf)] = (module, name)
-            if key in self._initial_traversal.parameter_keys and leaf.shape != tuple(
-                self._initial_traversal.tensors[key].shape
-            ):
-                live_shape = tuple(self._initial_traversal.tensors[key].shape)
-                raise StateError(
-                    f"it was saved from another model: {key} had the shape {leaf.shape}, and has {live_shape} now"
-                )
+            if key in self._initial_traversal.parameter_keys:
+                self._check_parameter(key, leaf)
+
+    def _check_parameter(self, key: str, leaf: Leaf) -> None:
+        live_shape = tuple(self._initial_traversal.tensors[key].shape)
+        if leaf.shape != live_shape and not self._is_replaceable(leaf):
+            raise StateError(
+                f"it was saved from another model: {key} had the shape {leaf.shape}, and has {live_shape} now"
+            )
+
+        tied_key = self._initial_traversal.properties.get(Property("tie", key))
+        if tied_key is None or self.structure.stages:  # A pipeline keeps equal copies of tied weights in its stages.
+            return
+        was_tied = any(Property("tie", name) in self.structure.properties for name in (key, tied_key))
+        if not was_tied:
+            raise StateError(
+                f"{tied_key} and {key} were separate parameters, and are tied now, so one of them would be lost. Build"
+                " the model with separate parameters"
+            )
 
     def _find_templates(self, node: SavedObject, optimizer: torch.optim.Optimizer) -> None:
         """Find the optimizer state that should be allocated with the same layout as its live parameter.
@@ -223,14 +237,16 @@ class Restoration:
         return live_tensor.dtype == leaf.dtype or keeps_dtype
 
     def _is_replaceable(self, leaf: Leaf) -> bool:
-        """Return whether a module's buffer may be replaced by a saved tensor with a different dtype or shape.
+        """Return whether a module's tensor may be replaced by a saved tensor with a different dtype or shape.
 
-        The buffer should be replaced if training changed its dtype or shape, but not if the user edited the program.
-        The settings distinguish the two cases, because they record the buffer's initial dtype and shape.
+        The tensor should be replaced if training changed its dtype or shape, but not if the user edited the program.
+        The initial dtype and shape distinguish the two cases. For a buffer, the settings record them.
         """
         assert leaf.origin is not None
-        is_parameter = leaf.origin in self._initial_traversal.parameter_keys
-        return not is_parameter and self._settings.get(leaf.origin) == self.structure.settings.get(leaf.origin)
+        if leaf.origin not in self._initial_traversal.parameter_keys:
+            return self._settings.get(leaf.origin) == self.structure.settings.get(leaf.origin)
+        parameter = self._initial_traversal.tensors[leaf.origin]
+        return self.structure.initial_formats.get(leaf.origin) == format_of(parameter) and not is_sharded(parameter)
 
     def fill_from(self, tensors: Mapping[str, torch.Tensor]) -> None:
         """Fill the targets of a late entry from the tensors that were loaded when the State was created."""

@@ -54,7 +54,7 @@ from raylaunch.state.candidates import (
     shard_part_indices,
     snapshots_to_keep,
 )
-from raylaunch.state.entries.contents import CapturedState
+from raylaunch.state.entries.captured import CapturedState
 from raylaunch.state.format import Sharding
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.snapshots.parts import HEADER_BYTES, PartLayout, SnapshotPart

@@ -25,7 +25,7 @@ def seeded_generators(owner: Any, seed: int) -> Iterator[None]:
     with preserve_cpu_generators(), contextlib.ExitStack() as restores:
         seed_cpu_generators(seed)
         numpy_random = sys.modules.get("numpy.random")
-        for path, value in _attributes(owner, path=(), ancestors=()):
+        for path, value in nested_attributes(owner):
             own_seed = derive_seed(seed, repr(path).encode())
             if isinstance(value, torch.Generator):
                 restores.callback(value.set_state, value.get_state())
@@ -43,9 +43,11 @@ def seeded_generators(owner: Any, seed: int) -> Iterator[None]:
         yield
 
 
-def _attributes(value: Any, *, path: tuple[Any, ...], ancestors: tuple[int, ...]) -> Iterator[tuple[Any, Any]]:
+def nested_attributes(
+    value: Any, *, path: tuple[Any, ...] = (), ancestors: tuple[int, ...] = ()
+) -> Iterator[tuple[Any, Any]]:
     """Yield a value and its nested attributes and items, each with the names and indices that lead to it."""
-    if id(value) in ancestors or isinstance(value, ModuleType | type | str | int | float):
+    if id(value) in ancestors or isinstance(value, ModuleType | type):
         return
     yield path, value
     if len(path) == SEARCH_DEPTH:
@@ -55,4 +57,4 @@ def _attributes(value: Any, *, path: tuple[Any, ...], ancestors: tuple[int, ...]
     if type(value) in (list, tuple, dict) and len(value) <= MAX_SEARCHED_ITEMS:
         children = list(enumerate(value.values() if isinstance(value, dict) else value))
     for name, child in children:
-        yield from _attributes(child, path=(*path, name), ancestors=(*ancestors, id(value)))
+        yield from nested_attributes(child, path=(*path, name), ancestors=(*ancestors, id(value)))

@@ -1,4 +1,4 @@
-"""Computes the order of a loader's samples, beginning at any position. `data.py` forms the batches.
+"""Computes the order of a loader's samples, beginning at any position. `batches.py` forms the batches.
 
 A small data set has the order of `DistributedSampler`, so a program that is ported to State trains as before. That
 sampler stores a whole permutation on each rank, which takes 800 MB for 100 million samples. The permutation of a large

@@ -1,4 +1,4 @@
-"""Draws the order of one epoch, from the loader's own permutation or from the user's sampler. `data.py` calls it.
+"""Draws the order of one epoch, from the loader's own permutation or from the user's sampler. `batches.py` calls it.
 
 Every rank draws the order of all ranks together, with generators whose seeds depend only on the loader's seed and the
 epoch. A resumed rank draws the same order again and skips to its position, so a sampler needs no `state_dict`.
@@ -12,10 +12,10 @@ import itertools
 from collections.abc import Iterator
 from typing import Any
 
+from raylaunch.state.data.permutation import BLOCK_SIZE, MAX_STORED_PERMUTATION, index_blocks
+from raylaunch.state.data.seeding import seeded_generators
 from raylaunch.state.entries.generators import derive_seed
 from raylaunch.state.format import DataOrder, LoaderPosition
-from raylaunch.state.permutation import BLOCK_SIZE, MAX_STORED_PERMUTATION, index_blocks
-from raylaunch.state.seeding import seeded_generators
 from raylaunch.state.tensors import text_digest
 
 #: The number of batches that are drawn at a time from a batch sampler that may be infinite (chosen).

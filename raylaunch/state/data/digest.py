@@ -1,4 +1,4 @@
-"""Computes a digest of a few samples, with which State's loader and the integrations notice changed data."""
+"""Computes the digests with which State's loader and the integrations notice changed data."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from raylaunch.state.seeding import seeded_generators
+from raylaunch.state.data.seeding import nested_attributes, seeded_generators
 from raylaunch.state.tensors import text_digest
 
 #: The number of samples in a digest. They are spread evenly over the data set (chosen).
@@ -49,6 +49,23 @@ def dataset_digest(dataset: Any, *, loader: DataLoader[Any] | None = None) -> st
         return digests[0]
     except Exception:  # The digest serves only a warning, and the training may never read these indices.
         return None
+
+
+def attribute_digests(dataset: Any) -> dict[str, Any]:
+    """Summarize a data set's attributes by their dotted names, so that one process can notice assignments to them.
+
+    No sample is read. The elements of tensors and arrays are ignored, because workers may share their memory.
+    """
+    digests: dict[str, Any] = {}
+    for path, value in nested_attributes(dataset):
+        name = ".".join(map(str, ("dataset", *path)))
+        if isinstance(value, str | int | float | range):
+            digests[name] = repr(value)
+        elif type(value) is list:
+            digests[name] = (len(value), [id(item) for item in value[:DIGEST_SAMPLES]])
+        elif value is not None:  # An attribute that is None is often a file that the first read opens.
+            digests[name] = id(value)
+    return digests
 
 
 def read_samples(dataset: Any, indices: list[Any]) -> Any:

@@ -24,14 +24,14 @@ import torch
 from torch.utils.data import DataLoader, default_collate, get_worker_info
 
 from raylaunch.errors import StateUsageError
-from raylaunch.state.data_digest import dataset_digest, read_samples
+from raylaunch.state.data.digest import attribute_digests, dataset_digest, read_samples
+from raylaunch.state.data.permutation import MAX_STORED_PERMUTATION
+from raylaunch.state.data.sampling import EpochOrder, sampler_length, set_sampler_epoch
+from raylaunch.state.data.seeding import seeded_generators
 from raylaunch.state.entries.generators import derive_seed, preserve_cpu_generators, seed_cpu_generators
 from raylaunch.state.format import DataOrder, LoaderPosition
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
-from raylaunch.state.permutation import MAX_STORED_PERMUTATION
-from raylaunch.state.sampling import EpochOrder, sampler_length, set_sampler_epoch
-from raylaunch.state.seeding import seeded_generators
 
 _MIXED_USE_MESSAGE = "a loader can't be both iterated and read with endless(). Create a loader for each purpose"
 
@@ -85,6 +85,8 @@ class BatchSource:
         #: The epoch that `len(loader)` describes. It is 0 even in a resumed set-up, which must build the same schedule.
         self._announced_epoch = 0
         self._batches: Iterator[Any] | None = None
+        #: The `attribute_digests` of the data set that persistent workers have copied.
+        self._copied_attributes: dict[str, Any] = {}
 
         self._requests = _RequestSampler(rank=rank, world_size=world_size)
         # Each iterator draws a seed for its workers. A separate generator keeps that draw from affecting the training.
@@ -160,6 +162,8 @@ class BatchSource:
             self._requests.start(self._epoch_order, position, leftover)
             self._generator.manual_seed(derive_seed(self.order.seed, position.epoch, position.items, self._rank))
             self._batches = iter(self._loader)
+            if self._loader.persistent_workers:
+                self._warn_about_outdated_workers()
         # Count the items first, because a batch that fails to load is consumed too.
         self.position = replace(position, items=position.items + self.order.global_batch_size - len(leftover))
         return next(self._batches)
@@ -272,6 +276,17 @@ class BatchSource:
             consequence = "The data continues at the same sample, but a step now has a different number of samples"
         differences = _describe_differences(saved, current)
         self._messages.warn(f"the loader differs from the saved one: {differences}. {consequence}")
+
+    def _warn_about_outdated_workers(self) -> None:
+        attributes = attribute_digests(self.dataset)
+        self._copied_attributes = self._copied_attributes or attributes
+        changed_names = [name for name, digest in self._copied_attributes.items() if attributes.get(name) != digest]
+        if changed_names:
+            self._messages.warn_once(
+                f"{changed_names[0]} has changed, but persistent workers keep their copy of the data set until a"
+                " resume. If the change affects the samples, remove persistent_workers=True",
+                topic="persistent workers",
+            )
 
     def _warn_about_changed_length(self) -> None:
         length = len(self.dataset)

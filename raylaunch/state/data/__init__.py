@@ -1,0 +1,10 @@
+"""Selects and loads the batches of `State.loader` (ADR 44). Begin with `batches.py`.
+
+The package has these modules:
+
+    batches.py      loads one rank's slice of each global batch, and tracks the position
+    sampling.py     draws the order of an epoch
+    permutation.py  shuffles the samples
+    seeding.py      seeds the generators of a sampler or a data set
+    digest.py       notices that a data set has changed
+"""
