@@ -365,3 +365,43 @@ def test_a_rate_that_a_hook_sets_is_no_changed_hyperparameter(trainings, tmp_pat
     monkeypatch.setattr(trainings.Model, "on_train_epoch_start", warm_up)
     trainings.train("Model", tmp_path, options={}, max_epochs=1)
     assert trainings.train("Model", tmp_path, options={})["rates"] == [0.02]
+
+
+@quick
+@pytest.mark.parametrize("restores_late", [False, True], ids=["like-ddp", "like-deepspeed"])
+@pytest.mark.parametrize("remedy", ["saved", "ckpt_path"])
+def test_the_fallback_refuses_other_values_and_the_advice_works(
+    trainings, tmp_path, monkeypatch, remedy, restores_late
+):
+    import torch
+    from lightning.pytorch.strategies import Strategy
+
+    def configure(*, rate, milestone):
+        def configure_optimizers(model):
+            optimizer = torch.optim.SGD(model.parameters(), lr=rate, momentum=0.9)
+            return [optimizer], [torch.optim.lr_scheduler.MultiStepLR(optimizer, milestones=[milestone])]
+
+        monkeypatch.setattr(trainings.Model, "configure_optimizers", configure_optimizers)
+
+    # The fallback restores neither the random generators nor a position within an epoch.
+    monkeypatch.setattr(trainings.Model, "is_random", False)
+    monkeypatch.setattr(trainings.Streaming, "arguments", lambda _: {"max_epochs": 4})
+    monkeypatch.setattr(Strategy, "restore_checkpoint_after_setup", restores_late)
+    configure(rate=0.05, milestone=3)
+    expected = trainings.train("Streaming", tmp_path / "plain", options=None)
+    trainings.train("Streaming", tmp_path, options={}, max_epochs=1)
+    assert resumed_steps(trainings, "Streaming", tmp_path, max_epochs=2) == [3, 4, 5]
+
+    configure(rate=0.1, milestone=3)
+    with pytest.raises(raylaunch.StateError, match=r'lr is 0.1 in the program, but was 0.05.*hyperparameters="saved"'):
+        trainings.train("Streaming", tmp_path, options={})
+    if remedy == "saved":
+        arguments = {"options": {"hyperparameters": "saved"}}
+    else:
+        arguments = {"options": {}, "ckpt_path": tmp_path / "state" / "lightning" / "final-6.ckpt"}
+    crash(trainings, "Streaming", tmp_path, 10, **arguments)
+    assert trainings.train("Streaming", tmp_path, **arguments)["weights"] == expected["weights"]
+
+    configure(rate=0.05, milestone=2)
+    with pytest.raises(raylaunch.StateError, match=r"saved: scheduler0\.milestones"):
+        trainings.train("Streaming", tmp_path, options={"hyperparameters": "program"})

@@ -568,3 +568,57 @@ def test_values_from_the_users_checkpoint_are_no_changed_hyperparameters(cluster
     for step in (2, 3):
         begin_another_run(cluster)
         assert run(cluster, "a", "line", resume=True, max_steps=step + 1, **arguments)["steps"] == [step]
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        pytest.param({"kind": "stream"}, id="iterable", marks=quick),
+        pytest.param({"kind": "own_optimizer"}, id="own-optimizer", marks=quick),
+        pytest.param(zero(2), id="zero2"),
+    ],
+)
+def test_the_fallback_refuses_another_rate_and_the_advice_works(cluster, arguments):
+    arguments = {"max_steps": 6, "save_strategy": "steps", "save_steps": 2, **arguments}
+    expected = run(cluster, "a", "plain", plain=True, **arguments)
+    run(cluster, "a", "line", leave_at=2, **arguments)
+    arguments["learning_rate"] = 0.1
+
+    begin_another_run(cluster)
+    with pytest.raises(StateError, match=r'is 0.1 in the program, but was 0.05.*hyperparameters="saved"'):
+        run(cluster, "a", "line", **arguments)
+    begin_another_run(cluster)
+    result = run_through(cluster, "a", [(IN_STEP, 5)], options={"hyperparameters": "saved"}, **arguments)
+    assert result["weights"] == expected["weights"]
+
+    # The finished training has never used the new rate, so its model isn't the result of this program.
+    begin_another_run(cluster)
+    with pytest.raises(StateError, match=r"but was 0\.05"):
+        run(cluster, "a", "line", options={"hyperparameters": "program"}, **arguments)
+
+
+@quick
+def test_the_fallback_accepts_another_schedule_only_with_an_explicit_checkpoint(cluster):
+    arguments = {"kind": "stream", "max_steps": 6, "save_strategy": "steps", "save_steps": 2}
+    run(cluster, "a", "line", leave_at=2, **arguments)
+    shutil.copytree(cluster.folder / "line", cluster.folder / "plain")
+    arguments["lr_scheduler_type"] = "cosine"
+    expected = run(cluster, "a", "plain", plain=True, resume=True, **arguments)
+
+    begin_another_run(cluster)
+    with pytest.raises(StateError, match=r"lr_scheduler_type is cosine.*undo the change$"):
+        run(cluster, "a", "line", options={"hyperparameters": "saved"}, **arguments)
+    begin_another_run(cluster)
+    assert run_through(cluster, "a", [(IN_STEP, 5)], resume=True, **arguments)["weights"] == expected["weights"]
+
+
+@quick
+def test_the_fallback_continues_for_more_steps_in_a_restart_and_at_another_size(cluster):
+    arguments = {"kind": "own_loading", "gradient_accumulation_steps": 2, "save_strategy": "steps", "save_steps": 1}
+    run(cluster, "a", "line", max_steps=1, **arguments)
+    begin_another_run(cluster)
+    assert run(cluster, "a", "line", max_steps=2, **arguments)["steps"] == [1]
+    assert run(cluster, "a", "line", max_steps=3, learning_rate=0.2, **arguments)["steps"] == [2]
+    begin_another_run(cluster)
+    assert run(cluster, "ab", "line", max_steps=4, learning_rate=0.1, **arguments)["steps"] == [3]
+    assert any("learning_rate is 0.1" in message for message in cluster.messages)

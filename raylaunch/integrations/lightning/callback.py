@@ -24,7 +24,7 @@ import raylaunch.state.checkpoints.storage  # noqa: F401
 from raylaunch.context import get_context
 from raylaunch.errors import PlannedExit, StateUsageError
 from raylaunch.integrations.calls import call_suffix, record_call
-from raylaunch.integrations.common import warn_once
+from raylaunch.integrations.common import SETTINGS_KEY, warn_once
 from raylaunch.integrations.lightning import support
 from raylaunch.integrations.lightning.fit import CHECKPOINT_KEY, FitHandler
 from raylaunch.state.arguments import check_arguments, check_hyperparameters, integer
@@ -157,6 +157,8 @@ class Snapshots(Callback):  # type: ignore[misc]
         position = self._handler.data_position()
         if position is not None:
             checkpoint[CHECKPOINT_KEY] = position
+        else:  # Only the fallback needs this record, because State keeps its own.
+            checkpoint[SETTINGS_KEY] = self._handler.fallback_settings
 
     def on_train_end(self, *_: Any) -> None:
         """Save the final state."""

@@ -64,7 +64,8 @@ class CheckpointFallback:
         message = (
             f"Snapshots falls back to Lightning's checkpoints, because {reason}. A failure now costs the steps since"
             f" the last checkpoint, which is at most {save_every:g} s old (save_every). After a restart in the middle"
-            " of an epoch, samples may be repeated and others left out. Another world size changes the global batch"
+            " of an epoch, samples may be repeated and others left out, and metrics omit the earlier batches."
+            " Another world size changes the global batch"
         )
         if missing_attributes(trainer, *CONNECTOR_NAMES):
             message += f". Training can't resume by itself: pass the newest checkpoint in {path}/lightning as ckpt_path"

@@ -83,6 +83,7 @@ class FitHandler:
         self._scheduler_entries: dict[str, Any] = {}
         self._has_scheduler_entries = True
         self._program_settings: dict[str, Any] = {}
+        self.fallback_settings = {"world_size": str(trainer.world_size)}
         #: The number of parameter groups that each optimizer had when training began.
         self._first_group_counts: list[int] = []
 
@@ -166,11 +167,12 @@ class FitHandler:
             resume_start(path, **(user_options | options))
             return int(connector["_loaded_checkpoint"].get("global_step", 0))
 
+        self._user_ckpt_path = user_path
         if self._fallback is not None:
+            self._wrap(self._connector, "restore_training_state", FitHandler._check_fallback_settings)
             self._fallback.resume(load, user_path)
             return
 
-        self._user_ckpt_path = user_path
         saved_state = None
         if self._saved_state is not None and self._saved_progress is not None:
             # State counts step boundaries, which may differ from `global_step`. Compare in Lightning's unit.
@@ -193,6 +195,14 @@ class FitHandler:
         elif checkpoint:
             self._saved_progress = None
             self._prepare_user_checkpoint(checkpoint)
+
+    def _check_fallback_settings(self, restore_training_state: Callable[[], None]) -> None:
+        """Compare the hyperparameters. By now, every strategy has created the optimizers and read the checkpoint."""
+        saved = vars(self._connector)["_loaded_checkpoint"].get(common.SETTINGS_KEY, {})
+        choice = self._state_options["hyperparameters"]
+        common.check_settings(saved, self.fallback_settings, choice=choice, requested=self._user_ckpt_path)
+        self.fallback_settings |= saved  # Later checkpoints must name the values that really apply.
+        restore_training_state()
 
     def _prepare_user_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Adapt the user's checkpoint and the Trainer to the current world size, before Lightning resumes from it."""
@@ -230,6 +240,7 @@ class FitHandler:
         self._first_group_counts = self._count_groups()
         for number, config in enumerate(self._trainer.lr_scheduler_configs):
             self._scheduler_entries[f"scheduler{number}"] = config.scheduler
+        self.fallback_settings.update(common.describe_settings(self._optimizer_entries()))
         if self._fallback is None:
             with contextlib.suppress(StateError):  # An optimizer that State refuses may still cause the fallback.
                 self._program_settings = read_settings(self._optimizer_entries())
@@ -473,7 +484,6 @@ class FitHandler:
 
     def _fall_back(self, reason: str, *, index: dict[str, Any] | None) -> None:
         """Switch to Lightning's checkpoints. If State was in use, write a checkpoint now to preserve the progress."""
-        common.warn_if_choice_is_ignored(self._state_options["hyperparameters"])
         has_progress = self._state is not None
         self._abort_state()
         self._fallback = CheckpointFallback(

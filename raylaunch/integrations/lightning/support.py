@@ -18,6 +18,7 @@ from raylaunch.integrations.common import missing_names
 #: The Trainer attributes that control which checkpoint Lightning loads. Even the fallback needs these attributes.
 CONNECTOR_NAMES = (
     "_checkpoint_connector.resume_start",
+    "_checkpoint_connector.restore_training_state",
     "_checkpoint_connector._loaded_checkpoint",
     "_checkpoint_connector._ckpt_path",
 )

@@ -21,7 +21,7 @@ from accelerate.utils import broadcast_object_list
 
 from raylaunch.context import get_context
 from raylaunch.errors import StateUsageError
-from raylaunch.integrations.common import warn_once
+from raylaunch.integrations.common import SETTINGS_KEY, warn_once
 from raylaunch.integrations.transformers.data import StepLayout
 from raylaunch.integrations.transformers.support import (
     CONTROL_KEY,
@@ -49,6 +49,8 @@ class TrainerCheckpoint:
     world_size: int | None
     #: The layout with which the training began, or None if a plain `trainer.train()` has written the checkpoint.
     layout: StepLayout | None
+    #: The hyperparameters with which the training began. Only the fallback records them.
+    settings: dict[str, str]
     #: Whether a callback stopped training after an evaluation, as early stopping does.
     is_stopped_early: bool
     #: False if the checkpoint has only the weights, as with `save_only_model`.
@@ -110,6 +112,7 @@ def read_checkpoint(directory: Path) -> TrainerCheckpoint | None:
         step=step,
         world_size=len(rank_files) if rank_files else None,
         layout=StepLayout(**callbacks[_LAYOUT_KEY]) if _LAYOUT_KEY in callbacks else None,
+        settings=callbacks.get(SETTINGS_KEY, {}),
         is_stopped_early=is_stopped and is_evaluated and step < state["max_steps"],
         has_optimizer=is_from_fallback or (has_optimizer_files and has_training_files),
     )

@@ -20,7 +20,7 @@ from transformers.trainer_utils import SaveStrategy
 
 from raylaunch.context import get_context
 from raylaunch.errors import PlannedExit, StateUsageError
-from raylaunch.integrations.common import warn_if_choice_is_ignored, warn_once
+from raylaunch.integrations.common import SETTINGS_KEY, check_settings, describe_settings, warn_once
 from raylaunch.integrations.transformers.checkpoints import (
     FALLBACK_DIRECTORY,
     TrainerCheckpoint,
@@ -64,9 +64,53 @@ def train_with_checkpoints(
     if suffix:
         os.makedirs(directory, exist_ok=True)  # After a restart, `has_later_calls` finds this directory.
     newest_checkpoint = find_checkpoint(requested=owns_output_dir, output_dir=args.output_dir)
+    checkpoint = _choose_checkpoint(args, requested, newest=newest_checkpoint, directory=directory)
+    initial_layout, accumulation = _choose_layout(trainer, checkpoint)
+    settings = _initial_settings(trainer, checkpoint, requested=requested, choice=state_options["hyperparameters"])
+    warn_about_moving_reference(trainer)
+
+    # Only checkpoints written under `train` record a layout. Any other checkpoint is loaded as Trainer would load it.
+    is_from_raylaunch = checkpoint is not None and checkpoint.layout is not None
+    callback = _FallbackCallback(trainer, layout=initial_layout, settings=settings, is_resumed=is_from_raylaunch)
+    missing = missing_attributes(trainer, *SAVING_ATTRIBUTES)
+    _announce_fallback(args, reason=reason, save_every=save_every, missing=missing)
+
+    with contextlib.ExitStack() as stack:
+        if not missing:
+            saver = _SavingCallback(
+                trainer,
+                directory=directory,
+                owns_output_dir=owns_output_dir,
+                save_every=save_every,
+                keep=keep,
+                can_resume=checkpoint is not None and checkpoint.has_optimizer,
+            )
+            stack.enter_context(override_attributes(trainer, get_batch_samples=saver.get_batch_samples))
+            trainer.add_callback(saver)
+            stack.callback(trainer.remove_callback, saver)
+        stack.enter_context(override_attributes(args, gradient_accumulation_steps=accumulation))
+        if is_from_raylaunch:
+            stack.enter_context(override_attributes(args, eval_on_start=False))
+        if checkpoint is not None:
+            warn_once(f"continuing from {checkpoint.path}", topic=checkpoint.path)
+            checkpoint.warn_if_weights_only()
+            if not missing_attributes(trainer, "set_initial_training_values"):
+                is_stopped = checkpoint.is_stopped_early and checkpoint == newest_checkpoint
+                stack.enter_context(skip_training_if_finished(trainer, checkpoint.step, is_stopped=is_stopped))
+
+        trainer.add_callback(callback)
+        stack.callback(trainer.remove_callback, callback)
+        checkpoint_path = None if checkpoint is None else checkpoint.path
+        return trainer.train(resume_from_checkpoint=checkpoint_path, **options)
+
+
+def _choose_checkpoint(
+    args: Any, requested: Any, *, newest: TrainerCheckpoint | None, directory: str
+) -> TrainerCheckpoint | None:
+    """Choose among the requested checkpoint, the newest in `output_dir`, and the newest in the fallback's directory."""
     own_checkpoint = find_checkpoint(requested=True, output_dir=directory)
     requested_checkpoint = find_checkpoint(requested, args.output_dir)
-    found_checkpoints = filter(None, [requested_checkpoint, newest_checkpoint, own_checkpoint])
+    found_checkpoints = filter(None, [requested_checkpoint, newest, own_checkpoint])
     candidates = [candidate for candidate in found_checkpoints if candidate.has_optimizer]
     # A new optimizer changes the result, so mere weights are loaded only if the user has asked for them.
     checkpoint = max(candidates, key=lambda candidate: candidate.step, default=requested_checkpoint)
@@ -74,8 +118,12 @@ def train_with_checkpoints(
         reject_missing_checkpoint(requested, args.output_dir)
     elif requested is False and not is_restart():
         raise earlier_training_error(checkpoint.path)
-    warn_about_moving_reference(trainer)
+    return checkpoint
 
+
+def _choose_layout(trainer: Any, checkpoint: TrainerCheckpoint | None) -> tuple[StepLayout, int]:
+    """Return the layout with which the training began, and the accumulation for the current world size."""
+    args = trainer.args
     current_layout = StepLayout.from_arguments(args)
     initial_layout = current_layout
     accumulation = current_layout.accumulation
@@ -90,12 +138,25 @@ def train_with_checkpoints(
         if checkpoint is not None:
             initial_layout = checkpoint.initial_layout(current_layout)
         accumulation = adapted_accumulation(initial_layout, current_layout)
+    return initial_layout, accumulation
 
-    # Only checkpoints written under `train` record a layout. Any other checkpoint is loaded as Trainer would load it.
-    is_from_raylaunch = checkpoint is not None and checkpoint.layout is not None
-    restores_callbacks = is_from_raylaunch and not missing_attributes(trainer, "callback_handler.callbacks")
-    callback = _FallbackCallback(trainer, layout=initial_layout, restores_callbacks=restores_callbacks)
-    missing = missing_attributes(trainer, *SAVING_ATTRIBUTES)
+
+def _initial_settings(
+    trainer: Any, checkpoint: TrainerCheckpoint | None, *, requested: Any, choice: str | None
+) -> dict[str, str]:
+    """Return the hyperparameters with which the training began, after comparing them with the program's."""
+    prefixes = ("learning_rate", "weight_decay", "adam_", "optim", "lr_scheduler_", "warmup_")
+    entries = {name: value for name, value in vars(trainer.args).items() if name.startswith(prefixes)}
+    if trainer.optimizer is not None and not trainer.state.global_step:  # The user has passed a new optimizer.
+        entries |= {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler}
+    settings = dict(describe_settings(entries), world_size=str(trainer.args.world_size))
+    saved = checkpoint.settings if checkpoint is not None and checkpoint.has_optimizer else {}
+    check_settings(saved, settings, choice=choice, requested=requested)
+    return saved or settings
+
+
+def _announce_fallback(args: Any, *, reason: str, save_every: float, missing: list[str]) -> None:
+    """Tell the user what a failure will cost. `missing` lists the `SAVING_ATTRIBUTES` that Trainer lacks."""
     interval = f"this version of Trainer lacks {missing[0]}, so set save_steps" if missing else f"{save_every=:g} s"
     warn_once(
         f"no snapshots are taken, because {reason}. Training resumes from Trainer's checkpoints in"
@@ -103,35 +164,6 @@ def train_with_checkpoints(
         f" last checkpoint ({interval}), and samples may be repeated or skipped after a resume",
         topic="fallback",
     )
-
-    with contextlib.ExitStack() as stack:
-        if not missing:
-            saver = _SavingCallback(
-                trainer,
-                directory=directory,
-                owns_output_dir=owns_output_dir,
-                save_every=save_every,
-                keep=keep,
-                can_resume=bool(candidates),
-            )
-            stack.enter_context(override_attributes(trainer, get_batch_samples=saver.get_batch_samples))
-            trainer.add_callback(saver)
-            stack.callback(trainer.remove_callback, saver)
-        stack.enter_context(override_attributes(args, gradient_accumulation_steps=accumulation))
-        if is_from_raylaunch:
-            stack.enter_context(override_attributes(args, eval_on_start=False))
-        if checkpoint is not None:
-            warn_once(f"continuing from {checkpoint.path}", topic=checkpoint.path)
-            checkpoint.warn_if_weights_only()
-            warn_if_choice_is_ignored(state_options["hyperparameters"])
-            if not missing_attributes(trainer, "set_initial_training_values"):
-                is_stopped = checkpoint.is_stopped_early and checkpoint == newest_checkpoint
-                stack.enter_context(skip_training_if_finished(trainer, checkpoint.step, is_stopped=is_stopped))
-
-        trainer.add_callback(callback)
-        stack.callback(trainer.remove_callback, callback)
-        checkpoint_path = None if checkpoint is None else checkpoint.path
-        return trainer.train(resume_from_checkpoint=checkpoint_path, **options)
 
 
 def _require_fixed_size(feature: str, checkpoint: TrainerCheckpoint | None, layout: StepLayout) -> None:
@@ -176,14 +208,16 @@ def _check_deepspeed_checkpoint(trainer: Any, checkpoint: TrainerCheckpoint) -> 
 class _FallbackCallback(TrainerCallback):  # type: ignore[misc]
     """Reports steps, and restores what Trainer's own resume leaves out."""
 
-    def __init__(self, trainer: Any, *, layout: StepLayout, restores_callbacks: bool) -> None:
+    def __init__(self, trainer: Any, *, layout: StepLayout, settings: dict[str, str], is_resumed: bool) -> None:
         self._trainer = trainer
         self._layout = layout
-        self._restores_callbacks = restores_callbacks
+        self._settings = settings
+        self._restores_callbacks = is_resumed and not missing_attributes(trainer, "callback_handler.callbacks")
 
     def on_train_begin(self, _args: Any, state: Any, _control: Any, **_: Any) -> None:
-        """Record the layout, and restore the callbacks' states, such as the patience counter of early stopping."""
+        """Record the layout and the settings, and restore the callbacks' states, such as early stopping's counter."""
         record_layout(state, self._layout)
+        state.stateful_callbacks[SETTINGS_KEY] = self._settings
         if self._restores_callbacks:
             restore_callbacks(self._trainer, state.stateful_callbacks)
 

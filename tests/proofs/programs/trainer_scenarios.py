@@ -169,6 +169,9 @@ def make_trainer(folder: Path, *, kind: str, length: int, dropout: float, argume
     options: dict[str, Any] = {"args": TrainingArguments(**arguments), "train_dataset": data}
     model = prepare_fsdp(model, options["args"])
     options["eval_dataset"] = samples(4)
+    if kind == "own_optimizer":  # Only the optimizer knows the rate.
+        optimizer = torch.optim.AdamW(model.parameters(), lr=arguments.pop("learning_rate"))
+        return OwnLoading(model, TrainingArguments(**arguments), train_dataset=data, optimizers=(optimizer, None))
     if kind == "model_init":
         return Trainer(model_init=lambda: language_model(dropout), **options)
     trainer = (OwnLoading if kind == "own_loading" else Trainer)(model, **options)
