@@ -9,22 +9,15 @@ step then uses the same samples as before, so the learning rate, the schedule an
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
 
 from raylaunch.context import get_context
-from raylaunch.errors import StateError, StateUsageError
+from raylaunch.errors import StateUsageError
 from raylaunch.state import SavedState
-from raylaunch.state.entries.restore import is_comparable
-from raylaunch.state.messages import Messages, summarize
-from raylaunch.state.run_link import is_restart
+from raylaunch.state.messages import Messages
 
 #: A message lists at most this many world sizes.
 _MAX_LISTED_SIZES = 12
-#: The key under which a fallback stores the training's first hyperparameters in the framework's checkpoints.
-SETTINGS_KEY = "raylaunch settings"
-#: No checkpoint undoes a change of a setting with such a suffix. `OneCycleLR` would raise after its old `total_steps`.
-_UNRESTORABLE = ("class", "optim", "optim_args", "scheduler_type", "scheduler_kwargs", "warmup_steps", "total_steps")
 
 
 def accumulation_steps(batches_per_step: int, *, option: str) -> int:
@@ -84,37 +77,6 @@ def warn_if_data_changed(saved_digest: str | None, digest: str | None, *, path: 
             " Give each experiment its own directory. If the program splits its data randomly, seed the split",
             topic=f"data {path}",
         )
-
-
-def describe_settings(entries: Any, prefix: str = "") -> Iterator[tuple[str, str]]:
-    """Yield each hyperparameter's key and text. Unlike `read_settings`, this is safe for sharded optimizers."""
-    for name, value in entries.items() if isinstance(entries, dict) else enumerate(entries):
-        is_scheduled = name == "lr" and "initial_lr" in entries
-        if is_scheduled or name in ("params", "param_names", "foreach", "fused", "capturable", "_last_lr"):
-            continue
-        if is_comparable(value) or name in ("milestones", "lr_scheduler_kwargs"):
-            yield f"{prefix}{name}", str(getattr(value, "value", value))  # Trainer turns some arguments into enums.
-        elif isinstance(value, (dict, list)):
-            yield from describe_settings(value, prefix=f"{prefix}{name}.")
-        elif not prefix and hasattr(value, "state_dict"):  # Nested objects could lead to the model, or form a cycle.
-            contents = {"groups": value.param_groups} if hasattr(value, "param_groups") else value.state_dict()
-            yield from describe_settings({"class": type(value).__name__, **contents}, prefix=f"{prefix}{name}.")
-
-
-def check_settings(saved: Mapping[str, str], new: Mapping[str, str], *, choice: str | None, requested: Any) -> None:
-    """Raise `StateError` if a fallback would resume another experiment, although no checkpoint was `requested`."""
-    keys = [key for key in new if key in saved and new[key] != saved[key]]
-    is_restorable = not any(key.endswith(_UNRESTORABLE) for key in keys)
-    if set(keys) <= {"world_size"} or (choice == "saved" and is_restorable):
-        return
-
-    changes = [f"{key} is {new[key]:.80} in the program, but was {saved[key]:.80}" for key in keys]
-    problem = f"the hyperparameters have changed since the training was saved: {summarize(changes)}"
-    is_resized = "world_size" in keys  # Many programs scale their rate with the world size.
-    if not (requested or is_restart() or is_resized):
-        remedy = 'undo the change, or pass hyperparameters="saved"' if is_restorable else "undo the change"
-        raise StateError(f"{problem}. For a new training, choose another directory. To continue the old one, {remedy}")
-    warn_once(f"{problem}. The framework's checkpoint overrides the values that it contains", topic=problem)
 
 
 def warn_if_choice_is_ignored(hyperparameters: str | None) -> None:

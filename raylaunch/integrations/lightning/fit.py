@@ -36,6 +36,7 @@ from raylaunch.integrations.lightning.loader import LoaderTracker
 from raylaunch.integrations.lightning.resizing import WorldSizeAdapter
 from raylaunch.integrations.lightning.resume import FitProgress, PendingResume
 from raylaunch.integrations.lightning.support import is_instance_by_name, missing_attributes, wrap_method
+from raylaunch.integrations.settings import SETTINGS_KEY, check_settings, describe_settings
 from raylaunch.state import SavedState, State
 from raylaunch.state.driven import DrivenState, read_settings
 from raylaunch.state.entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
@@ -198,9 +199,9 @@ class FitHandler:
 
     def _check_fallback_settings(self, restore_training_state: Callable[[], None]) -> None:
         """Compare the hyperparameters. By now, every strategy has created the optimizers and read the checkpoint."""
-        saved = vars(self._connector)["_loaded_checkpoint"].get(common.SETTINGS_KEY, {})
+        saved = vars(self._connector)["_loaded_checkpoint"].get(SETTINGS_KEY, {})
         choice = self._state_options["hyperparameters"]
-        common.check_settings(saved, self.fallback_settings, choice=choice, requested=self._user_ckpt_path)
+        check_settings(saved, self.fallback_settings, choice=choice, requested=self._user_ckpt_path)
         self.fallback_settings |= saved  # Later checkpoints must name the values that really apply.
         restore_training_state()
 
@@ -240,7 +241,7 @@ class FitHandler:
         self._first_group_counts = self._count_groups()
         for number, config in enumerate(self._trainer.lr_scheduler_configs):
             self._scheduler_entries[f"scheduler{number}"] = config.scheduler
-        self.fallback_settings.update(common.describe_settings(self._optimizer_entries()))
+        self.fallback_settings.update(describe_settings(self._optimizer_entries()))
         if self._fallback is None:
             with contextlib.suppress(StateError):  # An optimizer that State refuses may still cause the fallback.
                 self._program_settings = read_settings(self._optimizer_entries())

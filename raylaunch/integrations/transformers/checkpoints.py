@@ -21,7 +21,8 @@ from accelerate.utils import broadcast_object_list
 
 from raylaunch.context import get_context
 from raylaunch.errors import StateUsageError
-from raylaunch.integrations.common import SETTINGS_KEY, warn_once
+from raylaunch.integrations.common import warn_once
+from raylaunch.integrations.settings import SETTINGS_KEY
 from raylaunch.integrations.transformers.data import StepLayout
 from raylaunch.integrations.transformers.support import (
     CONTROL_KEY,

@@ -20,7 +20,8 @@ from transformers.trainer_utils import SaveStrategy
 
 from raylaunch.context import get_context
 from raylaunch.errors import PlannedExit, StateUsageError
-from raylaunch.integrations.common import SETTINGS_KEY, check_settings, describe_settings, warn_once
+from raylaunch.integrations.common import warn_once
+from raylaunch.integrations.settings import SETTINGS_KEY, check_settings, describe_settings
 from raylaunch.integrations.transformers.checkpoints import (
     FALLBACK_DIRECTORY,
     TrainerCheckpoint,
