@@ -617,6 +617,7 @@ CHANGES = {
     "tie to the first": lambda model: setattr(model[1], "weight", model[0].weight),
     "tie to the second": lambda model: setattr(model[0], "weight", model[1].weight),
     "dtype": nn.Module.double,
+    "tie and dtype": lambda model: setattr(model.double()[1], "weight", model[0].weight),
     "shape": widen,
 }
 
@@ -644,7 +645,7 @@ def test_the_loops_change_of_a_parameter_is_restored(tmp_path, caplog, name):
         state.save()  # A checkpoint before the loop must pass the changes on.
     train(build, tmp_path / "resumed", total=6)
     assert train(build, tmp_path / "resumed") == expected
-    assert said(caplog) == []
+    assert bool(said(caplog)) == (name == "shape")
 
 
 def test_an_edited_shape_is_not_mistaken_for_the_loops_change(tmp_path):
@@ -653,8 +654,9 @@ def test_an_edited_shape_is_not_mistaken_for_the_loops_change(tmp_path):
         train(lambda: changing_training(widen, width=3), tmp_path)
 
 
-def test_a_replaced_module_is_not_mistaken_for_a_tie(tmp_path, caplog):
-    train(lambda: changing_training(lambda model: model.add_module("1", model[0])), tmp_path)
+@pytest.mark.parametrize("replacement", [lambda model: model[0], lambda _: nn.Linear(4, 4, bias=False)])
+def test_a_replaced_module_is_reported(tmp_path, caplog, replacement):
+    train(lambda: changing_training(lambda model: model.add_module("1", replacement(model))), tmp_path)
     assert ["new process" in message for message in said(caplog)] == [True]
 
 

@@ -215,27 +215,41 @@ def test_accelerates_wrapper_does_not_hide_another_class(tmp_path):
         run(torch.optim.RAdam)
 
 
-def test_a_schedule_of_timm_is_extended(tmp_path):
+@pytest.mark.parametrize("t_in_epochs", [True, False])
+def test_a_schedule_of_timm_is_extended(tmp_path, t_in_epochs):
     class Scheduler:
+        """timm itself would need torchvision."""
+
         def __init__(self, optimizer, total):
             self.optimizer = optimizer
             self.t_initial = total
+            self.t_in_epochs = t_in_epochs
 
         def state_dict(self):
-            return {"t_initial": self.t_initial, "t_in_epochs": False}
+            return {"t_initial": self.t_initial, "t_in_epochs": t_in_epochs}
 
         def load_state_dict(self, state):
             vars(self).update(state)
 
         def step_update(self, step):
-            self.optimizer.param_groups[0]["lr"] = 1 - step / self.t_initial
+            if not t_in_epochs:
+                self.optimizer.param_groups[0]["lr"] = 1 - step / 2 / self.t_initial
 
         def step(self, epoch):
-            pass
+            if t_in_epochs:
+                self.optimizer.param_groups[0]["lr"] = 1 - epoch / self.t_initial
 
-    for total in (2, 4):
+    def rates(name, total):
         optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))])
-        entries = {"optimizer": optimizer, "scheduler": Scheduler(optimizer, total)}
-        for step in raylaunch.State(entries, path=tmp_path, hyperparameters="program").steps(total):
-            entries["scheduler"].step_update(step)
-        assert optimizer.param_groups[0]["lr"] == 1 / total
+        scheduler = Scheduler(optimizer, total)
+        entries = {"optimizer": optimizer, "scheduler": scheduler}
+        with raylaunch.State(entries, path=tmp_path / name, hyperparameters="program") as state:
+            loader = state.loader(range(2), global_batch_size=1)
+            for epoch in state.epochs(total):
+                for _ in loader:
+                    yield optimizer.param_groups[0]["lr"]
+                    scheduler.step_update(state.step + 1)
+                scheduler.step(epoch + 1)
+
+    list(rates("extended", total=2))
+    assert list(rates("extended", total=4)) == list(rates("long", total=4))[4:]

@@ -134,6 +134,36 @@ def test_a_sampler_that_depends_on_earlier_epochs_is_refused_at_once():
         read(None, range(9), global_batch_size=3, sampler=InPlace(range(9)), fails_at=0)
 
 
+class SeededInfinite:
+    def __init__(self):
+        self.generator = random.Random(0)
+
+    def __iter__(self):
+        while True:
+            yield self.generator.randrange(9)
+
+
+class Lazy:
+    def set_epoch(self, epoch):
+        self.indices = range(epoch, 9)
+
+    def __iter__(self):
+        return iter(self.indices)
+
+
+@pytest.mark.parametrize("sampler_class", [SeededInfinite, Lazy])
+def test_a_stateful_loader_with_a_repeatable_sampler_is_left_alone(sampler_class):
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    def first_indices(sampler):
+        sampling.set_sampler_epoch(sampler, epoch=1)
+        return list(itertools.islice(sampler, 5))
+
+    loader = StatefulDataLoader(range(9), sampler=sampler_class())
+    raylaunch.State({}, per_rank={"loader": loader}).close()
+    assert first_indices(loader.sampler) == first_indices(sampler_class())
+
+
 def test_another_order_after_a_resume_is_reported(tmp_path, caplog):
     read(tmp_path, range(9), global_batch_size=3, sampler=range(9), fails_at=4)
     read(tmp_path, range(9), global_batch_size=3, sampler=range(9)[::-1])

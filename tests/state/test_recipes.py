@@ -235,6 +235,23 @@ def test_read_a_stream(tmp_path, workers, length):
     assert assert_resumes_exactly(program, tmp_path, fails_at=[5, 6, 9, 12], steps=14) == 3
 
 
+class WrappedStream(torch.utils.data.IterableDataset):
+    """Programs wrap a stream like this in order to pack its tokens."""
+
+    def __init__(self, stream):
+        self.stream = stream
+        self.set_epoch = stream.set_epoch
+
+    def __iter__(self):
+        yield from self.stream
+
+    def state_dict(self):
+        return {"streams": [self.stream.state_dict()]}
+
+    def load_state_dict(self, state):
+        self.stream.load_state_dict(state["streams"][0])
+
+
 @pytest.mark.proof
 @pytest.mark.quick
 def test_shuffle_a_stream(tmp_path, caplog):
@@ -243,8 +260,16 @@ def test_shuffle_a_stream(tmp_path, caplog):
     def program(training, shuffle=None):
         stream = datasets.Dataset.from_dict({"id": range(128)}).to_iterable_dataset(num_shards=4)
         code = shuffle or recipe("Shuffle a stream").replace("10_000", "40")
+        code += "stream = wrap(stream)\n"
         code += recipe("Read a stream").replace("num_workers=4", "num_workers=2")
-        run_recipe(code, training, random=random, stream=stream, train_step=lambda batch: training.step(batch["id"]))
+        run_recipe(
+            code,
+            training,
+            random=random,
+            wrap=WrappedStream,
+            stream=stream,
+            train_step=lambda batch: training.step(batch["id"]),
+        )
 
     assert_resumes_exactly(program, tmp_path, fails_at=[5, 6])
     assert "Shuffle a stream" not in caplog.text

@@ -275,6 +275,21 @@ def test_continue_from_a_chosen_checkpoint_in_an_empty_directory(tmp_path, caplo
     assert_resumes_exactly(train, tmp_path, fails_at=[7])
 
 
+def test_set_an_attribute_from_the_restored_shape(tmp_path, caplog):
+    def program(training):
+        table = nn.Embedding(1, 1)
+        with training.state(table=table) as state:
+            table.num_embeddings = len(table.weight)
+            for batch in batches_of(state):
+                table.num_embeddings += 1
+                table.weight.data = torch.rand(table.num_embeddings, 1)
+                training.step(batch)
+        return table.weight.tolist()
+
+    assert len(assert_resumes_exactly(program, tmp_path)) == 10
+    assert "from the shape" in caplog.text
+
+
 def test_move_the_newest_checkpoint_away(tmp_path):
     for step in (4, 5):
         attempt(train, tmp_path / "disturbed", fails_at=step)

@@ -119,7 +119,7 @@ def fail_in_step_5() -> None:
         if step == 5:
             raise ValueError
 
-    counting.Counter().count_to(9, before_step)
+    counting.Counter(overhead=1).count_to(9, before_step)
 
 
 def add_a_refused_entry() -> None:

@@ -25,7 +25,7 @@ from raylaunch.state import tree
 from raylaunch.state.entries import objects
 from raylaunch.state.entries.capture import EntryTraversal
 from raylaunch.state.entries.restore import is_comparable, is_same, short_repr
-from raylaunch.state.format import Leaf, Property, SavedContainer, Structure
+from raylaunch.state.format import Leaf, Position, Property, SavedContainer, Structure
 from raylaunch.state.messages import Messages, summarize
 
 #: The argument `hyperparameters` of `State`.
@@ -109,7 +109,7 @@ class Hyperparameters:
         code_changes = _changed_code(traversal, saved)
         changes = {key: self._describe(key, saved) for key in self._changed_keys(saved, owners)} | code_changes
         if changes and self._choice == "program":
-            self._apply_program(traversal, changes)
+            self._apply_program(traversal, changes, position=saved.position)
             self.has_applied_program = True
             self._messages.warn(f"the program's hyperparameters apply from now on: {summarize(changes.values())}")
             self.settings |= {key: value for key, value in saved.settings.items() if not tree.belongs_to(key, owners)}
@@ -163,7 +163,7 @@ class Hyperparameters:
                 f" also assign a new value after you have created the State, under `if state.step == {saved.step}:`"
             )
 
-    def _apply_program(self, traversal: EntryTraversal, changed_keys: Collection[str]) -> None:
+    def _apply_program(self, traversal: EntryTraversal, changed_keys: Collection[str], *, position: Position) -> None:
         """Give each optimizer and its scheduler the program's values, if any of their values has changed."""
         unhandled_keys = set(changed_keys)
         for optimizer_key, optimizer in _optimizers(traversal).items():
@@ -193,6 +193,7 @@ class Hyperparameters:
             elif all(map(_is_stateless, schedulers.values())):
                 for key, scheduler in schedulers.items():
                     scheduler.load_state_dict(self._program_schedules[key])
+                    _advance_stateless(key, scheduler, position)
             else:
                 # Start from the program's rates, because `CosineAnnealingLR` computes each rate from the last rate.
                 _set_rates(optimizer, program_groups)
@@ -302,6 +303,16 @@ def _reads_other_counter(function: Any) -> bool:
 def _is_stateless(scheduler: Any) -> bool:
     """Return whether a scheduler has timm's interface, in which the program passes the position to each call."""
     return hasattr(scheduler, "step_update") and "t_in_epochs" in scheduler.state_dict()
+
+
+def _advance_stateless(key: str, scheduler: Any, position: Position) -> None:
+    """Set the rates for a position, with the arguments that timm's train.py passes after an epoch or a step."""
+    if not scheduler.t_in_epochs:
+        scheduler.step_update(position.step)
+    elif position.loaders:
+        scheduler.step(position.epoch)
+    else:
+        raise _cannot_apply_error(f"{key} counts epochs, which State knows only with state.loader")
 
 
 def _last_epoch(state: dict[str, Any]) -> int | None:

@@ -7,10 +7,11 @@ such a stream omits just after a resume is filled in.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import itertools
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sized
 from typing import Any
 
 import torch
@@ -18,10 +19,10 @@ from torch.utils.data import BatchSampler, DataLoader
 
 from raylaunch.errors import StateError
 from raylaunch.state import tree
-from raylaunch.state.data.seeding import seeded_generators
+from raylaunch.state.data.seeding import nested_attributes, seeded_generators
 from raylaunch.state.entries import objects
 from raylaunch.state.entries.capture import EntryTraversal
-from raylaunch.state.entries.generators import derive_seed
+from raylaunch.state.entries.generators import derive_seed, seed_cpu_generators
 from raylaunch.state.messages import Messages
 
 #: The number of indices that are drawn to find out whether a sampler is random (chosen).
@@ -37,8 +38,8 @@ class StatefulLoaders:
 
     def __init__(self, *, rank: int, messages: Messages) -> None:
         self.states: dict[str, Any] = {}
-        #: The state of each loader's Hugging Face stream before its first read, by the loader's key.
-        self._unread_streams: dict[str, Any] = {}
+        #: The states of the Hugging Face streams before their first read.
+        self._unread_states: list[Any] = []
         self._rank = rank
         self._messages = messages
         self._seed = torch.initial_seed()
@@ -47,25 +48,23 @@ class StatefulLoaders:
     def register(self, traversal: EntryTraversal, names: Collection[str]) -> None:
         """Prepare the loaders in the new entries with the given names. Raise `StateError` for a random sampler."""
         for key, value in traversal.stateful.items():
-            if not tree.belongs_to(key, names):
+            if not (objects.is_loader(value) and tree.belongs_to(key, names)):
                 continue
-            is_data_loader = isinstance(value, DataLoader)
-            dataset = value.dataset if is_data_loader else value
-            if _is_hugging_face_stream(dataset) and _has_shuffle_buffer(dataset):
+            streams = [attribute for _, attribute in nested_attributes(value) if _is_hugging_face_stream(attribute)]
+            self._unread_states += [stream.state_dict() for stream in streams]
+            if any(map(_has_shuffle_buffer, streams)):
                 self._messages.warn_once_per_run(
                     f"{key} has a shuffle buffer, which Hugging Face doesn't save, so each resume skips the samples in"
                     " that buffer. Shuffle in a batched map, as the guide to State shows under 'Shuffle a stream'",
                     topic="shuffle buffer",
                 )
-            if not is_data_loader:
+            if not isinstance(value, DataLoader):
                 continue
             if _has_unsaved_random_order(value):
                 raise StateError(
                     f"{key} has a random sampler without a state_dict, so a resume would repeat and skip samples."
                     " Pass the data set and the sampler to state.loader instead"
                 )
-            if _is_hugging_face_stream(dataset):
-                self._unread_streams[key] = dataset.state_dict()
             # A DataLoader draws a seed whenever it creates an iterator, and a resume creates one extra iterator. Give
             # the loaders their own generator, so that the extra draw doesn't shift the training's random numbers.
             if value.generator is None:
@@ -81,20 +80,24 @@ class StatefulLoaders:
         if not has_stepped:
             return loaded_state
         state = loader.state_dict()
-        if loaded_state is None or key not in self._unread_streams:
+        if not self._unread_states:
             return state
+        is_later_epoch = _batch_count(state) < _batch_count(loaded_state)
+        return state if is_later_epoch else self._with_loaded_positions(state, loaded_state)
 
-        # Until its first read, a stream of datasets 5.2 reports its beginning instead of the position that it has
-        # loaded. The workers deliver in turns, so some of them haven't been read in the first steps after a resume.
-        state = copy.deepcopy(state)
-        batch_count, readers = _readers(state)
-        loaded_batch_count, loaded_readers = _readers(loaded_state)
-        is_later_epoch = batch_count < loaded_batch_count
-        for name in readers.keys() & loaded_readers.keys():
-            is_unread = readers[name].get("dataset_state") == self._unread_streams[key]
-            if is_unread and not is_later_epoch:
-                readers[name].update(loaded_readers[name])
-        return state
+    def _with_loaded_positions(self, state: Any, loaded_state: Any) -> Any:
+        """Return a state in which each unread stream has the position that the stream has loaded.
+
+        Until its first read, a stream of datasets 5.2 reports its beginning. A loader's workers deliver in turns, so
+        some of their streams haven't been read in the first steps after a resume.
+        """
+        if type(state) is list and type(loaded_state) is list and len(state) == len(loaded_state):
+            return list(map(self._with_loaded_positions, state, loaded_state))
+        if type(state) is not dict or type(loaded_state) is not dict:
+            return state
+        if "examples_iterable" in state:
+            return loaded_state if state in self._unread_states else state
+        return {name: self._with_loaded_positions(item, loaded_state.get(name)) for name, item in state.items()}
 
     def seed(self, step: int) -> None:
         """Make the seed that a loader draws for a new epoch depend only on the step."""
@@ -102,12 +105,12 @@ class StatefulLoaders:
             self._generator.manual_seed(derive_seed(self._seed, step, self._rank))
 
 
-def _readers(state: dict[str, Any]) -> tuple[int, dict[str, Any]]:
-    """Return the epoch's number of batches, and the state of each reading process, in the layout of torchdata 0.11."""
-    if "_snapshot" not in state:
-        return state.get("_num_yielded", 0), {"rank": state}
-    snapshot = state["_snapshot"]
-    return snapshot.get("_snapshot_step", 0), snapshot.get("_worker_snapshots", {})
+def _batch_count(state: Any) -> int:
+    """Return how many batches of the current epoch a loader of torchdata 0.11 has delivered, or 0 for other states."""
+    if not isinstance(state, dict):
+        return 0
+    count_with_workers = state.get("_snapshot", {}).get("_snapshot_step", 0)
+    return int(state.get("_num_yielded", count_with_workers))
 
 
 def _has_unsaved_random_order(loader: DataLoader[Any]) -> bool:
@@ -120,7 +123,11 @@ def _has_unsaved_random_order(loader: DataLoader[Any]) -> bool:
 
     orders = set()
     for seed in (0, 1):
-        with seeded_generators(sampler, seed):
+        # An infinite sampler is replayed from its very beginning, so its own generators do no harm.
+        own_seed = seed if isinstance(sampler, Sized) else 0
+        # A sampler may be unable to iterate before the program has called its `set_epoch`.
+        with seeded_generators(sampler, own_seed), contextlib.suppress(Exception):
+            seed_cpu_generators(seed)
             indices = iter(copy.copy(sampler))  # The sampler may count its iterations.
             if objects.is_stateful(indices):
                 return False

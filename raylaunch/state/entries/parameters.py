@@ -89,43 +89,58 @@ class ParameterChanges:
                 self.requires_grad[key] = parameter.requires_grad
             if key not in traversal.parameter_keys or is_sharded(parameter):
                 continue
-            if parameter is not initial.reference():
-                replaced_keys.append(key)
-                continue
-            original_keys[id(parameter)] = key
             if format_of(parameter) != initial.format:
                 self.initial_formats.setdefault(key, initial.format)
+            if parameter is initial.reference():
+                original_keys[id(parameter)] = key
+            else:
+                replaced_keys.append(key)
 
         self.ties = {}
-        for key in replaced_keys:
+        changes = []
+        for key in sorted(replaced_keys):
             source_key = original_keys.get(id(traversal.trainable[key]))
             # If both keys lead to one attribute, the program has replaced a whole module, which a tie doesn't repeat.
             if source_key is not None and _find_owner(traversal, key) != _find_owner(traversal, source_key):
                 self.ties[key] = source_key
+                continue
+            self.initial_formats.pop(key, None)
+            original = self._initial[key].reference()
+            if original is not None and original.requires_grad:  # An optimizer presumably still has the original.
+                changes.append(f"{key} has been replaced with a new parameter")
 
         if traversal.properties != self.properties:
-            self._warn_about_other_changes(traversal.properties)
+            changes += self._check_properties(traversal)
             self.properties = traversal.properties
-
-    def _warn_about_other_changes(self, properties: dict[Property, str]) -> None:
-        restored_names = ("requires_grad", *self.restored_properties)
-        restored_ids = {Property("tie", key) for key in (*self.ties, *self.ties.values())}
-        restored_ids |= {Property("shape", key) for key in self.initial_formats}
-
-        changes = []
-        for property_id in self.properties | properties:
-            before = self.properties.get(property_id, "absent")
-            now = properties.get(property_id, "absent")
-            is_restored = property_id.name in restored_names or property_id in restored_ids
-            if before != now and not is_restored:
-                changes.append(f"the {property_id.name} of {property_id.key} was {before}, and is {now} now")
-
         if changes:
             self._messages.warn_once(
                 f"{summarize(changes)}. State doesn't restore such a change, so a new process would lack it. Create"
                 " all parameters and parameter groups before you create the State",
                 topic="properties",
             )
+
+    def _check_properties(self, traversal: EntryTraversal) -> list[str]:
+        """Warn about a changed shape, and describe the changes that State doesn't restore at all."""
+        restored_names = ("requires_grad", *self.restored_properties)
+        tied_ids = {id(traversal.trainable[key]) for key in self.ties}
+        changes = []
+        for property_id in self.properties | traversal.properties:
+            name, key = property_id
+            before = self.properties.get(property_id, "absent")
+            now = traversal.properties.get(property_id, "absent")
+            is_restored_tie = name == "tie" and id(traversal.trainable.get(key)) in tied_ids
+            if before == now or name in restored_names or is_restored_tie:
+                continue
+            change = f"the {name} of {key} was {before}, and is {now} now"
+            if name == "shape" and key in self.initial_formats:
+                self._messages.warn_once(
+                    f"{change}. State restores the shape, but not attributes such as out_features or vocab_size. If"
+                    " the model reads them, set them from the shape after you have created the State",
+                    topic="shape",
+                )
+            else:
+                changes.append(change)
+        return changes
 
 
 def format_of(tensor: torch.Tensor) -> TensorFormat:
