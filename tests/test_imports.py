@@ -36,7 +36,7 @@ IMPURE = {
 def test_importing_loads_neither_torch_nor_ray_nor_numpy() -> None:
     modules = [
         "raylaunch",
-        "raylaunch.cli",
+        "raylaunch.cli.commands",
         "raylaunch.launch",
         "raylaunch.elastic",
         "raylaunch.integrations",

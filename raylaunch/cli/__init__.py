@@ -10,9 +10,28 @@ The *journal* lists every event. Replaying the journal through the coordinator r
     report/                             turns a run's journal into the HTML report
     doctor.py, node_probe.py            check whether a cluster is ready for runs
 
-`raylaunch run` is implemented in `raylaunch/torchrun/`.
+`raylaunch run` and `raylaunch cluster` are implemented in `raylaunch/torchrun/`.
 """
 
-from raylaunch.cli.commands import main
+from __future__ import annotations
 
-__all__ = ["main"]
+import sys
+from collections.abc import Sequence
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run a command line, and return its exit code."""
+    arguments = sys.argv[1:] if arguments is None else arguments
+    # These two subcommands have their own parsers, because their command lines contain the user's command line.
+    if arguments and arguments[0] == "run":
+        from raylaunch.torchrun.run_command import main as run
+
+        return run(arguments[1:])
+    if arguments and arguments[0] == "cluster":
+        from raylaunch.torchrun.cluster_command import main as cluster
+
+        return cluster(arguments[1:])
+
+    from raylaunch.cli.commands import run_subcommand
+
+    return run_subcommand(arguments)

@@ -1,4 +1,4 @@
-"""Parses the `raylaunch` command line, and calls the chosen subcommand.
+"""Parses the command line of every subcommand except `run` and `cluster`, and calls the chosen subcommand.
 
 Each subcommand has a function `_add_NAME`, which declares its arguments, and a handler `_NAME`, which returns the exit
 code. The handlers import their modules lazily, because importing Ray is slow and isn't always necessary.
@@ -29,18 +29,8 @@ _JOURNAL_ARGUMENT: dict[str, Any] = {
 }
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run a command line, and return its exit code."""
-    arguments = sys.argv[1:] if arguments is None else arguments
-    # These two subcommands have their own parsers, because their command lines contain the user's command line.
-    if arguments and arguments[0] == "run":
-        from raylaunch.torchrun.run_command import main as run
-
-        return run(arguments[1:])
-    if arguments and arguments[0] == "cluster":
-        from raylaunch.torchrun.cluster_command import main as cluster
-
-        return cluster(arguments[1:])
+def run_subcommand(arguments: Sequence[str]) -> int:
+    """Run the subcommand that the first argument names, and return its exit code."""
     parser = argparse.ArgumentParser(prog="raylaunch", description="Starts PyTorch distributed training on Ray.")
     parser.add_argument("--version", action="version", version=f"raylaunch {raylaunch.__version__}")
     commands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND", dest="command")

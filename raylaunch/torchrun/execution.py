@@ -1,8 +1,6 @@
 """Executes a `Plan` in the launcher process, for both `raylaunch run` and `elastic_launch`.
 
-`launch` connects to Ray, resolves the options that depend on the cluster, and calls its `execute_run` argument.
-`execute_run` uses `launch_or_follow` to find out whether another launcher has already started the same run. If not,
-`run_command` or `run_function` hands the run over to the driver.
+`launch` connects to Ray, resolves the options that depend on the cluster, and hands the run over to the driver.
 
 During a launch, the signals listed in --signals-to-handle raise an exception in the main thread. The exception unwinds
 the driver, which stops the workers before the process exits.
@@ -20,21 +18,16 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raylaunch.core.driver import discovery
 from raylaunch.core.driver.console_logging import announce
 from raylaunch.core.driver.signals import debounce, with_forwarded_signal
-from raylaunch.errors import ConfigError, RunFailedError, RunInUseError, signal_name
-from raylaunch.job_cluster.identity import LaunchIdentity
-from raylaunch.options import Options, RunOptions, random_id
+from raylaunch.errors import ConfigError, signal_name
+from raylaunch.options import Options, RunOptions
 from raylaunch.plugins import PLUGINS
 from raylaunch.result import RunResult
-from raylaunch.torchrun.failure import exit_code
 from raylaunch.torchrun.plan import Plan, explicit_size, size_for
-
-if TYPE_CHECKING:
-    from raylaunch.torchrun.attach import RunCompletion
 
 #: The time at which this launcher started, in seconds on the host's monotonic clock.
 _LAUNCHER_STARTED_AT = time.monotonic()
@@ -90,34 +83,12 @@ def raise_on_signals(
             signal.signal(signal_number, signal.SIG_DFL if handler is None else handler)
 
 
-class FollowerExit(SystemExit):
-    """Raised in a launcher that has followed another launcher's run, when that run has finished.
-
-    The exit code is copied from the other launcher. See `attach.py`.
-    """
-
-    def __init__(self, run_id: str, code: int) -> None:
-        super().__init__(code)
-        self._run_id = run_id
-
-    def result(self) -> RunResult:
-        """Return the run's result, or raise the run's error."""
-        from raylaunch.torchrun.attach import load_outcome
-
-        outcome = load_outcome(self._run_id)
-        if isinstance(outcome, RunResult):
-            return outcome
-        if isinstance(outcome, RunFailedError):
-            raise outcome
-        raise RunFailedError(
-            f"run {self._run_id} has ended without a result; its launcher raised {outcome}", run_id=self._run_id
-        )
-
-
 def launch(
     plan: Plan,
-    execute_run: Callable[[Options, str], RunResult],
+    run_id: str,
     *,
+    function: Callable[..., Any] | None = None,
+    args: Sequence[Any] = (),
     connection: AbstractContextManager[None],
     log: Callable[[str], None],
     exception_for: Callable[[int], BaseException] = exception_for_signal,
@@ -126,8 +97,9 @@ def launch(
 
     Args:
         plan: The run to execute.
-        execute_run: A function that receives the final options and the run id, and blocks until the run has finished.
-            It is called while the process is connected to Ray.
+        run_id: The plan's run id, or a random id if the plan has none.
+        function: The function that each rank calls, or None if the ranks run the plan's command line.
+        args: The arguments of `function`.
         connection: A context manager that connects to Ray.
         log: A function that shows a message to the user.
         exception_for: A function that returns the exception to raise for a signal number.
@@ -136,10 +108,10 @@ def launch(
         ConfigError: The plan is invalid for this cluster.
         ConnectionError: No Ray cluster could be reached.
         RunFailedError: The run failed.
+        FollowerExit: Another launcher with the same run id has executed the run.
     """
     from raylaunch import ray_private
 
-    run_id = plan.run_id or random_id()
     announce("run", run_id)
     for note in plan.notes:
         log(note)
@@ -158,7 +130,20 @@ def launch(
             size = size_for(plan.size_request, list(total_resources().values()))
         if size.note:
             log(size.note)
-        return execute_run(plan.options_for(size), run_id)
+        options = plan.options_for(size)
+
+        def run() -> RunResult:
+            if function is None:
+                return run_command(plan, options, run_id)
+            return run_function(plan, function, args, options, run_id)
+
+        # With a random run id or a private cluster, no other launcher can share the run.
+        if plan.run_id is None or plan.standalone:
+            return run()
+        from raylaunch.torchrun.attach import run_or_follow
+
+        identity = plan.command.launch_identity
+        return run_or_follow(run, run_id, identity=identity, started_at=_LAUNCHER_STARTED_AT, log=log)
 
 
 def has_cluster(plan: Plan) -> bool:
@@ -212,80 +197,6 @@ def cli_connection(plan: Plan, log: Callable[[str], None]) -> AbstractContextMan
         before_start=lambda: check_before_start(plan),
         log=log,
     )
-
-
-def launch_or_follow(
-    plan: Plan,
-    execute_run: Callable[[Options, str], RunResult],
-    log: Callable[[str], None],
-    options: Options,
-    run_id: str,
-) -> RunResult:
-    """Execute the run, or wait for it if another launcher has already started a run with this id.
-
-    Raises:
-        ConfigError: The active run with this id has another command.
-        FollowerExit: Another launcher executed the run, and the run has finished.
-        ConnectionError: The other launcher terminated without storing its exit code.
-    """
-    # With a random run id or a private cluster, no other launcher can share the run.
-    if plan.run_id is None or plan.standalone:
-        return execute_run(options, run_id)
-    from raylaunch.torchrun.attach import active_identity, follow, last_completion, record_completion
-
-    identity = plan.command.launch_identity
-
-    def check_may_follow(driver_identity: bytes) -> None:
-        warning = LaunchIdentity.from_json(identity).check_may_follow(LaunchIdentity.from_json(driver_identity))
-        if warning:
-            log(warning)
-
-    previous_completion = last_completion(run_id)
-    if previous_completion is not None and _finished_during_startup(previous_completion):
-        with contextlib.suppress(ConfigError):  # Another command is a new job, and the id is free again.
-            check_may_follow(previous_completion.identity.encode())
-            previous_code = previous_completion.code
-            log(f"run {run_id} has already been run by another launcher, which ended with exit code {previous_code}")
-            raise FollowerExit(run_id, previous_code)
-
-    try:
-        result = execute_run(options, run_id)
-    except RunInUseError as error:
-        driver_identity = active_identity(run_id)
-        if driver_identity == b"":  # The id belongs to `raylaunch.run` or a `Launcher`, which store no exit code.
-            raise
-        if driver_identity is not None:
-            check_may_follow(driver_identity)
-
-        log(f"run {run_id} was started by another launcher; following it")
-        completion = follow(run_id, previous_completion)
-        if completion is None:
-            raise ConnectionError(
-                f"the launcher of run {run_id} has ended without an exit code; it was probably killed"
-            ) from error
-        # The coordinator may have exited without an answer, or another run may have taken over the id.
-        if completion.identity.encode() != driver_identity:
-            check_may_follow(completion.identity.encode())
-        log(f"run {run_id} has ended; its launcher's exit code is {completion.code}")
-        raise FollowerExit(run_id, completion.code) from None
-    except BaseException as error:
-        record_completion(run_id, exit_code(error), error, identity)
-        raise
-    record_completion(run_id, 0, result, identity)
-    return result
-
-
-def _finished_during_startup(completion: RunCompletion) -> bool:
-    """Return whether another launcher finished the run while this launcher was still starting.
-
-    A short run can finish before the slowest launcher has connected, and that launcher must not repeat the run. If this
-    process took part in the finished run, however, the program is deliberately reusing the id for a new run.
-    """
-    if completion.involved_this_process():
-        return False
-    seconds_since_completion = completion.age()
-    seconds_since_start = time.monotonic() - _LAUNCHER_STARTED_AT
-    return seconds_since_completion < seconds_since_start
 
 
 def run_command(plan: Plan, options: Options, run_id: str) -> RunResult:

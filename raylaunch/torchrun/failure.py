@@ -47,6 +47,10 @@ ERROR_FILE_VARIABLE = "TORCHELASTIC_ERROR_FILE"
 ERROR_FILE_NAME = "error.json"
 
 
+class FollowerExit(SystemExit):
+    """Raised in a launcher that has followed a run to its end (`attach.py`). The exit code is that of the driver."""
+
+
 def exit_code(error: BaseException) -> int:
     """Return the code with which `raylaunch run` exits after an error.
 

@@ -24,12 +24,11 @@ from torch.numa.binding import NumaOptions
 
 from raylaunch.core.protocol.rank_command import Logs
 from raylaunch.errors import ConfigError, Failure, PlacementTimeout, RunFailedError
-from raylaunch.options import Options, Timeouts
-from raylaunch.result import RunResult
+from raylaunch.options import Options, Timeouts, random_id
 from raylaunch.torchrun.entry import Entrypoint, command_from_entrypoint, with_identity
 from raylaunch.torchrun.event_records import ElasticEventRecorder
-from raylaunch.torchrun.execution import FollowerExit, launch, launch_or_follow, run_command, run_function
-from raylaunch.torchrun.failure import error_data, process_exit_code, to_epoch_seconds, write_error_file
+from raylaunch.torchrun.execution import launch
+from raylaunch.torchrun.failure import FollowerExit, error_data, process_exit_code, to_epoch_seconds, write_error_file
 from raylaunch.torchrun.logs_specs import apply_stream_settings, log_dir_of, logs_specs_warnings
 from raylaunch.torchrun.plan import Plan, SizeRequest, parse_signals, provisional_options, shutdown_seconds
 from raylaunch.torchrun.rendezvous_options import parse_timeouts, run_id_for
@@ -169,28 +168,25 @@ def launch_agent(
     plan = plan_from_config(config, entrypoint, args)
     metrics.initialize_metrics(metrics.MetricsConfig(config.metrics_cfg))
     recorder = ElasticEventRecorder(plan)
-
-    def run_as_driver(options: Options, run_id: str) -> RunResult:
-        if callable(entrypoint):
-            return run_function(plan, entrypoint, args, options, run_id)
-        return run_command(plan, options, run_id)
-
-    def execute_run(options: Options, run_id: str) -> RunResult:
-        config.run_id = run_id  # torch also writes a generated id back to the configuration.
-        try:
-            return launch_or_follow(plan, run_as_driver, logger.warning, options, run_id)
-        except FollowerExit as follower_exit:
-            return follower_exit.result()
+    run_id = plan.run_id or random_id()
+    config.run_id = run_id  # torch also writes a generated id back to the configuration.
 
     try:
         with _serve_health_checks(health_check_server):
-            result = launch(
-                plan,
-                execute_run,
-                connection=_ray_connection(config),
-                log=logger.warning,
-                exception_for=_signal_exception,
-            )
+            try:
+                result = launch(
+                    plan,
+                    run_id,
+                    function=entrypoint if callable(entrypoint) else None,
+                    args=args,
+                    connection=_ray_connection(config),
+                    log=logger.warning,
+                    exception_for=_signal_exception,
+                )
+            except FollowerExit:
+                from raylaunch.torchrun.attach import load_result
+
+                result = load_result(run_id)
     except PlacementTimeout as error:
         recorder.record_failure(error)
         raise RendezvousTimeoutError(str(error)) from error

@@ -5,8 +5,11 @@ from __future__ import annotations
 import re
 import signal
 
+import ray
 from drivers import Driver
-from harness import eventually, nothing_is_left, runs
+from harness import eventually, kill_coordinator, nothing_is_left, runs
+
+from raylaunch.core.coordinator.actor import NAMESPACE, actor_name
 
 #: A sitecustomize.py for the launchers of another machine: its clock is ten minutes ahead, and one of them is slow.
 ELSEWHERE = """
@@ -142,10 +145,16 @@ def test_a_follower_may_be_stopped_and_fails_if_its_launcher_is_killed(one_node,
     remaining = command(line, module=["impatient"])  # Meanwhile, the second launcher begins to wait in a call to Ray.
     eventually(lambda: "following it" in remaining.stderr, "the third launcher follows")
 
+    # Both followers keep waiting while Ray restarts the coordinator.
+    kill_coordinator(one_node)
+    coordinator = ray.get_actor(actor_name("same-b"), namespace=NAMESPACE)
+    ray.get(coordinator.status.options(max_task_retries=-1).remote(), timeout=60)
+
     stopped.signal(signal.SIGTERM)
     assert stopped.exit_code() == 143
     assert one_node.status("same-b").phase == "running"
     assert runs(rank_pid)
+    assert "exit code" not in remaining.stderr
 
     first.signal(signal.SIGKILL)
     assert remaining.exit_code() == 1
