@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from story_driver import NODE_LOST, Story
+from story_driver import CLOSED, NODE_LOST, Story
 
 from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import commands as c
@@ -123,6 +123,19 @@ def test_nodes_are_replaced_one_after_another(num_workers):
     assert replace(story, "c", "d") == "db"
     assert replace(story, "b", "e") == "de"
     assert reserved_nodes(story) == "de"
+
+
+def test_the_run_waits_for_new_workers_in_the_slots_of_ranks_that_have_exited():
+    story = training((1, 2), "ab", asks=False, spares=0)
+    story.send(e.NodeDraining, "b", "spot", 30.0)
+    offer(story, "c")
+    story.start()
+    story.fail(0, CLOSED)  # After SIGTERM, a rank may fail instead of returning.
+    story.lose(story.rank(1))
+    story.wait(story.spec.timeouts.last_call + 5)
+    story.start()
+    assert [node for node, *_ in story.ranks()] == ["a", "c"]
+    assert "shrink" not in story.logged()
 
 
 def test_a_replacement_keeps_a_listed_world_size():
