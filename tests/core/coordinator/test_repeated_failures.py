@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from story_driver import CLOSED, RAISED, SIGABRT, SIGKILL, Story
+from story_driver import CLOSED, KILLED, RAISED, SIGABRT, SIGKILL, Story
 
 from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import commands as c
@@ -292,6 +292,22 @@ def test_a_run_stays_on_the_node_with_its_only_snapshot(checkpoint: int, is_excl
     for _ in range(3):
         fail_after_progress(story, "a", saved=e.StateReport(snapshot=1, checkpoint=checkpoint))
     assert ("excluded" in story.logged()) == is_excluded
+
+
+@pytest.mark.parametrize("has_raised", [False, True])
+def test_a_late_explanation_clears_a_suspected_node_and_ends_the_wait(has_raised: bool):
+    story = Story(2, spares=0).run("a", "b")
+    fail_on(story, "a")
+    recover(story, after=1)
+    story.send(e.WorkerLost, story.rank(1), KILLED, certain=not has_raised)
+    story.start()
+    story.wait(2)
+    assert story.phase is Phase.RENDEZVOUS  # If node a has caused this failure too, it must be excluded.
+    if has_raised:
+        story.fail(1)
+    else:
+        story.lose(story.rank(1), SIGKILL)
+    assert (story.generation, nodes(story)) == (3, ["a", "b"])
 
 
 def test_a_consequence_is_not_blamed():
