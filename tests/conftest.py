@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from harness import LONGEST, CommandRun, Run, cli, eventually, nothing_is_left
 from hypothesis import settings
+from other_runs import hiding_other_runs
 from s3_server import Bucket, S3Server
 
 # An example's time depends on what else runs on the machine.
@@ -52,6 +53,20 @@ def _cluster_order(item: pytest.Item) -> int:
         return -1  # This file takes longest in `make test`, so it starts first.
     fixtures = getattr(item, "fixturenames", ())
     return max([position for position, name in enumerate(CLUSTERS, 1) if name in fixtures], default=0)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _without_other_runs(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Hide all runs and clusters that this test process hasn't started."""
+    with pytest.MonkeyPatch.context() as patch, hiding_other_runs(request.session, patch):
+        yield
+
+
+@pytest.fixture
+def empty_machine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """Also hide the runs and clusters of earlier tests. The value is the test's RAY_TMPDIR."""
+    with hiding_other_runs(request.session, monkeypatch) as directory:
+        yield directory
 
 
 @pytest.fixture(scope="session")

@@ -111,6 +111,8 @@ def leftovers(log_dir: Path) -> list[str]:
     from ray.util.placement_group import placement_group_table
 
     left = []
+    # Another run on this machine may have the same id, but it has another RAY_TMPDIR.
+    own_directory = f"RAY_TMPDIR={os.environ['RAY_TMPDIR']}"
     for journal in log_dir.glob("*/journal.jsonl"):
         left += [f"folder {folder}" for folder in run_folders(journal.parent.name)]
         for line in journal_lines(journal):
@@ -120,7 +122,7 @@ def leftovers(log_dir: Path) -> list[str]:
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error, OSError):
                 environment = Path(f"/proc/{process.pid}/environ").read_text(errors="replace").split("\0")
-                if any(map(wanted.match, environment)):
+                if own_directory in environment and any(map(wanted.match, environment)):
                     left.append(f"process {process.pid} with the run's environment: {process.cmdline()}")
     left += [str(actor) for actor in ray.util.list_named_actors(all_namespaces=True) if "raylaunch" in str(actor)]
     for info in placement_group_table().values():
@@ -131,7 +133,7 @@ def leftovers(log_dir: Path) -> list[str]:
 
 def run_folders(name: str) -> list[Path]:
     """Return the folders of a run, or of a launcher, on the nodes of this machine."""
-    return list(Path("/tmp").glob(f"raylaunch-{name}-*"))
+    return list(Path(os.environ["RAY_TMPDIR"]).glob(f"raylaunch-{name}-*"))
 
 
 def nothing_is_left(log_dir: Path, seconds: float = 10.0, *, pids: Sequence[int] = (), port: int | None = None) -> None:

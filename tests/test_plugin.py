@@ -130,7 +130,7 @@ def cluster(raylaunch_cluster_factory):
 QUICK = {"spares": 0, "backend": None, "preload": (), "run_id": "the-same"}
 
 def stays(started):
-    subprocess.Popen(["sleep", "1001"], start_new_session=True)
+    subprocess.Popen([notes / "sleep", "1001"], executable="sleep", start_new_session=True)
     started.write_text(os.environ["RAY_ADDRESS"])
     time.sleep(1000)
 
@@ -165,7 +165,7 @@ def test_1_fails_in_the_middle_of_everything(cluster):
 
 def test_2_finds_a_clean_cluster(cluster):
     assert cluster.as_new()
-    assert subprocess.run(["pgrep", "-f", "sleep 1001"]).returncode == 1
+    assert subprocess.run(["pgrep", "-f", f"{notes}/sleep 1001"]).returncode == 1
     assert not os.path.exists("/proc/" + (notes / "paused").read_text())
     (notes / "second").write_text(cluster.address)
 

@@ -62,13 +62,11 @@ def test_clusters_may_have_runs_with_the_same_id():
 
 
 @pytest.fixture
-def rays_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def rays_folder(empty_machine: Path) -> Path:
     """Ray's folder on a machine without a cluster, whatever runs on this one. A killed one has left its address."""
-    monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
-    monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    (tmp_path / "ray").mkdir()
-    (tmp_path / "ray" / "ray_current_cluster").write_text("127.0.0.1:1")
-    return tmp_path / "ray"
+    (empty_machine / "ray").mkdir()
+    (empty_machine / "ray" / "ray_current_cluster").write_text("127.0.0.1:1")
+    return empty_machine / "ray"
 
 
 def test_without_a_cluster_there_is_a_remedy(rays_folder, capsys):

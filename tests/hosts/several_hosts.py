@@ -39,7 +39,9 @@ class Hosts:
             # Ray 2.60 lets no other node in where the head has found a ~/.ray/auth_token.
             "RAY_AUTH_MODE": "disabled",
             "RAY_USAGE_STATS_ENABLED": "0",
+            "XDG_STATE_HOME": str(shared / ".local" / "state"),
         }
+        self._environment.pop("RAY_TMPDIR", None)  # The hosts can't see the machine's /tmp.
         self._started: list[subprocess.Popen[str]] = []
         self._do("up", str(count))
 

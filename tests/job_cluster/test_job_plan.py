@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import shlex
 import socket
 import subprocess
@@ -189,15 +188,12 @@ def test_a_run_waits_long_for_nodes_only_if_further_nodes_can_come(nnodes, waits
 
 
 @pytest.mark.heavy
-def test_elastic_launch_does_not_train_alone(tmp_path):
+def test_elastic_launch_does_not_train_alone(empty_machine):
     program = (
         "from raylaunch.torchrun import LaunchConfig, elastic_launch\n"
         f"config = LaunchConfig(min_nodes=1, max_nodes=2, nproc_per_node=1, rdzv_endpoint='{OTHER_HOST}:29400')\n"
         "elastic_launch(config, 'true')()"
     )
-    environment = {**os.environ, "RAY_TMPDIR": str(tmp_path), "RAY_ADDRESS": ""}
-    process = subprocess.run(
-        [sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=False
-    )
+    process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert process.returncode != 0
     assert f"raylaunch cluster --rdzv-endpoint={OTHER_HOST}:29400" in process.stderr

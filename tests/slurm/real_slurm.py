@@ -51,7 +51,7 @@ class Slurm:
         self.hosts = Hosts(LOGIN, folder)
         self._tracker = tracker
         self._freezer = FREEZER / f"slurm-test-{uuid.uuid4().hex[:8]}"
-        self._environment = {"SLURM_CONF": str(folder / "slurm.conf"), "HOME": str(folder)}
+        self._environment = {"SLURM_CONF": str(folder / "slurm.conf"), "HOME": str(folder), "XDG_STATE_HOME": ""}
 
     def start(self) -> None:
         """Start the daemons, and wait until both nodes accept jobs."""

@@ -40,7 +40,7 @@ with LocalCluster(nodes=1, cpus=4, gpus=4) as cluster:
 def two_nodes():
     """The cluster, with this process as its driver."""
     clean = ["env", "-i", f"PATH={os.environ['PATH']}", f"PYTHONPATH={CONDA}", "RAYLAUNCH_FAKE_GPUS=1"]
-    clean += ["CUDA_VISIBLE_DEVICES=0,1,2,3"]
+    clean += ["CUDA_VISIBLE_DEVICES=0,1,2,3", f"RAY_TMPDIR={os.environ['RAY_TMPDIR']}"]
     with subprocess.Popen(
         [*clean, sys.executable, "-c", CLUSTER], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:

@@ -8,8 +8,6 @@ import os
 import signal
 import subprocess
 import sys
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
@@ -36,13 +34,9 @@ wait()
 
 
 @pytest.fixture
-def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Hide the other clusters of this machine. pytest's folder is too long for Ray's sockets."""
-    with tempfile.TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as folder:
-        monkeypatch.setenv("RAY_TMPDIR", folder)
-        monkeypatch.delenv("RAY_ADDRESS", raising=False)
-        monkeypatch.delenv("RAY_worker_niceness", raising=False)
-        yield
+def machine(empty_machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A machine without a cluster, and with Ray's default priority for workers."""
+    monkeypatch.delenv("RAY_worker_niceness", raising=False)
 
 
 def command(*arguments: str, **env: str) -> str:

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 import ray
 from drivers import Driver
-from harness import LONGEST, cli, eventually
+from harness import LONGEST, cli, eventually, run_folders
 from ray.util.placement_group import placement_group, remove_placement_group
 from specs import make_status
 
@@ -149,14 +149,13 @@ def test_a_long_run_is_not_forgotten_at_its_end(two_nodes):
             forget(one.run)
 
 
-def test_a_status_starts_no_cluster(two_nodes, tmp_path, monkeypatch):
+def test_a_status_starts_no_cluster(two_nodes, empty_machine):
     """With RAY_ADDRESS=local, scripts start their own cluster. A command looks at the one that is there."""
-    (tmp_path / "ray").mkdir()
-    (tmp_path / "ray" / "ray_current_cluster").write_text(two_nodes.address)
-    monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
+    (empty_machine / "ray").mkdir()
+    (empty_machine / "ray" / "ray_current_cluster").write_text(two_nodes.address)
     line = [sys.executable, "-m", "raylaunch", "status", "--json"]
     subprocess.run(line, env={**os.environ, "RAY_ADDRESS": "local"}, check=True, stdout=subprocess.PIPE)
-    assert os.listdir(tmp_path / "ray") == ["ray_current_cluster"]
+    assert os.listdir(empty_machine / "ray") == ["ray_current_cluster"]
 
 
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="needs Prometheus")
@@ -254,4 +253,4 @@ def test_the_doctor_needs_no_free_cpu_and_leaves_nothing_behind(two_nodes):
     assert not [run for run in states() if "doctor" in run]
     assert not list(Path(two_nodes.log_dir).glob("raylaunch/doctor-*"))
     assert not list(Path(two_nodes.log_dir).parent.glob("raylaunch-status/doctor-*"))
-    eventually(lambda: not list(Path("/tmp").glob("raylaunch-doctor-*")), "the folders of the test run are gone")
+    eventually(lambda: not run_folders("doctor"), "the folders of the test run are gone")

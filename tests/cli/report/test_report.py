@@ -199,16 +199,13 @@ def test_a_journal_cannot_choose_a_file_to_overwrite(
     assert (tmp_path / "thesis.html").exists()
 
 
-def test_a_run_is_found_by_its_id(
-    path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-):
-    folder = tmp_path / "ray" / "session_2026-12-18_01-00-00_1_1" / "logs" / "raylaunch" / "story"
+def test_a_run_is_found_by_its_id(path, empty_machine, tmp_path, monkeypatch, capsys):
+    folder = empty_machine / "ray" / "session_2026-12-18_01-00-00_1_1" / "logs" / "raylaunch" / "story"
     folder.mkdir(parents=True)
     (folder / "journal.jsonl").write_bytes(Path(path).read_bytes())
     launcher = folder.with_name("sweep")
     launcher.mkdir()
     (launcher / "journal.jsonl").write_text(Path(path).read_text().replace('"run_id":"story"', '"run_id":"sweep-3"'))
-    monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
     monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")  # no cluster is there
     monkeypatch.chdir(tmp_path)
     assert cli.main(["report", "story"]) == 0

@@ -45,15 +45,20 @@ def as_user(real: int, effective: int) -> list[str]:
 
 
 @pytest.fixture
-def rays_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Hide the machine's real clusters. The path is too long for sockets, so Ray's start fails at once."""
-    folder = tmp_path / ("x" * 100) / "ray"
-    folder.mkdir(parents=True)
+def rays_folder(empty_machine: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    folder = empty_machine / "ray"
+    folder.mkdir()
     folder.chmod(0o777)
-    monkeypatch.setenv("RAY_TMPDIR", str(folder.parent))
     monkeypatch.setenv("RAY_AUTH_MODE", "disabled")  # Otherwise ray.init changes the mode of this process.
-    monkeypatch.delenv("RAY_ADDRESS", raising=False)
     return folder
+
+
+@pytest.fixture
+def ray_cannot_start(empty_machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give RAY_TMPDIR a name that is too long for sockets. A subcommand would then find the machine's jobs."""
+    long_name = empty_machine / ("x" * 100)
+    long_name.symlink_to(empty_machine)
+    monkeypatch.setenv("RAY_TMPDIR", str(long_name))
 
 
 @pytest.fixture
@@ -102,7 +107,7 @@ def test_a_command_only_names_another_users_cluster(foreign, monkeypatch, capsys
 
 @needs_root
 @pytest.mark.parametrize("address", [None, "auto"])
-def test_the_run_command_only_names_another_users_cluster(foreign, address):
+def test_the_run_command_only_names_another_users_cluster(foreign, ray_cannot_start, address):
     messages = []
     options = {"standalone": False, "cpus": 1, "before_start": lambda: None, "log": messages.append}
     with pytest.raises(ConnectionError, match="Ray can't start"), connected(address, min_nodes=1, **options):
@@ -114,7 +119,7 @@ def test_the_run_command_only_names_another_users_cluster(foreign, address):
 
 
 @needs_root
-def test_a_function_never_runs_on_another_users_cluster(foreign, monkeypatch):
+def test_a_function_never_runs_on_another_users_cluster(foreign, ray_cannot_start, monkeypatch):
     with pytest.raises(OSError, match="AF_UNIX path length"):  # The launcher has tried to start its own Ray.
         raylaunch.run(print)
     monkeypatch.setenv("RAY_ADDRESS", "auto")
@@ -141,6 +146,13 @@ def test_another_users_session_is_not_read(rays_folder):
     assert len(ended_clusters()) == 1
     os.chown(ray_session_dir, OTHER_USER, OTHER_USER)
     assert ended_clusters() == []
+
+
+def test_a_job_outside_of_ray_tmpdir_is_hidden(fake_cluster, tmp_path):
+    """The tests rely on this to stay away from the machine's other runs."""
+    assert discovery.job_directory_roots() == [os.environ["RAY_TMPDIR"]]
+    fake_cluster(ray_session_dir=tmp_path / "raylaunch.job" / "ray" / "session_2")
+    assert running_clusters() == []
 
 
 def test_an_address_file_without_a_raylet_is_ignored(rays_folder):

@@ -70,10 +70,9 @@ def shared(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 @pytest.fixture
-def ray_session_dir(shared: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def ray_session_dir(empty_machine: Path, shared: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Ray's session directory of this user's cluster, which has ended."""
     monkeypatch.setenv("RAY_TMPDIR", str(shared))
-    monkeypatch.delenv("RAY_ADDRESS", raising=False)
     folder = shared / "ray" / "session_2026-01-01_1"
     for path in (folder.parent, folder, folder / "logs"):
         path.mkdir()
