@@ -23,7 +23,7 @@ def make_spec(*, run_id: str | None = None, max_restarts: int = 3, **options: An
 def make_status(run: str, state: Activity = Activity.TRAINING, **fields: Any) -> RunStatus:
     """Return the status of this user's run with two ranks, in its first generation."""
     status = RunStatus(run, state, 2, 2, 2, 1, 0.0, "", None, 0, 0, 3, -1, 0.0, 0, 0.0, Costs(), (), (), (), 0.0)
-    return replace(status, launcher=run, driver_user=user_name(), **fields)
+    return replace(status, driver_user=user_name(), **fields)
 
 
 @functools.cache

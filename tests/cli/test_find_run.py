@@ -25,16 +25,14 @@ from raylaunch.torchrun.failure import failure_table
 
 
 def test_an_ended_run_is_not_called_unknown():
-    states = {"old": Activity.DIED, "sweep": Activity.IDLE, "new": Activity.TRAINING}
-    old, _, new = known = [FoundRun(make_status(*one), FoundCluster("here:1")) for one in states.items()]
+    states = {"old": Activity.DIED, "new": Activity.TRAINING}
+    old, new = known = [FoundRun(make_status(*one), FoundCluster("here:1")) for one in states.items()]
     assert choose(known, "new") is choose(known, None) is choose(known, None, ended=True) is new
-    assert choose(known, "old", ended=True) is choose(known[:2], None, ended=True) is old
+    assert choose(known, "old", ended=True) is choose(known[:1], None, ended=True) is old
     with pytest.raises(ConfigError, match="run 'old' has already ended: died"):
         choose(known, "old")
     with pytest.raises(ConfigError, match="no run 'other'; active runs: new"):
         choose(known, "other")
-    with pytest.raises(ConfigError, match=r"'sweep'.*no run"):
-        choose(known, "sweep")
     with pytest.raises(ConfigError, match="no run ''"):  # as in `raylaunch stop "$UNSET"`
         choose(known, "")
 

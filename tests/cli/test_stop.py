@@ -23,7 +23,6 @@ def test_without_an_id_only_the_users_only_run_is_stopped():
     for known, unanswered, said in [
         ([old], [], "no run"),
         ([MINE, FoundRun(make_status("other", Activity.WAITING), FoundCluster("10.0.0.7:1"))], [], "mine, other"),
-        ([MINE, FoundRun(make_status("sweep", Activity.IDLE), HERE)], [], "sweep.*stop mine"),
         ([MINE], ["10.0.0.7:1 doesn't answer"], "10.0.0.7:1.*stop mine"),
         ([old, FoundRun(replace(MINE.status, driver_user="a colleague"), HERE)], [], "a colleague.*stop mine"),
     ]:

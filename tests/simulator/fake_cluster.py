@@ -30,10 +30,8 @@ from simulator.fake_parts import (
 from simulator.fake_placement import FakePlacement
 from simulator.schedules import Schedule
 
-#: How long training takes, in seconds: one of these ranges is drawn for each generation. A launcher's runs are shorter,
-#: so that several meet the faults.
+#: How long training takes, in seconds: one of these ranges is drawn for each generation.
 TRAINING_SECONDS = ((0.05, 0.5), (10.0, 40.0), (20.0, 70.0), (20.0, 70.0))
-HELD_TRAINING_SECONDS = ((0.05, 0.5), (0.5, 5.0), (5.0, 20.0))
 
 
 class FakeCluster:
@@ -47,7 +45,6 @@ class FakeCluster:
         self.workers: dict[int, FakeWorker] = {}
         self.generations: dict[int, FakeGeneration] = {}
         self.wake: float | None = None
-        self.durations = HELD_TRAINING_SECONDS if schedule.runs else TRAINING_SECONDS
         # Set by faults: how many more starts or joins misbehave, and until when every generation crashes.
         self.start_fails = self.start_hangs = self.cannot_work = self.join_hangs = 0
         self.process_hangs = 0
@@ -193,7 +190,7 @@ class FakeCluster:
         self.act(self.workers[command.worker], self.clock.any(0.0, 2.5), self._imported)
 
     def _imported(self, worker: FakeWorker) -> None:
-        pinned = self.clock.rng.choice([(), ("rank",), ("run", "world_size")])
+        pinned = self.clock.rng.choice([(), ("rank",), ("world_size",)])
         self.say(worker, e.WorkerReady, worker.id, 20_000 + worker.id, pinned)
 
     def _ping(self, command: c.PingWorkers) -> None:
@@ -238,7 +235,7 @@ class FakeCluster:
         if generation.broken or any(w.frozen for w in generation.members):
             return
         self.memory.load(generation)
-        seconds = self.clock.any(*self.clock.rng.choice(self.durations))
+        seconds = self.clock.any(*self.clock.rng.choice(TRAINING_SECONDS))
         for worker in generation.members:
             worker.state = "running"
             self.say(worker, e.WorkerJoined, worker.id, generation.number)

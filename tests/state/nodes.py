@@ -169,7 +169,6 @@ class Cluster:
             "seed": seed,
             "state_paths": history.paths,
             "interrupted_path": history.interrupted_path,
-            "first_generation": self.coordinated_run.first_generation,
         }
 
     def lose(self, names: str) -> None:

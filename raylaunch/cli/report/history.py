@@ -249,7 +249,7 @@ class History:
         if not self.generations or self.generations[-1].number != number:
             incident = coordinator.run.incidents.newest
             failed = incident is not None and incident.generation == number - 1
-            if self.generations and exit_reason and not failed and decision.before is not Phase.HELD:
+            if self.generations and exit_reason and not failed:
                 self.generations[-1].planned = exit_reason
             self.generations.append(GenerationRecord(number, self.ended, self.ended))
         generation = self.generations[-1]
@@ -312,7 +312,7 @@ class History:
         for record in (*run.incidents.recoveries, *run.incidents.pending_recoveries(now)):
             self._recoveries.setdefault(record.failed_generation, []).append(run.recovery(record, now))
         for generation in self.generations:
-            if generation.number >= run.first_generation and generation.formed:
+            if generation.formed:
                 _separate_setup(generation, makes_steps=run.progress.makes_steps)
 
 

@@ -5,7 +5,7 @@ executes the *commands* that it returns, such as "promote workers 1 to 4".
 
 These terms are used throughout the package:
 
-- A *run* is one call of `raylaunch.run`. A *launcher* reserves resources for several consecutive runs.
+- A *run* is one call of `raylaunch.run`. Each run has its own coordinator.
 - A *generation* is the lifetime of one process group within a run. Every restart begins a new generation.
 - A *bundle* is a bundle of a Ray placement group. It is the unit by which a run grows or shrinks, and it contains one
   *slot* for each rank that it can host. `RunSpec.bounds` calls bundles *units*, as in `min_units`.

@@ -15,8 +15,6 @@ def training(*nodes: str, **spec) -> Story:
     """Return a run with ready spares, before its first step."""
     story = Story(len(nodes), **spec)
     story.place(1, *nodes)
-    if spec.get("held"):
-        story.request()
     story.start()
     story.join()
     story.wait_for_spares()
@@ -42,7 +40,7 @@ def promoted(story: Story) -> list[int]:
 def test_spares_import_once_after_the_first_step():
     story = training("a", "a")
     assert not story.all(c.ImportEarly)
-    spares = imported(story, "rank", "run")
+    spares = imported(story, "rank")
     assert [command.rank for command in story.all(c.ImportEarly)] == [0, 1]
     story.send(e.WorkerLost, story.rank(1), SIGKILL)
     assert promoted(story) == spares
@@ -77,17 +75,6 @@ def test_a_spare_whose_rank_changes_is_replaced(pinned, kept):
     assert story.generation == 2
     assert (promoted(story) == [spare]) == kept
     assert any("a library reads the rank" in log.text for log in story.all(c.Log)) != kept
-
-
-@pytest.mark.parametrize("pinned", [(), ("run",)])
-def test_a_launchers_next_run_gets_no_libraries_of_the_last(pinned):
-    story = training("a", "a", held=True)
-    spares = imported(story, *pinned)
-    story.succeed()
-    story.request()
-    story.start()
-    assert story.generation == 2
-    assert (promoted(story) == spares) == (not pinned)
 
 
 def test_a_failed_import_is_reported_and_not_repeated():

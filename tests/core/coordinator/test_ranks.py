@@ -109,12 +109,6 @@ def test_an_elastic_run_predicts_ranks_after_its_first_generation():
     assert labels(story) == [(False, 0, 2), (False, 1, 2)]
 
 
-def test_a_launcher_starts_spares_between_runs():
-    story = Story(2, held=True)
-    story.place(1, "a", "b")
-    assert labels(story) == [(True, 0, 2), (True, 1, 2)]
-
-
 def test_ranks_follow_the_gpus_that_ray_gave_their_actors():
     story = Story(2, workers_per_node=2, use_gpu=True, spares=0)
     story.place(1, "a")

@@ -393,26 +393,6 @@ def test_a_node_that_the_minimum_needs_returns():
     assert "no longer excluded" in story.logged()
 
 
-def test_a_launchers_next_run_starts_with_all_nodes():
-    story = Story((1, 2), held=True)
-    story.place(1, "a")
-    story.place(2, "b")
-    story.start()
-    story.request(max_restarts=1)
-    story.join()
-    for _ in range(2):
-        story.wait(1)
-        story.start()
-        fail_on(story, "b")
-        if story.phase is not Phase.SETTLING:
-            recover(story, after=1)
-    story.wait(5)
-    story.start()
-    story.request()
-    recover(story)
-    assert nodes(story) == ["a", "b"]
-
-
 NO_LOGS = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="the ranks' logs can't be written", fatal=True)
 
 

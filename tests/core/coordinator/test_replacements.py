@@ -250,16 +250,6 @@ def test_a_drain_during_formation():
     assert replace(story, "", "c") == "ac"
 
 
-def test_an_idle_launcher_replaces_its_reservation():
-    story = Story(1, held=True).hold("a")
-    story.send(e.NodeDraining, "a", "spot", 30.0)
-    offer(story, "b")
-    story.start()
-    assert reserved_nodes(story) == "b"
-    story.request()
-    assert story.phase is Phase.FORMING
-
-
 def with_a_returned_bundle(saved: e.StateReport | None = None, **spec: Any) -> Story:
     """Return a run that has moved from node b to node c, after which Ray has placed b's bundle on node d."""
     story = training(2, "ab", **spec)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from itertools import pairwise
 from typing import ClassVar
 from unittest import mock
 
@@ -19,7 +18,6 @@ from raylaunch.core.coordinator.machine import Coordinator, Decision
 from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
-from raylaunch.options import RunSpec
 from raylaunch.plugins.hangs.coordinator import HangHistory
 from raylaunch.state.candidates import SaveResult, parts_to_free
 
@@ -31,8 +29,6 @@ class Coverage:
     faults: set[str] = field(default_factory=set)
     outcomes: set[c.Outcome] = field(default_factory=set)
     phases: set[Phase] = field(default_factory=set)
-    #: The outcomes of two consecutive runs of a launcher.
-    successions: set[tuple[c.Outcome, c.Outcome]] = field(default_factory=set)
 
 
 def test_no_schedule_breaks_the_coordinator():
@@ -43,12 +39,9 @@ def test_no_schedule_breaks_the_coordinator():
         seen.faults.update(fault.kind for fault in result.fired)
         seen.outcomes.add(result.outcome)
         seen.phases.update(decision.after for _, decision in result.trace)
-        seen.successions.update(pairwise(finish.outcome for finish in result.runs))
     assert seen.faults == set(KINDS)
     assert seen.outcomes == set(c.Outcome)
     assert seen.phases == set(Phase) - {Phase.NEW}
-    assert (c.Outcome.FAILED, c.Outcome.SUCCEEDED) in seen.successions
-    assert (c.Outcome.SUCCEEDED, c.Outcome.SUCCEEDED) in seen.successions
 
 
 @pytest.mark.heavy
@@ -281,7 +274,7 @@ def test_a_story_has_a_line_for_every_event():
     result = simulate(3)
     story = result.story()
     assert len(story) == len(result.trace)
-    assert "RunRequested" in story[0] or "HoldRequested" in story[0]
+    assert "RunRequested" in story[0]
     assert any("Finish" in line for line in story)
 
 
@@ -317,31 +310,19 @@ class FreeRestarts(Mutant):
         return list(decision.commands)
 
 
-class SharedBudget(Mutant):
-    """Charges a run for the failures of the one before."""
-
-    def begin_run(self, spec: RunSpec, *, ray_start_seconds: float, seed: int) -> None:
-        restarts = self.run.restarts.total
-        super().begin_run(spec, ray_start_seconds=ray_start_seconds, seed=seed)
-        self.run.restarts.total = restarts
-
-    def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
-        return list(decision.commands)
-
-
 class KeptGroups(Mutant):
-    """Keeps its groups and workers when the launcher is left."""
+    """Keeps its groups at the end of the run."""
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
-        left = isinstance(event, e.ReleaseRequested) and decision.before is Phase.HELD
-        return [x for x in decision.commands if not (left and isinstance(x, (c.KillWorkers, c.ReleaseBundles)))]
+        ends = decision.after is Phase.DONE
+        return [x for x in decision.commands if not (ends and isinstance(x, c.ReleaseBundles))]
 
 
 class KeptRanks(Mutant):
-    """Doesn't kill a launcher's ranks at the end of their run."""
+    """Doesn't kill the ranks at the end of the run."""
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
-        ends = decision.after is Phase.HELD and any(isinstance(x, c.Finish) for x in decision.commands)
+        ends = decision.after is Phase.DONE
         return [x for x in decision.commands if not (ends and isinstance(x, c.KillWorkers))]
 
 
@@ -361,7 +342,7 @@ class EarlyEnd(Mutant):
     """Ends a run without progress one generation too early."""
 
     def handle(self, event: e.Event) -> Decision:
-        if isinstance(event, (e.HoldRequested, e.RunRequested)) and (event.spec.no_progress or 0) > 1:
+        if isinstance(event, e.RunRequested) and (event.spec.no_progress or 0) > 1:
             event = replace(event, spec=replace(event.spec, no_progress=event.spec.no_progress - 1))
         return super().handle(event)
 
@@ -522,7 +503,6 @@ class CrashOnDrain(Mutant):
 MUTANTS = [
     NoFencing,
     FreeRestarts,
-    SharedBudget,
     KeptGroups,
     KeptRanks,
     OverdrawnBudget,

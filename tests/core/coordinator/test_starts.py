@@ -128,13 +128,9 @@ def test_a_node_where_starts_hang_is_excluded():
     assert {node for node, *_ in story.ranks()} == {"a", "c"}
 
 
-@pytest.mark.parametrize("held", [False, True])
-def test_a_hanging_spare_is_replaced_in_time(held: bool):
-    story = Story(2, held=held)
-    if held:
-        story.place(1, "a", "b")
-    else:
-        story.run("a", "b").wait_for_spares()
+def test_a_hanging_spare_is_replaced_in_time():
+    story = Story(2)
+    story.run("a", "b").wait_for_spares()
     hanging, other = story.due()
     story.start(hanging, get_ready=False)
     story.start(other)

@@ -33,23 +33,6 @@ def test_seeds_repeat_only_after_a_loop_and_paths_are_passed_on():
     assert fourth.state_paths == ("/run",)
 
 
-def test_a_launchers_next_run_inherits_nothing():
-    story = Story(2, held=True).hold("a", "a")
-    story.request()
-    story.join()
-    first = story.assignment(0)
-    story.send(e.StateUsed, 1, StateAction.BEGAN, "/run")
-    story.succeed()
-    story.request()
-    for late_action in StateAction:
-        story.send(e.StateUsed, 1, late_action, "/run")
-    story.start()
-    second = story.assignment(0)
-    assert second.seed != first.seed
-    assert second.first_generation == second.generation == 2
-    assert (second.state_paths, second.interrupted_path) == ((), "")
-
-
 @pytest.mark.parametrize("crashes", [False, True])
 def test_a_pause_stops_the_run_however_the_ranks_exit(crashes):
     story = Story(2).run("a", "b")

@@ -1228,7 +1228,7 @@ def test_a_returning_bundle_replaces_growth_on_its_node():
 # -- stopping --------------------------------------------------------------------------------------------------------
 
 
-LIVE = [p for p in Phase if p not in (Phase.NEW, Phase.HELD, Phase.DONE)]
+LIVE = [p for p in Phase if p not in (Phase.NEW, Phase.DONE)]
 
 
 @pytest.mark.parametrize("phase", LIVE)

@@ -155,17 +155,6 @@ def test_a_run_that_does_not_grow_releases_unused_bundles():
     assert running((2, 4), "abc", grow=False).coordinator.cluster.requested == 2
 
 
-def test_each_run_of_a_launcher_has_a_listed_size():
-    story = Story((2, 4), held=True, world_sizes=(2, 4)).hold("a", "b")
-    for node, expected in (("c", "ab"), ("d", "abcd")):
-        add_bundles(story, node)
-        story.request()
-        story.wait(3)
-        story.join()
-        assert nodes_of_ranks(story) == expected
-        story.succeed()
-
-
 @pytest.mark.parametrize("size", range(2, 9))
 def test_half_of_the_nodes_hold_a_snapshot(size):
     ring = [str(node) for node in range(size)]

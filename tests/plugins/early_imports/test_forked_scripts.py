@@ -272,7 +272,7 @@ def test_a_script_prints_what_it_prints_in_a_new_interpreter(project, name):
     assert output == made.python(1, 2)
     assert not {*in_head, *in_spare} - {"lib", "lib_b"}, "the user's code has run early"
     assert "lib" in in_head + in_spare if case.early else "lib" not in in_spare
-    assert tuple(name for name in pinned if name != "run") == case.pinned
+    assert tuple(pinned) == case.pinned
 
 
 #: Makes the import of a library slow enough for a message, but only in a rank.

@@ -15,8 +15,7 @@ from raylaunch.cli.status import format_details, format_table
 from raylaunch.core.coordinator.journal import decode, encode
 from raylaunch.core.protocol import events as e
 from raylaunch.plugins.hangs.events import Collective, RankIdle
-from raylaunch.plugins.status.coordinator import Activity, IdleRanks, RunStatus, StatusMessage, status_of
-from raylaunch.plugins.status.driver import reconcile_statuses
+from raylaunch.plugins.status.coordinator import IdleRanks, RunStatus, StatusMessage, status_of
 
 EPOCH = 1_800_000_000.0
 
@@ -74,21 +73,6 @@ def test_many_stacks_and_messages_fit_on_a_page():
     messages = tuple(StatusMessage(EPOCH, f"message {number}\nwith details") for number in range(50))
     status = make_status("large", ranks=512, max_ranks=512, idle=idle, messages=messages)
     assert 10 < len(format_details(status, EPOCH).splitlines()) <= 24
-
-
-def test_only_a_launchers_newest_run_goes_on():
-    """The driver of the older run was killed, and another launcher has taken the name."""
-    launcher = make_status("nightly", Activity.IDLE)
-    older = replace(make_status("nightly-3", started=1.0), launcher="nightly")
-    newer = replace(make_status("nightly-1", started=2.0), launcher="nightly")
-
-    def states(*stored: RunStatus) -> dict[str, Activity]:
-        statuses = reconcile_statuses(stored, has_driver=lambda _: True, reread=lambda _: None)
-        return {status.run: status.state for status in statuses}
-
-    assert states(launcher, newer, older) == {"nightly-3": Activity.DIED, "nightly-1": Activity.TRAINING}
-    finished = replace(newer, state=Activity.FINISHED)
-    assert states(launcher, finished) == {"nightly": Activity.IDLE, "nightly-1": Activity.FINISHED}
 
 
 def test_logs_are_those_of_the_failed_rank():

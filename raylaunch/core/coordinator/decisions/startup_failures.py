@@ -78,11 +78,7 @@ def handle_spare_failure(state: CoordinatorState, worker: Worker, ending: Ending
     state.kill([worker])
 
     if ending.fatal and state.generation.number == 0:
-        if _is_waiting_for_workers(state):
-            _fail_before_first_generation(state, worker, failure, failures.fatal_reason(ending))
-        else:  # An idle launcher has no run that could fail. Its first run will encounter the same error.
-            worker.slot.failed_starts = MAX_FAILED_STARTS
-            state.log(failure.describe(), Level.WARNING)
+        _fail_before_first_generation(state, worker, failure, failures.fatal_reason(ending))
     elif ending.error_type == UNHEALTHY and failure.node:  # The node may be unknown if Ray has moved the bundle.
         state.cluster.set_unhealthy(state.cluster.node(failure.node), ending.describe())
         state.log(f"{ending.describe()}; the run continues without that node", Level.WARNING)
