@@ -16,6 +16,7 @@ from benchmarks.scenarios import (
     FRAMEWORKS,
     HOST_LAUNCHERS,
     LAUNCHED,
+    MANY_CORES,
     PARALLEL,
     PROCESS,
     PROGRAMS,
@@ -86,6 +87,14 @@ LAUNCH_ROWS = (
         )
         for name, (title, _) in PROGRAMS.items()
     ),
+)
+CORE_PEERS = (STANDALONE, MANY_CORES, TORCHRUN)
+#: A launch must not cost more on many cores. The margin allows for noise.
+CORE_GOALS: dict[str, tuple[Goal, ...]] = {MANY_CORES: (Goal(1.1, of=STANDALONE),)}
+CORE_ROWS = (
+    Row("cores-cpu", "CPU time until the first step", "s", CORE_PEERS, CORE_GOALS, digits=1),
+    Row("cores-processes", "at the first step", "processes", CORE_PEERS, CORE_GOALS, digits=0),
+    Row("cores-memory", "memory (PSS) at the first step", "MB", CORE_PEERS, CORE_GOALS, digits=0, factor=1e-6),
 )
 HOST_ROWS = (
     Row(
@@ -222,6 +231,7 @@ TABLES = {
     "compiled": COMPILED_ROWS,
     "frameworks": FRAMEWORK_ROWS,
     "launches": LAUNCH_ROWS,
+    "cores": CORE_ROWS,
     "hosts": HOST_ROWS,
     "state": STATE_ROWS,
     "gigabyte": GIGABYTE_ROWS,

@@ -33,6 +33,7 @@ from raylaunch.core.protocol import commands as do
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.messages import AgentEvent, AgentReport, CommandBatch
+from raylaunch.core.system import own_ray
 from raylaunch.errors import Ending, EndKind
 from raylaunch.options import Options, RunOptions, Timeouts
 from raylaunch.plugins import PLUGINS
@@ -271,7 +272,8 @@ def nothing() -> None:
 
 def measure(count: int) -> dict[str, float]:
     """Return the figures for this number of nodes."""
-    ray.init(address="local", num_cpus=4, include_dashboard=False, log_to_driver=False)
+    with own_ray.starting():
+        ray.init(address="local", num_cpus=4, log_to_driver=False, **own_ray.HEAD_OPTIONS)
     simulation = Simulation(count)
     simulation.begin()
     ranks = count * RANKS_PER_NODE

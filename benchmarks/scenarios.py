@@ -5,6 +5,7 @@ A scenario is one experiment of one peer, and yields samples. The first failure 
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import random
@@ -15,6 +16,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
+
+import psutil
 
 from benchmarks.experiment import ROOT, Experiment, Failed, NoEnd, Note, kill, tree
 from benchmarks.peers import Order, on_two_hosts
@@ -75,6 +78,7 @@ COLD = f"{OURS}/no-spares"
 PROCESS = f"{OURS}/process"
 COMMAND = f"{OURS}/command"
 STANDALONE = f"{OURS}/standalone"
+MANY_CORES = f"{OURS}/64-cores"
 TORCHRUN, UNSHARED = "torchrun", "torchrun/own-store"
 RAY_TRAIN = "ray-train"
 ACTORS = "bare-actors"
@@ -96,6 +100,7 @@ PEERS = {
         Peer(PROCESS, "benchmarks.peers.with_raylaunch", {"spares": "auto", "isolation": "process"}, kills=3),
         Peer(COMMAND, "benchmarks.peers.with_raylaunch_command"),
         Peer(STANDALONE, "benchmarks.peers.with_raylaunch_standalone"),
+        Peer(MANY_CORES, "benchmarks.peers.with_raylaunch_standalone", {"cores": 64}),
         Peer(TORCHRUN, "benchmarks.peers.with_torchrun"),
         Peer(UNSHARED, "benchmarks.peers.with_torchrun", environ=OWN_STORE),
         Peer(
@@ -162,6 +167,27 @@ def launch(peer: Peer, number: int, folder: str, *, what: str, task: str) -> Ite
             yield Sample(what, peer.name, number, max(note.at for note in group) - experiment.read("called"))
         except Failed as failed:
             yield Sample(what, peer.name, number, None, str(failed))
+
+
+def launch_costs(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
+    """Start two ranks, and add up the CPU time and the memory of all processes at the first optimizer step."""
+    order = Order(folder, _script("ddp"), workers=(PROGRAM_RANKS, PROGRAM_RANKS), restarts=0, options=peer.options)
+    with Experiment(peer.module, order, peer.environ) as experiment:
+        try:
+            experiment.wait_for_group("the first step", PROGRAM_RANKS, START_SECONDS)
+        except Failed as failed:
+            yield Sample("cores-cpu", peer.name, number, None, str(failed))
+            return
+        totals = {"cores-cpu": 0.0, "cores-processes": 0.0, "cores-memory": 0.0}
+        for pid in experiment.processes():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process = psutil.Process(pid)
+                times = process.cpu_times()
+                totals["cores-cpu"] += times.user + times.system + times.children_user + times.children_system
+                totals["cores-memory"] += process.memory_full_info().pss
+                totals["cores-processes"] += 1
+    for what, total in totals.items():
+        yield Sample(what, peer.name, number, total)
 
 
 def lose_work(
@@ -482,7 +508,7 @@ class Scenario:
     needs_root: bool = False
 
 
-ALL = tuple(peer for peer in PEERS if peer not in (COMMAND, STANDALONE, TUNED, RAY_START))
+ALL = tuple(peer for peer in PEERS if peer not in (COMMAND, STANDALONE, MANY_CORES, TUNED, RAY_START))
 LAUNCHED = (OURS, PROCESS, TORCHRUN)
 SCRIPTED = (COMMAND, UNSHARED)
 SAVING = (OURS, UNSHARED, RAY_TRAIN)
@@ -535,6 +561,9 @@ SCENARIOS = {
         )
         for name in PROGRAMS
     },
+    "cores": Scenario(
+        launch_costs, (STANDALONE, MANY_CORES, TORCHRUN), ("cores-cpu", "cores-processes", "cores-memory"), rounds=2
+    ),
     "import": Scenario(import_it, (OURS,), ("import",)),
     "kill": Scenario(start_and_kill, ALL, ("start", "kill", "memory", "spare")),
     "held": Scenario(held, (OURS,), ("held",)),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import tempfile
 
-import ray
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
@@ -47,8 +46,7 @@ def train(checkpoint_dir: str, epochs: int) -> float:
 
 
 if __name__ == "__main__":
-    # Start Ray on this machine. On a cluster, omit this line and choose a directory that all nodes share.
-    ray.init(address="local", num_cpus=2, include_dashboard=False)
+    # On a cluster, choose a directory that all nodes share.
     with tempfile.TemporaryDirectory() as checkpoint_dir:
         result = raylaunch.run(train, args=(checkpoint_dir, 10), num_workers=(1, 2))
     print(f"{result.world_size} workers, {result.restarts} restarts, {result[0]:.1%} of the images recognised")

@@ -56,8 +56,6 @@ TOLERANCE = 2e-5
 RAY_SETTINGS = {
     # If the demo fails, the cluster shuts down while the run is active. The run must not connect to another cluster.
     "RAY_ENABLE_AUTO_CONNECT": "0",
-    # Ray 2.60 gives its workers a low priority, so other programs on this machine would starve them.
-    "RAY_worker_niceness": "0",
     # Ray's health checks fail immediately for a killed node, so frequent checks detect the loss quickly. Their timeout
     # keeps its default, so a node that is merely busy isn't declared dead.
     "RAY_health_check_period_ms": "300",

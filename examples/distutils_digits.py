@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import sys
 
-import ray
 import torch
 from sklearn.datasets import load_digits
 from torch import Tensor, nn
@@ -58,8 +57,6 @@ if __name__ == "__main__":
     if "--alone" in sys.argv:
         accuracy = train(images, labels, steps)
     else:
-        # Start Ray on this machine. On a cluster, omit this line: raylaunch connects as `ray.init()` does.
-        ray.init(address="local", num_cpus=2, include_dashboard=False)
         result = raylaunch.run(train, args=(images, labels, steps), num_workers=2)
         accuracy = result[0]
     print(f"{accuracy:.1%} of the images recognised")

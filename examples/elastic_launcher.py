@@ -48,12 +48,7 @@ def fit(launcher: ElasticLauncher, checkpoint: Path) -> float:
 
 if __name__ == "__main__":
     eager = "--eager" in sys.argv
-    if not eager:
-        import ray
-
-        # Start Ray on this machine. On a cluster, omit this line and use devices="cuda:*".
-        ray.init(address="local", num_cpus=2, include_dashboard=False)
-
+    # On a cluster with GPUs, use the devices "cuda:*".
     launcher = ElasticLauncher("cpu:0-1", max_restarts=3, eager_mode=eager).freeze()
     with tempfile.TemporaryDirectory() as directory:
         checkpoint = Path(directory, "line.pt")

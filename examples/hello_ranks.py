@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ray
 import torch
 import torch.distributed as dist
 
@@ -17,7 +16,5 @@ def hello() -> str:
 
 
 if __name__ == "__main__":
-    # Start Ray on this machine. On a cluster, omit this line: raylaunch connects as `ray.init()` does.
-    ray.init(address="local", num_cpus=2, include_dashboard=False)
     for line in raylaunch.run(hello, num_workers=2):
         print(line)

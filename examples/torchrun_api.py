@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ray
 import torch
 import torch.distributed as dist
 from sklearn.datasets import load_digits
@@ -35,8 +34,6 @@ def train(images: Tensor, labels: Tensor, steps: int) -> float:
 
 
 if __name__ == "__main__":
-    # Start Ray on this machine. On a cluster, omit this line: raylaunch connects as `ray.init()` does.
-    ray.init(address="local", num_cpus=2, include_dashboard=False)
     digits = load_digits()
     images = torch.tensor(digits.data, dtype=torch.float32) / 16
     labels = torch.tensor(digits.target)

@@ -198,3 +198,10 @@ def runs(pid: int) -> bool:
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return False
+
+
+def offline_head(home: Path) -> dict[str, str]:
+    """Return the variables that keep the dashboard's process of Ray 2.60 from contacting outside addresses."""
+    # Without this file, Ray asks the clouds' metadata services where it runs.
+    (home / "ray_bootstrap_config.yaml").write_text("{}")
+    return {"HOME": str(home), "RAY_USAGE_STATS_REPORT_URL": "http://127.0.0.1:1"}

@@ -12,7 +12,7 @@ from advice import command_in, keyword_in
 
 import raylaunch
 from raylaunch import ConfigError, Launcher
-from raylaunch.core.driver.connection import connected
+from raylaunch.core.driver.connection import connect
 from raylaunch.core.driver.runner import warn_of_misspelt_keys
 from raylaunch.elastic import ElasticLauncher
 from raylaunch.options import Options, RunArguments
@@ -86,8 +86,7 @@ def test_an_argument_in_the_wrong_place_is_sent_to_the_right_one():
 
 @pytest.mark.parametrize("address", ["ray://head:10001", "http://head:8265"])
 def test_the_advised_job_goes_to_the_given_cluster(address):
-    connection = connected(address, standalone=False, cpus=1, min_nodes=1, before_start=print, log=print)
-    words = command_in(refusal(connection.__enter__), "ray job submit")
+    words = command_in(refusal(connect, Options(), address=address), "ray job submit")
     assert words[words.index("--address") + 1] == address
 
 

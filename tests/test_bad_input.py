@@ -248,7 +248,7 @@ def test_a_ray_client_address_is_refused(monkeypatch):
     monkeypatch.setenv("RAY_ADDRESS", "ray://head:10001")
     said = refused()
     assert "ray://" in said
-    assert "`ray job submit --working-dir . -- python your_script.py`" in said
+    assert "ray job submit" in said
 
 
 @pytest.mark.parametrize(

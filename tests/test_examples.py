@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import importlib.util
+import os
 import re
 import shlex
 import subprocess
@@ -16,6 +17,7 @@ from typing import Any
 
 import pytest
 import yaml  # Ray depends on it
+from harness import offline_head
 from specs import make_spec
 
 EXAMPLES = Path(__file__).parent.parent / "examples"
@@ -143,8 +145,11 @@ def check_entrypoint(words: list[str], monkeypatch: pytest.MonkeyPatch) -> argpa
 
 
 @pytest.mark.proof
-def test_the_sweep_survives_a_killed_rank_and_stops_a_bad_trial() -> None:
-    done = subprocess.run([sys.executable, EXAMPLES / "tune_sweep.py"], capture_output=True, text=True, check=False)
+def test_the_sweep_survives_a_killed_rank_and_stops_a_bad_trial(tmp_path: Path) -> None:
+    env = os.environ | offline_head(tmp_path)
+    done = subprocess.run(
+        [sys.executable, EXAMPLES / "tune_sweep.py"], env=env, capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stderr
     assert "lr 0.1: 40 steps, 1 restarts" in done.stdout
     assert "lr 0.001: 10 steps, 0 restarts" in done.stdout

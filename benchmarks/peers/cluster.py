@@ -11,14 +11,15 @@ from ray.cluster_utils import Cluster
 
 from benchmarks.peers import Order
 from benchmarks.quiet import wait_until_quiet
+from raylaunch.core.system import own_ray
 
 
 @contextlib.contextmanager
 def cluster_for(order: Order) -> Iterator[int | None]:
     """Start a cluster, and connect this process to its first node. Yields the pid of the second node's raylet."""
-    # Only the size is set. In particular, health checks have Ray's defaults: a node is dead after about 15 s.
+    # The head contacts no outside address. Health checks have Ray's defaults: a node is dead after about 15 s.
     size = {"num_cpus": order.per_node}
-    cluster = Cluster(initialize_head=True, head_node_args={**size, "include_dashboard": False})
+    cluster = Cluster(initialize_head=True, head_node_args={**size, **own_ray.HEAD_OPTIONS})
     try:
         others = [cluster.add_node(**size) for _ in range(order.nodes - 1)]
         ray.init(address=cluster.address, log_to_driver=False)

@@ -14,6 +14,7 @@ import time
 from benchmarks.experiment import ROOT
 from benchmarks.peers import Order
 from benchmarks.quiet import wait_until_quiet
+from raylaunch.core.system import own_ray
 
 HOSTS = os.path.join(ROOT, "tests", "hosts", "hosts")
 NET = "10.77.0"
@@ -44,7 +45,7 @@ def main(folder: str) -> int:
 def start_ray(order: Order) -> int:
     """Run `ray start --head` on the first host. Like raylaunch, it starts no dashboard."""
     line = [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", f"--node-ip-address={NET}.1"]
-    code = subprocess.call([HOSTS, "exec", "1", *line, "--include-dashboard=false", "--disable-usage-stats"])
+    code = subprocess.call([HOSTS, "exec", "1", *line, *own_ray.HEAD_FLAGS])
     order.tell("ended", time.monotonic())
     return code
 

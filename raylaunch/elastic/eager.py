@@ -14,6 +14,7 @@ from raylaunch.context import Context, enter_context, get_context
 from raylaunch.core.protocol.commands import Assignment
 from raylaunch.core.rank import process_group
 from raylaunch.core.system.env import rank_env
+from raylaunch.core.system.linux import usable_cpus
 from raylaunch.elastic.call import activate_launcher
 from raylaunch.elastic.device_strings import DeviceRequest, NodeDevices, resolve
 from raylaunch.elastic.rank_info import RankInfo
@@ -35,7 +36,7 @@ def resolve_local_device(devices: DeviceRequest) -> NodeDevices:
 
         gpu_count = torch.cuda.device_count()
 
-    local_resources = {"CPU": float(os.cpu_count() or 1), "GPU": float(gpu_count)}
+    local_resources = {"CPU": float(usable_cpus()), "GPU": float(gpu_count)}
     local_devices = resolve(devices, nodes=[local_resources])
     if local_devices.kind == "cuda" and not gpu_count:
         raise ConfigError(f"devices={devices.text!r}: there is no GPU on this machine")

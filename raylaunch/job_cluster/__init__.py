@@ -16,5 +16,5 @@ Read the modules in this order:
 - `ray_node.py` starts the launcher's Ray node under a *keeper* (`keeper.py`), a process that shields Ray from signals
   and kills Ray when the launcher exits.
 - `board.py` is the channel between the head and the followers. `identity.py` compares their commands.
-- `auth_token.py` provides Ray's token, and `journal_copy.py` keeps the journals after the job.
+- `journal_copy.py` keeps the journals after the job.
 """

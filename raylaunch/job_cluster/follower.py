@@ -14,8 +14,8 @@ from collections import deque
 from collections.abc import Callable
 
 from raylaunch import ray_private
+from raylaunch.core.system import auth_token
 from raylaunch.errors import ConfigError, signal_name
-from raylaunch.job_cluster import auth_token
 from raylaunch.job_cluster.board import Board, JobRecord, is_listening
 from raylaunch.job_cluster.identity import LaunchIdentity
 from raylaunch.job_cluster.job import Endpoint, Job, NodeEndedError

@@ -23,9 +23,9 @@ import psutil
 
 from raylaunch import ray_private
 from raylaunch.core.driver.placement import NODE_GROUP_LABEL
+from raylaunch.core.system.auth_token import provide_token
 from raylaunch.core.system.env import JOB_DIRECTORY
 from raylaunch.errors import ConfigError
-from raylaunch.job_cluster.auth_token import provide_token
 from raylaunch.job_cluster.board import Board, FollowerRecord, JobRecord, is_listening
 from raylaunch.job_cluster.job import Endpoint, Job
 from raylaunch.job_cluster.journal_copy import copying_journals

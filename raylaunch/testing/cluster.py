@@ -34,6 +34,7 @@ from raylaunch.core.coordinator.actor import NAMESPACE, Member, Status, actor_na
 from raylaunch.core.driver.loop import abandon_all_runs
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.exit_record import exit_record_path
+from raylaunch.core.system import own_ray
 from raylaunch.core.system.env import FAKE_GPUS
 from raylaunch.core.system.linux import open_files, open_pidfd
 from raylaunch.core.system.paths import log_root
@@ -125,11 +126,8 @@ class LocalCluster:
 
         try:
             settings: dict[str, Any] = {"_system_config": FAST_HEALTH_CHECKS} if fast_health_checks else {}
-            # Tests need neither Ray's autoscaler nor its log monitor, which would each cost a process. The dashboard
-            # port is None because Ray 2.61 logs an error if another program is using that port.
-            self.add_node(
-                include_dashboard=False, dashboard_port=None, no_monitor=True, include_log_monitor=False, **settings
-            )
+            # Tests need neither Ray's autoscaler nor its log monitor, which would each cost a process.
+            self.add_node(no_monitor=True, include_log_monitor=False, **own_ray.HEAD_OPTIONS, **settings)
             self.address = self._cluster.address
             for _ in range(nodes - 1):
                 self.add_node()
@@ -267,6 +265,7 @@ class LocalCluster:
         if gpus > real_gpu_count:
             options["env_vars"] = {FAKE_GPUS: "1", **options.get("env_vars", {})}
         with (
+            own_ray.starting(),
             ray_private.preserve_address_file(),
             sigterm_untouched(),
             environment({CLUSTER_ID_VARIABLE: self._cluster_id, RAY_ADDRESS: None}),

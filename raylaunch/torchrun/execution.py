@@ -9,14 +9,12 @@ the driver, which stops the workers before the process exits.
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import signal
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import replace
 from types import FrameType
 from typing import Any
 
@@ -148,12 +146,10 @@ def launch(
 
 def has_cluster(plan: Plan) -> bool:
     """Return whether the user has named a Ray cluster for a plan, or has a suitable cluster on this host."""
-    address = plan.address or "auto"
-    if address == "auto":
-        address = os.environ.get("RAY_ADDRESS") or "auto"
+    _, address = discovery.requested_address(plan.address)
     if plan.standalone or address == "local":
         return False
-    return address != "auto" or bool(discovery.cluster_to_join(below=os.environ.get("RAY_TMPDIR")))
+    return address not in ("", "auto") or bool(discovery.cluster_to_join(below=os.environ.get("RAY_TMPDIR")))
 
 
 def check_before_start(plan: Plan) -> None:
@@ -166,45 +162,27 @@ def check_before_start(plan: Plan) -> None:
             raise ConfigError(str(error)) from None
 
 
-def cli_connection(plan: Plan, log: Callable[[str], None]) -> AbstractContextManager[None]:
-    """Return the context manager with which `raylaunch run` connects to Ray, or starts a local Ray instance.
+@contextlib.contextmanager
+def cli_connection(plan: Plan) -> Iterator[None]:
+    """Connect `raylaunch run` to Ray for the duration of the block. An earlier connection stays open afterwards.
 
     Raises:
         ConfigError: Ray would reject the plan's options.
     """
-    from raylaunch.core.driver.connection import connected
+    from raylaunch.core.driver.connection import connect, disconnecting
     from raylaunch.core.driver.runner import check_with_ray
 
     check_with_ray(plan.options, plugins=PLUGINS)
-
-    # If a local Ray instance has to be started, it needs enough CPUs for the workers of one node.
-    minimum, maximum = plan.bounds
-    per_node = plan.size_request.per_node
-    if per_node is None:
-        min_nodes = 1
-        local_workers = maximum
-    else:
-        min_nodes = minimum
-        local_workers = per_node if isinstance(per_node, int) else 1
-    cpus_per_worker = plan.size_request.resources.get("CPU", 1.0)
-
-    return connected(
-        plan.address,
-        standalone=plan.standalone,
-        cpus=math.ceil(local_workers * cpus_per_worker),
-        min_nodes=min_nodes,
-        runtime_env=plan.options.runtime_env,
-        before_start=lambda: check_before_start(plan),
-        log=log,
-    )
+    address = "local" if plan.standalone else plan.address
+    with disconnecting():
+        connect(plan.options, address=address, before_start=lambda: check_before_start(plan), log_to_driver=False)
+        yield
 
 
 def run_command(plan: Plan, options: Options, run_id: str) -> RunResult:
     """Run the plan's script, module or executable on every rank, and wait for the result."""
-    from raylaunch.core.driver.connection import with_uploaded_uris
     from raylaunch.plugins.scripts.driver import launch_command
 
-    options = replace(options, runtime_env=with_uploaded_uris(options.runtime_env))
     return launch_command(options, run_id, plan.max_restarts, plan.command, plan.logs, plugins=PLUGINS)
 
 

@@ -179,7 +179,7 @@ def launch_agent(
                     run_id,
                     function=entrypoint if callable(entrypoint) else None,
                     args=args,
-                    connection=_ray_connection(config),
+                    connection=_ray_connection(config, plan.options),
                     log=logger.warning,
                     exception_for=_signal_exception,
                 )
@@ -339,9 +339,9 @@ def _process_failure(error: RunFailedError, failure: Failure) -> ProcessFailure:
 
 
 @contextlib.contextmanager
-def _ray_connection(config: Any) -> Iterator[None]:
+def _ray_connection(config: Any, options: Options) -> Iterator[None]:
     """Connect to Ray in the same way as `raylaunch.run`. The connection stays open after the block."""
-    from raylaunch.core.driver.runner import connect
+    from raylaunch.core.driver.connection import connect
 
     host = config.rdzv_endpoint.rpartition(":")[0] or config.rdzv_endpoint
     expects_other_hosts = config.max_nodes > 1 and host not in ("", "localhost", "127.0.0.1", "[::1]")
@@ -354,7 +354,7 @@ def _ray_connection(config: Any) -> Iterator[None]:
                 f" `raylaunch cluster --rdzv-endpoint={config.rdzv_endpoint} -- python PROGRAM`"
             )
 
-    connect(before_start=refuse_to_train_alone)
+    connect(options, before_start=refuse_to_train_alone)
     yield
 
 

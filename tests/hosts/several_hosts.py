@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from raylaunch.core.system import own_ray
+
 HOSTS = Path(__file__).with_name("hosts")
 BIN = Path(sys.executable).parent
 #: Put before a command, runs it as an ordinary user who may read everything, since Python may be in root's home.
@@ -71,7 +73,7 @@ class Hosts:
     ) -> None:
         """Run `ray start` on a host: the head if it is `head`, otherwise a node of that head's cluster."""
         where = f"[{self.address(head)}]" if ":" in self.net else self.address(head)
-        role = ["--head", "--include-dashboard=false"] if host == head else [f"--address={where}:6379"]
+        role = ["--head", *own_ray.HEAD_FLAGS] if host == head else [f"--address={where}:6379"]
         node = [f"--node-ip-address={self.address(host)}", f"--num-cpus={cpus}"]
         self.run(host, [*user, "ray", "start", *role, *node, *options], **environment)
 

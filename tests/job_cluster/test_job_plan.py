@@ -10,8 +10,9 @@ import sys
 
 import pytest
 
+from raylaunch.core.system import auth_token
 from raylaunch.errors import ConfigError
-from raylaunch.job_cluster import auth_token, slurm
+from raylaunch.job_cluster import slurm
 from raylaunch.job_cluster.board import JobRecord
 from raylaunch.job_cluster.follower import check_same_job
 from raylaunch.job_cluster.job import Endpoint

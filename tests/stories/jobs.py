@@ -26,7 +26,7 @@ from typing import Any
 
 import psutil
 from drivers import PRELUDE
-from harness import LONGEST, eventually
+from harness import LONGEST, eventually, offline_head
 
 #: Marks every process of such a cluster, so that all of them can be ended.
 MARK = "RAYLAUNCH_TEST_CLUSTER"
@@ -56,6 +56,7 @@ class JobCluster:
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
         self.environment["RAY_worker_niceness"] = "0"  # tests/conftest.py says why.
         self.environment |= {"RAY_AUTH_MODE": "token" if token else "disabled", **environment}
+        self.environment |= offline_head(self.folder)
         self.headers: dict[str, str] = {}
         if token:
             secret = self.folder / "auth_token"

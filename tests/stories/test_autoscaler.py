@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 import ray
-from harness import LONGEST, eventually
+from harness import LONGEST, eventually, offline_head
 
 pytestmark = pytest.mark.proof
 
@@ -80,7 +80,7 @@ def address(request, monkeypatch):
         words = f"start --head --block --port={port} --num-cpus=0 --include-dashboard=false --temp-dir={folder}"
         head = subprocess.Popen(
             [Path(sys.executable).with_name("ray"), *words.split(), f"--autoscaling-config={folder}/config.json"],
-            env=os.environ | env,
+            env=os.environ | env | offline_head(Path(folder)),
         )
         try:
             eventually(Path(folder, "ray_current_cluster").exists, "the head has started")

@@ -52,8 +52,9 @@ def test_the_key_value_store_returns_what_was_written(one_node):
 OWN_CLUSTER = """
 import contextlib, os, time, psutil, ray
 from raylaunch import ray_private
-with ray_private.start_ray_in_new_sessions():
-    context = ray.init(address="local", num_cpus=1, include_dashboard=False)
+from raylaunch.core.system import own_ray
+with own_ray.starting(), ray_private.start_ray_in_new_sessions():
+    context = ray.init(address="local", num_cpus=1, **own_ray.HEAD_OPTIONS)
 children = {child.name(): child for child in psutil.Process().children()}
 assert "raylet" in children
 assert all(os.getsid(child.pid) == child.pid for child in children.values()), children

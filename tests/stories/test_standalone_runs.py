@@ -126,10 +126,11 @@ def test_a_launcher_ends_though_its_cluster_is_gone(standalone):
 #: Starts a Ray as `raylaunch.run` does, and prints its address.
 OTHER_PROGRAM = """
 import os, ray
-from raylaunch.core.driver.runner import connect
+from raylaunch.core.driver.connection import connect
+from raylaunch.options import Options
 
-connect()
-connect()  # as a second run does
+connect(Options())
+connect(Options())  # as a second run does
 assert "RAY_worker_niceness" not in os.environ
 assert ray.get(ray.remote(lambda: os.nice(0)).remote()) == os.nice(0)
 print(ray.get_runtime_context().gcs_address, flush=True)
@@ -139,10 +140,12 @@ input()
 #: Connects as `--standalone` does, and then as `--address` does.
 CONNECTS_TWICE = """
 import sys, ray
-from raylaunch.core.driver.connection import connected
+from raylaunch.core.driver.connection import connect, disconnecting
+from raylaunch.options import Options
 
-for address in (None, sys.argv[1]):
-    with connected(address, standalone=address is None, cpus=1, min_nodes=1, before_start=lambda: None, log=print):
+for address in ("local", sys.argv[1]):
+    with disconnecting():
+        connect(Options(), address=address)
         assert ray.get(ray.remote(lambda: 7).remote()) == 7
 """
 

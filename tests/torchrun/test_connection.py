@@ -1,20 +1,23 @@
-"""Which addresses the command connects to; an impossible one is refused before Ray is called."""
+"""Which addresses raylaunch connects to; an impossible one is refused before Ray is called."""
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 
 import pytest
 
+import raylaunch
 from raylaunch.core.driver import connection
-from raylaunch.core.driver.connection import connected
+from raylaunch.elastic import ElasticLauncher
 from raylaunch.errors import ConfigError
+from raylaunch.options import Options
+from raylaunch.torchrun import LaunchConfig, elastic_launch
 
 
 def connect(address: str | None) -> None:
-    with connected(address, standalone=False, cpus=1, min_nodes=1, before_start=lambda: None, log=lambda _: None):
-        pass
+    connection.connect(Options(), address=address)
 
 
 @pytest.mark.parametrize("how", ["--address", "RAY_ADDRESS"])
@@ -41,6 +44,38 @@ def test_an_impossible_address_is_refused(monkeypatch, how, address, message):
 def test_a_missing_cluster_is_named_at_once():
     with pytest.raises(ConnectionError, match=r"--address=\[::1\]:1:.*cluster"):
         connect("[::1]:1")
+
+
+@pytest.mark.parametrize(
+    "launch",
+    [
+        pytest.param(lambda: raylaunch.run(print), id="run"),
+        pytest.param(lambda: elastic_launch(LaunchConfig(1, 1, 1), print)(), id="elastic_launch"),
+        pytest.param(lambda: ElasticLauncher("cpu:0-1")(print), id="ElasticLauncher"),
+        pytest.param(lambda: ElasticLauncher("cuda:*")(print), id="ElasticLauncher-with-all-GPUs"),
+    ],
+)
+def test_every_entry_point_names_a_stale_address(monkeypatch, launch):
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
+    with pytest.raises(ConnectionError, match="RAY_ADDRESS"):
+        launch()
+
+
+@pytest.mark.parametrize(
+    ("options", "cpus"),
+    [
+        (Options(), 1),
+        (Options(num_workers=20, resources_per_worker={"CPU": 1.5}), 30),
+        (Options(num_workers=(20, 1000)), 20),
+    ],
+)
+def test_a_private_ray_declares_the_usable_cpus_or_those_of_the_smallest_size(options, cpus):
+    all_cpus = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {min(all_cpus)})
+    try:
+        assert connection.cpus_to_declare(options.spec("")) == cpus
+    finally:
+        os.sched_setaffinity(0, all_cpus)
 
 
 def test_if_ray_cannot_start_a_remedy_is_named(monkeypatch, tmp_path):

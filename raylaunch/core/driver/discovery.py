@@ -118,6 +118,16 @@ def own_clusters() -> dict[str, list[Raylet]]:
     return clusters
 
 
+def requested_address(address: str | None) -> tuple[str, str]:
+    """Return the name and the value of the setting that selects the cluster. The value is "" if nothing is set.
+
+    As for `ray.init`, RAY_ADDRESS takes precedence over the address "auto".
+    """
+    if address in (None, "", "auto") and os.environ.get("RAY_ADDRESS"):
+        return "RAY_ADDRESS", os.environ["RAY_ADDRESS"]
+    return "--address", address or ""
+
+
 def cluster_to_join(*, below: str | None) -> str:
     """Return the address of the cluster that a driver uses by default, or "" if there is no suitable cluster.
 

@@ -19,7 +19,6 @@ import raylaunch
 from raylaunch import cli
 from raylaunch.cli.clusters import ended_clusters, running_clusters
 from raylaunch.core.driver import connection, discovery
-from raylaunch.core.driver.connection import connected
 from raylaunch.plugins.status import driver_files as status_files
 
 #: The id of the user `nobody`.
@@ -106,22 +105,12 @@ def test_a_command_only_names_another_users_cluster(foreign, monkeypatch, capsys
 
 
 @needs_root
-@pytest.mark.parametrize("address", [None, "auto"])
-def test_the_run_command_only_names_another_users_cluster(foreign, ray_cannot_start, address):
-    messages = []
-    options = {"standalone": False, "cpus": 1, "before_start": lambda: None, "log": messages.append}
-    with pytest.raises(ConnectionError, match="Ray can't start"), connected(address, min_nodes=1, **options):
-        pass
-    assert f"RAY_ADDRESS={foreign.address}" in messages[0]
-    with pytest.raises(ConnectionError, match=foreign.address), connected(address, min_nodes=2, **options):
-        pass
-    assert not foreign.was_contacted()
-
-
-@needs_root
-def test_a_function_never_runs_on_another_users_cluster(foreign, ray_cannot_start, monkeypatch):
-    with pytest.raises(OSError, match="AF_UNIX path length"):  # The launcher has tried to start its own Ray.
+def test_a_run_only_names_another_users_cluster(foreign, ray_cannot_start, monkeypatch, caplog):
+    with pytest.raises(ConnectionError, match="Ray can't start"):  # The driver has tried to start its own Ray.
         raylaunch.run(print)
+    assert f"RAY_ADDRESS={foreign.address}" in caplog.text
+    with pytest.raises(ConnectionError, match=f"RAY_ADDRESS={foreign.address}"):
+        raylaunch.run(print, num_workers=2, workers_per_node=1)
     monkeypatch.setenv("RAY_ADDRESS", "auto")
     with pytest.raises(ConnectionError, match=f"RAY_ADDRESS={foreign.address}"):
         raylaunch.run(print)

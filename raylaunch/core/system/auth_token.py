@@ -1,4 +1,4 @@
-"""Provides the token that every cluster of a job requires. Whoever has the token can run code in the cluster.
+"""Provides the token of a job's cluster or a private Ray instance. The token permits running code in the cluster.
 
 Ray 2.60 reads the token from RAY_AUTH_TOKEN, from the file named by RAY_AUTH_TOKEN_PATH, or from ~/.ray/auth_token, in
 this order (https://docs.ray.io/en/latest/ray-security/token-auth.html).
@@ -39,7 +39,9 @@ def provide_token(*, has_followers: bool) -> None:
             _create(path)
         # `ray.init` creates the file with the default permissions, which let all users read it (Ray 2.60).
         status = path.stat()
-        if status.st_uid == os.geteuid() and status.st_mode & (stat.S_IRGRP | stat.S_IROTH):
+        # The user may have shared a file in another place on purpose.
+        is_rays_file = status.st_uid == os.geteuid() and not os.environ.get("RAY_AUTH_TOKEN_PATH")
+        if is_rays_file and status.st_mode & (stat.S_IRGRP | stat.S_IROTH):
             with contextlib.suppress(OSError):  # A secret of Kubernetes is mounted read-only.
                 path.chmod(0o600)
     except OSError as error:
