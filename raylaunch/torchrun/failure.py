@@ -48,7 +48,7 @@ ERROR_FILE_NAME = "error.json"
 
 
 class FollowerExit(SystemExit):
-    """Raised in a launcher that has followed a run to its end (`attach.py`). The exit code is that of the driver."""
+    """Raised in a follower when the run has ended, with the driver's exit code. See `attach.py`."""
 
 
 def exit_code(error: BaseException) -> int:
