@@ -22,7 +22,7 @@ from benchmarks.scenarios import PEERS, SCENARIOS, Scenario
 from benchmarks.table import Sample, read
 
 #: The scenarios of `--quick`, unless `--only` is given. The others take minutes.
-QUICK = ("import", "ddp", "kill", "held")
+QUICK = ("import", "ddp", "kill")
 
 
 def main() -> None:

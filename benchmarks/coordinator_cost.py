@@ -26,7 +26,7 @@ PER_NODE = 8
 
 def main(slots: int) -> None:
     coordinator, now = Coordinator(), 0.0
-    spec = Options(num_workers=slots, spares=PER_NODE).spec("cost", max_restarts=-1)
+    spec = Options(num_workers=slots, spares=PER_NODE, max_restarts=-1).spec("cost")
     spec = replace(spec, plugins=PLUGINS)
 
     def handle(event: e.Event) -> tuple[float, tuple[do.Command, ...]]:

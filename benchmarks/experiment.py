@@ -108,12 +108,12 @@ class Experiment:
                 raise Failed(f"{what}: not within {seconds:g} s")
             time.sleep(POLL_INTERVAL)
 
-    def group(self, size: int, after: float = 0.0, folder: str = "") -> list[Note] | None:
+    def group(self, size: int, after: float = 0.0) -> list[Note] | None:
         """Return the ranks of a complete group of this size whose first all-reduces were after this time, else None."""
         newest: dict[int, Note] = {}
-        for name in os.listdir(os.path.join(self.folder, folder)):
+        for name in os.listdir(self.folder):
             if name.startswith("note-") and name.endswith(".json"):
-                note = Note(**self.read(os.path.join(folder, name.removesuffix(".json"))))
+                note = Note(**self.read(name.removesuffix(".json")))
                 if note.world_size == size and note.at > max(after, newest[note.rank].at if note.rank in newest else 0):
                     newest[note.rank] = note
         return [newest[rank] for rank in sorted(newest)] if len(newest) == size else None

@@ -159,7 +159,6 @@ LAUNCHER_ROWS = (
         (OURS, PROCESS),
         {},
     ),
-    Row("held", "second run of a held launcher -> first all-reduce", "s", (OURS,), {OURS: (Goal(0.15),)}),
     Row(
         "digits",
         "training on the digits",

@@ -13,29 +13,31 @@ import asyncio
 import json
 import os
 import sys
+import threading
 import time
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
+from unittest import mock
 from unittest.mock import patch
 
 import psutil
 import ray
 
 from raylaunch.core.driver import executor, nodes, placement
-from raylaunch.core.driver.run_handle import RunHandle
-from raylaunch.core.driver.runner import Runner
+from raylaunch.core.driver.loop import DriverLoop
+from raylaunch.core.driver.runner import execute_run
 from raylaunch.core.node.driver_link import DriverLink
 from raylaunch.core.node.rank_requests import HeartbeatRelay
 from raylaunch.core.pickling.serialization import pack
 from raylaunch.core.protocol import commands as do
 from raylaunch.core.protocol import events as e
-from raylaunch.core.protocol.config import RunConfig, WorkerConfig
+from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.messages import AgentEvent, AgentReport, CommandBatch
 from raylaunch.core.system import own_ray
 from raylaunch.errors import Ending, EndKind
-from raylaunch.options import Options, RunOptions, Timeouts
+from raylaunch.options import Options, Timeouts
 from raylaunch.plugins import PLUGINS
 from raylaunch.version import versions
 
@@ -66,20 +68,20 @@ class SimulatedAgent:
         self.ranks: dict[int, int] = {}
         self.generation = self.ready = 0
 
-    async def apply(self, batch: CommandBatch, run: RunConfig | None) -> None:
+    async def apply(self, batch: CommandBatch) -> None:
         """Do what `NodeAgent.apply` does."""
-        self._driver.apply(batch, run)
+        self._driver.apply(batch)
 
-    async def next_report(self, received: int, first: Sequence[tuple[CommandBatch, RunConfig | None]]) -> AgentReport:
+    async def next_report(self, received: int, first: Sequence[CommandBatch]) -> AgentReport:
         """Do what `NodeAgent.next_report` does."""
-        for batch, run in first:
-            self._driver.apply(batch, run)
+        for batch in first:
+            self._driver.apply(batch)
         return await self._driver.next_report(received)
 
     async def exception(self, _: int) -> None:
         """Do what `NodeAgent.exception` does."""
 
-    def _execute(self, batch: CommandBatch, _: RunConfig | None) -> None:
+    def _execute(self, batch: CommandBatch) -> None:
         for command in batch.commands:
             self._carry_out(command)
 
@@ -277,8 +279,30 @@ def measure(count: int) -> dict[str, float]:
     simulation = Simulation(count)
     simulation.begin()
     ranks = count * RANKS_PER_NODE
-    options = Options(num_workers=ranks, workers_per_node=RANKS_PER_NODE, preload=(), timeouts=Timeouts(last_call=0))
-    runner = Runner(options, "scale", for_launcher=False, plugins=PLUGINS)
+    options = Options(
+        nothing,
+        max_restarts=-1,
+        num_workers=ranks,
+        workers_per_node=RANKS_PER_NODE,
+        preload=(),
+        timeouts=Timeouts(last_call=0),
+    )
+    # The measurement begins with the run's request, which therefore waits until the coordinator has started.
+    is_set_up = threading.Event()
+    is_measuring = threading.Event()
+    request_run = DriverLoop.request_run
+
+    def request_when_measured(loop: DriverLoop, function: Any) -> None:
+        is_set_up.set()
+        is_measuring.wait()
+        request_run(loop, function)
+
+    mock.patch.object(DriverLoop, "request_run", request_when_measured).start()
+    run = threading.Thread(
+        target=lambda: execute_run(options, "scale", pickled_call=pack(options), plugins=PLUGINS), daemon=True
+    )
+    run.start()
+    is_set_up.wait(60)
     coordinator = ray.get_actor("raylaunch:scale:coordinator", namespace="raylaunch")
     ray.get([coordinator.heartbeat.remote([]), *(host.counts.remote() for host in simulation.hosts)])
 
@@ -290,7 +314,7 @@ def measure(count: int) -> dict[str, float]:
 
     figures: dict[str, float] = {"nodes": count}
     before = cpu_seconds()
-    run: RunHandle = runner.request(pack(RunOptions(nothing), "actor"), "scale", max_restarts=-1)
+    is_measuring.set()
     simulation.wait(1, ranks, 0)
     figures["launch_cpu_s"] = cpu_seconds() - before
     settle(1)
@@ -303,7 +327,7 @@ def measure(count: int) -> dict[str, float]:
         simulation.wait(generation, ranks, 0)
         figures[name] = cpu_seconds() - before
         settle(generation)
-    assert not run.future.done(), run.future.exception()
+    assert run.is_alive(), "the run has ended early"
     return figures
 
 

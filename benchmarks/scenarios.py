@@ -37,7 +37,6 @@ ARMED_SECONDS = 120.0
 RESTARTS_PER_KILL = 3
 RANKS = 4
 EIGHT = 8
-HELD_RUNS = 8
 IMPORTS = 5
 #: The time between a recovery and the next kill, in seconds.
 SOON_SECONDS = 3.0
@@ -426,22 +425,6 @@ def _check_spread(group: list[Note], doomed: list[int]) -> None:
         raise Failed(f"before the node was killed: {there} ranks were on it, instead of {RANKS // 2}")
 
 
-def held(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
-    """Run one `Launcher` several times. The first run doesn't count."""
-    order = Order(folder, "once", restarts=0, options={**peer.options, "held": HELD_RUNS})
-    with Experiment(peer.module, order, peer.environ) as experiment:
-        try:
-            experiment.finish(START_SECONDS + HELD_RUNS * END_SECONDS)
-            for run in range(1, HELD_RUNS):
-                notes = experiment.group(RANKS, folder=f"run-{run}")
-                assert notes is not None, "a run ends when all its ranks have returned"
-                yield Sample(
-                    "held", peer.name, number, max(note.at for note in notes) - experiment.read(f"called-{run}")
-                )
-        except Failed as failed:
-            yield Sample("held", peer.name, number, None, str(failed))
-
-
 def train_digits(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
     """Measure the steps per second of DDP on the handwritten digits, while the launcher is idle."""
     order = Order(folder, "digits", restarts=0, options=peer.options)
@@ -566,7 +549,6 @@ SCENARIOS = {
     ),
     "import": Scenario(import_it, (OURS,), ("import",)),
     "kill": Scenario(start_and_kill, ALL, ("start", "kill", "memory", "spare")),
-    "held": Scenario(held, (OURS,), ("held",)),
     "digits": Scenario(train_digits, (OURS, TORCHRUN), ("digits",)),
     "again": Scenario(kill_again, (OURS, PROCESS, UNSHARED), ("again",)),
     "eight": Scenario(start_eight, LAUNCHED, ("eight",)),

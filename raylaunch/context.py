@@ -255,7 +255,7 @@ class Context:
             # The control page stores the step plus one, so that zero can mean that no step was reported.
             step = loop.page.reached - 1
 
-        line = encode_report(self.run_id, self.rank, self.generation, step, metrics)
+        line = encode_report(self.rank, self.generation, step, metrics)
         if self.rank_file is not None:
             append_report(self.rank_file.parent, line)
 

@@ -27,12 +27,10 @@ class RunResult(Sequence[Any]):
         values: The return values, one for each rank. Any tensors in them are on the CPU.
         run_id: The id of the run.
         world_size: The number of ranks in the last generation.
-        generation: The number of the last generation, which is 1 if the process group was never re-formed. With a
-            `Launcher`, the numbers continue from run to run.
+        generation: The number of the last generation, which is 1 if the process group was never re-formed.
         restarts: The total number of restarts after failures. It can exceed `max_restarts`, which limits only the
             restarts without progress.
-        journal: The path of the journal, the file that records the events of the run. The runs of a `Launcher` share
-            one journal.
+        journal: The path of the journal, the file that records the events of the run.
         recoveries: The cause and the cost of each recovery from a failure.
         costs: The duration of the run, the total cost of its recoveries, and its goodput.
     """

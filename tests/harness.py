@@ -80,13 +80,12 @@ class CommandRun(Run):
         super().__init__(cluster, lambda: command, arguments)
 
     def _run(self, train_fn: Callable[..., Any], arguments: dict[str, Any]) -> Any:
-        from raylaunch.plugins.scripts.driver import launch_command
+        from raylaunch.core.driver.runner import execute_run
 
-        run_id, max_restarts = arguments.pop("run_id", random_id()), arguments.pop("max_restarts", 3)
+        run_id = arguments.pop("run_id", random_id())
         logs = arguments.pop("logs", Logs())
-        return launch_command(
-            Options(copy_env=("*",), **arguments), run_id, max_restarts, train_fn(), logs, plugins=PLUGINS
-        )
+        options = Options(copy_env=("*",), backend=None, **arguments)
+        return execute_run(options, run_id, command=train_fn(), logs=logs, plugins=PLUGINS)
 
 
 def pids_of(status: Any) -> set[int]:

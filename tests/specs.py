@@ -17,7 +17,7 @@ from raylaunch.plugins.status.coordinator import Activity, RunStatus
 
 def make_spec(*, run_id: str | None = None, max_restarts: int = 3, **options: Any) -> RunSpec:
     """Return the spec of `raylaunch.run` with these arguments."""
-    return replace(Options(**options).spec(run_id or random_id(), max_restarts), plugins=PLUGINS)
+    return replace(Options(max_restarts=max_restarts, **options).spec(run_id or random_id()), plugins=PLUGINS)
 
 
 def make_status(run: str, state: Activity = Activity.TRAINING, **fields: Any) -> RunStatus:

@@ -14,7 +14,7 @@ import pytest
 import raylaunch
 from raylaunch import ConfigError
 from raylaunch.cli import main
-from raylaunch.options import Options, RunOptions
+from raylaunch.options import Options
 
 #: Options of other programs: Ray, Slurm, Docker, nvidia-smi, torch.distributed.launch and the user's script.
 FOREIGN = {"--head", "--labels", "--node-ip-address", "--working-dir", "--shm-size", "--ulimit", "--use-env"}
@@ -79,6 +79,6 @@ def test_the_advised_wrapper_runs_a_coroutine_with_its_arguments():
         return a + b
 
     with pytest.raises(ConfigError) as raised:
-        RunOptions(train, args=(1,), kwargs={"b": 2})
+        Options(train, args=(1,), kwargs={"b": 2})
     wrapper = eval(str(raised.value).split("`")[1], {"asyncio": asyncio, "train": train})
-    assert RunOptions(wrapper, args=(1,), kwargs={"b": 2}).train_fn(1, b=2) == 3
+    assert Options(wrapper, args=(1,), kwargs={"b": 2}).train_fn(1, b=2) == 3

@@ -11,11 +11,11 @@ import pytest
 from advice import command_in, keyword_in
 
 import raylaunch
-from raylaunch import ConfigError, Launcher
+from raylaunch import ConfigError
 from raylaunch.core.driver.connection import connect
 from raylaunch.core.driver.runner import warn_of_misspelt_keys
 from raylaunch.elastic import ElasticLauncher
-from raylaunch.options import Options, RunArguments
+from raylaunch.options import Options
 from raylaunch.torchrun.parser import parse
 from raylaunch.torchrun.plan import plan
 
@@ -43,9 +43,9 @@ def refusal(call, *args, **kwargs) -> str:
     ids=str,
 )
 def test_the_example_in_a_refusal_is_accepted(name, wrong):
-    message = refusal(RunArguments, print, **{name: wrong})
+    message = refusal(Options, print, **{name: wrong})
     example = re.findall(r"(?: as|did you mean) (\(.*\)|\[.*\]|\{.*\}|'.*?')", message)[0]
-    RunArguments(print, **{name: ast.literal_eval(example)}, use_gpu=True)
+    Options(print, **{name: ast.literal_eval(example)}, use_gpu=True)
 
 
 @pytest.mark.parametrize("pair", [(4, 0), (4, -1)])
@@ -71,14 +71,11 @@ class Adds:
 
 @pytest.mark.parametrize("train_fn", [functools.partial(add, b=2), Adds(), Adds().__call__], ids=type)
 def test_the_advised_wrapper_also_fits_other_callables(train_fn):
-    code = refusal(RunArguments, train_fn).split("`")[1]
+    code = refusal(Options, train_fn).split("`")[1]
     assert eval(code, {"asyncio": asyncio, "add": add, "Adds": Adds, "train_fn": train_fn})(1) == 3
 
 
 def test_an_argument_in_the_wrong_place_is_sent_to_the_right_one():
-    assert "`Launcher.run`" in refusal(Launcher, max_restarts=1)
-    assert "`Launcher(...)`" in refusal(Launcher().run, print, runtime_env={})
-    assert "`Launcher(...)`" in refusal(Launcher().submit, print, timeouts=None)
     for takes_parameters in (ElasticLauncher, ElasticLauncher().update_params):
         advised = keyword_in(refusal(takes_parameters, runtime_env={}), "run_options", {})
         assert takes_parameters(**advised).freeze().run_options == {"runtime_env": {}}
@@ -108,6 +105,5 @@ def test_a_misspelt_key_of_runtime_env_gets_a_warning(key, meant, caplog):
 def test_a_refused_run_has_no_status_to_look_at(wrong, caplog):
     caplog.set_level("INFO", "raylaunch")
     refusal(raylaunch.run, print, **wrong)
-    refusal(Launcher(**wrong).__enter__)
     refusal(ElasticLauncher("cpu", run_options=wrong), print)
     assert "raylaunch status" not in caplog.text

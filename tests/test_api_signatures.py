@@ -1,4 +1,4 @@
-"""The functions in api.py accept, document and pass on exactly the fields of their classes in options.py."""
+"""`raylaunch.run` accepts, documents and passes on exactly the fields of `Options`."""
 
 from __future__ import annotations
 
@@ -10,25 +10,17 @@ from unittest import mock
 import pytest
 
 from raylaunch import api
-from raylaunch.options import LauncherArguments, RunArguments, RunOptions
-
-pytestmark = pytest.mark.parametrize(
-    ("function", "options_class"),
-    [
-        pytest.param(api.run, RunArguments, id="run"),
-        pytest.param(api.Launcher().__init__, LauncherArguments, id="Launcher"),
-        pytest.param(api.Launcher().run, RunOptions, id="Launcher.run"),
-        pytest.param(api.Launcher().submit, RunOptions, id="Launcher.submit"),
-    ],
-)
+from raylaunch.options import Options
 
 
-def test_the_parameters_equal_the_fields(function, options_class):
-    parameters = inspect.signature(function).parameters
-    assert list(parameters) == [field.name for field in fields(options_class)]
+def test_the_parameters_equal_the_fields():
+    parameters = inspect.signature(api.run).parameters
+    assert set(parameters) == {"run_id", *(field.name for field in fields(Options))}
 
-    constructor_parameters = inspect.signature(options_class).parameters
-    for field in fields(options_class):
+    constructor_parameters = inspect.signature(Options).parameters
+    for field in fields(Options):
+        if field.name == "train_fn":  # The field is optional, because a script has no function.
+            continue
         parameter = parameters[field.name]
         expected = constructor_parameters[field.name]
         assert parameter.annotation == field.type
@@ -38,18 +30,18 @@ def test_the_parameters_equal_the_fields(function, options_class):
         assert type(parameter.default) is type(expected.default)
 
 
-def test_every_parameter_is_documented(function, options_class):
-    args_section = inspect.getdoc(function).split("Args:\n")[1].split("\n\n")[0]
+def test_every_parameter_is_documented():
+    args_section = inspect.getdoc(api.run).split("Args:\n")[1].split("\n\n")[0]
     documented_names = re.findall(r"^    (\w+): ", args_section, flags=re.MULTILINE)
-    assert sorted(documented_names) == sorted(field.name for field in fields(options_class))
+    assert sorted(documented_names) == sorted(inspect.signature(api.run).parameters)
 
 
-def test_every_argument_is_passed_on(function, options_class, monkeypatch):
+def test_every_argument_is_passed_on(monkeypatch):
     constructor = mock.Mock(side_effect=RuntimeError("stop before the launch"))
-    monkeypatch.setattr(api, options_class.__name__, constructor)
-    arguments = {field.name: object() for field in fields(options_class)}
+    monkeypatch.setattr(api, "Options", constructor)
+    arguments = {field.name: mock.Mock() for field in fields(Options)}
 
     with pytest.raises(RuntimeError, match="stop before the launch"):
-        function(**arguments)
+        api.run(**arguments)
 
     constructor.assert_called_once_with(**arguments)

@@ -270,21 +270,6 @@ def test_options_that_ray_would_refuse_are_named(arguments):
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ({"num_workers": 0}, "num_workers=0: ... 1"),
-        ({"name": "a b"}, "name='a b': ... 64"),
-        ({"env": {"RANK": "3"}}, "env['RANK']: raylaunch sets"),
-        ({"preload": "torch"}, "preload='torch': ... tuple"),
-        ({"max_restarts": 3}, "max_restarts: no such argument"),
-    ],
-)
-def test_an_impossible_launcher_is_refused(arguments, words):
-    with pytest.raises(ConfigError, match=facts(words)):
-        raylaunch.Launcher(**arguments)
-
-
-@pytest.mark.parametrize(
-    ("arguments", "words"),
-    [
         ({"nodes": 0}, "nodes=0: ... whole number ... 1"),
         ({"nodes": True}, "nodes=True: ... whole number ... 1"),
         ({"cpus": -1}, "cpus=-1: ... whole number ... 0 or more"),

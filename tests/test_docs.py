@@ -8,7 +8,6 @@ import functools
 import importlib.util
 import inspect
 import re
-from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 
@@ -63,10 +62,7 @@ def test_calls_in_the_pages_use_existing_arguments(path: Path) -> None:
     """Check the keywords of `raylaunch.run` and similar calls, in blocks of Python and in single lines."""
     ours = {
         "raylaunch.run": raylaunch.run,
-        "raylaunch.Launcher": raylaunch.Launcher,
         "raylaunch.Timeouts": raylaunch.Timeouts,
-        "launcher.run": raylaunch.Launcher.run,
-        "launcher.submit": raylaunch.Launcher.submit,
     }
     blocks = re.findall(r"```python\n(.*?)```", text_of(path), flags=re.DOTALL)
     lines = re.findall(r"`((?:raylaunch|launcher)\.\w+\(.*?\))`", text_of(path))
@@ -115,7 +111,7 @@ def rows(path: Path, heading: str) -> dict[str, list[str]]:
 
 def test_every_argument_of_run_is_documented() -> None:
     reference = DOCS / "reference/configuration.md"
-    section, _, _ = text_of(reference).partition("\n## `raylaunch.Launcher`\n")
+    section, _, _ = text_of(reference).partition("\n## `raylaunch.Timeouts`\n")
     documented = {}
     for group in re.findall(r"^### .*$", section, flags=re.MULTILINE):
         documented |= rows(reference, group)
@@ -130,26 +126,6 @@ def test_every_argument_of_run_is_documented() -> None:
             assert default == "the list below"
         else:
             assert default == f"`{actual!r}`", name
-
-
-def test_a_launcher_has_the_arguments_of_run() -> None:
-    """Each is in one of the two places, with the same default, and in the documentation."""
-
-    def parameters(of: Callable[..., object]) -> dict[str, inspect.Parameter]:
-        return {name: one for name, one in inspect.signature(of).parameters.items() if name != "self"}
-
-    of_run = parameters(raylaunch.run)
-    of_run["name"] = of_run.pop("run_id")
-    of_launcher, of_its_runs = parameters(raylaunch.Launcher), parameters(raylaunch.Launcher.run)
-    assert parameters(raylaunch.Launcher.submit) == of_its_runs
-    both = {**of_launcher, **of_its_runs}
-    assert len(of_launcher) + len(of_its_runs) == len(both)
-    assert set(both) == set(of_run)
-    assert [name for name in both if both[name].default != of_run[name].default] == []
-    documented = rows(DOCS / "reference/configuration.md", "## `raylaunch.Launcher`")
-    for where, those in zip(documented, (of_launcher, of_its_runs), strict=True):
-        names = re.findall(r"`(\w+)`", documented[where][0].replace("in place of `run_id`", ""))
-        assert set(names) == set(those), where
 
 
 def test_every_launcher_parameter_is_documented() -> None:

@@ -22,7 +22,7 @@ import json
 import raylaunch
 from raylaunch.elastic.device_strings import parse_devices, resolve
 from raylaunch.elastic.rank_launch import build_options
-from raylaunch.options import LauncherArguments, RunArguments
+from raylaunch.options import Options
 from raylaunch.torchrun.parser import parse
 from raylaunch.torchrun.plan import Size, plan
 
@@ -35,8 +35,7 @@ def from_command(*words):
 launcher = raylaunch.ElasticLauncher("cpu", run_options={"nice": 5}).freeze()
 devices = resolve(parse_devices("cpu"), (), 1)
 found = {
-    "run": RunArguments(print, nice=5).spec("run").nice,
-    "Launcher": LauncherArguments(nice=5).spec("run").nice,
+    "run": Options(print, nice=5).spec("run").nice,
     "ElasticLauncher": build_options(launcher.config, devices, "gloo").spec("run").nice,
     "with the flag": from_command("--nice=5"),
     "without the flag": from_command(),
@@ -64,7 +63,6 @@ def test_a_new_option_reaches_the_run_from_the_front_ends(tmp_path):
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout) == {
         "run": 5,
-        "Launcher": 5,
         "ElasticLauncher": 5,
         "with the flag": 5,
         "without the flag": 0,

@@ -140,10 +140,9 @@ def test_type_checkers_see_the_options(tmp_path: Path) -> None:
     lines = [
         "import raylaunch",
         "raylaunch.run(print, num_workers=(1, 2), max_restarts=1, run_id='a').world_size",
-        "raylaunch.Launcher(num_workers=2, name='a').submit(train_fn=print, args=(1,)).result().world_size",
         "raylaunch.run(print, num_worker=2)",
-        "raylaunch.Launcher(use_gpu='yes')",
-        "raylaunch.Launcher().run(print, num_workers=2)",
+        "raylaunch.run(print, use_gpu='yes')",
+        "raylaunch.Timeouts(stopp=2)",
     ]
     (tmp_path / "user.py").write_text("\n".join(lines), encoding="utf-8")
     # Of raylaunch, it reads only the modules that declare the signatures.
@@ -151,7 +150,7 @@ def test_type_checkers_see_the_options(tmp_path: Path) -> None:
     (tmp_path / "mypy.ini").write_text(config, encoding="utf-8")
     mypy = [sys.executable, "-m", "mypy", f"--config-file={tmp_path}/mypy.ini", "--cache-dir=/dev/null"]
     found = command(*mypy, str(tmp_path / "user.py"), env={**os.environ, "MYPYPATH": str(PACKAGE.parent)}).stdout
-    assert re.findall(r"user.py:(\d+): error", found) == ["4", "5", "6"], found
+    assert re.findall(r"user.py:(\d+): error", found) == ["3", "4", "5"], found
 
 
 def test_the_spec_is_plain_data_without_secrets() -> None:

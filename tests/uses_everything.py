@@ -69,25 +69,25 @@ Path("script.py").write_text(SCRIPT)
 with contextlib.suppress(OSError):
     dashboard_port = socket.create_server(("127.0.0.1", 8265))
 
-with LocalCluster(nodes=1, cpus=2):
-    with raylaunch.Launcher(name="held", num_workers=2, spares=0, isolation="process", log_dir=Path.cwd()) as launcher:
-        result = launcher.run(collectives)
-        assert list(result) == [torch.tensor([1])] * 2
-        assert result.run_id in result._repr_html_()
+with LocalCluster(nodes=1, cpus=2) as cluster:
+    options = {"num_workers": 2, "spares": 0, "isolation": "process", "log_dir": Path.cwd()}
+    result = raylaunch.run(collectives, **options)
+    assert list(result) == [torch.tensor([1])] * 2
+    assert result.run_id in result._repr_html_()
 
-        training = launcher.submit(train, args=(Path.cwd(),))
-        while not Path("stepped").exists():
-            assert not training.done(), training.exception()
-            time.sleep(0.05)
-        assert "held" in command("status")
-        assert "rank" in command("stacks", "held-2")
-        command("stop", "held-2")
-        assert isinstance(training.exception(), raylaunch.RunStoppedError)
-        assert Path("saved").exists()
+    training = cluster.start_run(train, args=(Path.cwd(),), run_id="my-run", **options)
+    while not Path("stepped").exists():
+        assert not training.done(), training.error()
+        time.sleep(0.05)
+    assert "my-run" in command("status")
+    assert "rank" in command("stacks", "my-run")
+    command("stop", "my-run")
+    assert isinstance(training.error(), raylaunch.RunStoppedError)
+    assert Path("saved").exists()
 
-    assert cli.main(["report", "held/journal.jsonl", "-o", "run.html"]) == 0
-    assert "held-2" in Path("run.html").read_text()
-    assert cli.main(["replay", "held/journal.jsonl"]) == 0
+    assert cli.main(["report", "my-run/journal.jsonl", "-o", "run.html"]) == 0
+    assert "my-run" in Path("run.html").read_text()
+    assert cli.main(["replay", "my-run/journal.jsonl"]) == 0
 
     on_an_actor = raylaunch.ElasticLauncher("cpu:0", run_options={"spares": 0})
     assert list(on_an_actor(lambda: split_batch(torch.arange(4)).tolist())) == [[0, 1, 2, 3]]

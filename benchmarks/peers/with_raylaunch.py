@@ -1,4 +1,4 @@
-"""raylaunch: `raylaunch.run`, or runs of a held `Launcher`. Options: `spares`, `held`, `isolation`, `grow`."""
+"""raylaunch: `raylaunch.run`. Options: `spares`, `isolation`, `grow`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ import ray
 import raylaunch
 from benchmarks.peers import Order
 from benchmarks.peers.cluster import cluster_for
-from benchmarks.quiet import wait_until_quiet
 from benchmarks.work import TASKS
 from raylaunch.core.coordinator.actor import NAMESPACE, actor_name
 
@@ -25,8 +24,6 @@ POLL_INTERVAL = 0.3
 
 def main(folder: str) -> Any:
     order = Order.load(folder)
-    if "held" in order.options:
-        return held(order)
     spares: Any = order.options["spares"]
     with cluster_for(order) as victim:
         watch = threading.Thread(target=tell_when_armed, args=(order, spares != 0, victim), daemon=True)
@@ -59,24 +56,6 @@ def occupy_a_node(order: Order) -> None:
         ray.util.remove_placement_group(group)
 
     threading.Thread(target=free, daemon=True).start()
-
-
-def held(order: Order) -> None:
-    """Run one launcher several times, with a folder for each run. All runs but the first use warm processes."""
-    with cluster_for(order), raylaunch.Launcher(num_workers=order.workers[1]) as launcher:
-        for number in range(order.options["held"]):
-            folder = os.path.join(order.folder, f"run-{number}")
-            os.makedirs(folder)
-            wait_until_warm(launcher.name, order.workers[1] if number else 0)
-            order.tell(f"called-{number}", time.monotonic())
-            launcher.run(TASKS[order.task], args=(folder,))
-
-
-def wait_until_warm(run_id: str, processes: int) -> None:
-    """Wait until this number of warm processes is ready for the next run."""
-    while status_of(run_id).ready_spares < processes:
-        time.sleep(POLL_INTERVAL)
-    wait_until_quiet()
 
 
 def tell_when_armed(order: Order, spares: bool, victim: int | None) -> None:

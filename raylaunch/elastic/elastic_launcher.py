@@ -19,7 +19,7 @@ from raylaunch.elastic.device_strings import NodeDevices, parse_devices, resolve
 from raylaunch.elastic.params import PARAMETER_NAMES, RUN_OPTION_HINTS, Params, unknown_parameter_message
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.errors import ConfigError
-from raylaunch.options import RunOptions, with_argument_hints
+from raylaunch.options import Options, check_callable, with_argument_hints
 
 if TYPE_CHECKING:
     import torch
@@ -213,7 +213,8 @@ class ElasticLauncher(RankInfo):
         try:
             self.freeze()
             # The constructor validates the function and its arguments.
-            RunOptions(entrypoint, args=args, kwargs=kwargs)
+            check_callable("train_fn", entrypoint)
+            Options(entrypoint, args=args, kwargs=kwargs)
             from raylaunch.elastic.rank_launch import announce_run, launch
 
             if self._params.eager_mode:

@@ -34,8 +34,12 @@ IGNORED_PARAMETERS = {
     "monitor_interval": "failures are reported at once",
     "start_method": "each rank is a Ray actor",
 }
-#: The options of `raylaunch.run` that the launcher sets itself. `run_options` may contain all others.
+#: The options of `raylaunch.run` that the launcher sets itself.
 LAUNCHER_CONTROLLED_OPTIONS = (
+    "train_fn",
+    "args",
+    "kwargs",
+    "max_restarts",
     "num_workers",
     "use_gpu",
     "workers_per_node",
@@ -45,10 +49,10 @@ LAUNCHER_CONTROLLED_OPTIONS = (
     "isolation",
     "log_dir",
 )
+UNSUPPORTED_OPTIONS = ("datasets", "on_report")
 #: The names that `run_options` accepts.
-RUN_OPTIONS = (
-    *(option.name for option in fields(Options) if option.name not in LAUNCHER_CONTROLLED_OPTIONS),
-    "no_retry",
+RUN_OPTIONS = tuple(
+    option.name for option in fields(Options) if option.name not in LAUNCHER_CONTROLLED_OPTIONS + UNSUPPORTED_OPTIONS
 )
 #: Hints for users who pass such an option directly to the launcher. This is an easy mistake, because the advice in
 #: raylaunch's messages is written for `raylaunch.run`, which does accept these options directly.

@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from types import FrameType
 from typing import Any
 
@@ -22,7 +23,7 @@ from raylaunch.core.driver import discovery
 from raylaunch.core.driver.console_logging import announce
 from raylaunch.core.driver.signals import debounce, with_forwarded_signal
 from raylaunch.errors import ConfigError, signal_name
-from raylaunch.options import Options, RunOptions
+from raylaunch.options import Options
 from raylaunch.plugins import PLUGINS
 from raylaunch.result import RunResult
 from raylaunch.torchrun.plan import Plan, explicit_size, size_for
@@ -110,7 +111,7 @@ def launch(
     """
     from raylaunch import ray_private
 
-    announce("run", run_id)
+    announce(run_id)
     for note in plan.notes:
         log(note)
 
@@ -180,17 +181,29 @@ def cli_connection(plan: Plan) -> Iterator[None]:
 
 
 def run_command(plan: Plan, options: Options, run_id: str) -> RunResult:
-    """Run the plan's script, module or executable on every rank, and wait for the result."""
-    from raylaunch.plugins.scripts.driver import launch_command
+    """Run the plan's script, module or executable on every rank, and wait for the result.
 
-    return launch_command(options, run_id, plan.max_restarts, plan.command, plan.logs, plugins=PLUGINS)
+    The variables in `runtime_env` override those that the ranks inherit from the launcher, and `env` overrides both.
+    """
+    from raylaunch.core.driver.runner import execute_run
+
+    runtime_env = options.runtime_env or {}
+    env = {**(runtime_env.get("env_vars") or {}), **(options.env or {})}
+    command = plan.command
+    if "working_dir" in runtime_env:  # The ranks run in Ray's copy of that directory.
+        command = replace(command, cwd="")
+    options = replace(options, env=env)
+    return execute_run(options, run_id, command=command, logs=plan.logs, plugins=PLUGINS)
 
 
 def run_function(
     plan: Plan, function: Callable[..., Any], args: Sequence[Any], options: Options, run_id: str
 ) -> RunResult:
     """Call a function on every rank, and wait for the result."""
-    from raylaunch.core.driver.runner import launch as launch_function
+    from raylaunch.core.driver.runner import execute_run
+    from raylaunch.core.pickling.serialization import pack
 
-    run_options = RunOptions(function, args=tuple(args), max_restarts=plan.max_restarts)
-    return launch_function(options, run_id, run_options, plugins=PLUGINS, command=plan.command, logs=plan.logs)
+    options = replace(options, train_fn=function, args=tuple(args))
+    return execute_run(
+        options, run_id, pickled_call=pack(options), plugins=PLUGINS, command=plan.command, logs=plan.logs
+    )

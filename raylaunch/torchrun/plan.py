@@ -149,7 +149,7 @@ class Plan:
     def options_for(self, size: Size) -> Options:
         """Return the final options of the run, or raise `ConfigError` if they are invalid for the resolved size."""
         size_options = _size_options(self.bounds, self.size_request, size)
-        return replace(self.options, world_sizes=self.world_sizes, **size_options)
+        return replace(self.options, world_sizes=self.world_sizes, max_restarts=self.max_restarts, **size_options)
 
 
 def provisional_options(

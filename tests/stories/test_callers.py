@@ -6,6 +6,7 @@ import os
 import signal
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -72,14 +73,13 @@ def test_ray_cancel_stops_the_run_of_a_task(gpu_node, gate, tmp_path):
     nothing_is_left(tmp_path)
 
 
-def test_ray_cancel_releases_the_launcher_of_an_actor(gpu_node, gate, tmp_path):
+def test_ray_cancel_stops_the_run_of_an_actor(gpu_node, gate, tmp_path):
     mark = gate("running")
 
     @ray.remote
     class Caller:
         def call(self):
-            with raylaunch.Launcher(log_dir=tmp_path, **QUICK) as launcher:
-                launcher.submit(sleeps, args=(mark,)).result()
+            raylaunch.run(sleeps, args=(mark,), log_dir=tmp_path, **QUICK)
 
     actor = Caller.remote()
     cancel_when_running(actor.call.remote(), mark)
@@ -120,8 +120,8 @@ def test_two_runs_at_once_get_different_bundles(in_group, tmp_path):
 
     def trial():
         options = {**QUICK, "use_gpu": True, "isolation": "process"}  # forks take none of a bundle's resources
-        with raylaunch.Launcher(**options) as first, raylaunch.Launcher(**options) as second:
-            runs = [first.submit(meets, args=("a", "b")), second.submit(meets, args=("b", "a"))]
+        with ThreadPoolExecutor() as threads:
+            runs = [threads.submit(raylaunch.run, meets, args=names, **options) for names in (("a", "b"), ("b", "a"))]
         return sorted(run.result()[0] for run in runs)
 
     assert in_group(trial, [{"CPU": 1}] + [{"CPU": 1, "GPU": 1}] * 2) == ["0", "1"]

@@ -1,7 +1,6 @@
 """run() works wherever Python does, and a driver that is interrupted or stopped leaves nothing behind.
 
 For killed drivers, see test_nothing_left.py. For Ray tasks as drivers, see test_callers.py.
-For a second interrupt, see test_launcher.py and test_run_command.py.
 """
 
 from __future__ import annotations
@@ -9,6 +8,7 @@ from __future__ import annotations
 import os
 import signal
 import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -18,6 +18,7 @@ from harness import NO_GROUP, eventually, kill_coordinator, leftovers, listens, 
 from steps import wait_for_file
 
 import raylaunch
+from raylaunch.core.driver.signals import DEBOUNCE_SECONDS
 
 #: Ray tasks and actors that call run() need this module, as they would with a working_dir.
 CODE = {"env_vars": {"PYTHONPATH": os.pathsep.join(str(folder) for folder in Path(__file__).parents[:2])}}
@@ -54,14 +55,17 @@ def test_a_killed_ray_actor_leaves_nothing(one_node, tmp_path, gate):
 
 
 SHUTS_RAY_DOWN = """
+from concurrent.futures import ThreadPoolExecutor
 import ray
+
+ray.init(address=os.environ["RAY_ADDRESS"])
 
 def train():
     say("training")
     wait_for("never")
 
-with raylaunch.Launcher(num_workers=1, spares=0, preload=(), backend=None, log_dir=log_dir) as launcher:
-    future = launcher.submit(train)
+with ThreadPoolExecutor() as threads:
+    future = threads.submit(raylaunch.run, train, spares=0, preload=(), backend=None, log_dir=log_dir)
     wait_for("training")
     ray.shutdown()
     say("error", future.exception())
@@ -216,3 +220,42 @@ def test_a_drivers_lost_node_leaves_nothing_reserved(one_node, tmp_path, gate):
     one_node.kill_node(node)
     assert len(raylaunch.run(os.getpid, log_dir=tmp_path / "runs", **options)) == 1
     nothing_is_left(tmp_path / "runs")
+
+
+@pytest.mark.parametrize("interrupted_call", ["runner.Journal", "executor.Executor.prestart", "runner._request_run"])
+def test_an_interrupted_start_leaves_nothing(one_node, tmp_path, monkeypatch, caplog, interrupted_call):
+    def interrupt(*_):
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+    monkeypatch.setattr(f"raylaunch.core.driver.{interrupted_call}", interrupt)
+    monkeypatch.setattr("raylaunch.core.driver.loop.PRESTART_TIMEOUT", 60)
+    with pytest.raises(KeyboardInterrupt):
+        raylaunch.run(print, num_workers=4, preload=(), log_dir=tmp_path / "runs")
+    assert "ERROR" not in caplog.text  # A shutdown that has to wait for its timeout logs an error.
+    nothing_is_left(tmp_path / "runs")
+
+
+IGNORES_SIGTERM = """
+def train():
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    subprocess.Popen(["sleep", "1000"], start_new_session=True)
+    say("deaf")
+    wait_for("never")
+
+timeouts = raylaunch.Timeouts(stop=600)
+raylaunch.run(train, run_id=run_id, log_dir=log_dir, spares=0, backend=None, preload=(), timeouts=timeouts)
+"""
+
+
+def test_a_second_interrupt_kills_the_ranks_and_their_children(drive):
+    driver = drive(IGNORES_SIGTERM)
+    driver.wait_for("deaf")
+    assert any("sleep" in leftover for leftover in leftovers(driver.log_dir))
+
+    driver.signal(signal.SIGINT)
+    driver.wait_for_event("StopRequested")
+    time.sleep(DEBOUNCE_SECONDS)  # An earlier signal would count as the same request.
+    driver.signal(signal.SIGINT)
+    assert driver.exit_code() != 0
+    assert "KeyboardInterrupt" in driver.said()
+    nothing_is_left(driver.log_dir)

@@ -1,13 +1,12 @@
-"""The values, errors and endings of functions. All runs share a launcher of forks or a launcher of one actor."""
+"""The values, errors and endings of functions."""
 
 from __future__ import annotations
 
-import atexit
 import contextlib
+import functools
 import os
 import pickle
 import re
-import signal
 import socket
 import time
 from pathlib import Path
@@ -24,38 +23,29 @@ from raylaunch import EndKind, RunFailedError
 NOBODY = 65534
 
 
-@pytest.fixture(scope="module")
-def logs(one_node, tmp_path_factory):
-    """The folder of the launchers' logs. Nothing may be left when both launchers have ended."""
-    folder = tmp_path_factory.mktemp("runs")
-    yield folder
-    nothing_is_left(folder)
+@pytest.fixture
+def logs(one_node, tmp_path):
+    """The folder of the runs' logs. Nothing of the runs may be left after the test."""
+    yield tmp_path / "runs"
+    nothing_is_left(tmp_path / "runs")
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def forks(logs):
-    """A launcher of two forked ranks."""
-    with raylaunch.Launcher(num_workers=2, log_dir=str(logs), isolation="process") as launcher:
-        yield launcher
+    """Run a function on two forked ranks."""
+    return functools.partial(raylaunch.run, num_workers=2, spares=0, log_dir=logs, isolation="process")
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def actor(logs):
-    """A launcher of a single actor, because each actor of each run has to import torch."""
-    with raylaunch.Launcher(num_workers=1, log_dir=str(logs)) as launcher:
-        yield launcher
+    """Run a function on a single actor, because each actor has to import torch."""
+    return functools.partial(raylaunch.run, spares=0, log_dir=logs)
 
 
-@pytest.fixture(params=["forks", "actor"])
-def launcher(request):
-    """Each of the two launchers."""
-    return request.getfixturevalue(request.param)
-
-
-def error_of(launcher, train_fn, *, max_restarts=0, **options):
+def error_of(run, train_fn, *, max_restarts=0, **options):
     """Run a function that must fail, and return the run's error."""
     with pytest.raises(RunFailedError) as failed:
-        launcher.run(train_fn, max_restarts=max_restarts, **options)
+        run(train_fn, max_restarts=max_restarts, **options)
     return failed.value
 
 
@@ -65,7 +55,7 @@ def test_values_and_context_belong_to_each_rank(forks):
         assert context.is_current()
         return greeting + name, total(), context, os.getpid(), torch.ones(3)
 
-    result = forks.run(train, args=("hello ",), kwargs={"name": "you"})
+    result = forks(train, args=("hello ",), kwargs={"name": "you"})
     for rank, (text, ranks, context, pid, tensor) in enumerate(result):
         assert (text, ranks, tensor.tolist()) == ("hello you", len(result), [1.0] * 3)
         assert (context.rank, context.world_size) == (rank, len(result))
@@ -99,43 +89,38 @@ def test_other_users_cannot_interfere(forks):
         os.wait()
         return os.read(reader, 1000)
 
-    assert list(forks.run(train)) == [b"tried"] * 2
+    assert list(forks(train, backend=None, preload=())) == [b"tried"] * 2
 
 
 def test_a_generator_is_refused_as_a_value(actor):
     """Ray would treat a generator as a stream of values."""
-    error = error_of(actor, lambda: (number for number in range(3)), max_restarts=3)
+    error = error_of(actor, lambda: (number for number in range(3)), max_restarts=3, backend=None, preload=())
     assert error.root_cause.ending.kind is EndKind.CANNOT_WORK
     assert "return value" in str(error)
 
 
 #: Ray has its own handlers for these endings, and doesn't report how an actor has died.
-ENDINGS_OF_ACTORS = ("sys.exit", "SIGTERM", "watchdog")
+ENDINGS_OF_ACTORS = ("sys.exit", "SIGTERM", "watchdog", "exit handler")
 
 
-@pytest.mark.parametrize(
-    ("launcher", "name"),
-    [("forks", name) for name in ENDINGS] + [("actor", name) for name in ENDINGS_OF_ACTORS],
-    indirect=["launcher"],
-)
-def test_endings_are_reported_exactly(launcher, name):
-    end, description = ENDINGS[name]
+@pytest.mark.parametrize(("workers", "names"), [("forks", tuple(ENDINGS)), ("actor", ENDINGS_OF_ACTORS)])
+def test_endings_are_reported_exactly(request, workers, names):
+    """Each generation ends in another way. A peer's RuntimeError is only a consequence, so `no_retry` ignores it."""
+    endings = [ENDINGS[name] for name in names]
 
     def train():
+        context = raylaunch.get_context()
+        context.progress(context.generation)
         total()
-        if is_last_rank():
+        if is_last_rank() and context.restart_count < len(endings):
+            end, _ = endings[context.restart_count]
             end()
         total()
 
-    assert error_of(launcher, train).root_cause.ending.describe().startswith(description)
-
-
-def test_an_exit_handler_can_fail_the_run(launcher):
-    def train():
-        if is_last_rank():
-            atexit.register(os._exit, 5)
-
-    assert error_of(launcher, train).root_cause.ending.exit_code == 5
+    run = request.getfixturevalue(workers)
+    result = run(train, max_restarts=-1, no_progress=None, no_retry=(RuntimeError,))
+    for recovery, (_, description) in zip(result.recoveries, endings, strict=True):
+        assert re.search(f"rank {result.world_size - 1}.*{re.escape(description)}", recovery.cause)
 
 
 def test_a_failed_runs_error_is_the_users_own(forks, one_node, logs):
@@ -157,19 +142,6 @@ def test_a_failed_runs_error_is_the_users_own(forks, one_node, logs):
     assert pickle.loads(pickle.dumps(error)).root_cause == cause
     stderr = Path(logs, error.run_id, f"generation_{cause.generation}", str(cause.rank), "stderr.log")
     assert "DataError: no euros in prices" in stderr.read_text()
-
-
-def test_a_peers_consequence_is_never_fatal(forks):
-    """Rank 0 gets a RuntimeError from its all-reduce."""
-
-    def train():
-        total()
-        if is_last_rank() and raylaunch.get_context().restart_count == 0:
-            os.kill(os.getpid(), signal.SIGKILL)
-        total()
-
-    (recovery,) = forks.run(train, no_retry=(RuntimeError,)).recoveries
-    assert re.search("rank 1.*SIGKILL", recovery.cause)
 
 
 def test_an_early_return_is_named_as_the_cause(forks):
@@ -199,3 +171,13 @@ def test_a_rank_that_left_is_the_cause(forks, raises, kind):
 
     cause = error_of(forks, train).root_cause
     assert (cause.rank, cause.ending.kind) == (1, kind)
+
+
+def test_a_run_without_progress_ends_although_its_budget_is_unlimited(forks):
+    def diverge_at_step_7():
+        raylaunch.get_context().progress(7)
+        raise FloatingPointError
+
+    error = error_of(forks, diverge_at_step_7, max_restarts=-1, no_progress=1, backend=None, preload=())
+    assert isinstance(error, raylaunch.NoProgressError)
+    assert isinstance(error, FloatingPointError)

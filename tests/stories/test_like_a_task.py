@@ -87,16 +87,18 @@ def test_an_actor_gets_local_folders_shared_arrays_and_references(project, tmp_p
 
     ones = np.ones(2**18)
     columns = np.asfortranarray(np.arange(2**18).reshape(-1, 2))
-    with raylaunch.Launcher(log_dir=tmp_path / "logs", runtime_env=runtime_env, **QUICK) as launcher:
-        future = launcher.submit(
-            make_train(Helper.remote()),
-            args=(ones, np.ones(999), torch.ones(2**19)),
-            kwargs={"nested": {"columns": [columns], "again": ones, "reference": ray.put([Helper.remote()])}},
-        )
-        found, arrays, pids = future.result()[0]
-        assert found == ("uploaded", {"only_here.py"})
-        assert arrays == [(True, False, total) for total in (1, 2**18 - 2, columns[-2].sum())]
-        eventually(lambda: not any(map(runs, pids)), "the helpers have ended")
+    result = raylaunch.run(
+        make_train(Helper.remote()),
+        args=(ones, np.ones(999), torch.ones(2**19)),
+        kwargs={"nested": {"columns": [columns], "again": ones, "reference": ray.put([Helper.remote()])}},
+        log_dir=tmp_path / "logs",
+        runtime_env=runtime_env,
+        **QUICK,
+    )
+    found, arrays, pids = result[0]
+    assert found == ("uploaded", {"only_here.py"})
+    assert arrays == [(True, False, total) for total in (1, 2**18 - 2, columns[-2].sum())]
+    eventually(lambda: not any(map(runs, pids)), "the helpers have ended")
 
 
 @pytest.mark.matrix

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import math
 import os
@@ -22,15 +23,18 @@ from raylaunch.plugins.status.driver import published_statuses
 WITHOUT_TORCH = {"backend": None, "preload": ()}
 
 
-def count(steps: int, ending: str = "return") -> None:
+def count(steps: int) -> None:
     context = raylaunch.get_context()
     for step in range(steps):
         context.progress(step)
         context.report({"secret_loss": step / 2})
-    if ending == "raise":
-        raise ValueError("diverged")
-    if ending == "die" and context.restart_count == 0:
+
+
+def die_and_then_raise() -> None:
+    count(2)
+    if raylaunch.get_context().restart_count == 0:
         os.kill(os.getpid(), signal.SIGKILL)
+    raise ValueError("diverged")
 
 
 def forever() -> None:
@@ -60,26 +64,21 @@ def test_all_reports_arrive_in_the_callers_thread_although_it_is_slow(one_node, 
         assert [one for one in reports if one.rank == rank] == expected
     assert "secret_loss=249.5" in format_details(status_of("counts"), time.time())
     assert "secret_loss" not in Path(result.journal).read_text()
-    latest = History(result.journal).metrics.runs["counts"].curves["secret_loss", True].latest
+    latest = History(result.journal).metrics.curves["secret_loss", True].latest
     assert (latest.last, latest.mean, latest.finite) == (499, 249.5, 2)
 
 
 def test_the_last_reports_arrive_and_a_callback_can_stop_the_run(one_node, tmp_path):
-    with raylaunch.Launcher(name="reports", log_dir=tmp_path, isolation="process", **WITHOUT_TORCH) as launcher:
-        reports = []
-        with pytest.raises(ValueError, match="diverged"):
-            launcher.run(count, args=(3, "raise"), max_restarts=0, on_report=reports.append)
-        assert [report.step for report in reports] == [0, 1, 2]
+    run = functools.partial(raylaunch.run, spares=0, log_dir=tmp_path, isolation="process", **WITHOUT_TORCH)
+    reports = []
+    with pytest.raises(ValueError, match="diverged"):
+        run(die_and_then_raise, no_retry=(ValueError,), on_report=reports.append)
+    assert [(report.generation, report.step) for report in reports] == [(1, 0), (1, 1), (2, 0), (2, 1)]
 
-        reports.clear()
-        last = launcher.run(count, args=(2, "die"), on_report=reports.append).generation
-        received = [(report.generation, report.step) for report in reports]
-        assert received == [(last - 1, 0), (last - 1, 1), (last, 0), (last, 1)]
-
-        with pytest.raises(ZeroDivisionError):
-            launcher.run(forever, on_report=lambda _: 1 / 0)
-        with pytest.raises(SystemExit, match="enough"):  # Ray Tune ends a trial in this way
-            launcher.run(forever, on_report=lambda _: sys.exit("enough"))
+    with pytest.raises(ZeroDivisionError):
+        run(forever, on_report=lambda _: 1 / 0)
+    with pytest.raises(SystemExit, match="enough"):  # Ray Tune ends a trial in this way
+        run(forever, on_report=lambda _: sys.exit("enough"))
     nothing_is_left(tmp_path)
 
 

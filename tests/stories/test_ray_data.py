@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import signal
 import threading
@@ -66,7 +67,7 @@ def test_every_generation_gets_equal_shards(one_node, start):
     eventually(lambda: not readers(), "the reading has ended")
 
 
-def test_a_launcher_reads_for_each_run_and_leaves_nothing(one_node):
+def test_reading_leaves_nothing(one_node):
     """A dataset may also be in the arguments. An actor pool ends with its run."""
     import ray.data
 
@@ -83,13 +84,13 @@ def test_a_launcher_reads_for_each_run_and_leaves_nothing(one_node):
         return len(next(iter(raylaunch.get_context().dataset_shard("data").iter_batches(batch_size=2)))["id"])
 
     pooled = ray.data.range(8).map_batches(Same, compute=ray.data.ActorPoolStrategy(size=1), num_cpus=0.1)
-    with raylaunch.Launcher(num_workers=1, spares=0) as launcher:
-        assert launcher.run(peek, datasets={"data": pooled}).values == (2,)
-        eventually(lambda: not readers(), "the reading has ended")
-        assert launcher.run(count, args=(ray.data.range(8),)).values == (8,)
-        lock = threading.Lock()
-        with pytest.raises(raylaunch.ConfigError, match="pickled"):
-            launcher.run(peek, datasets={"data": ray.data.range(8).map(lambda _: lock.locked())})
+    run = functools.partial(raylaunch.run, num_workers=1, spares=0)
+    assert run(peek, datasets={"data": pooled}).values == (2,)
+    eventually(lambda: not readers(), "the reading has ended")
+    assert run(count, args=(ray.data.range(8),)).values == (8,)
+    lock = threading.Lock()
+    with pytest.raises(raylaunch.ConfigError, match="pickled"):
+        run(peek, datasets={"data": ray.data.range(8).map(lambda _: lock.locked())})
 
 
 def test_a_materialized_dataset_needs_no_free_cpu(one_node, start, caplog):

@@ -99,9 +99,9 @@ def test_all_runs_are_found_also_after_their_end(standalone, tmp_path):
     assert command("logs", "b") == "hello from b\n"
     (journal,) = (tmp_path / "logs" / "b").glob("*.jsonl")
     history = History(str(journal))
-    seconds_before_journal = history.header.time - history.runs[0].began
+    seconds_before_journal = history.header.time - history.run.began
     assert seconds_before_journal > 0.1
-    assert history.runs[0].costs.seconds > history.runs[0].ended - history.header.time
+    assert history.run.costs.seconds > history.run.ended - history.header.time
     command("report", "b", "-o", str(tmp_path / "b.html"))
     assert "stopped" in (tmp_path / "b.html").read_text().lower()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import functools
 import json
 import os
 import random
@@ -89,7 +90,7 @@ def test_a_script_resumes_from_memory_and_saves_when_it_is_stopped(one_node, com
     assert 0 < saved.overhead < 1
     assert status.costs.repeated_steps in (10 - step, 11 - step), "rank 0 may have finished step 10"
     assert f"checkpoint of step {last}" in format_details(status, time.time())
-    assert History(status.journal).runs[-1].saved == saved
+    assert History(status.journal).run.saved == saved
 
 
 def fail_and_pause(path: Path) -> tuple[int, bool]:
@@ -107,11 +108,11 @@ def fail_and_pause(path: Path) -> tuple[int, bool]:
 
 
 def test_a_restart_repeats_the_set_up_and_a_pause_stops_the_run(one_node, tmp_path, caplog):
-    with raylaunch.Launcher(num_workers=1, spares=0, log_dir=tmp_path) as launcher:
-        with pytest.raises(raylaunch.RunPausedError):
-            launcher.run(fail_and_pause, args=(tmp_path / "state",), max_restarts=1)
-        assert "saved step 6" in caplog.text
-        assert launcher.run(fail_and_pause, args=(tmp_path / "state",))[0] == (6, False)
+    run = functools.partial(raylaunch.run, num_workers=1, spares=0, log_dir=tmp_path)
+    with pytest.raises(raylaunch.RunPausedError):
+        run(fail_and_pause, args=(tmp_path / "state",), max_restarts=1)
+    assert "saved step 6" in caplog.text
+    assert run(fail_and_pause, args=(tmp_path / "state",))[0] == (6, False)
 
 
 def fail_in_step_5() -> None:
@@ -126,24 +127,20 @@ def add_a_refused_entry() -> None:
     raylaunch.State({"arguments": argparse.Namespace(best=0)})
 
 
-def test_each_run_of_a_launcher_has_its_own_state(one_node, tmp_path, caplog):
-    """A failed run reports its last snapshot, later runs begin at step 0, and a refused entry causes no restart."""
-    with raylaunch.Launcher(num_workers=1, spares=0, isolation="process", log_dir=tmp_path) as launcher:
-        with pytest.raises(raylaunch.RunFailedError) as failed:
-            launcher.run(fail_in_step_5, max_restarts=1)
-        generations = failed.value.root_cause.generation
-        assert caplog.text.count("only in memory") == 1
-        assert caplog.text.count("continuing from") == generations - 1 > 0
+def test_a_failed_run_reports_its_last_snapshot_and_a_refused_entry_causes_no_restart(one_node, tmp_path, caplog):
+    run = functools.partial(raylaunch.run, num_workers=1, spares=0, isolation="process", log_dir=tmp_path)
+    with pytest.raises(raylaunch.RunFailedError) as failed:
+        run(fail_in_step_5, max_restarts=1)
+    generations = failed.value.root_cause.generation
+    assert caplog.text.count("only in memory") == 1
+    assert caplog.text.count("continuing from") == generations - 1 > 0
 
-        assert [launcher.run(counting.count_to, args=(total,))[0] for total in (3, 5)] == [3, 5]
-        eventually(lambda: not snapshots_held(), "an idle launcher holds no snapshots")
+    with pytest.raises(raylaunch.RunFailedError, match="arguments") as refused:
+        run(add_a_refused_entry, max_restarts=3)
+    assert isinstance(refused.value.__cause__, raylaunch.StateError)
+    assert refused.value.root_cause.generation == 1
 
-        with pytest.raises(raylaunch.RunFailedError, match="arguments") as refused:
-            launcher.run(add_a_refused_entry, max_restarts=3)
-        assert isinstance(refused.value.__cause__, raylaunch.StateError)
-        assert refused.value.root_cause.generation == generations + 3, "each later run has had one generation"
-
-    saved = History(failed.value.journal).runs[0].saved
+    saved = History(failed.value.journal).run.saved
     assert (saved.checkpoint_step, saved.steps_since_checkpoint) == (None, 5)
     assert 0 < saved.snapshot_step == 5 - saved.steps_at_risk
 

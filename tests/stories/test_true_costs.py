@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import signal
 import time
@@ -38,13 +39,13 @@ def train(path: Path, reports: str) -> None:
 
 
 def test_a_function_repeats_exactly_the_steps_since_its_checkpoint(one_node, tmp_path):
-    with raylaunch.Launcher(num_workers=1, spares=0, isolation="process", log_dir=tmp_path / "runs") as launcher:
-        for reports in ("never", "before", "after"):
-            result = launcher.run(train, args=(tmp_path / reports, reports), max_restarts=1)
-            (recovery,) = result.recoveries
-            assert recovery.repeated_steps == result.costs.repeated_steps == 5, reports
-            assert result.costs.recovery_seconds == pytest.approx(recovery.reforming_seconds + recovery.setup_seconds)
-            assert 0 < result.costs.goodput < 1, reports
+    run = functools.partial(raylaunch.run, num_workers=1, spares=0, isolation="process", log_dir=tmp_path / "runs")
+    for reports in ("never", "before", "after"):
+        result = run(train, args=(tmp_path / reports, reports), max_restarts=1)
+        (recovery,) = result.recoveries
+        assert recovery.repeated_steps == result.costs.repeated_steps == 5, reports
+        assert result.costs.recovery_seconds == pytest.approx(recovery.reforming_seconds + recovery.setup_seconds)
+        assert 0 < result.costs.goodput < 1, reports
 
 
 OUTLIVES_SIGTERM = """
@@ -67,5 +68,5 @@ def test_the_wait_for_old_ranks_is_shown_and_counted(one_node, command, tmp_path
     eventually(lambda: run.stderr.count("--shutdown-timeout") == 2, "a message about the wait after the last failure")
     (run.out / "enough-1").touch()
     assert run.exit_code() == 1
-    (record,) = History(str(next((tmp_path / "runs").glob("*/journal.jsonl")))).runs
+    record = History(str(next((tmp_path / "runs").glob("*/journal.jsonl")))).run
     assert record.costs.reforming_seconds > 3

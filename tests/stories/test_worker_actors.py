@@ -18,7 +18,7 @@ import psutil
 import pytest
 import ray
 import torch.distributed as dist
-from harness import eventually, nothing_is_left, runs
+from harness import eventually, runs
 
 import raylaunch
 from raylaunch.core.driver.nodes import Nodes
@@ -215,10 +215,12 @@ def test_an_agent_that_cannot_report_is_killed(gpu_node):
     eventually(lambda: not runs(pid), "the agent has ended")
 
 
-def test_actors_that_are_still_starting_are_ended(gpu_node, tmp_path):
-    with raylaunch.Launcher(num_workers=2, name="brief", log_dir=tmp_path):
-        eventually(lambda: "brief" in str(ray.util.list_named_actors(True)).replace(":brief:", ""), "an actor")
-    nothing_is_left(tmp_path)
+def test_actors_that_are_still_starting_are_ended(gpu_node, start):
+    run = start(time.sleep, args=(600,), num_workers=2, run_id="brief")
+    eventually(lambda: "brief" in str(ray.util.list_named_actors(True)).replace(":brief:", ""), "an actor")
+    coordinator = ray.get_actor("raylaunch:brief:coordinator", namespace="raylaunch")
+    coordinator.request_stop.remote(at_once=False)  # `raylaunch stop` would take longer than the actors' start.
+    assert isinstance(run.error(), raylaunch.RunStoppedError)
 
 
 def test_the_jobs_setup_runs_before_the_function(gpu_node):

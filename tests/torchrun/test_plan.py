@@ -24,7 +24,7 @@ def spec(line: str):
     asked = planned(line)
     size = explicit_size(asked.size_request)
     assert size is not None
-    return asked.options_for(size).spec(asked.run_id or "random", asked.max_restarts)
+    return asked.options_for(size).spec(asked.run_id or "random")
 
 
 # -- how many ---------------------------------------------------------------------------------------------------------

@@ -14,9 +14,9 @@ import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from raylaunch.cli.report.history import FailureRecord, GenerationRecord, History, RunRecord
+from raylaunch.cli.report.history import FailureRecord, GenerationRecord, History
 from raylaunch.errors import EndKind
-from raylaunch.plugins.reports.curves import Curve, Point, RunMetrics
+from raylaunch.plugins.reports.curves import Curve, Point, Summary
 
 #: Marks of the same kind that are nearer to each other than this percentage of the width are merged.
 MIN_MARK_DISTANCE = 2.5
@@ -63,35 +63,31 @@ class CurveMark:
 class Section:
     """The metrics of one run."""
 
-    run_id: str
     charts: list[Chart]
     #: The names and last values of the metrics that aren't numbers, or were reported at only one position.
     values: list[tuple[str, str]]
-    metrics: RunMetrics
+    metrics: Summary
 
 
-def sections(history: History) -> list[Section]:
-    """Return a section for each run that has reported metrics, the newest run first."""
-    result = []
-    for run in reversed(history.runs):
-        metrics = history.metrics.runs.get(run.spec.run_id)
-        if metrics is None or not (metrics.curves or metrics.texts):
-            continue
-        interruptions = _interruptions(history, run, metrics)
-        step_points = [point for curve in metrics.curves.values() if curve.has_steps for point in _all_points(curve)]
-        charts = []
-        values = []
-        # The first chart is drawn largest, so put the loss first.
-        for curve in sorted(metrics.curves.values(), key=lambda curve: "loss" not in curve.name.lower()):
-            points = _all_points(curve)
-            has_one_position = min(point.first for point in points) == max(point.last for point in points)
-            if has_one_position:
-                values.append((curve.name, _describe_value(curve.latest)))
-            else:
-                charts.append(Chart(curve, interruptions, axis_points=step_points if curve.has_steps else points))
-        values.extend(metrics.texts.items())
-        result.append(Section(run_id=run.spec.run_id, charts=charts, values=values, metrics=metrics))
-    return result
+def metrics_section(history: History) -> Section | None:
+    """Return the section about the run's metrics, or None if the run has reported none."""
+    metrics = history.metrics
+    if not (metrics.curves or metrics.texts):
+        return None
+    interruptions = _interruptions(history, metrics)
+    step_points = [point for curve in metrics.curves.values() if curve.has_steps for point in _all_points(curve)]
+    charts = []
+    values = []
+    # The first chart is drawn largest, so put the loss first.
+    for curve in sorted(metrics.curves.values(), key=lambda curve: "loss" not in curve.name.lower()):
+        points = _all_points(curve)
+        has_one_position = min(point.first for point in points) == max(point.last for point in points)
+        if has_one_position:
+            values.append((curve.name, _describe_value(curve.latest)))
+        else:
+            charts.append(Chart(curve, interruptions, axis_points=step_points if curve.has_steps else points))
+    values.extend(metrics.texts.items())
+    return Section(charts=charts, values=values, metrics=metrics)
 
 
 class Chart:
@@ -308,7 +304,7 @@ def _finite_stretches(points: Iterable[Point]) -> list[list[Point]]:
 # -- the marks -------------------------------------------------------------------------------------------------------
 
 
-def _interruptions(history: History, run: RunRecord, metrics: RunMetrics) -> list[Interruption]:
+def _interruptions(history: History, metrics: Summary) -> list[Interruption]:
     """Return the failures and the planned changes of a run, in their order."""
     failures: dict[int, list[FailureRecord]] = {}
     for failure in history.failures:
@@ -317,7 +313,7 @@ def _interruptions(history: History, run: RunRecord, metrics: RunMetrics) -> lis
     interruptions = []
     step = None
     for generation, successor in itertools.zip_longest(history.generations, history.generations[1:]):
-        if not generation.formed or history.run_at(generation.formed) is not run:
+        if not generation.formed:
             continue
         # If a generation failed before its first step, place its mark at the previous generation's last step.
         step = _last_step(generation, metrics, default=step)
@@ -334,7 +330,7 @@ def _interruptions(history: History, run: RunRecord, metrics: RunMetrics) -> lis
     return interruptions
 
 
-def _last_step(generation: GenerationRecord, metrics: RunMetrics, *, default: int | None) -> int | None:
+def _last_step(generation: GenerationRecord, metrics: Summary, *, default: int | None) -> int | None:
     """Return a generation's last step. The journal may know a later step than the metrics, if reports are rare."""
     ends = [_last_point(curve, generation.number) for curve in metrics.curves.values() if curve.has_steps]
     step = max([generation.step, *(point.last for point in ends if point is not None)])

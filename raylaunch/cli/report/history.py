@@ -105,7 +105,7 @@ class NodeRecord:
 
 @dataclass
 class RunRecord:
-    """One run. A launcher's journal has several."""
+    """The settings, the duration and the outcome of the run."""
 
     spec: RunSpec
     began: float
@@ -121,7 +121,10 @@ class RunRecord:
 
 
 class History:
-    """The history of the runs in a journal. The constructor raises OSError or ValueError for an unreadable journal."""
+    """The history of the run in a journal. The constructor raises OSError or ValueError for an unreadable journal."""
+
+    #: The first event of the journal sets this attribute.
+    run: RunRecord
 
     def __init__(self, path: str) -> None:
         header = journal.read_header(path)
@@ -129,7 +132,6 @@ class History:
             raise ValueError(f"{path}: the journal is empty")
         self.path = path
         self.header = header
-        self.runs: list[RunRecord] = []
         self.generations: list[GenerationRecord] = []
         self.failures: list[FailureRecord] = []
         self.exclusions: list[Exclusion] = []
@@ -156,13 +158,13 @@ class History:
         for entry in journal.read(path):
             if entry.event is not None:
                 self._replay(entry.event)
-        if not self.runs:
+        if self._coordinator.phase is Phase.NEW:
             raise ValueError(f"{path}: no run was requested")
 
         # The journal may stop in the middle of an incident or a run.
         for incident in self._open_incidents.values():
             self._add_failure(incident)
-        if self.runs[-1].finish is None:
+        if self.run.finish is None:
             self._end_run()
         self.failures.sort(key=lambda failure: failure.at)
         for failure in self.failures:
@@ -178,10 +180,6 @@ class History:
     def spent(self) -> dict[Stage, float]:
         """The time that the run was in each stage, in seconds."""
         return {stage: sum(generation.spent[stage] for generation in self.generations) for stage in Stage}
-
-    def run_at(self, at: float) -> RunRecord:
-        """Return the run that was active at this time."""
-        return next((run for run in reversed(self.runs) if run.began <= at), self.runs[0])
 
     def _read_metrics(self) -> None:
         try:
@@ -204,16 +202,14 @@ class History:
 
         # The time since the previous event belongs to the previous stage.
         now = event.at + self._clock_offset
-        self.began = self.began or now
         if self._stage is not None:
             self.generations[-1].spent[self._stage] += now - self.ended
             self.generations[-1].ended = now
         self.ended = now
 
         if isinstance(event, RunRequested):
-            began = now - event.ray_start_seconds
-            self.began = min(self.began, began)
-            self.runs.append(RunRecord(event.spec, began, now))
+            self.began = now - event.ray_start_seconds
+            self.run = RunRecord(event.spec, self.began, now)
         elif isinstance(event, WorkerStarted):
             self._hosts[event.node] = event.host
         elif isinstance(event, StepReached):
@@ -226,11 +222,11 @@ class History:
         if isinstance(event, FirstStep):
             self._add_first_step(event)
 
-        if self.runs and self.runs[-1].finish is None:
-            self.runs[-1].ended = now
+        if self.run.finish is None:
+            self.run.ended = now
         for command in decision.commands:
             if isinstance(command, Finish):
-                self.runs[-1].finish = command
+                self.run.finish = command
                 self._end_run()
         self._watch_failures()
         self._watch_exclusions()
@@ -270,9 +266,9 @@ class History:
     def _add_steps(self, event: StepReached) -> None:
         progress = self._coordinator.run.progress
         generation = self.generations[-1]
-        self.runs[-1].step = progress.steps.highest if progress.steps.known else -1
-        self.runs[-1].total_steps = progress.total_steps
-        self.runs[-1].saved = progress.steps.saved()
+        self.run.step = progress.steps.highest if progress.steps.known else -1
+        self.run.total_steps = progress.total_steps
+        self.run.saved = progress.steps.saved()
         is_accepted = progress.steps.report is event  # The coordinator ignores some events, such as outdated steps.
         if event.generation == generation.number and is_accepted:
             generation.step = event.step
@@ -308,7 +304,7 @@ class History:
         """Take the costs from the coordinator, and split each generation's time into set-up and training."""
         run = self._coordinator.run
         now = self._coordinator.now
-        self.runs[-1].costs = run.costs(now)
+        self.run.costs = run.costs(now)
         for record in (*run.incidents.recoveries, *run.incidents.pending_recoveries(now)):
             self._recoveries.setdefault(record.failed_generation, []).append(run.recovery(record, now))
         for generation in self.generations:

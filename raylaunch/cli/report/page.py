@@ -63,7 +63,7 @@ _LEGEND = {
 
 def page(history: History, *, ask_cluster: bool = False) -> str:
     """Return the report as HTML. With `ask_cluster`, the last failed rank's log is fetched from its node."""
-    run = history.runs[-1]
+    run = history.run
     templates = jinja2.Environment(
         loader=jinja2.FileSystemLoader(Path(__file__).with_name("templates")),
         autoescape=True,
@@ -83,12 +83,11 @@ def page(history: History, *, ask_cluster: bool = False) -> str:
         failed=_has_failed(run),
         figures=_figures(history, world_sizes),
         world_sizes=world_sizes,
-        metrics=charts.sections(history),
+        section=charts.metrics_section(history),
         max_curves=MAX_CURVES,
         max_name_length=MAX_NAME_LENGTH,
         timeline=Timeline(history),
         legend=_legend(history),
-        runs=[_run_row(record) for record in history.runs],
         failures=_failure_rows(history),
         text_length=TEXT_LENGTH,
         reason=reason,
@@ -111,50 +110,40 @@ def _state(run: RunRecord) -> tuple[str, str]:
 
 def _figures(history: History, sizes: Sequence[int]) -> list[Figure]:
     """Return the key figures. `sizes` contains the world sizes that occurred, in ascending order."""
-    run = history.runs[-1]
+    run = history.run
     bounds = run.spec.bounds
-    costs = [record.costs for record in history.runs]
-    costs_with_goodput = [record for record in costs if record.goodput is not None]
     return [
-        _goodput_figure(costs_with_goodput),
+        _goodput_figure(run.costs),
         ("step", f"{run.step:,}" if run.step >= 0 else UNKNOWN, f"of {run.total_steps:,}" if run.total_steps else ""),
         (
             "ranks",
             NONE if not sizes else _format_range(sizes),
             f"{_format_range([bounds.min_workers, bounds.max_workers])} allowed",
         ),
-        _recoveries_figure(costs),
-        _repeated_steps_figure(costs_with_goodput),
+        _recoveries_figure(run.costs),
+        _repeated_steps_figure(run.costs),
         ("generations", f"{len([record for record in history.generations if record.formed]):,}", ""),
         *([] if run.saved is None else _saved_figures(run.saved)),
     ]
 
 
-def _goodput_figure(costs: Sequence[Costs]) -> Figure:
-    """Return the mean goodput of the runs, weighted by their durations."""
-    if not costs:
+def _goodput_figure(costs: Costs) -> Figure:
+    if costs.goodput is None:
         return "goodput", UNKNOWN, ""
-    useful_seconds = sum(record.seconds * (record.goodput or 0.0) for record in costs)
-    goodput = useful_seconds / sum(record.seconds for record in costs)
-    return "goodput", f"{100 * goodput:.1f} %", "spent on new steps"
+    return "goodput", f"{100 * costs.goodput:.1f} %", "spent on new steps"
 
 
-def _recoveries_figure(costs: Sequence[Costs]) -> Figure:
-    count = sum(record.recoveries for record in costs)
-    seconds = sum(record.recovery_seconds for record in costs)
-    reforming_seconds = sum(record.reforming_seconds for record in costs)
-    is_setup_known = all(record.setup_seconds is not None for record in costs)
-    parts = describe_parts(reforming_seconds, seconds - reforming_seconds if is_setup_known else None)
-    note = f"took {'' if is_setup_known else 'at least '}{duration(seconds)}: {parts}"
-    return "recoveries", f"{count:,}", note if count else ""
+def _recoveries_figure(costs: Costs) -> Figure:
+    qualifier = "at least " if costs.setup_seconds is None else ""
+    parts = describe_parts(costs.reforming_seconds, costs.setup_seconds)
+    note = f"took {qualifier}{duration(costs.recovery_seconds)}: {parts}"
+    return "recoveries", f"{costs.recoveries:,}", note if costs.recoveries else ""
 
 
-def _repeated_steps_figure(costs: Sequence[Costs]) -> Figure:
-    if not costs:
+def _repeated_steps_figure(costs: Costs) -> Figure:
+    if costs.goodput is None:
         return "repeated steps", UNKNOWN, ""
-    steps = sum(record.repeated_steps or 0 for record in costs)
-    seconds = sum(record.repeated_seconds or 0.0 for record in costs)
-    return "repeated steps", f"{steps:,}", f"took {duration(seconds)}"
+    return "repeated steps", f"{costs.repeated_steps or 0:,}", f"took {duration(costs.repeated_seconds or 0.0)}"
 
 
 def _saved_figures(saved: Saved) -> list[Figure]:
@@ -191,16 +180,6 @@ def _legend(history: History) -> list[tuple[str, str, object]]:
     if planned := sum(bool(record.planned) for record in history.generations):
         keys.append(("planned", "planned change", planned))
     return keys
-
-
-def _run_row(run: RunRecord) -> Row:
-    return {
-        "run": run.spec.run_id,
-        "state": _state(run)[1],
-        "began": _format_time(run.began),
-        "time": duration(run.ended - run.began),
-        "recoveries": str(run.costs.recoveries),
-    }
 
 
 # -- failures --------------------------------------------------------------------------------------------------------
@@ -272,7 +251,7 @@ def _node_name(node: NodeRecord) -> str:
 
 def _last_failure(history: History, ask_cluster: bool) -> tuple[str, str, list[tuple[str, str]]]:
     """Describe the failure that ended the run, or the last failure: its reason, its traceback, and the rank's logs."""
-    run = history.runs[-1]
+    run = history.run
     reason = ""
     traceback = ""
     logs = []
@@ -292,7 +271,7 @@ def _log_tails(history: History, failure: FailureRecord, ask_cluster: bool) -> I
     """Yield the name and the last lines of each log of the failed rank, from this machine or else from the cluster."""
     root = Path(history.path).absolute().parent.parent
     cause = failure.cause
-    run = history.run_at(failure.at)
+    run = history.run
     directory = Path(rank_folder(str(root), run.spec.run_id, cause.generation, cause.rank or 0))
     # The journal and its directory may belong to other users. Trust their files, because the user chose this journal.
     owners = [os.stat(path).st_uid for path in (history.path, Path(history.path).absolute().parent)]

@@ -123,7 +123,7 @@ class CoordinatorActor:
         #: The number of nodes with bundles at the last poll.
         self._node_count = 0
         self._reachability = Reachability()
-        self._stop_requests: asyncio.Queue[tuple[str, bool]] = asyncio.Queue()
+        self._stop_requests: asyncio.Queue[bool] = asyncio.Queue()
         if not owns_job:
             self._watch_driver(driver_pid)
 
@@ -220,12 +220,12 @@ class CoordinatorActor:
                 return hooks.run_status(self._machine, epoch)
         raise InternalError("the run's status was requested, but none of its plugins provides a status")
 
-    async def request_stop(self, *, run_id: str, at_once: bool) -> None:
-        """Ask the driver to stop a run. Called by `raylaunch stop`."""
-        self._stop_requests.put_nowait((run_id, at_once))
+    async def request_stop(self, *, at_once: bool) -> None:
+        """Ask the driver to stop the run. Called by `raylaunch stop`."""
+        self._stop_requests.put_nowait(at_once)
 
-    async def next_stop(self) -> tuple[str, bool]:
-        """Wait for the next call of `request_stop`, and return its `run_id` and `at_once` to the driver."""
+    async def next_stop(self) -> bool:
+        """Wait for the next call of `request_stop`, and return its `at_once` to the driver."""
         return await self._stop_requests.get()
 
     async def wait_forever(self) -> None:

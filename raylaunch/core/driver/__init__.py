@@ -17,7 +17,7 @@ Read these modules first, in this order:
 The remaining modules can be read in any order:
 
     coordinator_link.py   calls the coordinator, and restores its state if Ray has restarted it
-    run_handle.py         turns the outcome of a run into a result or an exception
+    outcome.py            turns the outcome of a run into a result or an exception
     connection.py         connects to Ray or starts Ray, and uploads local directories
     discovery.py          finds the Ray clusters on this host
     caller.py             supports runs that are started by a Ray task or actor, such as a Tune trial

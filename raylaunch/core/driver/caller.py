@@ -5,7 +5,7 @@ bundle, and expects the trial's workers to use the other bundles (`placement_gro
 requested placement groups of its own, it would reserve the resources twice.
 
 So if the run's minimum size fits into the free bundles of the caller's placement group, the run *borrows* these
-bundles, and neither creates nor removes any placement group. `Runner` makes this choice once, by calling
+bundles, and neither creates nor removes any placement group. The driver makes this choice once, by calling
 `Caller.borrow`. The `Executor` then serves the coordinator's requests from `BorrowedBundles`.
 
 Several runs may share a placement group. Each run therefore *claims* its bundles in Ray's key-value store. The key is
@@ -23,6 +23,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import ray
+import ray.exceptions
 from ray.util.placement_group import PlacementGroup, placement_group_table
 
 from raylaunch import ray_private
@@ -327,3 +328,17 @@ class BorrowedBundles:
         if not ray.is_initialized():  # Ray 2.60 would reinitialize itself after a shutdown.
             raise ConnectionError("the connection to Ray is closed")
         return await asyncio.get_running_loop().run_in_executor(None, placement.nodes_of, self._group)
+
+
+def raise_if_cancelled() -> None:
+    """Raise `TaskCancelledError` if this code runs in an actor task that has been cancelled.
+
+    Ordinary tasks need no such check, because Ray raises `KeyboardInterrupt` in them.
+    """
+    cancelled = False
+    if ray.is_initialized():  # Ray 2.60 would reinitialize itself after a shutdown.
+        context = ray.get_runtime_context()
+        with contextlib.suppress(RuntimeError):  # `is_canceled` isn't supported in a driver or in an async actor.
+            cancelled = context.is_canceled() and context.get_actor_id() is not None
+    if cancelled:
+        raise ray.exceptions.TaskCancelledError

@@ -103,8 +103,8 @@ def show_messages() -> None:
         logger.setLevel(level if isinstance(level, int) else logging.INFO)
 
 
-def announce(kind: str, run_id: str) -> None:
-    """Log that a run is starting, before the slow connection to Ray. `kind` is either "run" or "launcher"."""
+def announce(run_id: str) -> None:
+    """Log that a run is starting, before the slow connection to Ray."""
     show_messages()
-    logging.getLogger("raylaunch").info("%s %s: starting", kind, run_id)
+    logging.getLogger("raylaunch").info("run %s: starting", run_id)
     flush_messages()  # The message must appear before any output that bypasses logging.

@@ -1,4 +1,4 @@
-"""Starts one agent on each node that the runner uses, and communicates with the agents on behalf of the `Executor`.
+"""Starts one agent on each node that the run uses, and communicates with the agents on behalf of the `Executor`.
 
 The driver sends commands to an agent in batches, and long-polls the agent for events and for the output of its ranks. A
 Ray call can fail even though the agent is alive. The driver therefore numbers the batches, keeps each batch until the
@@ -29,7 +29,7 @@ from raylaunch.core.driver.console import Console
 from raylaunch.core.node.agent import NodeAgent
 from raylaunch.core.node.ray_errors import AGENT_LOST, RefusedError, ending_of_agent
 from raylaunch.core.protocol.commands import Command
-from raylaunch.core.protocol.config import RunConfig, WorkerConfig
+from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.messages import AgentEvent, AgentReport, CommandBatch
 from raylaunch.core.system.background import Background
 from raylaunch.errors import Ending, EndKind, short_id
@@ -63,12 +63,12 @@ class NodeLink:
     #: Counts the agents on this node: 1 for the first agent, 2 for its replacement, and so on.
     incarnation: int
     actor: Any
-    #: The run settings that were last sent to the agent.
-    run: RunConfig | None = None
+    #: Whether a batch has carried `Nodes.function` to the agent.
+    has_function: bool = False
     #: The sequence number of the last batch that was sent.
     last_sent_batch: int = 0
-    #: The unacknowledged batches by sequence number, each with the run settings that were sent along with it, if any.
-    unacknowledged: dict[int, tuple[CommandBatch, RunConfig | None]] = field(default_factory=dict)
+    #: The unacknowledged batches by sequence number.
+    unacknowledged: dict[int, CommandBatch] = field(default_factory=dict)
     #: When the driver began to wait for the next acknowledgement.
     waiting_since: float = 0.0
     #: The sequence number of the last event that was received.
@@ -85,7 +85,7 @@ class NodeLink:
 
 
 class Nodes:
-    """Manages the connections to all agents of a runner. Its methods run on the driver loop.
+    """Manages the connections to all agents of a run. Its methods run on the driver loop.
 
     `on_event` is called with each message from an agent. `on_agent_lost` is called with a node id and an `Ending` when
     the agent on that node is lost.
@@ -111,6 +111,8 @@ class Nodes:
         self._background = Background()
         self._shutdowns = Background()
         self._config_ref = ray.put(config)  # Sending a reference to each agent is faster than sending the object.
+        #: See `CommandBatch.function`. It isn't part of the config, so that agents start while Ray stores the call.
+        self.function: Any = None
 
     def __iter__(self) -> Iterator[str]:
         """Iterate over the nodes that have an agent."""
@@ -141,9 +143,9 @@ class Nodes:
             raise RefusedError(f"Ray can't start workers with these settings: {error}") from error
 
     def send(
-        self, node: str, commands: Sequence[Command], groups: Mapping[int, PlacementGroup], run: RunConfig | None
+        self, node: str, commands: Sequence[Command], groups: Mapping[int, PlacementGroup], *, shards: Any = None
     ) -> None:
-        """Send a batch of commands to a node's agent, along with `run` if the agent doesn't have it yet.
+        """Send a batch of commands to a node's agent, along with the run's function if the agent doesn't have it yet.
 
         Raises:
             RefusedError: The node has no agent, and Ray rejects the options for starting one.
@@ -153,19 +155,17 @@ class Nodes:
         if not link.unacknowledged:
             link.waiting_since = time.monotonic()
 
-        batch = CommandBatch(number=link.last_sent_batch, commands=tuple(commands), groups=groups)
-        new_run = None if run is link.run else run
-        link.unacknowledged[link.last_sent_batch] = (batch, new_run)
-        if run is not None:
-            link.run = run
+        batch = CommandBatch(
+            number=link.last_sent_batch,
+            commands=tuple(commands),
+            groups=groups,
+            function=None if link.has_function else self.function,
+            shards=shards,
+        )
+        link.has_function = self.function is not None
+        link.unacknowledged[link.last_sent_batch] = batch
         if link.is_polling:
-            link.actor.apply.remote(batch, new_run)
-
-    def send_run(self, run: RunConfig) -> None:
-        """Send the settings of a run to all agents that don't have them yet."""
-        for node, link in self._links.items():
-            if run is not link.run:
-                self.send(node, (), {}, run)
+            link.actor.apply.remote(batch)
 
     async def result(self, node: str, worker: int) -> Any:
         """Ask an agent for a worker's result (see `NodeAgent.result`). Return None if the agent is lost."""
@@ -386,5 +386,5 @@ def _resend(link: NodeLink) -> None:
     """Send the unacknowledged batches again. The agent ignores duplicates."""
     if not ray.is_initialized():  # Ray 2.60 would reinitialize itself after a shutdown.
         return
-    for batch, run in link.unacknowledged.values():
-        link.actor.apply.remote(batch, run)
+    for batch in link.unacknowledged.values():
+        link.actor.apply.remote(batch)

@@ -23,7 +23,7 @@ from raylaunch.core.node.processes import ProcessHandle
 from raylaunch.core.node.ray_errors import ending_from, is_loss
 from raylaunch.core.node.worker import NodeWorker, WorkerFailedError, WorkerGoneError, WorkerKind, check_reply
 from raylaunch.core.protocol.commands import Assignment, Process, StartWorker
-from raylaunch.core.protocol.config import RunConfig, WorkerConfig
+from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.worker_calls import unsendable_result_ending
 from raylaunch.core.rank.worker_actor import WorkerActor
 from raylaunch.core.system.env import startup_env
@@ -90,18 +90,17 @@ class ActorWorker(NodeWorker):
         """Ping the actor, and wait for its reply."""
         await self._as_future(self._actor.ping.remote())
 
-    async def join(self, assignment: Assignment, run: RunConfig) -> None:
+    async def join(self, assignment: Assignment, *, function: Any, shards: Any) -> None:
         """Promote the actor to a rank, and wait until it has joined the process group.
 
         The actor's `run` call is queued right behind `join`, so that train_fn starts without another round trip.
         """
+        settings = self._rank_settings(assignment)
         # Ray would wait for an ObjectRef argument before making the call, but not for an ObjectRef inside a list.
-        shards = [run.shards]
-        settings = self._rank_settings(assignment, run)
-        joined = self._as_future(self._actor.join.remote(settings, run.function, shards))
+        joined = self._as_future(self._actor.join.remote(settings, function, [shards]))
 
         # `ps` and `ray list tasks` show this name.
-        task_name = f"{run.run_id} rank {assignment.rank} of {assignment.world_size}"
+        task_name = f"{self._config.spec.run_id} rank {assignment.rank} of {assignment.world_size}"
         self._run_reply = self._as_future(self._actor.run.options(name=task_name).remote())
 
         # The startup log is obsolete, because a rank writes to its own log files.

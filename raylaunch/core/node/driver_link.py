@@ -16,36 +16,32 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from raylaunch.core.node.rank_output import Followers, Output, Reader, Source
-from raylaunch.core.protocol.config import RunConfig
 from raylaunch.core.protocol.messages import AgentEvent, AgentReport, CommandBatch
 
 
 class DriverLink:
     """Receives commands from the driver, and buffers events for it. Runs on the agent's event loop.
 
-    The callback `execute(batch, run)` is called exactly once for each batch of commands, in the driver's order.
+    The callback `execute(batch)` is called exactly once for each batch of commands, in the driver's order.
     """
 
-    def __init__(self, execute: Callable[[CommandBatch, RunConfig | None], None]) -> None:
+    def __init__(self, execute: Callable[[CommandBatch], None]) -> None:
         self._execute = execute
         #: Batches received out of order. Ray 2.60 doesn't order the calls to an async actor.
-        self._early_batches: dict[int, tuple[CommandBatch, RunConfig | None]] = {}
+        self._early_batches: dict[int, CommandBatch] = {}
         self.last_applied = 0
         #: Unacknowledged events. The first one has the number `_acknowledged + 1`.
         self._events: list[AgentEvent] = []
         self._acknowledged = 0
         self._event_added = asyncio.Event()
 
-    def apply(self, batch: CommandBatch, run: RunConfig | None) -> None:
-        """Execute a batch as soon as all earlier batches have been executed, and ignore a duplicate.
-
-        `run` contains the settings of the current run, or is None if they haven't changed.
-        """
+    def apply(self, batch: CommandBatch) -> None:
+        """Execute a batch as soon as all earlier batches have been executed, and ignore a duplicate."""
         if batch.number > self.last_applied:
-            self._early_batches[batch.number] = batch, run
+            self._early_batches[batch.number] = batch
         while self.last_applied + 1 in self._early_batches:
             self.last_applied += 1
-            self._execute(*self._early_batches.pop(self.last_applied))
+            self._execute(self._early_batches.pop(self.last_applied))
 
     @property
     def is_idle(self) -> bool:

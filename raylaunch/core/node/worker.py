@@ -26,7 +26,7 @@ from raylaunch.core.node.helper_process import log_path, startup_log_name
 from raylaunch.core.node.processes import POLL_INTERVAL, ProcessHandle
 from raylaunch.core.node.rank_output import Source
 from raylaunch.core.protocol.commands import Assignment, Process, StartWorker
-from raylaunch.core.protocol.config import RunConfig, WorkerConfig
+from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.worker_calls import RankSettings
 from raylaunch.core.system.paths import working_directory
 from raylaunch.errors import SIGTERM, Ending
@@ -105,8 +105,11 @@ class NodeWorker(abc.ABC):
         """Ping the worker's process, and wait for its reply."""
 
     @abc.abstractmethod
-    async def join(self, assignment: Assignment, run: RunConfig) -> None:
-        """Promote the worker to a rank, and wait until it has joined. Raises `WorkerFailedError` if that fails."""
+    async def join(self, assignment: Assignment, *, function: Any, shards: Any) -> None:
+        """Promote the worker to a rank, and wait until it has joined. Raises `WorkerFailedError` if that fails.
+
+        `CommandBatch` describes `function` and `shards`.
+        """
 
     def capture_output(self, shown_sources: Sequence[Source], log_directory: str) -> Sequence[Source]:  # noqa: ARG002
         """Return those of a rank's streams that the worker sends to the console itself. This call precedes `run`.
@@ -195,16 +198,13 @@ class NodeWorker(abc.ABC):
         """Return the CPUs to bind the rank to, and a message for its stderr. By default, both are empty."""
         return (), ""
 
-    def _rank_settings(self, assignment: Assignment, run: RunConfig) -> RankSettings:
+    def _rank_settings(self, assignment: Assignment) -> RankSettings:
         """Return the settings that the worker's process needs in order to become a rank."""
         cpus, note = self._cpu_binding(assignment)
         return RankSettings(
             assignment=assignment,
-            run_id=run.run_id,
-            max_restarts=run.max_restarts,
             cpus=cpus,
             note=note,
-            driver=run.driver,
             ray_cwd=working_directory(),
         )
 

@@ -22,7 +22,7 @@ import ray.util
 from raylaunch.core.pickling.main_module import ScriptMixin
 from raylaunch.core.pickling.pickled_call import PickledCall, dump
 from raylaunch.errors import ConfigError
-from raylaunch.options import RunOptions
+from raylaunch.options import Options
 
 #: Arrays of at least this many bytes are shared by the ranks of a node, which makes them read-only.
 SHARED_BYTES = 2**20
@@ -44,8 +44,8 @@ _RANK_BOUND_CLASSES = {
 }
 
 
-def pack(call: RunOptions, isolation: str, *, share_arrays: bool = True) -> PickledCall:
-    """Pickle a call. This needs no connection to Ray, so bad arguments are rejected before anything starts.
+def pack(options: Options, *, share_arrays: bool = True) -> PickledCall:
+    """Pickle the call of `train_fn`. This needs no connection to Ray, so bad arguments are rejected early.
 
     For actors, this uses Ray's copy of cloudpickle, which knows the serializers that the user has registered with Ray.
     For forked ranks, it uses the plain cloudpickle, so that they don't have to import Ray. Large arrays aren't copied
@@ -56,8 +56,9 @@ def pack(call: RunOptions, isolation: str, *, share_arrays: bool = True) -> Pick
             `Accelerator`), or needs Ray (for an ObjectRef, an actor handle or `datasets`) although the ranks aren't
             actors.
     """
-    uses_actors = isolation == "actor"
-    if call.datasets and not uses_actors:
+    assert options.train_fn is not None, "a script has no call to pickle"
+    uses_actors = options.isolation == "actor"
+    if options.datasets and not uses_actors:
         raise ConfigError(
             "datasets: the ranks read them through Ray, which isn't available with isolation='process'; use"
             " isolation='actor', the default"
@@ -86,7 +87,7 @@ def pack(call: RunOptions, isolation: str, *, share_arrays: bool = True) -> Pick
         definitions.update(pickler.classes)
         return file.getvalue()
 
-    data = dump(call.train_fn, call.args, call.kwargs, dumps, tuple(call.no_retry))
+    data = dump(options.train_fn, options.args, options.kwargs, dumps, tuple(options.no_retry))
     if references and not uses_actors:
         raise ConfigError(
             f"train_fn, args, kwargs: contain an {type(references[0]).__name__}, but Ray isn't available with"

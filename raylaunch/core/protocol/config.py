@@ -1,8 +1,4 @@
-"""The settings that the driver sends to node agents and workers. `driver/runner.py` creates them.
-
-A runner executes either a single run or all runs of a `Launcher`. `WorkerConfig` is the same for all these runs, and
-`RunConfig` contains the settings that differ from run to run.
-"""
+"""The settings that the driver sends to node agents and workers. `driver/runner.py` creates them."""
 
 from __future__ import annotations
 
@@ -20,15 +16,14 @@ from raylaunch.options import RunSpec
 
 @dataclass(frozen=True)
 class WorkerConfig:
-    """The settings of a runner's agents, forkservers and workers.
+    """The settings of a run's agents, forkservers and workers.
 
     Each agent derives a *node copy* for its workers (see `node/agent.py`). That copy adds details about the node, and
     omits Ray objects and any settings that plugins have removed.
     """
 
-    #: For a launcher, `spec.run_id` is the name of the launcher.
     spec: RunSpec
-    #: A random string in the environment that identifies the runner's processes. The run id can't serve this purpose,
+    #: A random string in the environment that identifies the run's processes. The run id can't serve this purpose,
     #: because unrelated processes may have it in their environment too.
     token: str
     #: The handle of the coordinator actor.
@@ -61,9 +56,10 @@ class WorkerConfig:
     actors: bool
     #: The settings that plugins send from the driver to the nodes, by plugin name.
     plugin_settings: dict[str, Any] = field(default_factory=dict)
-    #: The driver's `sys.argv` when the runner was opened. If the ranks call a function, the `preload` modules see
-    #: these arguments when they are imported.
+    #: The driver's `sys.argv` and logging configuration, which a rank applies if it calls a function. A child process
+    #: of `multiprocessing` inherits such settings, but a Ray actor doesn't.
     argv: tuple[str, ...] = ()
+    log_settings: LogSettings | None = None
     #: The agent's directory, the node's address, and the raylet process. These fields are only set in a node copy.
     directory: str = ""
     host: str = ""
@@ -104,7 +100,7 @@ class WorkerConfig:
 
     @property
     def cwd(self) -> str:
-        """The workers' initial working directory. Ranks that call a function later change to `DriverSettings.cwd`."""
+        """The workers' initial working directory."""
         for directory in (self.command.cwd, working_directory()):
             if can_enter(directory):
                 return directory
@@ -165,32 +161,3 @@ class LogSettings:
     outputs: dict[str, LogOutput]
     #: The driver's values of variables such as TORCH_LOGS, by package. See `rank/log_settings.py`.
     variables: dict[str, str | None]
-
-
-@dataclass(frozen=True)
-class DriverSettings:
-    """The driver's arguments, working directory and logging configuration at the time when it requested a run.
-
-    A child process of `multiprocessing` inherits such settings, but a Ray actor doesn't. The driver therefore captures
-    the settings when a run is requested, and each rank that calls a function applies them.
-    """
-
-    argv: tuple[str, ...]
-    #: If this is "", the ranks run in the directory of Ray's workers, which is runtime_env's `working_dir`.
-    cwd: str
-    logs: LogSettings
-
-
-@dataclass
-class RunConfig:
-    """The settings of one run, which a worker needs when it is promoted."""
-
-    run_id: str
-    #: The `ObjectRef` of the `PickledCall`, or None if the ranks run a script or the run has finished. The reference is
-    #: nested in this object because Ray would resolve a reference that is passed directly as an argument.
-    function: Any
-    max_restarts: int
-    #: The `ObjectRef` of the latest generation's shards, by dataset and rank. None if the run has no `datasets`.
-    shards: Any = None
-    #: The settings that ranks inherit from the driver, or None if the ranks run a script or the run has finished.
-    driver: DriverSettings | None = None

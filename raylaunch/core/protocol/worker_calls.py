@@ -6,7 +6,6 @@ import socket
 from dataclasses import dataclass
 
 from raylaunch.core.protocol.commands import Assignment
-from raylaunch.core.protocol.config import DriverSettings
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
 
 
@@ -15,14 +14,10 @@ class RankSettings:
     """The settings that an agent passes to a worker in order to promote it to a rank."""
 
     assignment: Assignment
-    run_id: str
-    max_restarts: int
     #: The CPUs to which the rank is bound. If this is empty, the rank may use all CPUs.
     cpus: tuple[int, ...]
     #: A message for the rank's stderr.
     note: str
-    #: The settings that the rank inherits from the driver, if it calls a function.
-    driver: DriverSettings | None = None
     #: The working directory of Ray's workers on this node. It is the fallback for the driver's working directory.
     ray_cwd: str = ""
 

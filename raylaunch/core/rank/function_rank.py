@@ -172,12 +172,11 @@ class FunctionRank(WorkerProcess):
         self._exit_record.record_stderr()
         rank_setup.bind_to_cpus(rank.cpus)
 
-        driver = rank.driver
-        assert driver is not None, "a run with a function always has the driver's settings"
-        sys.argv = list(driver.argv)
-        rank_setup.enter_driver_directory(config, driver.cwd, fallback=rank.ray_cwd)
-        log_settings.set_levels(driver.logs)
-        log_settings.install_handler(driver.logs)
+        assert config.log_settings is not None, "a run with a function always has the driver's settings"
+        sys.argv = list(config.argv)
+        rank_setup.enter_driver_directory(config, config.command.cwd, fallback=rank.ray_cwd)
+        log_settings.set_levels(config.log_settings)
+        log_settings.install_handler(config.log_settings)
 
         enter_context(replace(context_from_environment(os.environ), _shards=self._shards))
         seeds.seed_rank()
@@ -188,7 +187,7 @@ class FunctionRank(WorkerProcess):
         try:
             call, self._no_retry = load(pickled, references, buffers)
             # Unpickling imports modules, which may set their own log levels. The driver's levels take precedence.
-            log_settings.set_levels(driver.logs)
+            log_settings.set_levels(config.log_settings)
             process_group.join(
                 rank.assignment,
                 backend=config.spec.backend,

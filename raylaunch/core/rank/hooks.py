@@ -33,7 +33,7 @@ class RankHooks:
     #: Called in a spare that will run a function, with the path of a file that lists the imports of a running rank.
     #: Returns the reply for the agent: see `FunctionRank.import_early`.
     import_early: Callable[[Path], tuple[str, ...] | Ending] | None = None
-    #: Called with `RunConfig.shards` when an actor becomes a rank of a run that has datasets. Returns the function
+    #: Called with `CommandBatch.shards` when an actor becomes a rank of a run that has datasets. Returns the function
     #: behind `Context.dataset_shard`. At most one plugin has this hook.
     open_shards: Callable[[Any], ShardGetter] | None = None
     #: Called with the agent's directory during the promotion, just before train_fn is unpickled.

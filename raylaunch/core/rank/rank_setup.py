@@ -33,7 +33,7 @@ DELIVERY_TIMEOUT = 10.0
 
 def create_log_files(config: WorkerConfig, rank: RankSettings) -> RankFiles:
     """Create the rank's log directory and log files, and write `rank.note` to its stderr. Raises OSError."""
-    files = make_rank_directory(config.log_dir, rank.run_id, rank.assignment.generation, rank.assignment.rank)
+    files = make_rank_directory(config.log_dir, config.spec.run_id, rank.assignment.generation, rank.assignment.rank)
     if rank.note:
         with contextlib.suppress(OSError):  # The disk may be full.
             shared_folders.write_text(files.stderr, f"{rank.note}\n")
@@ -73,8 +73,8 @@ def set_rank_variables(config: WorkerConfig, rank: RankSettings, *, error_file: 
     os.environ.update(
         env.rank_env(
             rank.assignment,
-            run_id=rank.run_id,
-            max_restarts=rank.max_restarts,
+            run_id=config.spec.run_id,
+            max_restarts=config.spec.max_restarts,
             error_file=error_file,
             virtual_local_rank=config.spec.virtual_local_rank,
             use_gpu=config.use_gpu,
@@ -82,7 +82,7 @@ def set_rank_variables(config: WorkerConfig, rank: RankSettings, *, error_file: 
             agent_store=not config.calls_function,
         )
     )
-    os.environ.update(env.tracker_env(os.environ, rank.run_id, rank.assignment.rank))
+    os.environ.update(env.tracker_env(os.environ, config.spec.run_id, rank.assignment.rank))
     os.environ.setdefault("GLOO_SOCKET_IFNAME", gloo_interface)
 
 

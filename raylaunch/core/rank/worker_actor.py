@@ -61,7 +61,7 @@ class WorkerActor(FunctionRank):
     def join(self, rank: RankSettings, call: PickledCall, shards: list[Any]) -> Ending | None:
         """Become a rank, and reply with None on success or with an `Ending` on failure.
 
-        `shards` is `RunConfig.shards`, wrapped in a list so that Ray doesn't resolve it before the call.
+        `shards` is `CommandBatch.shards`, wrapped in a list so that Ray doesn't resolve it before the call.
         """
         for plugin in self._hooks:
             if plugin.open_shards is not None and shards[0] is not None:

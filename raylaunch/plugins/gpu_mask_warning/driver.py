@@ -6,7 +6,7 @@ import logging
 import os
 from collections.abc import Mapping
 
-from raylaunch.core.driver.hooks import Driver, DriverHooks, RunnerHooks
+from raylaunch.core.driver.hooks import Driver, DriverHooks, RunHooks
 from raylaunch.core.protocol.events import WorkerStarted
 from raylaunch.core.system.env import violated_mask
 from raylaunch.errors import short_id
@@ -48,9 +48,9 @@ class MaskChecker:
 
 def hooks() -> DriverHooks:
     """Return this plugin's hooks for the driver."""
-    return DriverHooks(runner_hooks=_runner_hooks)
+    return DriverHooks(run_hooks=_run_hooks)
 
 
-def _runner_hooks(driver: Driver) -> RunnerHooks:
+def _run_hooks(driver: Driver) -> RunHooks:
     checker = MaskChecker(os.environ, driver.config.driver_node)
-    return RunnerHooks(messages={WorkerStarted: checker.check})
+    return RunHooks(messages={WorkerStarted: checker.check})

@@ -72,7 +72,6 @@ def hooks(agent: AgentServices) -> AgentHooks:
             pid=rank.worker.rank_pid,
             exit_record=rank.exit_record,
             stacks_path=Path(rank.folder, "stacks.txt"),
-            run_id=rank.run_id,
             store_port=rank.assignment.master_port,
             at_prompt=rank.worker.at_prompt,
         )
@@ -97,7 +96,6 @@ class MonitoredRank:
     exit_record: Path
     #: The file that receives the rank's stacks when the rank is reported as idle.
     stacks_path: Path
-    run_id: str = ""
     #: The port of the process group's `TCPStore`.
     store_port: int = 0
     #: A function that returns whether the rank is waiting for the user's input. Such a rank doesn't count as idle.
@@ -146,22 +144,18 @@ class IdleMonitor:
         self._emit = emit
         #: The monitored ranks, by worker id.
         self._ranks: dict[int, MonitoredRank] = {}
-        self._run_id = ""
-        #: The longest pause between two steps that any rank of the current run has made on this node, in seconds.
+        #: The longest pause between two steps that any rank has made on this node, in seconds.
         self._longest_pause = 0.0
 
     def watch(self, worker: int, rank: MonitoredRank) -> None:
         """Start monitoring a rank."""
         self._ranks[worker] = rank
-        if rank.run_id != self._run_id:
-            self._run_id = rank.run_id
-            self._longest_pause = 0.0
 
     def forget(self, worker: int) -> None:
         """Stop monitoring a rank."""
         rank = self._ranks.pop(worker, None)
         if rank is not None:
-            self._record_pause(rank, rank.read_steps())
+            self._record_pause(rank.read_steps())
 
     def needs_inspection(self, worker: int, *, peer_failed: bool) -> bool:
         """Return whether `inspect_before_kill` can learn anything about this worker."""
@@ -224,9 +218,8 @@ class IdleMonitor:
         for worker, rank in self._ranks.items():
             self._report_if_due(worker, rank)
 
-    def _record_pause(self, rank: MonitoredRank, steps: RankSteps) -> None:
-        if rank.run_id == self._run_id:
-            self._longest_pause = max(self._longest_pause, steps.longest_pause)
+    def _record_pause(self, steps: RankSteps) -> None:
+        self._longest_pause = max(self._longest_pause, steps.longest_pause)
 
     def _report_if_due(self, worker: int, rank: MonitoredRank) -> None:
         """Emit `RankActive` if an idle rank has continued, or `RankIdle` if a timeout has expired."""
@@ -278,7 +271,7 @@ class IdleMonitor:
         for rank in ranks:
             steps = rank.read_steps()
             now = time.monotonic()
-            self._record_pause(rank, steps)
+            self._record_pause(steps)
 
             has_new_step = steps.last_at >= rank.polled_at
             detection_is_off = self._timeout_setting is None

@@ -7,8 +7,7 @@ import logging
 import threading
 from pathlib import Path
 
-from raylaunch.core.driver.hooks import Driver, DriverHooks, RunnerHooks
-from raylaunch.core.driver.run_handle import RunHandle
+from raylaunch.core.driver.hooks import Driver, DriverHooks, RunHooks
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.paths import log_root, rank_folder
 from raylaunch.plugins.hangs.commands import KeepStacks
@@ -20,15 +19,11 @@ WRITE_TIMEOUT = 1.0
 
 
 class StackWriter:
-    """Writes stacks to the current run's log directory. An empty `log_dir` selects Ray's session directory."""
+    """Writes stacks to the run's log directory. An empty `log_dir` selects Ray's session directory."""
 
-    def __init__(self, log_dir: str) -> None:
+    def __init__(self, log_dir: str, run_id: str) -> None:
         self._log_dir = log_dir
-        self._run_id = ""
-
-    def begin_run(self, run: RunHandle) -> None:
-        """Use the log directory of this run from now on."""
-        self._run_id = run.spec.run_id
+        self._run_id = run_id
 
     def write_stacks(self, command: KeepStacks) -> None:
         """Write the ranks' stacks next to their logs.
@@ -52,9 +47,9 @@ class StackWriter:
 
 def hooks() -> DriverHooks:
     """Return this plugin's hooks for the driver."""
-    return DriverHooks(runner_hooks=_runner_hooks)
+    return DriverHooks(run_hooks=_run_hooks)
 
 
-def _runner_hooks(driver: Driver) -> RunnerHooks:
-    writer = StackWriter(driver.config.log_dir)
-    return RunnerHooks(run_began=writer.begin_run, commands={KeepStacks: writer.write_stacks})
+def _run_hooks(driver: Driver) -> RunHooks:
+    writer = StackWriter(driver.config.log_dir, driver.config.spec.run_id)
+    return RunHooks(commands={KeepStacks: writer.write_stacks})

@@ -7,6 +7,6 @@ is over, the driver kills the splitter, and Ray cancels the work.
     driver.py   starts and kills the splitters (read this module first)
     rank.py     fetches a rank's shards
 
-The shards travel through Ray's object store. The agents receive their `ObjectRef` in `RunConfig.shards`, together with
+The shards travel through Ray's object store. The agents receive their `ObjectRef` in `CommandBatch.shards`, along with
 the `Promote` commands.
 """

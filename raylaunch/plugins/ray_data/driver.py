@@ -14,9 +14,7 @@ import asyncio
 import contextlib
 import functools
 import pickle
-import weakref
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future
 from typing import Any
 
 import ray
@@ -24,9 +22,8 @@ import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch import ray_private
-from raylaunch.core.driver.hooks import Driver, DriverHooks, PluginArguments, RunnerHooks
-from raylaunch.core.driver.run_handle import RunHandle
-from raylaunch.core.protocol.commands import Command, Finish, KillWorkers
+from raylaunch.core.driver.hooks import Driver, DriverHooks, RunHooks
+from raylaunch.core.protocol.commands import KillWorkers
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.system.background import Background
 from raylaunch.errors import ConfigError
@@ -74,14 +71,12 @@ class Splitter:
 
 
 class SplitterManager:
-    """Keeps the datasets of a runner's runs, and starts and stops their splitters on the driver loop."""
+    """Keeps the datasets of a run, and starts and stops their splitters on the driver loop."""
 
     def __init__(self, config: WorkerConfig, set_shards: Callable[[Any], None]) -> None:
         self._config = config
         self._set_shards = set_shards
-        #: The `ObjectRef` of the datasets of each unfinished run, keyed by the run's future.
-        self._datasets_by_run: weakref.WeakKeyDictionary[Future[Any], Any] = weakref.WeakKeyDictionary()
-        #: The `ObjectRef` of the current run's datasets, or None if the run has no datasets.
+        #: The `ObjectRef` of the run's datasets, or None if the run has no datasets.
         self._datasets: Any = None
         #: The workers of the live generation, and its splitter.
         self._generation_workers: set[int] = set()
@@ -89,17 +84,9 @@ class SplitterManager:
         self._stop_tasks = Background()
         self._closed = asyncio.Event()
 
-    def add_run(self, run: RunHandle, arguments: PluginArguments) -> None:
-        """Keep a run's datasets in Ray's object store until the run finishes. This runs in the user's thread."""
-        # The callback must not refer to `self`. The user may keep `run.future` long after the run, and the future would
-        # then keep this object's actor handles alive.
-        datasets_by_run = self._datasets_by_run
-        datasets_by_run[run.future] = put_datasets(arguments.datasets)
-        run.future.add_done_callback(lambda future: datasets_by_run.pop(future, None))
-
-    def begin_run(self, run: RunHandle) -> None:
-        """Use the datasets of this run from now on."""
-        self._datasets = self._datasets_by_run.get(run.future)
+    def store(self, datasets: Mapping[str, Any] | None) -> None:
+        """Keep the datasets in Ray's object store until the run finishes. This runs in the user's thread."""
+        self._datasets = put_datasets(datasets)
 
     def split(self, workers: Sequence[int], nodes: list[str]) -> None:
         """Start the splitter for a new generation, whose workers and nodes are given in rank order."""
@@ -112,17 +99,15 @@ class SplitterManager:
         self._splitter = _splitter_class().options(**self._config.ray_options, scheduling_strategy=strategy).remote()
         self._set_shards(self._splitter.split.remote(self._datasets, nodes))
 
-    def on_command(self, command: Command) -> None:
-        """Stop the splitter if a command kills the generation's ranks or finishes the run."""
-        if isinstance(command, KillWorkers) and not self._generation_workers.isdisjoint(command.workers):
+    def on_kill(self, command: KillWorkers) -> None:
+        """Stop the splitter if a command kills the generation's ranks."""
+        if not self._generation_workers.isdisjoint(command.workers):
             self._end_generation()
-        elif isinstance(command, Finish):
-            self._end_generation()
-            self._datasets = None  # The datasets may pin blocks in memory, and a launcher may stay open for long.
 
     async def shut_down(self) -> None:
         """Stop all splitters without the usual delay, and wait for them."""
         self._end_generation()
+        self._datasets = None  # The datasets may pin blocks in memory.
         self._closed.set()
         await self._stop_tasks.finish(2 * STOP_TIMEOUT)
 
@@ -151,15 +136,14 @@ def _splitter_class() -> Any:
 
 def hooks() -> DriverHooks:
     """Return this plugin's hooks for the driver."""
-    return DriverHooks(runner_hooks=_runner_hooks)
+    return DriverHooks(run_hooks=_run_hooks)
 
 
-def _runner_hooks(driver: Driver) -> RunnerHooks:
+def _run_hooks(driver: Driver) -> RunHooks:
     manager = SplitterManager(driver.config, driver.workers.set_shards)
-    return RunnerHooks(
-        run_requested=manager.add_run,
-        run_began=manager.begin_run,
+    return RunHooks(
+        before_run=lambda: manager.store(driver.options.datasets),
         before_generation=manager.split,
-        commands={KillWorkers: manager.on_command, Finish: manager.on_command},
+        commands={KillWorkers: manager.on_kill},
         release=manager.shut_down,
     )

@@ -16,7 +16,7 @@ def hooks() -> RankHooks:
 
 
 class DatasetShards:
-    """A callable that looks up a shard by dataset name and rank. `reference` is the value of `RunConfig.shards`."""
+    """A callable that looks up a shard by dataset name and rank. `reference` is the value of `CommandBatch.shards`."""
 
     def __init__(self, reference: Any) -> None:
         self._reference = reference

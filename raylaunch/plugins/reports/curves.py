@@ -139,7 +139,7 @@ class Curve:
 
 
 @dataclass
-class RunMetrics:
+class Summary:
     """The summary of one run's reports."""
 
     #: The curves, by their name and by whether their reports have steps.
@@ -151,46 +151,26 @@ class RunMetrics:
     #: Whether reports were dropped, because they arrived faster than they could be added.
     lacks_reports: bool = False
 
-
-class Summary:
-    """The metrics of all runs in one journal. When the summary is full, the oldest runs are evicted."""
-
-    def __init__(self) -> None:
-        self.runs: dict[str, RunMetrics] = {}
-
-    def add(self, run_id: str, report: Report) -> None:
-        """Add the metrics of a report."""
-        run = self.runs.setdefault(run_id, RunMetrics())
+    def add(self, report: Report) -> None:
         for name, value in _flatten(report.metrics):
             if len(name) > MAX_NAME_LENGTH:
-                run.lacks_metrics = True
+                self.lacks_metrics = True
             elif isinstance(value, (int, float)):
-                self._add_number(run, name, report, float(value))
-            elif name in run.texts or len(run.texts) < MAX_TEXTS:
-                run.texts[name] = _shorten(value)
+                self._add_number(name, report, float(value))
+            elif name in self.texts or len(self.texts) < MAX_TEXTS:
+                self.texts[name] = _shorten(value)
             else:
-                run.lacks_metrics = True
-        # Runs without numeric metrics have no curves, so the number of runs needs a limit too.
-        if len(self.runs) > MAX_CURVES:
-            self._remove_oldest_run()
+                self.lacks_metrics = True
 
-    def _add_number(self, run: RunMetrics, name: str, report: Report, value: float) -> None:
-        """Add a value to its curve. If a new curve doesn't fit, evict older runs, or else leave the metric out."""
+    def _add_number(self, name: str, report: Report, value: float) -> None:
+        """Add a value to its curve. If a new curve doesn't fit, leave the metric out."""
         has_steps = report.step is not None
-        if (name, has_steps) not in run.curves:
-            while self._is_full() and next(iter(self.runs.values())) is not run:
-                self._remove_oldest_run()
-            if self._is_full():
-                run.lacks_metrics = True
+        if (name, has_steps) not in self.curves:
+            if len(self.curves) >= MAX_CURVES:
+                self.lacks_metrics = True
                 return
-            run.curves[name, has_steps] = Curve(name, has_steps=has_steps)
-        run.curves[name, has_steps].add(report, value)
-
-    def _is_full(self) -> bool:
-        return sum(len(run.curves) for run in self.runs.values()) >= MAX_CURVES
-
-    def _remove_oldest_run(self) -> None:
-        del self.runs[next(iter(self.runs))]
+            self.curves[name, has_steps] = Curve(name, has_steps=has_steps)
+        self.curves[name, has_steps].add(report, value)
 
 
 def _flatten(metrics: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
@@ -218,11 +198,9 @@ def summary_path(journal: str) -> str:
 
 def encode_summary(summary: Summary, journal_time: float) -> bytes:
     """Return the contents of a summary's file. `journal_time` is the time in the header of its journal."""
-    runs = {}
-    for run_id, run in summary.runs.items():
-        curves = [_encode_curve(curve) for curve in run.curves.values()]
-        runs[run_id] = {**vars(run), "curves": curves}
-    text = json.dumps({"journal_time": journal_time, "runs": runs}, separators=(",", ":"), ensure_ascii=False)
+    curves = [_encode_curve(curve) for curve in summary.curves.values()]
+    contents = {**vars(summary), "curves": curves, "journal_time": journal_time}
+    text = json.dumps(contents, separators=(",", ":"), ensure_ascii=False)
     return text.encode(errors="replace")  # A string from a rank may contain lone surrogates.
 
 
@@ -246,17 +224,14 @@ def decode_summary(data: bytes, journal_time: float) -> Summary:
     Raises:
         ValueError: The file is damaged.
     """
-    summary = Summary()
     try:
         contents = json.loads(data)
-        if contents["journal_time"] != journal_time:
-            return summary
-        for run_id, run in contents["runs"].items():
-            curves = [_decode_curve(curve) for curve in run.pop("curves")]
-            summary.runs[run_id] = RunMetrics(curves={(curve.name, curve.has_steps): curve for curve in curves}, **run)
+        if contents.pop("journal_time") != journal_time:
+            return Summary()
+        curves = [_decode_curve(curve) for curve in contents.pop("curves")]
+        return Summary(curves={(curve.name, curve.has_steps): curve for curve in curves}, **contents)
     except (KeyError, TypeError, AttributeError) as error:
         raise ValueError(f"not a summary of metrics of this version of raylaunch: {error!r}") from error
-    return summary
 
 
 def _decode_curve(data: dict[str, Any]) -> Curve:

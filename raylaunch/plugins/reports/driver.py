@@ -11,14 +11,12 @@ import contextlib
 import json
 import logging
 import threading
-import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
-from raylaunch.core.driver.hooks import Driver, DriverHooks, PluginArguments, RunnerHooks
-from raylaunch.core.driver.run_handle import RunHandle, raise_if_cancelled
-from raylaunch.core.protocol.commands import Finish
+from raylaunch.core.driver.caller import raise_if_cancelled
+from raylaunch.core.driver.hooks import Driver, DriverHooks, RunHooks
 from raylaunch.plugins.reports.driver_curves import CurveRecorder
 from raylaunch.plugins.reports.messages import MAX_WAITING, MAX_WAITING_BYTES, Backlog, ReportBatch
 from raylaunch.result import Report
@@ -35,20 +33,17 @@ class ReportQueue:
 
     def __init__(self, run_id: str, callback: Callable[[Report], object] | None) -> None:
         self._run_id = run_id
-        self._prefix = _line_prefix(run_id)
         self._callback = callback
         self._backlog = Backlog()
         self._lock = threading.Lock()
         self._has_warned = False
 
     def put(self, batch: ReportBatch) -> None:
-        """Queue the reports of this run from a batch. The driver's loop calls this method, which never blocks."""
+        """Queue the reports of a batch. The driver's loop calls this method, which never blocks."""
         if self._callback is None:
             return
-        # The batch may still contain reports from the previous run of the same `Launcher`.
-        lines = [line for line in batch.lines if line.startswith(self._prefix)]
         with self._lock:
-            has_overflowed = self._backlog.extend(lines)
+            has_overflowed = self._backlog.extend(batch.lines)
 
         if (has_overflowed or batch.dropped) and not self._has_warned:
             self._has_warned = True
@@ -85,73 +80,37 @@ class ReportQueue:
             self._callback = None  # Discard any reports that arrive while the run is stopping.
 
 
-def last_report(run_id: str, batch: ReportBatch) -> Report | None:
-    """Return the last report of a run in a batch, for the run's status."""
-    prefix = _line_prefix(run_id)
-    for line in reversed(batch.lines):
-        if line.startswith(prefix):
-            return _decode(line, parse_constant=str)  # The status is strict JSON, so NaN must become a string.
-    return None
-
-
-def _line_prefix(run_id: str) -> bytes:
-    """Return the bytes with which each report of a run begins."""
-    return f"[{json.dumps(run_id)},".encode()
+def last_report(batch: ReportBatch) -> Report | None:
+    """Return the last report in a batch, for the run's status."""
+    if not batch.lines:
+        return None
+    return _decode(batch.lines[-1], parse_constant=str)  # The status is strict JSON, so NaN must become a string.
 
 
 def _decode(line: bytes, parse_constant: Callable[[str], Any] = float) -> Report | None:
     """Parse a report, or return None if the line is truncated. `parse_constant` is passed to `json.loads`."""
     with contextlib.suppress(ValueError):
-        _, rank, generation, step, metrics = json.loads(line, parse_constant=parse_constant)
+        rank, generation, step, metrics = json.loads(line, parse_constant=parse_constant)
         return Report(metrics=metrics, rank=rank, generation=generation, step=step)
     return None
 
 
-class ReportDispatcher:
-    """Passes the agents' reports to the `CurveRecorder` and to the queue of the current run."""
-
-    def __init__(self, curves: CurveRecorder) -> None:
-        self._curves = curves
-        self._queues: weakref.WeakKeyDictionary[RunHandle, ReportQueue] = weakref.WeakKeyDictionary()
-        self._current_queue: ReportQueue | None = None
-
-    def add_run(self, run: RunHandle, arguments: PluginArguments) -> None:
-        """Create the queue of a run."""
-        self._queues[run] = ReportQueue(run.spec.run_id, arguments.on_report)
-
-    def deliver(self, run: RunHandle) -> None:
-        """Call the run's `on_report` in this thread until the run has ended."""
-        self._queues[run].deliver_until(run.future)
-
-    def begin_run(self, run: RunHandle) -> None:
-        """Queue reports for this run from now on."""
-        self._current_queue = self._queues[run]
-
-    def end_run(self, _: Finish) -> None:
-        """Queue no further reports for the current run."""
-        self._current_queue = None
-
-    def put(self, batch: ReportBatch) -> None:
-        """Distribute a batch of reports from an agent."""
-        self._curves.put(batch)
-        if self._current_queue is not None:
-            self._current_queue.put(batch)
-
-
 def hooks() -> DriverHooks:
     """Return this plugin's hooks for the driver."""
-    return DriverHooks(runner_hooks=_runner_hooks)
+    return DriverHooks(run_hooks=_run_hooks)
 
 
-def _runner_hooks(driver: Driver) -> RunnerHooks:
+def _run_hooks(driver: Driver) -> RunHooks:
     curves = CurveRecorder(driver.journal.path, driver.journal.header)
-    reports = ReportDispatcher(curves)
-    return RunnerHooks(
-        run_requested=reports.add_run,
-        while_waiting=reports.deliver,
-        run_began=reports.begin_run,
-        messages={ReportBatch: reports.put},
-        commands={Finish: reports.end_run},
+    queue = ReportQueue(driver.config.spec.run_id, driver.options.on_report)
+
+    def distribute(batch: ReportBatch) -> None:
+        curves.put(batch)
+        queue.put(batch)
+
+    return RunHooks(
+        while_waiting=queue.deliver_until,
+        messages={ReportBatch: distribute},
         before_result=curves.flush,  # The caller may read the curves as soon as it has the result.
         close=curves.close,
     )

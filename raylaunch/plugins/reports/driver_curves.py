@@ -113,13 +113,13 @@ class CurveRecorder:
 
     def _add(self, line: bytes, *, has_dropped: bool) -> None:
         try:
-            run_id, rank, generation, step, metrics = json.loads(line)
+            rank, generation, step, metrics = json.loads(line)
         except (ValueError, RecursionError):
             # A full disk has cut the line short, or the metrics are nested too deeply.
             return
-        self._summary.add(run_id, Report(metrics=metrics, rank=rank, generation=generation, step=step))
+        self._summary.add(Report(metrics=metrics, rank=rank, generation=generation, step=step))
         if has_dropped:
-            self._summary.runs[run_id].lacks_reports = True
+            self._summary.lacks_reports = True
 
     def _save(self) -> None:
         """Replace the file atomically, because `raylaunch report` may read it at any time."""

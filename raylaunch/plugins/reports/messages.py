@@ -1,6 +1,6 @@
 """The format and the size limits of reports, which the ranks, the agents and the driver share (ADR 33).
 
-A report is one line of JSON: `[run_id, rank, generation, step, metrics]`. The agent forwards the lines as bytes, and
+A report is one line of JSON: `[rank, generation, step, metrics]`. The agent forwards the lines as bytes, and
 only the driver parses them.
 """
 

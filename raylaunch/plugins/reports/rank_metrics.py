@@ -24,12 +24,12 @@ logger = logging.getLogger("raylaunch")
 _MAX_FLOAT = sys.float_info.max
 
 
-def encode_report(run_id: str, rank: int, generation: int, step: int | None, metrics: Mapping[str, Any]) -> bytes:
+def encode_report(rank: int, generation: int, step: int | None, metrics: Mapping[str, Any]) -> bytes:
     """Encode a report as one line of JSON. Raise `ConfigError` if the metrics are invalid or too large."""
     if not isinstance(metrics, Mapping):
         raise ConfigError(f"metrics={reprlib.repr(metrics)}: must map names to values, as {{'loss': 0.3}}")
     try:
-        line = json.dumps([run_id, rank, generation, step, _to_json_types("metrics", metrics)]).encode()
+        line = json.dumps([rank, generation, step, _to_json_types("metrics", metrics)]).encode()
     except RecursionError:
         raise ConfigError("metrics: must not contain themselves") from None
     if len(line) > MAX_REPORT_BYTES:

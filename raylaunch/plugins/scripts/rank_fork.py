@@ -163,9 +163,9 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
         raise
     except BaseException as error:
         if error_file := request.env.get("TORCHELASTIC_ERROR_FILE"):
-            write_error_file(error, error_file, skip_frames=_count_launcher_frames(error.__traceback__))
+            write_error_file(error, error_file, skip_frames=_count_raylaunch_frames(error.__traceback__))
         # Let the interpreter print the exception, through the script's own hook if the script has set one.
-        sys.excepthook = _hide_launcher_frames(sys.excepthook)
+        sys.excepthook = _hide_raylaunch_frames(sys.excepthook)
         raise
 
 
@@ -346,22 +346,22 @@ _RUNNERS: dict[Entry, Callable[[str, types.ModuleType], None]] = {
 ExceptHook = Callable[[type[BaseException], BaseException, TracebackType | None], Any]
 
 
-def _count_launcher_frames(trace: TracebackType | None) -> int:
+def _count_raylaunch_frames(trace: TracebackType | None) -> int:
     """Return how many frames at the beginning of a traceback belong to raylaunch."""
-    launcher_files = {"<string>", __file__, str(Path(__file__).with_name("forkserver.py"))}
+    raylaunch_files = {"<string>", __file__, str(Path(__file__).with_name("forkserver.py"))}
     count = 0
     for stack_frame, _ in walk_tb(trace):
-        if stack_frame.f_code.co_filename not in launcher_files:
+        if stack_frame.f_code.co_filename not in raylaunch_files:
             break
         count += 1
     return count
 
 
-def _hide_launcher_frames(hook: ExceptHook) -> ExceptHook:
+def _hide_raylaunch_frames(hook: ExceptHook) -> ExceptHook:
     """Wrap an exception hook so that it receives the traceback without raylaunch's leading frames."""
 
     def trimming_hook(error_type: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        for _ in range(_count_launcher_frames(trace)):
+        for _ in range(_count_raylaunch_frames(trace)):
             assert trace is not None, "the traceback has at least as many frames as were counted"
             trace = trace.tb_next
         hook(error_type, error.with_traceback(trace), trace)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 
-from raylaunch.core.driver.hooks import Driver, DriverHooks, RunnerHooks
+from raylaunch.core.driver.hooks import Driver, DriverHooks, RunHooks
 from raylaunch.plugins.spot.watcher import SpotWarning, watcher_of_own_node
 
 logger = logging.getLogger("raylaunch")
@@ -13,13 +13,13 @@ logger = logging.getLogger("raylaunch")
 
 def hooks() -> DriverHooks:
     """Return this plugin's hooks for the driver."""
-    return DriverHooks(runner_hooks=_runner_hooks)
+    return DriverHooks(run_hooks=_run_hooks)
 
 
-def _runner_hooks(driver: Driver) -> RunnerHooks:
+def _run_hooks(driver: Driver) -> RunHooks:
     cloud = driver.config.spec.spot
     if cloud is None:
-        return RunnerHooks()
+        return RunHooks()
 
     shown_topics: set[str] = set()
     lock = threading.Lock()  # The agents' warnings arrive on the driver's loop, and the watcher has its own thread.
@@ -35,4 +35,4 @@ def _runner_hooks(driver: Driver) -> RunnerHooks:
     async def start_watcher() -> None:
         watcher.start()
 
-    return RunnerHooks(background=start_watcher, messages={SpotWarning: show_once}, close=watcher.stop)
+    return RunHooks(background=start_watcher, messages={SpotWarning: show_once}, close=watcher.stop)

@@ -18,9 +18,8 @@ from ray.util.placement_group import placement_group_table
 
 from raylaunch import ray_private
 from raylaunch.core.driver import placement
-from raylaunch.core.driver.hooks import Driver, DriverHooks, PluginArguments, RunnerHooks
+from raylaunch.core.driver.hooks import Driver, DriverHooks, RunHooks
 from raylaunch.core.driver.placement import ask_ray
-from raylaunch.core.driver.run_handle import RunHandle
 from raylaunch.core.protocol.events import FirstStep, StepReached
 from raylaunch.options import RunSpec, count_fitting, describe_resources
 
@@ -183,20 +182,20 @@ def _unreserved_resources(
 
 def hooks() -> DriverHooks:
     """Return this plugin's hooks for the driver."""
-    return DriverHooks(runner_hooks=_runner_hooks)
+    return DriverHooks(run_hooks=_run_hooks)
 
 
-def _runner_hooks(driver: Driver) -> RunnerHooks:
+def _run_hooks(driver: Driver) -> RunHooks:
     monitor = StarvationMonitor(driver.config.spec, driver.caller_cpus, driver.workers.has_bundles)
 
-    def check_datasets(run: RunHandle, arguments: PluginArguments) -> None:
-        warn_if_no_cpu_remains(run.spec, arguments.datasets, driver.caller_cpus)
+    def check_datasets() -> None:
+        warn_if_no_cpu_remains(driver.config.spec, driver.options.datasets or {}, driver.caller_cpus)
 
     def record_step(_: FirstStep | StepReached) -> None:
         monitor.record_step()
 
-    return RunnerHooks(
-        run_requested=check_datasets,
+    return RunHooks(
+        before_run=check_datasets,
         # Forked ranks can't use Ray, so they never wait for Ray tasks.
         background=monitor.poll if driver.config.actors else None,
         messages={FirstStep: record_step, StepReached: record_step},

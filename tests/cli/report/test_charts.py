@@ -15,7 +15,7 @@ from simulator.long_run import write_long_run
 from simulator.schedules import Fault
 from specs import make_spec
 
-from raylaunch.cli.report.charts import Chart, sections
+from raylaunch.cli.report.charts import Chart, metrics_section
 from raylaunch.cli.report.history import History
 from raylaunch.cli.report.page import page
 from raylaunch.core.coordinator.journal import read_header
@@ -42,7 +42,7 @@ def report(step: int | None, metrics: dict[str, Any], *, generation: int = 1, ra
 
 
 def batch_of(reports: Iterable[Report], *, dropped: bool = False) -> ReportBatch:
-    lines = [encode_report(RUN_ID, item.rank, item.generation, item.step, item.metrics) for item in reports]
+    lines = [encode_report(item.rank, item.generation, item.step, item.metrics) for item in reports]
     return ReportBatch(tuple(lines), dropped)
 
 
@@ -69,7 +69,7 @@ def save(journal: str, summary: Summary) -> History:
 
 
 def charts_of(history: History) -> dict[str, Chart]:
-    (section,) = sections(history)
+    section = metrics_section(history)
     return {chart.name: chart for chart in section.charts}
 
 
@@ -167,7 +167,7 @@ def test_other_values_are_listed_and_all_texts_are_escaped(journal: str):
         for step in range(3)
     ]
     history = record(journal, [*reports, report(3, {"train": {"loss": None}, "score": 0.25})])
-    (section,) = sections(history)
+    section = metrics_section(history)
     assert [chart.name for chart in section.charts] == ["train/loss", markup]
     assert dict(section.values) == {"score": "0.25", "phase": markup, "sizes": "[1, 2]", "?": "?"}
     text = page(history).encode().decode()
@@ -181,14 +181,14 @@ def test_the_reports_of_a_long_run_stay_small_and_keep_their_spike(journal: str)
     noise = random.Random(0)
     for step in range(200_000):
         value = 50.0 if step == 130_864 else noise.random()
-        summary.add(RUN_ID, report(step, {"loss": value}, generation=1 + step // 400))
+        summary.add(report(step, {"loss": value}, generation=1 + step // 400))
     history = save(journal, summary)
     assert Path(summary_path(journal)).stat().st_size < 100_000
     assert len(page(history).encode()) < 60_000
     loss = charts_of(history)["loss"]
     x, y = min(vertices(loss.band), key=lambda vertex: vertex[1])
     assert (x, y) == (pytest.approx(654, abs=3), 0)
-    curve = history.metrics.runs[RUN_ID].curves["loss", True]
+    curve = history.metrics.curves["loss", True]
     assert sum(point.finite for segment in curve.segments.values() for point in segment.values()) == 200_000
 
 
@@ -207,18 +207,11 @@ def test_the_page_says_what_is_missing(journal: str):
     assert summary_path(journal) in page(History(journal))
 
 
-def test_a_launchers_newest_runs_replace_its_oldest():
-    summary = Summary()
-    for number in range(100):
-        summary.add(f"sweep-{number}", report(0, {"loss": 1.0, "accuracy": 0.5}))
-    assert list(summary.runs) == [f"sweep-{number}" for number in range(100 - MAX_CURVES // 2, 100)]
-
-
 def test_the_metrics_of_an_earlier_run_with_the_same_id_are_not_shown(journal: str):
     summary = Summary()
-    summary.add(RUN_ID, report(0, {"loss": 1.0}))
+    summary.add(report(0, {"loss": 1.0}))
     Path(summary_path(journal)).write_bytes(encode_summary(summary, journal_time=1.0))
-    assert sections(History(journal)) == []
+    assert metrics_section(History(journal)) is None
 
 
 def test_a_file_that_cannot_be_written_costs_one_warning(journal: str, caplog: pytest.LogCaptureFixture):

@@ -65,7 +65,7 @@ def test_a_journal_tells_the_whole_run(path: str):
     assert recovery.setup_seconds == pytest.approx(LOAD_SECONDS, abs=0.1)
     assert history.spent[Stage.SETUP] == pytest.approx(4 * LOAD_SECONDS, abs=1)
     assert [one.id for one in history.nodes if one.lost] == [lost.cause.node]
-    (run,) = history.runs
+    run = history.run
     assert run.finish is not None
     assert (run.finish.outcome, run.step) == (Outcome.SUCCEEDED, 10_000)
     assert run.finish.recoveries == (recovery, *lost.recoveries)
@@ -77,7 +77,7 @@ def test_a_journal_tells_the_whole_run(path: str):
 
 def test_the_page_shows_what_a_state_has_saved(path: str):
     history = History(path)
-    history.runs[-1].saved = Saved(
+    history.run.saved = Saved(
         snapshot_step=9_871, checkpoint_step=9_432, steps_at_risk=129, steps_since_checkpoint=568, overhead=0.013
     )
     seen = Page(page(history)).text
@@ -119,21 +119,17 @@ def test_the_page_of_a_month_is_small(tmp_path: Path):
 
 
 def test_a_report_of_every_kind_of_run(tmp_path: Path):
-    """Also of launchers, and of runs that end in every way."""
     for seed in range(30):
         book = Journal(str(tmp_path / str(seed)), "simulated")
         book.record(1, [event for event, _ in simulate(seed).trace])
         book.close()
         history = History(book.path)
-        assert len(history.runs) >= 1
         recoveries = [one for failure in history.failures for one in failure.recoveries]
         assert all(0 <= one.reforming_seconds <= one.seconds for one in recoveries)
-        assert sum(one.seconds for one in recoveries) == pytest.approx(
-            sum(run.costs.recovery_seconds for run in history.runs)
-        )
-        for run in history.runs:
-            assert run.costs == (run.finish or run).costs
-            assert run.costs.recovery_seconds <= run.costs.seconds
+        assert sum(one.seconds for one in recoveries) == pytest.approx(history.run.costs.recovery_seconds)
+        run = history.run
+        assert run.costs == (run.finish or run).costs
+        assert run.costs.recovery_seconds <= run.costs.seconds
         assert "simulated" in Page(page(history)).text
 
 
@@ -170,7 +166,7 @@ def test_a_killed_drivers_journal_is_enough(
     journal.write_bytes(data[: len(data) // 2])
     assert cli.main(["report", str(journal), "-o", str(output)]) == 0
     assert capsys.readouterr().out == f"{output}\n"
-    assert History(str(journal)).runs[-1].finish is None
+    assert History(str(journal)).run.finish is None
     assert "driver was killed" in Page(output.read_text()).text
 
 

@@ -35,7 +35,9 @@ class NoDeaths(dict):
 def agent(tmp_path):
     """An agent that has nothing but what these tests need. Its messages are in `emitted`."""
     agent = object.__new__(NodeAgent)
-    agent._config = SimpleNamespace(use_gpu=True, slot_seconds=60, log_dir=str(tmp_path), log_generations=3)
+    agent._config = SimpleNamespace(
+        use_gpu=True, slot_seconds=60, log_dir=str(tmp_path), log_generations=3, spec=SimpleNamespace(run_id="run")
+    )
     agent._plugins = []
     agent._worker_kind = Actors(agent._config)
     agent.emitted = []
@@ -46,11 +48,11 @@ def agent(tmp_path):
 def test_a_spare_may_die_before_its_promotion(agent, caplog):
     """Worker 6 has died before the order arrives, worker 7 dies right after that."""
 
-    async def join(*_):
+    async def join(*_, **__):
         raise WorkerGoneError
 
     async def story() -> None:
-        agent._background, agent._run, agent._failed_ranks = Background(), SimpleNamespace(run_id="run"), {}
+        agent._background, agent._function, agent._failed_ranks = Background(), None, {}
         agent._deaths = NoDeaths()
         agent._workers = {7: SimpleNamespace(join=join)}
         promote = Promote(
@@ -70,8 +72,8 @@ def test_a_failed_command_does_not_skip_the_others(agent):
         raise OSError("Too many open files")
 
     killed, kill = [], KillWorkers(workers=(1,), collect_errors=False)
-    agent._run, agent._handlers = None, {StopWorkers: stop, KillWorkers: lambda command, _: killed.append(command)}
-    agent._execute_batch(CommandBatch(1, (StopWorkers(workers=(1,), seconds=10.0), kill), {}), None)
+    agent._function, agent._handlers = None, {StopWorkers: stop, KillWorkers: lambda command, _: killed.append(command)}
+    agent._execute_batch(CommandBatch(1, (StopWorkers(workers=(1,), seconds=10.0), kill), {}))
     assert killed == [kill]
     assert "Too many open files" in agent.emitted[0].text
 

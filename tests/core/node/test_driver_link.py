@@ -13,9 +13,9 @@ FIRST, SECOND = Tick(at=1.0), Tick(at=2.0)
 
 def test_batches_are_applied_once_and_in_order():
     applied = []
-    link = DriverLink(lambda batch, _: applied.append(batch.number))
+    link = DriverLink(lambda batch: applied.append(batch.number))
     for number in (2, 1, 1, 3, 2):
-        link.apply(CommandBatch(number, (), {}), None)
+        link.apply(CommandBatch(number, (), {}))
     assert applied == [1, 2, 3]
 
 

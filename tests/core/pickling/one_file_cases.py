@@ -32,9 +32,9 @@ sys.stdout.buffer.write(dumps("fatal") if ending.fatal else error or dumps(value
 
 def pack(function, *args, isolation="process", no_retry=()):
     from raylaunch.core.pickling import serialization
-    from raylaunch.options import RunOptions
+    from raylaunch.options import Options
 
-    return serialization.pack(RunOptions(function, args=args, no_retry=no_retry), isolation)
+    return serialization.pack(Options(function, args=args, no_retry=no_retry, isolation=isolation))
 
 
 def execute(packed, pickler="cloudpickle"):

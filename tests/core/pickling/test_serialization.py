@@ -15,7 +15,7 @@ import pytest
 
 from raylaunch.core.pickling.pickled_call import load
 from raylaunch.core.pickling.serialization import pack
-from raylaunch.options import RunOptions
+from raylaunch.options import Options
 
 pytestmark = pytest.mark.matrix
 
@@ -35,7 +35,7 @@ def test_the_script(errors, case):
 @pytest.mark.parametrize(("count", "shared"), [(3, False), (200, True)])
 def test_small_arrays_are_shared_if_they_are_large_together(count, shared):
     images, tiny = list(np.ones((count, 100_000), np.uint8)), np.ones(9)
-    packed = pack(RunOptions(lambda *both: both, args=(images, tiny)), "actor")
+    packed = pack(Options(lambda *both: both, args=(images, tiny)))
     call, _ = load(io.BytesIO(packed.data), buffers=packed.buffers)
     got, got_tiny = call()
     assert [np.shares_memory(*pair) for pair in zip(images, got, strict=True)] == [shared] * count
@@ -48,8 +48,8 @@ def test_rays_option_for_tensors_works_before_ray_is_started():
     program = """
 import torch
 from raylaunch.core.pickling.serialization import pack
-from raylaunch.options import RunOptions
-assert len(pack(RunOptions(print, args=(torch.ones(2**20),)), "actor").data) < 2**20
+from raylaunch.options import Options
+assert len(pack(Options(print, args=(torch.ones(2**20),))).data) < 2**20
 """
     environ = {**os.environ, "RAY_ENABLE_ZERO_COPY_TORCH_TENSORS": "1"}
     subprocess.run([sys.executable, "-c", program], env=environ, check=True)

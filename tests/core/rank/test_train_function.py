@@ -18,7 +18,7 @@ from raylaunch.core.pickling.pickled_call import PayloadError, dump, load
 from raylaunch.core.rank.function_rank import run_function
 from raylaunch.errors import ConfigError, EndKind
 from raylaunch.exception_pickling import EXCEPTION_LIMIT
-from raylaunch.options import RunOptions
+from raylaunch.options import Options
 
 dumps = ray.cloudpickle.dumps
 
@@ -74,7 +74,7 @@ def injecting(function):
     ],
 )
 def test_a_call_that_fits(fn, args, kwargs):
-    RunOptions(fn, args=args, kwargs=kwargs)
+    Options(fn, args=args, kwargs=kwargs)
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_a_call_that_fits(fn, args, kwargs):
 )
 def test_a_call_that_does_not_fit_is_refused(fn, args, kwargs, words):
     with pytest.raises(ConfigError, match=words):
-        RunOptions(fn, args=args, kwargs=kwargs)
+        Options(fn, args=args, kwargs=kwargs)
 
 
 def test_what_was_packed_is_called_with_its_arguments():

@@ -45,20 +45,18 @@ def test_the_limit_follows_the_steps(steps, pause, limit):
     assert hang_timeout(7.0, steps, pause) == 7
 
 
-def test_a_launchers_next_run_has_new_limits(tmp_path: Path):
+def test_a_long_pause_extends_the_limit_of_the_next_generation(tmp_path: Path):
     async def train() -> list[float]:
         watch, limits = IdleMonitor("auto", lambda _: None), []
-        for generation, run_id in enumerate(("first", "first", "second"), 1):
-            rank = MonitoredRank(
-                generation, lambda: 0, tmp_path / f"{generation}.txt", tmp_path / "stacks", run_id=run_id
-            )
+        for generation in (1, 2):
+            rank = MonitoredRank(generation, lambda: 0, tmp_path / f"{generation}.txt", tmp_path / "stacks")
             watch.watch(generation, rank)
             limits.append(watch.timeout_for(rank))
             step_loop(control_page_path(rank.exit_record)).page.longest_pause = 300
             watch.forget(generation)
         return limits
 
-    assert asyncio.run(train()) == [600, 1500, 600]
+    assert asyncio.run(train()) == [600, 1500]
 
 
 #: What each rank does, and whether it is idle. `peer` is a TCP connection whose other end reads or writes 20 kB/s.

@@ -61,8 +61,8 @@ def delivered(*batches: ReportBatch) -> list[Report]:
     return reports
 
 
-def numbered(numbers, run_id="run") -> ReportBatch:
-    return ReportBatch(tuple(encode_report(run_id, 0, 1, number, {}) for number in numbers), dropped=False)
+def numbered(numbers) -> ReportBatch:
+    return ReportBatch(tuple(encode_report(0, 1, number, {}) for number in numbers), dropped=False)
 
 
 def test_values_arrive_as_plain_python(context, tmp_path):
@@ -77,7 +77,7 @@ def test_values_arrive_as_plain_python(context, tmp_path):
     assert repr(first) == repr(Report({**plain, "more": {"é\n": None, "low": -math.inf}}, 3, 2, None))
     assert second.step == 0
     assert math.isnan(second.metrics["loss"])
-    for_status = last_report("run", batch)
+    for_status = last_report(batch)
     assert json.dumps(for_status.metrics, allow_nan=False) == '{"loss": "NaN"}'
 
 
@@ -122,11 +122,6 @@ def test_a_bad_callback_is_refused(callback):
         raylaunch.run(print, on_report=callback)
 
 
-def test_submit_has_no_thread_for_a_callback():
-    with pytest.raises(ConfigError, match="on_report"):
-        raylaunch.Launcher().submit(print, on_report=print)
-
-
 def test_threads_need_no_lock(context, tmp_path):
     def write(name: str) -> None:
         for number in range(200):
@@ -168,10 +163,6 @@ def test_large_reports_are_bounded_by_their_size():
     backlog = Backlog()
     assert backlog.extend([bytes(MAX_REPORT_BYTES)] * 100)
     assert len(backlog) * MAX_REPORT_BYTES == MAX_WAITING_BYTES
-
-
-def test_a_run_gets_no_reports_of_the_launchers_other_runs():
-    assert [one.step for one in delivered(numbered([1], "run-2"), numbered([2]))] == [2]
 
 
 def test_an_agent_whose_driver_hangs_bounds_memory_and_disk(context, tmp_path, monkeypatch):

@@ -39,5 +39,5 @@ def test_the_reason_against_forks_is_told(monkeypatch, preload, own, job, why):
 )
 def test_a_program_that_may_restart_is_told_that_it_has_no_early_imports(caplog, entry, max_restarts, spares, is_told):
     with caplog.at_level("INFO", logger="raylaunch"):
-        _explain_slow_restarts(Options(spares=spares), max_restarts, RankCommand(entry, "./wrapper.sh"))
+        _explain_slow_restarts(Options(spares=spares, max_restarts=max_restarts), RankCommand(entry, "./wrapper.sh"))
     assert ("./wrapper.sh" in caplog.text) == is_told

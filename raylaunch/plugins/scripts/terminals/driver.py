@@ -20,7 +20,7 @@ from typing import Any
 
 import ray
 
-from raylaunch.core.driver.hooks import Driver, RunnerHooks, Workers
+from raylaunch.core.driver.hooks import Driver, RunHooks, Workers
 from raylaunch.core.protocol.rank_command import Streams
 from raylaunch.plugins.scripts.terminals.messages import EOF, TERMINAL_STREAMS, Keys, Prompt, Resize, TerminalStreams
 
@@ -240,10 +240,10 @@ class TerminalRelay:
         self._loop.call_soon_threadsafe(send)
 
 
-def relay_terminal(driver: Driver) -> RunnerHooks:
+def relay_terminal(driver: Driver) -> RunHooks:
     """Return the hooks that connect the launcher's terminal to the ranks."""
     relay = TerminalRelay(driver.config.plugin_settings[TERMINAL_STREAMS], driver.workers)
-    return RunnerHooks(
+    return RunHooks(
         background=relay.start,
         messages={Prompt: relay.terminal.record_prompt},
         before_generation=relay.begin_generation,

@@ -1,0 +1,64 @@
+"""Turns the coordinator's `Finish` command into the result or the exception that the user receives."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import ray.cloudpickle
+
+from raylaunch.core.protocol.commands import Finish, Outcome
+from raylaunch.errors import (
+    NoProgressError,
+    PlacementTimeout,
+    RunFailedError,
+    RunPausedError,
+    RunStoppedError,
+    combine_with_cause,
+)
+from raylaunch.result import RunResult
+
+
+def build_result(finish: Finish, values: Sequence[Any], *, run_id: str, journal: str) -> RunResult:
+    """Return the result of a successful run. `values` contains the return values in rank order."""
+    return RunResult(
+        values=tuple(values),
+        run_id=run_id,
+        world_size=finish.world_size,
+        generation=finish.generation,
+        restarts=finish.restarts,
+        journal=journal,
+        recoveries=finish.recoveries,
+        costs=finish.costs,
+    )
+
+
+def build_error(
+    finish: Finish, exception: bytes | None, shortage: str | None, *, run_id: str, journal: str
+) -> RunFailedError:
+    """Return the error of a run that has failed or was stopped.
+
+    `exception` is the pickled root cause, if it is available. `shortage` describes the missing resources, if the run
+    couldn't be placed.
+    """
+    failures = {failure.rank: failure for failure in finish.failures if failure.rank is not None}
+    message = f"{finish.reason}\n{shortage}" if shortage else finish.reason
+    error_classes = {
+        Outcome.NO_ROOM: PlacementTimeout,
+        Outcome.NO_PROGRESS: NoProgressError,
+        Outcome.STOPPED: RunPausedError if finish.is_paused else RunStoppedError,
+    }
+    error_class = error_classes.get(finish.outcome, RunFailedError)
+    error = error_class(message, finish.root_cause, failures, run_id, journal)
+    return combine_with_cause(error, _load_exception(exception))
+
+
+def _load_exception(pickled: bytes | None) -> BaseException | None:
+    """Unpickle a rank's exception. Return None if there is no exception or if unpickling fails."""
+    if pickled is None:
+        return None
+    try:
+        exception = ray.cloudpickle.loads(pickled)
+    except (Exception, SystemExit):  # The driver may be unable to import the exception's class.
+        return None
+    return exception if isinstance(exception, BaseException) else None
