@@ -53,15 +53,6 @@ def test_no_further_schedule_breaks_the_coordinator():
 @pytest.mark.parametrize(
     ("seed", "faults"),
     [
-        # a launcher's run ended during a ping, which stayed open
-        (
-            200003266,
-            (
-                Fault(1.476, "add_node", 50, 1.24, "HELD"),
-                Fault(2.252, "kill_starting", 15, 0.0, "PINGING"),
-                Fault(8.116, "return_early", 45, 0.0, "RUNNING"),
-            ),
-        ),
         # Ray put lost bundles on a node that didn't answer, and the run waited there until it gave up
         (100029960, (Fault(0.727, "freeze_node", 42, 54.54), Fault(1.834, "freeze_node", 60, 32.92))),
         # several short shortages counted as one long one
@@ -92,18 +83,6 @@ def test_no_further_schedule_breaks_the_coordinator():
                 Fault(2.581, "cannot_work", 14, 0.0, "RENDEZVOUS"),
                 Fault(3.072, "lose_node", 8, 8.79),
                 Fault(3.928, "cut", 59, 13.53),
-            ),
-        ),
-        # a run left a node that did not answer for a moment, in order to grow
-        (1797524515395, (Fault(1.73, "cut", 51, 0.21),)),
-        # a launcher's lost slot was given up in one run, and never used again
-        (
-            1797524282188,
-            (
-                Fault(0.081, "repeat", 53, 5.02),
-                Fault(2.478, "lose_node", 16, 14.65),
-                Fault(3.958, "add_node", 22, 1.62),
-                Fault(5.238, "kill_starting", 51),
             ),
         ),
         # a run ended its generation in order to grow, although a spare hung that it needed for that
@@ -152,15 +131,6 @@ def test_no_further_schedule_breaks_the_coordinator():
                 Fault(5.427, "remove_group", 0, 0.0, "RENDEZVOUS"),
             ),
         ),
-        # an unreachable node ended a generation: the simulation took that for growth
-        (
-            1797537865379056,
-            (
-                Fault(0.415, "raise_error", 42),
-                Fault(5.82, "repeat", 17, 17.26, "FORMING"),
-                Fault(28.054, "cut_node", 16, 13.41),
-            ),
-        ),
         # a bundle that was given up was replaced only after the next event
         (
             1797565875021681,
@@ -168,41 +138,6 @@ def test_no_further_schedule_breaks_the_coordinator():
                 Fault(0.581, "lose_node", 35, 4.01),
                 Fault(1.128, "hang", 27, 2.51),
                 Fault(4.801, "raise_error", 51, 0.0, "RENDEZVOUS"),
-            ),
-        ),
-        # the same with a node that was left out because a start had timed out
-        (
-            1797565875022045,
-            (
-                Fault(1.044, "cut_node", 44, 18.76, "HELD"),
-                Fault(3.572, "start_fails", 31, 2.76),
-                Fault(7.986, "freeze", 41, 42.33, "HELD"),
-                Fault(8.159, "repeat", 58, 6.46, "HELD"),
-                Fault(13.628, "cut_node", 59, 16.6),
-            ),
-        ),
-        # the resources were not requested again, because the only worker was being replaced at that moment
-        (
-            1798103341182824,
-            (
-                Fault(1.134, "repeat", 3, 5.8, "HELD"),
-                Fault(3.226, "raise_error", 41),
-                Fault(3.729, "add_node", 36, 1.24, "RUNNING"),
-                Fault(3.763, "kill", 50),
-                Fault(7.465, "lose_node", 46, 11.03),
-                Fault(9.318, "start_fails", 23, 5.03),
-                Fault(11.139, "remove_group", 24),
-                Fault(11.65, "others", 7, 17.51),
-                Fault(12.006, "start_fails", 29, 4.62, "RENDEZVOUS"),
-            ),
-        ),
-        # a node had died before the run learned that it had bundles there
-        (
-            1798104221197696,
-            (
-                Fault(7.411, "add_node", 33, 2.11, "RENDEZVOUS"),
-                Fault(10.234, "slow", 63, 8.57, "RENDEZVOUS"),
-                Fault(19.793, "lose_node", 59, 0.67),
             ),
         ),
         # a rank's exit was taken for a consequence of its node's earlier silence, and wasn't charged
@@ -213,8 +148,6 @@ def test_no_further_schedule_breaks_the_coordinator():
         (200073341, draw(200073341).faults),
         # a node stayed suspect after its worker had joined, and got no spares after its exclusion: the run didn't grow
         (1798150125048901, draw(1798150125048901).faults),
-        # the simulator expected a run to avoid a node that had died silently 5 s before
-        (1798150675293487, draw(1798150675293487).faults),
         # a late report made a node suspect, but the run went on waiting for that node
         (
             1798156513215971,

@@ -158,3 +158,41 @@ def test_a_spare_in_a_lost_bundle_may_wait():
     story.warm()
     story.wait(2 * story.spec.timeouts.start)
     assert not story.new(c.StartWorker)
+
+
+def test_a_node_whose_start_times_out_is_replaced_at_once():
+    story = Story(2, spares=0)
+    story.place(1, "a", "b")
+    story.send(e.ClusterMeasured, nodes=3, enough=True, growth=e.Growth.BY_HAND)
+    healthy, hanging = story.due()
+    story.start(healthy)
+    story.start(hanging, get_ready=False)
+    story.wait(story.spec.timeouts.start + 1)
+    (timeout,) = [decision for decision in story.decisions if "timeouts.start" in decision.reason]
+    assert any(isinstance(command, c.RequestBundles) for command in timeout.commands)
+
+
+def test_a_late_placement_on_a_dead_node_starts_no_worker():
+    story = Story((1, 2))
+    story.place(1, "a")
+    story.send(e.NodeLost, "b")
+    story.mark()
+    story.place(2, "b")
+    assert not story.new(c.StartWorker)
+
+
+def test_resources_are_renewed_while_the_only_worker_is_being_replaced():
+    story = Story(1)
+    story.place(1, "a")
+    story.lose(*story.due(), FULL)
+    story.send(e.NodeDraining, "a", "spot", 600.0)
+    assert story.all(c.ReleaseBundles)
+
+
+def test_a_run_does_not_leave_a_suspect_node_in_order_to_grow():
+    story = Story((2, 3)).run("a", "b").warm()
+    story.lose(story.spare_of(1), Ending(EndKind.NODE_LOST))
+    story.place(2, "c")
+    story.start(story.due()[-1])
+    story.wait(story.spec.timeouts.min_generation_age + 1)
+    assert (story.phase, story.generation) == (Phase.RUNNING, 1)
