@@ -15,8 +15,31 @@ def make_first_step(story: Story) -> None:
     story.send(e.FirstStep, story.generation)
 
 
-def test_spares_start_when_the_ranks_have_trained_for_a_while():
-    story = Story(2).run("a", "a")
+@pytest.mark.parametrize(
+    ("cpus", "cpus_per_rank", "spares", "at_once"),
+    [(5, 1, "auto", 2), (4, 1, "auto", 0), (4, 0.5, "auto", 0), (8, 4, "auto", 0), (4, 1, 1, 1), (64, 1, 0, 0)],
+)
+def test_spares_start_at_once_if_the_node_has_idle_cpus_for_them(cpus, cpus_per_rank, spares, at_once):
+    story = Story(2, cpus=cpus, spares=spares, resources_per_worker={"CPU": cpus_per_rank}).run("a", "a")
+    assert len(story.due()) == at_once
+
+
+def test_a_busy_node_delays_only_its_own_spares():
+    story = Story(3, cpus=4).run("busy", "busy", "idle")
+    (spare,) = story.due()
+    assert story.starts[spare].node == "idle"
+    story.start()
+    assert story.all(c.ImportEarly) == []
+
+    make_first_step(story)
+    assert [command.worker for command in story.all(c.ImportEarly)] == [spare]
+    assert story.due() == []
+    story.wait_for_spares()
+    assert [story.starts[spare].node for spare in story.due()] == ["busy", "busy"]
+
+
+def test_on_a_busy_node_spares_start_when_the_ranks_have_trained_for_a_while():
+    story = Story(2, cpus=4).run("a", "a")
     story.wait(SECONDS_WITHOUT_STEPS - 1)
     make_first_step(story)
     story.wait(SECONDS_AFTER_FIRST_STEP - 1)
