@@ -407,6 +407,24 @@ def test_an_unhealthy_node_is_excluded():
     assert NO_LOGS.message in story.logged()
 
 
+@pytest.mark.parametrize(("strategy", "cluster_nodes"), [("PACK", 1), ("STRICT_PACK", 2)])
+def test_a_node_that_cannot_be_replaced_is_not_excluded(strategy: str, cluster_nodes: int):
+    story = Story(2, placement_strategy=strategy).run("a", "a").warm()
+    story.send(e.ClusterMeasured, cluster_nodes, True, e.Growth.NONE)
+    fail_on(story, "a")
+    story.fail(0, NO_LOGS)
+    recover(story)
+    assert "excluded" not in story.logged()
+
+
+def test_the_reports_of_several_ranks_do_not_prolong_an_exclusion():
+    story = Story(3).run("a", "b", "b").warm()
+    fail_on(story, "a")
+    story.fail(1, NO_LOGS)
+    story.fail(2, NO_LOGS)
+    assert story.logged().count("is excluded") == 1
+
+
 def test_a_late_explanation_leaves_a_node_out():
     story = on_three_nodes()
     fail_on(story, "a")
