@@ -314,6 +314,8 @@ class FakeCluster:
         if worker.state in ("failed", "returned"):
             return
         worker.state = "failed"
+        if ending.error_type.endswith("NotFiniteError"):  # The agent delivers this report before the failure.
+            self.clock.post_once(0.0, e.StateUsed, worker.generation.number, e.StateAction.DIVERGED, "", 4, 7)
         self.say(worker, e.WorkerFailed, worker.id, worker.generation.number if worker.generation else 0, ending)
         if worker.generation is not None:
             self.break_up(worker.generation, worker, ending)

@@ -5,9 +5,9 @@ Two kinds of error end a run when they return:
 - A *bug* is an exception in `BUG_TYPES` that a training function raises. It has returned if the same exception comes
   from the same lines, and the run has made no progress in between. Scripts are restarted as under torchrun.
 - A *divergence* is a NaN or an infinity that `State` has found. State checks only when it saves, so it finds the same
-  NaN at different steps, which may look like progress. The error therefore names the range of steps in which the NaN
-  has arisen, and the divergence has returned if two ranges overlap. After the restart, State checks each step of the
-  range, so the second error names the exact step.
+  NaN at different steps, which may look like progress. Before it raises the error, State therefore reports the range of
+  steps in which the NaN has arisen. The divergence has returned if two ranges overlap. After the restart, State checks
+  each step of the range, so the second error names the exact step.
 
 A generation that follows an exception first writes a checkpoint (`Assignment.follows_exception`). An error counts as
 repeated only in a generation that was promoted after the first report, so the run ends only after that checkpoint.
@@ -18,12 +18,11 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from raylaunch.core.protocol.events import StateUsed
 from raylaunch.errors import Ending, EndKind, Failure
 
 BUG_TYPES = ("NameError", "UnboundLocalError", "AttributeError", "TypeError")
 
-#: Captures the steps in the message of `state.tensors.not_finite_error`. Text is all that a script can report.
-_DIVERGENCE = re.compile(r"has NaN or infinity after (\d+) steps, from step (\d+) at the earliest")
 _FRAME = re.compile(r'^  File ".*", line \d+', re.MULTILINE)
 #: Matches the address in the `repr` of an object, which differs between processes.
 _ADDRESS = re.compile(r"0x[0-9a-f]+")
@@ -46,6 +45,7 @@ class ErrorHistory:
         #: The first generation after each bug since the last progress, by the bug's identity.
         self._generation_after_bug: dict[tuple[str, ...], int] = {}
         self._divergence: _Divergence | None = None
+        self._divergence_report: StateUsed | None = None
 
     @property
     def has_unresolved_exception(self) -> bool:
@@ -57,6 +57,11 @@ class ErrorHistory:
         """The last step in which the latest NaN may have arisen, or None if the current loop has had no NaN."""
         return None if self._divergence is None else self._divergence.last_step
 
+    def record_suspect_steps(self, report: StateUsed) -> None:
+        """Keep State's report of a NaN. It counts only if a rank then fails, since a program may catch the error."""
+        if self._divergence_report is None or report.generation >= self._divergence_report.generation:
+            self._divergence_report = report
+
     def record(self, failure: Failure, *, next_generation: int) -> str | None:
         """Record a rank's failure. If the failure repeats an earlier error, return why the run must end."""
         ending = failure.ending
@@ -66,10 +71,14 @@ class ErrorHistory:
             return None
         self._generation_after_exception = next_generation
 
-        if steps := _DIVERGENCE.search(ending.message):
-            first_step = int(steps[2])
-            last_step = max(first_step, int(steps[1]) - 1)
-            divergence = _Divergence(first_step=first_step, last_step=last_step, next_generation=next_generation)
+        report = self._divergence_report
+        is_divergence = ending.error_type.endswith("NotFiniteError")  # torch's `@record` omits the class's module.
+        if is_divergence and report is not None and report.generation == failure.generation:
+            divergence = _Divergence(
+                first_step=report.first_suspect_step,
+                last_step=report.last_suspect_step,
+                next_generation=next_generation,
+            )
             return self._record_divergence(divergence, generation=failure.generation)
 
         if ending.kind is EndKind.RAISED and ending.error_type in BUG_TYPES:

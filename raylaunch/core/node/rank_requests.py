@@ -63,9 +63,7 @@ class RequestServer:
             HEARTBEAT: heartbeat,
             SHOW_MESSAGE: lambda text: self._forward(UserMessage(text)),
             SHOW_MESSAGE_ONCE: lambda message: self._forward(UserMessage(text=message["text"], topic=message["topic"])),
-            STATE_USED: lambda fields: self._forward(
-                StateUsed(generation=fields["generation"], action=StateAction(fields["action"]), path=fields["path"])
-            ),
+            STATE_USED: lambda fields: self._forward(StateUsed(**{**fields, "action": StateAction(fields["action"])})),
         }
         self._listener = _listen(config.directory)
         self._server: asyncio.Task[asyncio.AbstractServer] | None = None

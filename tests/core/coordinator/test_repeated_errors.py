@@ -18,9 +18,10 @@ def typo(line=7, error_type="AttributeError", message="no attribute 'evl'"):
     return Ending(EndKind.RAISED, error_type=error_type, message=message, traceback=frames)
 
 
-def nan(finite_step, step, kind=EndKind.RAISED):
-    message = f"weight has NaN or infinity after {step} steps, from step {finite_step} at the earliest"
-    return Ending(kind, error_type="raylaunch.state.tensors.NotFiniteError", message=message)
+def nan(finite_step, step, kind=EndKind.RAISED, error_type="raylaunch.state.tensors.NotFiniteError"):
+    """Return the steps that State reports, and the rank's failure."""
+    steps = {"first_suspect_step": finite_step, "last_suspect_step": max(0, step - 1)}
+    return steps, Ending(kind, error_type=error_type)
 
 
 def start():
@@ -32,6 +33,9 @@ def fail(story, ending, *, step):
     generation = story.generation
     workers = [story.rank(0), story.rank(1)]
     story.send(e.StepReached, step, generation)
+    if isinstance(ending, tuple):
+        steps, ending = ending
+        story.send(e.StateUsed, generation, e.StateAction.DIVERGED, **steps)
     for worker in workers:
         story.send(e.WorkerFailed, worker, generation, ending)
     story.wait(5)
@@ -54,6 +58,8 @@ def fail(story, ending, *, step):
         pytest.param(*[replace(typo(), kind=EndKind.EXITED)] * 2, 10, True, id="a script's bug"),
         pytest.param(nan(4, 8), nan(6, 20), 30, False, id="the same NaN, found later"),
         pytest.param(*[nan(4, 8, EndKind.EXITED)] * 2, 10, False, id="a script's NaN"),
+        pytest.param(*[nan(4, 8, EndKind.EXITED, "NotFiniteError")] * 2, 10, False, id="a NaN under @record"),
+        pytest.param(*[nan(4, 8, error_type="OSError")] * 2, 10, True, id="a caught NaN, and another error"),
         pytest.param(nan(0, 0), nan(0, 0), 10, False, id="NaN from the start"),
         pytest.param(nan(4, 8), nan(8, 9), 10, True, id="a later NaN"),
         pytest.param(nan(4, 8), nan(1, 3), 10, True, id="a NaN in the next loop"),
