@@ -106,8 +106,9 @@ test-cuda: $(CUDA_READY)  ## torch's CUDA build on simulated GPUs: needs gcc and
 core: $(READY)  ## only the coordinator's tests: without Ray and torch, in seconds
 	$(BIN)/pytest -p without_torch tests/core/coordinator -m "not heavy"
 
-soak: $(READY)  ## a million random schedules for the coordinator, about an hour on 2 cores
-	PYTHONPATH=tests $(BIN)/python -m simulator
+SCHEDULES ?= 1000000
+soak: $(READY)  ## a million new schedules for the coordinator; SCHEDULES=100000 takes about 10 minutes on 2 cores
+	PYTHONPATH=tests $(BIN)/python -m simulator $(SCHEDULES)
 
 proofs: $(PROOFS_READY)  ## training with Accelerate, Trainer, Lightning, DeepSpeed, DCP, FSDP2, trackers, Ray Data and Tune: over half an hour on 2 cores
 	$(PYTEST) -m proof
