@@ -61,10 +61,13 @@ class Node(socketserver.ThreadingUnixStreamServer):
     def parts(self) -> list[Path]:
         return sorted(Path(self.folder.name, SNAPSHOTS).glob("*"))
 
+    def drop_snapshots(self) -> None:
+        self.snapshots.drop([part.name for part in self.parts()])
+
     def end(self) -> None:
         self.shutdown()
         self.server_close()
-        self.snapshots.drop_all()
+        self.drop_snapshots()
         self.folder.cleanup()
 
 

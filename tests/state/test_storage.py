@@ -364,7 +364,7 @@ def test_a_restart_does_not_begin_at_step_0_if_the_path_has_vanished(cluster, tm
 
     assert cluster.run("ab", start, 1) == [0, 0]
     for node in cluster.nodes.values():
-        node.snapshots.drop_all()
+        node.drop_snapshots()
     path.rename(tmp_path / "away")
     assert any(isinstance(outcome, CheckpointError) for outcome in cluster.run("cb", start, 2))
     assert not path.exists()
