@@ -28,7 +28,7 @@ from raylaunch.cli.status import last_event
 from raylaunch.core.coordinator.root_cause import format_ranks
 from raylaunch.core.node.rank_output import Followers, Output, Source
 from raylaunch.core.system import shared_folders
-from raylaunch.core.system.paths import log_root, rank_folder
+from raylaunch.core.system.paths import LOG_SUBDIRECTORY, log_root, rank_folder
 from raylaunch.errors import ConfigError, short_id
 from raylaunch.plugins.status.coordinator import ENDED, RunStatus
 
@@ -246,7 +246,7 @@ class LogReader:
 
     def __init__(self, root: str, run: str, pattern: str, since: float) -> None:
         # The default root is in Ray's session directory, whose path may differ between the nodes.
-        is_default_root = "/session_" in root and root.endswith("/logs/raylaunch")
+        is_default_root = "/session_" in root and root.endswith(f"/{LOG_SUBDIRECTORY}")
         self._root = log_root() if is_default_root and ray.is_initialized() and ray_private.in_worker() else root
         self._run = run
         self._since = since

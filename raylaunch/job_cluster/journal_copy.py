@@ -3,6 +3,8 @@
 A journal lies in Ray's session directory on the head's local disk. After a Slurm job, the user can't log in to that
 node, and many sites wipe the disk. `raylaunch report` therefore also looks in `discovery.kept_journals_directory`. A
 run with a `log_dir` writes its journal to that directory, and needs no copy.
+
+The copy has the name and the layout of Ray's session directory, so that one search covers both.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from raylaunch.core.driver.discovery import kept_journals_directory
+from raylaunch.core.system.paths import JOURNAL_PATTERN, LOG_SUBDIRECTORY
 
 #: The interval between copies, in seconds. If the job is killed, the copy lacks at most this much.
 COPY_INTERVAL = 2.0
@@ -25,7 +28,6 @@ LAST_COPY_TIMEOUT = 5.0
 def copying_journals(node_directory: str, log: Callable[[str], None]) -> Iterator[None]:
     """Copy the journals under a node's directory in a background thread, for the duration of the block."""
     ray_session_dir = Path(node_directory, "ray", "session_latest").resolve()
-    source = ray_session_dir / "logs" / "raylaunch"
     target = Path(kept_journals_directory(), ray_session_dir.name)
     has_ended = threading.Event()
 
@@ -35,7 +37,7 @@ def copying_journals(node_directory: str, log: Callable[[str], None]) -> Iterato
         while not is_last_copy:
             is_last_copy = has_ended.wait(COPY_INTERVAL)
             try:
-                _copy_journals(source, target, with_metrics=is_last_copy)
+                _copy_journals(ray_session_dir, target, with_metrics=is_last_copy)
             except OSError as error:
                 if not has_warned:
                     log(f"the journal can't be copied to {target}: {error}. XDG_STATE_HOME selects another directory")
@@ -52,14 +54,14 @@ def copying_journals(node_directory: str, log: Callable[[str], None]) -> Iterato
 
 def _copy_journals(source: Path, target: Path, *, with_metrics: bool) -> None:
     """Append the new part of each journal to its copy. A journal only ever grows."""
-    for journal in source.glob("*/journal*.jsonl"):
+    for journal in source.glob(f"{LOG_SUBDIRECTORY}/*/{JOURNAL_PATTERN}"):
         copy = target / journal.relative_to(source)
         target.mkdir(mode=0o700, parents=True, exist_ok=True)
-        copy.parent.mkdir(mode=0o700, exist_ok=True)
+        copy.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with journal.open("rb") as reader, copy.open("ab") as writer:
             reader.seek(writer.tell())
             shutil.copyfileobj(reader, writer)
 
     if with_metrics:
-        for metrics in source.glob("*/journal*.metrics.json"):
+        for metrics in source.glob(f"{LOG_SUBDIRECTORY}/*/journal*.metrics.json"):
             shutil.copyfile(metrics, target / metrics.relative_to(source))

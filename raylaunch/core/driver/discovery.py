@@ -177,7 +177,7 @@ def ray_session_directories() -> list[str]:
 
 
 def kept_journals_directory() -> str:
-    """Return the directory to which the head of a job copies the journals, as SESSION/RUN/journal.jsonl."""
+    """Return the directory with the copies of jobs' session directories, which contain only journals and metrics."""
     state_home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
     return os.path.join(state_home, "raylaunch")
 

@@ -2,7 +2,8 @@
 
 - The agent's directory contains sockets, exit records and control pages. It is private, and is removed with the agent.
 - The log directory outlives the run. A rank's files are in `<root>/<run id>/generation_<n>/<rank>/`, where the root is
-  the `log_dir` option or, by default, a directory in Ray's session directory.
+  the `log_dir` option or, by default, a directory in Ray's session directory. On the driver's node, `<root>/<run id>/`
+  also contains the journal and the metrics.
 
 The module also has two helpers for choosing the working directory of a process.
 """
@@ -21,6 +22,11 @@ from pathlib import Path
 from typing import Any
 
 from raylaunch.core.system import shared_folders
+
+#: The default root of the runs' log directories, relative to Ray's session directory or to a job's copy of it.
+LOG_SUBDIRECTORY = "logs/raylaunch"
+#: Matches the journals in a run's log directory. There are several if the run's id was used before.
+JOURNAL_PATTERN = "journal*.jsonl"
 
 
 def make_agent_directory(name: str, token: str) -> str:
@@ -83,7 +89,7 @@ def is_safe_from_renaming(directory: str) -> bool:
 
 def log_root() -> str:
     """Return the default directory for logs and journals on this node. Ray's dashboard lists the files in it."""
-    return os.path.join(ray_session_directory(), "logs", "raylaunch")
+    return os.path.join(ray_session_directory(), LOG_SUBDIRECTORY)
 
 
 def make_as_rays_user(ray_session_dir: str, *directories: str, private: bool = False) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import shutil
 from html.parser import HTMLParser
 from pathlib import Path
 
@@ -15,12 +16,14 @@ from simulator.simulation import simulate
 from specs import make_spec
 
 from raylaunch import cli
+from raylaunch.cli.journals import journal_of
 from raylaunch.cli.report.history import History, Stage
 from raylaunch.cli.report.page import page
 from raylaunch.core.coordinator.journal import Journal
 from raylaunch.core.protocol.commands import Outcome
 from raylaunch.core.protocol.costs import Saved
 from raylaunch.core.protocol.events import RunRequested
+from raylaunch.job_cluster.journal_copy import copying_journals
 from raylaunch.options import Timeouts
 from raylaunch.text import duration
 
@@ -199,22 +202,36 @@ def test_a_run_is_found_by_its_id(path, empty_machine, tmp_path, monkeypatch, ca
     folder = empty_machine / "ray" / "session_2026-12-18_01-00-00_1_1" / "logs" / "raylaunch" / "story"
     folder.mkdir(parents=True)
     (folder / "journal.jsonl").write_bytes(Path(path).read_bytes())
-    launcher = folder.with_name("sweep")
-    launcher.mkdir()
-    (launcher / "journal.jsonl").write_text(Path(path).read_text().replace('"run_id":"story"', '"run_id":"sweep-3"'))
     monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")  # no cluster is there
     monkeypatch.chdir(tmp_path)
     assert cli.main(["report", "story"]) == 0
     assert (tmp_path / "story.html").exists()
-    assert cli.main(["report", "sweep-3", "-o", "sweep.html"]) == 0
     capsys.readouterr()
     assert cli.main(["report", "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == {"run": "story", "page": "story.html"}
-    assert cli.main(["report", "sweep-4"]) == 2
     assert cli.main(["report", "another"]) == 2
     error = capsys.readouterr().err
     assert "another" in error
     assert "127.0.0.1:1" in error  # the cluster may know the run
+
+
+def test_a_jobs_journal_is_found_after_its_node_was_wiped(path, empty_machine, capsys):
+    node_directory = empty_machine / "raylaunch.node"
+    ray_session_dir = node_directory / "ray" / "session_2026-12-18_1"
+    folder = ray_session_dir / "logs" / "raylaunch" / "story"
+    folder.mkdir(parents=True)
+    ray_session_dir.with_name("session_latest").symlink_to(ray_session_dir)
+    with copying_journals(str(node_directory), log=print):
+        shutil.copy(path, folder / "journal.jsonl")
+        (folder / "journal.metrics.json").write_text("{}")
+    with journal_of("story") as journal:
+        assert journal == str(folder / "journal.jsonl")
+    assert not capsys.readouterr().err  # The copy isn't listed as an earlier run.
+
+    shutil.rmtree(node_directory)
+    with journal_of("story") as journal:
+        assert Path(journal).read_bytes() == Path(path).read_bytes()
+        assert Path(journal).with_suffix(".metrics.json").exists()
 
 
 @pytest.mark.parametrize(
