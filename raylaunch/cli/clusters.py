@@ -158,6 +158,5 @@ def connected(address: str) -> Iterator[None]:
 
 
 def _is_alive(pid: int) -> bool:
-    """Return whether the process exists and isn't a zombie."""
     fields = stat_fields(pid)
     return bool(fields) and fields[0] != b"Z"

@@ -95,7 +95,6 @@ def time_limit(seconds: float) -> Iterator[None]:
 
 
 def run_checks() -> Iterator[Check]:
-    """Run all checks. Yields each result as soon as it is known."""
     logging.getLogger("raylaunch").addHandler(logging.NullHandler())  # hides the log messages of the test runs
     clusters = running_clusters()
     if not clusters:
@@ -342,7 +341,6 @@ def _check_all_reduce(
 
 
 def count_ranks() -> float:
-    """Return the number of ranks, by an all-reduce."""
     import torch
 
     total = torch.ones(1, device="cuda" if torch.distributed.get_backend() == "nccl" else "cpu")

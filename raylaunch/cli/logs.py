@@ -156,7 +156,6 @@ def show_logs(
 def _create_reader(
     cluster: FoundCluster, status: RunStatus, pattern: str, log: Callable[[str], None]
 ) -> LogReader | _ClusterLogReader:
-    """Return a reader for the run's log files, either on this machine or on all nodes of the cluster."""
     root = os.path.dirname(os.path.dirname(status.journal))
     reader_arguments = (root, status.run, pattern, status.started - MAX_CLOCK_SKEW)
     if cluster.reads_from_disk:

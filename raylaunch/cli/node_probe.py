@@ -55,7 +55,6 @@ class NodeProbe:
         self._listener: socket.socket | None = None
 
     def facts(self, ray_gpus: int) -> NodeInfo:
-        """Return this node's versions, GPUs and limits."""
         root = log_root()
         shm = "/dev/shm"  # noqa: S108 - NCCL and DataLoader use it
         return NodeInfo(
@@ -80,7 +79,6 @@ class NodeProbe:
         return host, int(self._listener.getsockname()[1])
 
     def unreachable(self, peers: Mapping[str, tuple[str, int]]) -> list[str]:
-        """Return the names of the nodes that this node can't connect to."""
         failed_peers = []
         for name, address in peers.items():
             try:
@@ -90,7 +88,6 @@ class NodeProbe:
         return failed_peers
 
     def remove_logs(self, run_id: str) -> None:
-        """Remove the log directory of a test run."""
         with contextlib.suppress(OSError), shared_folders.own_folder(log_root()) as root:
             shutil.rmtree(root / run_id, ignore_errors=True)
 

@@ -204,7 +204,6 @@ def _to_array(tensor: torch.Tensor) -> Any:
 
 
 def _to_number_or_array(tensor: torch.Tensor) -> Any:
-    """Convert a 0-d tensor to a number, and any other tensor to an array."""
     return _to_array(tensor) if tensor.dim() else tensor.item()
 
 

@@ -25,7 +25,6 @@ def active_launcher() -> RankInfo | None:
 
 @contextmanager
 def activate_launcher(launcher: RankInfo) -> Iterator[None]:
-    """Make `launcher` this process's active launcher for the duration of the `with` block."""
     global _active_launcher  # noqa: PLW0603 - a process runs only one rank
     previous_launcher = _active_launcher
     _active_launcher = launcher

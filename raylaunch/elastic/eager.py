@@ -76,7 +76,6 @@ def run_eagerly(
 
 @contextmanager
 def _rank_environment(context: Context, launcher: RankInfo) -> Iterator[None]:
-    """Set the environment variables of a rank for the duration of the `with` block."""
     assignment = Assignment(
         generation=0,
         rank=0,
@@ -118,7 +117,6 @@ def _rank_environment(context: Context, launcher: RankInfo) -> Iterator[None]:
 
 @contextmanager
 def _use_context(context: Context) -> Iterator[None]:
-    """Make `get_context` return `context` for the duration of the `with` block."""
     previous_context = get_context()
     enter_context(context)
     try:

@@ -46,7 +46,6 @@ class GpuClaim:
     groups: dict[int, PlacementGroup]
 
     def release(self) -> None:
-        """Release all GPUs that this claim still reserves."""
         _release(list(self.groups.values()))
         self.groups.clear()
 
@@ -158,7 +157,6 @@ def _claim_free_gpus(spec: RunSpec, highest_index: int) -> list[GpuClaim]:
 
 
 def _describe_busy_gpus(spec: RunSpec, indices: tuple[int, ...], claims: list[GpuClaim]) -> str:
-    """Return an error message that lists the busy and the free GPUs of up to ten nodes."""
     free_gpus_by_node = {claim.node: sorted(claim.groups) for claim in claims}
     details = []
     for node, resources in placement.total_resources().items():

@@ -215,7 +215,6 @@ def _check_seconds(name: str, value: Any) -> None:
 
 
 def unknown_parameter_message(name: str) -> str:
-    """Return the error message for an unknown parameter."""
     close_matches = difflib.get_close_matches(str(name), PARAMETER_NAMES, n=1, cutoff=0.5)
     hint = (
         f"did you mean {close_matches[0]!r}?" if close_matches else f"the parameters are {', '.join(PARAMETER_NAMES)}"

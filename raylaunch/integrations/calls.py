@@ -20,7 +20,6 @@ outcomes_by_path: dict[str, list[bool]] = collections.defaultdict(list)
 
 
 def absolute_url(path: Any) -> str:
-    """Return a URL as it is, and a local path as an absolute path."""
     return str(path) if "://" in str(path) else os.path.realpath(path)
 
 

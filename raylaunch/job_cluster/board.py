@@ -38,7 +38,6 @@ class JobRecord:
 
     @classmethod
     def of(cls, job: Job, directory: str) -> JobRecord:
-        """Return the entry of a job that is starting."""
         identity = job.identity.to_json().decode()
         return cls(
             id=job.id, slurm_job=job.slurm_job, size_options=job.size_options, identity=identity, directory=directory
@@ -67,7 +66,6 @@ class Board:
         self._own_key = _FOLLOWER_PREFIX + uuid.uuid4().hex.encode()
 
     def write_job(self, record: JobRecord) -> None:
-        """Write the head's entry."""
         self._store.put(_JOB_KEY, json.dumps(asdict(record)).encode())
 
     def read_job(self) -> JobRecord | None:
@@ -76,16 +74,13 @@ class Board:
         return JobRecord(**json.loads(data)) if data else None
 
     def write_follower(self, *, is_ready: bool = False, has_failed: bool = False) -> None:
-        """Write the entry of this follower."""
         record = FollowerRecord(host=socket.gethostname(), is_ready=is_ready, has_failed=has_failed)
         self._store.put(self._own_key, json.dumps(asdict(record)).encode())
 
     def remove_follower(self) -> None:
-        """Delete the entry of this follower."""
         self._store.delete(self._own_key)
 
     def read_followers(self) -> list[FollowerRecord]:
-        """Return the entries of all followers."""
         return [FollowerRecord(**json.loads(data)) for data in self._store.values(_FOLLOWER_PREFIX)]
 
     def has_drivers(self) -> bool:

@@ -31,18 +31,15 @@ class LaunchIdentity:
 
     @classmethod
     def of(cls, *, program: str, args: Sequence[str], cwd: str) -> LaunchIdentity:
-        """Return the identity of a launcher on this host."""
         cwd = os.path.realpath(cwd)
         path = os.path.realpath(os.path.join(cwd, program))
         return cls(host=socket.gethostname(), cwd=cwd, program=program, path=path, args=tuple(args))
 
     def to_json(self) -> bytes:
-        """Encode the identity for another launcher."""
         return json.dumps(asdict(self)).encode()
 
     @classmethod
     def from_json(cls, data: bytes) -> LaunchIdentity:
-        """Decode the result of `to_json`."""
         fields = json.loads(data)
         fields["args"] = tuple(fields["args"])
         return cls(**fields)

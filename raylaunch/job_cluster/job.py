@@ -36,7 +36,6 @@ class Endpoint:
         return f"{host}:{self.port}"
 
     def is_this_host(self) -> bool:
-        """Return whether the endpoint names this host."""
         # In Kubernetes, a Pod's own name may not resolve until the Pod is ready.
         has_own_name = socket.gethostname() in (self.host, self.host.partition(".")[0])
         return has_own_name or bool(self._local_addresses())

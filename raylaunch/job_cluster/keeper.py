@@ -42,7 +42,6 @@ class KeeperSettings(NamedTuple):
 
 
 def main() -> None:
-    """Run the keeper. This is the entry point of its process."""
     settings: KeeperSettings = detach()
     become_subreaper()
     # Unlike SIG_IGN, a handler isn't inherited by Ray's processes.

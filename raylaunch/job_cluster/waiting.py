@@ -60,7 +60,6 @@ class Wait:
 
     @property
     def seconds(self) -> float:
-        """The duration of the wait so far."""
         return time.monotonic() - self._started_at
 
     def pause(self, reason: str) -> None:

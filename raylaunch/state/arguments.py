@@ -22,7 +22,6 @@ _REFUSED_LOADER_OPTIONS = {
 def check_arguments(
     entries: Any, *, path: Any, per_rank: Any, skip_frozen: Any, save_every: Any, overhead: Any
 ) -> None:
-    """Raise `StateUsageError` if an argument of `State` is invalid."""
     check_entry_names("entries", entries)
     check_entry_names("per_rank", per_rank)
     duplicate_names = entries.keys() & per_rank.keys()
@@ -41,13 +40,11 @@ def check_arguments(
 
 
 def check_hyperparameters(choice: Any) -> None:
-    """Raise `StateUsageError` unless `choice` is a valid value of the argument `hyperparameters`."""
     if choice not in (None, "saved", "program"):
         raise StateUsageError(f"hyperparameters={choice!r}: must be 'saved', 'program' or None")
 
 
 def check_entry_names(argument: str, entries: Any) -> None:
-    """Raise `StateUsageError` unless `entries` is a mapping with valid names."""
     if not isinstance(entries, Mapping) or not all(map(_is_entry_name, entries)):
         raise StateUsageError(
             f"{argument}: must be a dict with string keys, such as {{'model': model}}. The key 'raylaunch' is reserved"
@@ -59,25 +56,21 @@ def _is_entry_name(name: Any) -> bool:
 
 
 def check_path(path: Any) -> None:
-    """Raise `StateUsageError` unless `path` is None, or a non-empty string or path-like object."""
     if path is not None and not (isinstance(path, str | os.PathLike) and os.fspath(path)):
         raise StateUsageError(f"path={path!r}: must be a directory, a URL or None")
 
 
 def check_save_every(save_every: Any) -> None:
-    """Raise `StateUsageError` unless `save_every` is a number that isn't negative."""
     if not (isinstance(save_every, int | float) and save_every >= 0):
         raise StateUsageError(f"save_every={save_every!r}: must be a number of seconds")
 
 
 def check_name(name: Any) -> None:
-    """Raise `StateUsageError` unless `name` is a valid name for an entry."""
     if not _is_entry_name(name):
         raise StateUsageError(f"state[{name!r}]: the name of an entry must be a string other than 'raylaunch'")
 
 
 def check_loader_arguments(dataset: Any, options: Mapping[str, Any]) -> None:
-    """Raise `StateUsageError` if the data set or an option of `State.loader` is invalid."""
     if isinstance(dataset, DataLoader):
         raise StateUsageError("state.loader takes a data set, and creates the DataLoader itself. Pass loader.dataset")
 

@@ -61,7 +61,6 @@ class PartLabel(NamedTuple):
 
     @classmethod
     def for_rank_part(cls, snapshot: SnapshotId, rank: int) -> PartLabel:
-        """Return the label of the rank part that `rank` writes for a snapshot."""
         return cls(snapshot=snapshot, node_rank=RANK_PART, index=rank, part_count=snapshot.world_size)
 
 
@@ -89,7 +88,6 @@ def complete_replicas(labels: Collection[PartLabel]) -> set[int]:
 
 
 def _node_ranks_with_all_parts(labels: Collection[PartLabel]) -> set[int]:
-    """Return the values of `PartLabel.node_rank` for which no part is missing."""
     present_indices: dict[tuple[int, int], set[int]] = defaultdict(set)
     for label in labels:
         present_indices[label.node_rank, label.part_count].add(label.index)

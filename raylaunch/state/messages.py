@@ -31,7 +31,6 @@ class Messages:
         self._topics: set[str] = set()
 
     def warn(self, text: str) -> None:
-        """Show a message."""
         message = f"State: {text}"
         self._send(f"{SHOW_MESSAGE} {json.dumps(message)}", text)
 

@@ -103,12 +103,10 @@ class PeerGroup:
         return [rank_text for rank_text in self.gather(text) if rank_text]
 
     def is_true_on_any_rank(self, condition: bool) -> bool:
-        """Return whether at least one rank has passed True."""
         (result,) = self.maximum([condition])
         return bool(result)
 
     def barrier(self) -> None:
-        """Wait until all ranks have called this method."""
         self.maximum([0])
 
     def maximum(self, numbers: Sequence[float]) -> list[float]:

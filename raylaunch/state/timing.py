@@ -82,7 +82,6 @@ class CostMeter:
         self._blocked_seconds += time.monotonic() - started_at
 
     def record_step(self) -> None:
-        """Record that a step has finished."""
         now = time.monotonic()
         self._page.loop_seconds += now - self._last_step_ended_at
         self._page.blocked += self._blocked_seconds

@@ -142,7 +142,6 @@ def belongs_to(key: str, names: Iterable[str]) -> bool:
 
 
 def leaves(entries: Mapping[str, Any]) -> list[Leaf]:
-    """Return the description of each tensor in some saved entries."""
     return [value for _, value in flatten(entries) if isinstance(value, Leaf)]
 
 
@@ -186,7 +185,6 @@ def _to_plain_value(node: Any) -> Any:
 
 
 def name_of(definition: Any) -> tuple[str, str]:
-    """Return the module and the qualified name of a class or a function."""
     return definition.__module__, definition.__qualname__
 
 

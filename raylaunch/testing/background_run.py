@@ -173,7 +173,6 @@ class BackgroundRun:
             raise TimeoutError(f"run {self.id} is not over after {seconds:g} s; {self._describe()}")
 
     def _describe(self) -> str:
-        """Describe the run's outcome or current status, for error messages."""
         if self._error is not None:
             return f"it raised {self._error!r}"
         if self._result is not None:

@@ -433,7 +433,6 @@ def _check_not_connected() -> None:
 
 
 def _describe_node(node: Any) -> str:
-    """Return a node's ID for an error message, or a shortened repr if the value isn't a node."""
     return str(getattr(node, "node_id", None) or repr(node))[:60]
 
 
@@ -443,7 +442,6 @@ def _cpus_and_gpus(resources: dict[str, float]) -> dict[str, float]:
 
 
 def _run_threads() -> list[threading.Thread]:
-    """Return the threads of this process's runs."""
     return [thread for thread in threading.enumerate() if thread.name.startswith("raylaunch-")]
 
 

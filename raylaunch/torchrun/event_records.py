@@ -47,7 +47,6 @@ class ElasticEventRecorder:
                 raise ConfigError(f"--event-log-handler={self._handler}: torch has no such handler") from None
 
     def record_success(self, result: RunResult) -> None:
-        """Record a SUCCEEDED event for each rank, and another for the launcher."""
         self._run_id = result.run_id
         for rank in range(result.world_size):
             self._record("SUCCEEDED", rank=rank, world_size=result.world_size, restarts=result.restarts)

@@ -41,7 +41,6 @@ class SignalExit(SystemExit):
 
 
 def exception_for_signal(signal_number: int) -> BaseException:
-    """Return the exception that `raylaunch run` raises when it receives a signal."""
     return KeyboardInterrupt() if signal_number == signal.SIGINT else SignalExit(signal_number)
 
 
@@ -199,7 +198,6 @@ def run_command(plan: Plan, options: Options, run_id: str) -> RunResult:
 def run_function(
     plan: Plan, function: Callable[..., Any], args: Sequence[Any], options: Options, run_id: str
 ) -> RunResult:
-    """Call a function on every rank, and wait for the result."""
     from raylaunch.core.driver.runner import execute_run
     from raylaunch.core.pickling.serialization import pack
 

@@ -155,7 +155,6 @@ def failure_table(program: str, error: RunFailedError) -> str:
 
 
 def _other_failure_lines(failures: list[Failure]) -> list[str]:
-    """Return one line of the table for each failure, up to `MAX_OTHER_FAILURES`."""
     lines = []
     for failure in failures[:MAX_OTHER_FAILURES]:
         timestamp = f"{_format_time(failure.at)} " if failure.at else ""
@@ -169,7 +168,6 @@ def _other_failure_lines(failures: list[Failure]) -> list[str]:
 
 
 def _root_cause_lines(error: RunFailedError, failure: Failure) -> list[str]:
-    """Return the table's lines for the root cause."""
     ending = failure.ending
     code = process_exit_code(failure)
     rank = "none (a worker without a rank)" if failure.rank is None else str(failure.rank)
@@ -203,7 +201,6 @@ def _root_cause_lines(error: RunFailedError, failure: Failure) -> list[str]:
 
 
 def _format_time(monotonic_time: float) -> str:
-    """Format a reading of the monotonic clock as a local date and time."""
     local_time = dt.datetime.fromtimestamp(to_epoch_seconds(monotonic_time)).astimezone()
     return local_time.replace(tzinfo=None).isoformat(sep=" ", timespec="milliseconds")
 

@@ -320,7 +320,6 @@ def child_failed_error(name: str, error: RunFailedError) -> ChildFailedError | N
 
 
 def _process_failure(error: RunFailedError, failure: Failure) -> ProcessFailure:
-    """Convert a failure to torch's ProcessFailure."""
     local_rank = _NO_RANK if failure.local_rank is None else failure.local_rank
     process_failure = ProcessFailure(
         local_rank=local_rank, pid=failure.pid, exitcode=process_exit_code(failure), error_file=""
@@ -360,7 +359,6 @@ def _ray_connection(config: Any, options: Options) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _serve_health_checks(server: Any) -> Iterator[None]:
-    """Run torch's health check server for the duration of the block, unless `server` is None."""
     if server is None:
         yield
         return

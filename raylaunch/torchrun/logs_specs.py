@@ -102,7 +102,6 @@ def log_dir_of(specs: Any) -> str | None:
 
 
 def _from_torch_std(std: Any) -> PerLocalRank:
-    """Convert torch's `Std` value, or a mapping from local ranks to such values, to raylaunch's `Streams`."""
     if isinstance(std, Streams):
         return std
     if isinstance(std, Mapping):

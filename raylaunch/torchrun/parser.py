@@ -22,7 +22,6 @@ class _UnsupportedOption(argparse.Action):
     """Rejects an option that the installed torchrun has, but raylaunch doesn't support."""
 
     def __call__(self, parser: argparse.ArgumentParser, _namespace: Any, _value: Any, name: str | None = None) -> None:
-        """Exit with a usage error."""
         parser.error(_unsupported_message(str(name)))
 
 
@@ -30,7 +29,6 @@ class _PrintCompletion(argparse.Action):
     """Prints a shell completion script and exits. As in torchrun, this needs the optional package shtab."""
 
     def __call__(self, parser: argparse.ArgumentParser, _namespace: Any, shell: Any, name: str | None = None) -> None:
-        """Print the script for `shell`."""
         try:
             import shtab
         except ImportError:

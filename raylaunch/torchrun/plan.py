@@ -193,7 +193,6 @@ def provisional_options(
 
 
 def _size_options(bounds: tuple[int, int], request: SizeRequest, size: Size) -> dict[str, Any]:
-    """Return the fields of `Options` that depend on the size."""
     minimum, maximum = bounds
     # The bounds count nodes if `per_node` is set, and workers otherwise.
     unit = size.per_node or 1
@@ -316,7 +315,6 @@ def _forwarded_options(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def _differs_from_default(args: argparse.Namespace, dest: str) -> bool:
-    """Return whether an option differs from its default."""
     option = next(option for option in OPTIONS if option.dest == dest)
     return bool(getattr(args, dest) != option.default)
 
@@ -450,7 +448,6 @@ def shutdown_seconds(shutdown_timeout: int | None, environ: Mapping[str, str]) -
 
 
 def parse_signals(text: str) -> tuple[signal.Signals, ...]:
-    """Parse the value of --signals-to-handle."""
     signals = []
     for part in text.split(","):
         name = part.strip()

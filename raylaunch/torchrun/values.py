@@ -21,7 +21,6 @@ from raylaunch.options import LONGEST_TIMEOUT
 
 
 def parse_seconds(option: str, text: str) -> float:
-    """Parse a non-negative number of seconds."""
     try:
         value = float(text)
     except ValueError:
@@ -44,7 +43,6 @@ def parse_world_sizes(option: str, text: str | None) -> tuple[int, ...] | None:
 
 
 def split_command_line(option: str, text: str | None) -> tuple[str, ...] | None:
-    """Split a command line into words, using the quoting rules of a shell."""
     try:
         return None if text is None else tuple(shlex.split(text))
     except ValueError as error:

@@ -192,7 +192,6 @@ class History:
             self.metrics_error = f"{summary_path(self.path)} can't be read: {error}"
 
     def _replay(self, event: Event) -> None:
-        """Pass an event to the coordinator, and record the resulting changes."""
         coordinator = self._coordinator
         exit_request = coordinator.generation.exit_request
         try:
@@ -232,7 +231,6 @@ class History:
         self._watch_exclusions()
 
     def _update_generation(self, decision: Decision, exit_reason: str) -> None:
-        """Update the current generation after a decision, or begin the next generation."""
         coordinator = self._coordinator
         self._stage = _STAGES.get(coordinator.phase)
         if self._stage is None:

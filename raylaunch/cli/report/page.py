@@ -233,7 +233,6 @@ def _describe_rank(failure: FailureRecord) -> str:
 
 
 def _summarize_names(names: list[str]) -> str:
-    """Return the different names, or their number if there are many."""
     different = sorted({name for name in names if name}, key=lambda name: (len(name), name))  # 9 before 10
     return ", ".join(different) if len(different) < 4 else f"{len(different)} different"
 

@@ -81,7 +81,6 @@ def actor_name(run_id: str) -> str:
 
 
 def group_name(run_id: str, group: int, *, minimum: bool) -> str:
-    """Return the name of one of the run's placement groups."""
     kind = "minimum" if minimum else "growth"
     return f"raylaunch:{run_id}:{kind}:{group}"
 
@@ -191,7 +190,6 @@ class CoordinatorActor:
         return self._machine.is_current(generation)
 
     async def status(self) -> Status:
-        """Return the run's current status, for users and tests."""
         await self._state_ready.wait()
         machine = self._machine
         workers = machine.cluster.workers

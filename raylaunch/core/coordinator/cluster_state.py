@@ -151,7 +151,6 @@ class Slot:
 
     @property
     def exhausted(self) -> bool:
-        """Whether the slot has reached `MAX_FAILED_STARTS`."""
         return self.failed_starts >= MAX_FAILED_STARTS
 
 
@@ -171,7 +170,6 @@ class Bundle:
 
     @property
     def key(self) -> BundleKey:
-        """The key that identifies the bundle within the run."""
         return self.group.id, self.index
 
     def require_health_check(self) -> None:
@@ -245,7 +243,6 @@ class Node:
         return any(bundle.occupied for bundle in self.bundles.values())
 
     def slots(self) -> list[Slot]:
-        """Return the slots of all bundles on the node."""
         return [slot for bundle in self.bundles.values() for slot in bundle.slots]
 
 
@@ -296,7 +293,6 @@ class ClusterState:
     # -- groups and bundles ------------------------------------------------------------------------------------------
 
     def add_group(self, bundles: int, *, minimum: bool) -> Group:
-        """Add a placement group with the given number of pending bundles."""
         self.last_group += 1
         group = Group(self.last_group, minimum)
         for index in range(bundles):
@@ -321,7 +317,6 @@ class ClusterState:
         del self.groups[group.id]
 
     def place(self, bundle: Bundle, node: str) -> None:
-        """Record that Ray has reserved the bundle on `node`."""
         self._move(bundle, node)
         bundle.placed = True
         self.refresh(bundle)
@@ -394,7 +389,6 @@ class ClusterState:
         return BundleState.STARTING
 
     def bundles(self) -> Iterator[Bundle]:
-        """Iterate over the bundles of all placement groups."""
         for group in self.groups.values():
             yield from group.bundles
 
@@ -403,13 +397,11 @@ class ClusterState:
         return [group.bundles[0] for group in self.groups.values() if not group.minimum]
 
     def slots(self) -> Iterator[Slot]:
-        """Iterate over the slots of all bundles."""
         for bundle in self.bundles():
             yield from bundle.slots
 
     @property
     def growth_pending(self) -> int:
-        """The number of growth bundles that Ray hasn't placed yet."""
         return self.bundle_states[BundleState.PENDING] - self.minimum_pending
 
     @property
@@ -435,7 +427,6 @@ class ClusterState:
         self.nodes_changed = False
 
     def set_suspect(self, node: str, *, suspect: bool) -> None:
-        """Mark a node as possibly lost, or clear the mark."""
         record = self.nodes.get(node)
         if record is not None and record.suspect != suspect:
             record.suspect = suspect
@@ -449,7 +440,6 @@ class ClusterState:
         self.refresh_node(node)
 
     def set_healthy(self, node: Node) -> None:
-        """Allow ranks to start on a node again."""
         node.unhealthy_reason = None
         node.unhealthy_until = math.inf
         self.unhealthy_nodes.discard(node.id)
@@ -478,7 +468,6 @@ class ClusterState:
         return worker
 
     def set_state(self, worker: Worker, state: WorkerState) -> None:
-        """Set a worker's state and update its slot."""
         begins_warming = worker.state is WorkerState.STARTING and state is WorkerState.WARMING
         remains_member = worker.state in MEMBER_STATES and state in MEMBER_STATES
         affects_bundle = not (begins_warming or remains_member)

@@ -66,7 +66,6 @@ class Rendezvous:
         self._last_start_failure: str | None = None
 
     def expect(self, bundles: int) -> None:
-        """Raise `expected_bundles` to at least the given number."""
         self.expected_bundles = max(self.expected_bundles, bundles)
 
     def record_minimum_ready(self, now: float) -> float:
@@ -104,16 +103,13 @@ class Rendezvous:
         self.shortage_began_at = now
 
     def record_renewal(self, now: float) -> None:
-        """Record that all placement groups were released in order to be requested again."""
         self.renewed = True
         self.pause_timeouts(now)
 
     def record_refusal(self, message: str) -> None:
-        """Record why Ray has rejected or removed the minimum group."""
         self.refusal = message
 
     def record_growth_request(self, now: float) -> None:
-        """Record that bundles above the minimum were requested."""
         self.growth_requested_at = now
 
     def record_start_failure(self, description: str) -> bool:
@@ -123,7 +119,6 @@ class Rendezvous:
         return is_new
 
     def remind_now(self, now: float) -> None:
-        """Restart the reminders, with the first one due now."""
         self.reminder = Reminder(now)
 
 
@@ -215,20 +210,16 @@ class Generation:
         )
 
     def record_joined(self) -> None:
-        """Count a rank that has joined the process group."""
         self.joined += 1
 
     def record_formed(self, now: float) -> None:
-        """Record that all ranks have joined."""
         self.formed_at = now
         self.reminder = Reminder(due_at=now + FIRST_REMINDER_SECONDS)
 
     def record_first_step(self, at: float) -> None:
-        """Record when a rank finished the generation's first step."""
         self.first_step_at = at
 
     def record_collected(self) -> None:
-        """Count a return value that the driver has received."""
         self.collected += 1
 
     def record_requested_save(self, reason: str, *, checkpoint_step: int | None) -> None:
@@ -236,7 +227,6 @@ class Generation:
         self.requested_save = RequestedSave(reason=reason, earlier_checkpoint_step=checkpoint_step)
 
     def record_ignored_notice(self) -> None:
-        """Record that the program ignores notices."""
         self.ignores_notices = True
 
     def first_warning(self, topic: str) -> bool:
@@ -250,11 +240,9 @@ class Generation:
         self.spares_due_at = at
 
     def plan_change(self, plan: PlannedChange) -> None:
-        """Record a planned change."""
         self.plan = plan
 
     def drop_plan(self) -> None:
-        """Discard the planned change, if there is one."""
         self.plan = None
 
     def record_exit_request(self, reason: str, *, grace_seconds: float) -> ExitRequest:

@@ -44,7 +44,6 @@ class CoordinatorHooks(Generic[StateT]):
 
 
 def load_hooks(plugins: Sequence[str]) -> tuple[CoordinatorHooks[Any], ...]:
-    """Import the given plugins, and return their hooks for the coordinator."""
     return tuple(module.hooks() for module in plugin_modules(plugins, "coordinator"))
 
 

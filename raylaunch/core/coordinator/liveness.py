@@ -64,7 +64,6 @@ class HeartbeatMonitor:
         self._reported_thresholds: dict[int, int] = {}
 
     def record(self, workers: list[int], now: float) -> None:
-        """Record a heartbeat of these workers."""
         for worker in workers:
             self._last_seen[worker] = now
             self._reported_thresholds.pop(worker, None)

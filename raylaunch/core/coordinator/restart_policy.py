@@ -72,7 +72,6 @@ class RestartPolicy:
         return self.total - self.before_progress
 
     def begin_generation(self, generation: int) -> None:
-        """Record that a generation begins."""
         self._total_at_start[generation] = self.total
         self._total_at_start.pop(generation - 3, None)
 

@@ -201,7 +201,6 @@ class Incident:
         self.settle_at = min(self.settle_at, now + SHORT_WINDOW)
 
     def member_nodes(self) -> set[str]:
-        """Return the ids of the nodes on which the incident's ranks ran."""
         return {member.node for member in self.members.values()}
 
     def suspect_nodes(self) -> set[str]:
@@ -260,7 +259,6 @@ class Incident:
         return cause.node if len(nodes) == 1 else None
 
     def describe(self) -> str:
-        """Describe the root cause for the user."""
         cause = self.cause().failure
         text = cause.describe()
         if cause.ending.kind is EndKind.NODE_LOST:
@@ -326,7 +324,6 @@ class Incidents:
     run_has_ended: bool = False
 
     def begin(self, now: float, generation: int) -> Incident:
-        """Open a new incident, and return it."""
         self.newest = Incident(opened_at=now, generation=generation, settle_at=now + LONGEST_WINDOW, failed_at=now)
         self.open.append(self.newest)
         return self.newest
@@ -347,7 +344,6 @@ class Incidents:
                 recovery.settle()
 
     def begin_recovery(self, incident: Incident) -> None:
-        """Record that the run restarts because of an incident."""
         if incident not in self.recovering:
             self.recovering.append(incident)
 

@@ -134,7 +134,6 @@ class Caller:
         return indices
 
     def _group_resources(self) -> dict[str, float]:
-        """Return the total resources of the caller's placement group."""
         return _sum_resources(list(self.bundles.values()))
 
     def delete_claims(self, run_id: str) -> None:

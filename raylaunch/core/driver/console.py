@@ -62,7 +62,6 @@ class Console:
                 self._filters[stream] = Filter(patterns, self._filter_file_writer(stream))
 
     def shows(self, assignment: Assignment) -> bool:
-        """Return whether the console shows any output of the rank with this assignment."""
         if self._logs.plain_streams(assignment.rank, assignment.local_rank, assignment.world_size):
             return True
         return bool(self._logs.tee_streams(assignment.local_rank))
@@ -107,7 +106,6 @@ class Console:
                 self._copy_matching_lines(source, data)
 
     def _track_cursor(self, stream: str, data: bytes) -> None:
-        """Remember whether the last cursor code in `data` hides or shows the terminal's cursor."""
         if HIDE_CURSOR in data or SHOW_CURSOR in data:
             self._cursor_hidden[stream] = data.rfind(HIDE_CURSOR) > data.rfind(SHOW_CURSOR)
 
@@ -133,7 +131,6 @@ class Console:
         self._status_line = text
 
     def _finish(self) -> None:
-        """Flush all buffered output, restore the cursor, and close the files."""
         for source, data in self._traceback_filter.flush():
             self._mergers[source.stream].show(source, data)
         for merger in self._mergers.values():

@@ -52,7 +52,6 @@ class BackgroundHandler(logging.Handler):
         threading.Thread(target=self._write, name="messages of raylaunch", daemon=True).start()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Queue a message."""
         if os.getpid() == self._pid:
             self._queue.put(record)
         else:  # A forked child doesn't inherit the thread.

@@ -63,7 +63,6 @@ class Raylet:
         return self.address.rpartition(":")[2] == address.rpartition(":")[2]
 
     def has_ray_session_under(self, directory: str) -> bool:
-        """Return whether Ray's session directory is inside `directory`."""
         return Path(self.ray_session_dir).resolve().is_relative_to(Path(directory).resolve())
 
     def is_started_by_ray_init(self) -> bool:

@@ -122,7 +122,6 @@ class Nodes:
         return len(self._links)
 
     def _get_or_start_agent(self, node: str) -> NodeLink:
-        """Return the connection to a node's agent, starting the agent if necessary."""
         if node not in self._links:
             self._incarnations[node] += 1
             is_first_agent = self._incarnations.total() == 1
@@ -180,13 +179,11 @@ class Nodes:
         return None
 
     def show_output(self, node: str) -> None:
-        """Start to show the output of a node's ranks."""
         link = self._links.get(node)
         if link is not None and link.output_task is None:
             link.output_task = asyncio.get_running_loop().create_task(self._forward_output(link))
 
     def shown_nodes(self) -> list[str]:
-        """Return the nodes whose output is shown."""
         return [node for node, link in self._links.items() if link.output_task is not None]
 
     async def fetch_exception(self, node: str, worker: int) -> bytes | None:
@@ -271,7 +268,6 @@ class Nodes:
         link.unacknowledged = {number: batch for number, batch in link.unacknowledged.items() if number > last_applied}
 
     async def _watch_acknowledgements(self) -> None:
-        """Periodically check on the agents whose acknowledgements are overdue."""
         while True:
             await asyncio.sleep(POLL_INTERVAL)
             cutoff = time.monotonic() - ACK_TIMEOUT

@@ -79,7 +79,6 @@ def _remove_orphaned_groups(table: Iterable[Mapping[str, Any]]) -> None:
 
 
 def _is_excluded(names: Sequence[str], node: Mapping[str, Any]) -> bool:
-    """Return whether any of the names from `exclude_nodes` matches a node's id, address or hostname."""
     return bool(matching_exclusion(names, node["NodeID"], node["NodeManagerAddress"], node["NodeManagerHostname"]))
 
 
@@ -96,7 +95,6 @@ def _group_name_prefix(run_id: str, *, minimum: bool) -> str:
 
 
 def unknown_node_names(names: Sequence[str]) -> list[str]:
-    """Return the names in `exclude_nodes` that match no node of the cluster."""
     nodes = ask_ray(ray.nodes) if names else []
     return [name for name in names if not any(_is_excluded([name], node) for node in nodes)]
 
@@ -242,7 +240,6 @@ class Survey:
     needed: frozenset[str]
 
     def has_same_capacity(self, previous: Survey) -> bool:
-        """Return whether two surveys agree on the fields that `ClusterMeasured` reports."""
         return self.nodes == previous.nodes and self.enough == previous.enough and self.growth == previous.growth
 
 
@@ -346,7 +343,6 @@ def _fits_idle_cluster(group: Mapping[str, Any], nodes: Sequence[Mapping[str, An
 
 
 def _size_key(resources: Mapping[str, float]) -> tuple[float, float]:
-    """Return a key that sorts nodes or bundles by their GPUs, and then by their CPUs."""
     return resources.get("GPU", 0.0), resources.get("CPU", 0.0)
 
 
@@ -358,7 +354,6 @@ def _cluster_growth(nodes: Sequence[Mapping[str, Any]]) -> Growth:
 
 
 def _is_for_growth(name: str) -> bool:
-    """Return whether a placement group with this name was requested by a run in order to grow."""
     return name.startswith("raylaunch:") and ":growth:" in name
 
 

@@ -41,7 +41,6 @@ class Actors(WorkerKind):
         self._config = config
 
     def create(self, command: StartWorker, placement_group: PlacementGroup) -> NodeWorker:
-        """Return the proxy for a new actor in the placement group."""
         return ActorWorker(command, placement_group, self._config)
 
 
@@ -87,7 +86,6 @@ class ActorWorker(NodeWorker):
         return check_reply(reply)
 
     async def ping(self) -> None:
-        """Ping the actor, and wait for its reply."""
         await self._as_future(self._actor.ping.remote())
 
     async def join(self, assignment: Assignment, *, function: Any, shards: Any) -> None:

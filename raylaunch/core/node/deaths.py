@@ -190,7 +190,6 @@ class DeathMonitor:
         await self._wait_for_exits(asked_workers)
 
     async def _wait_for_exits(self, workers: list[int]) -> None:
-        """Wait up to `REPORT_TIMEOUT` for these workers to exit."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + REPORT_TIMEOUT
         while any(worker in self._handles for worker in workers) and loop.time() < deadline:

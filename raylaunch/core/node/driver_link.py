@@ -49,7 +49,6 @@ class DriverLink:
         return not self._events
 
     def emit(self, event: AgentEvent) -> None:
-        """Queue an event for the driver."""
         self._events.append(event)
         self._event_added.set()
 

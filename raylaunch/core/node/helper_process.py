@@ -135,5 +135,4 @@ def startup_log_name(worker: int) -> str:
 
 
 def log_path(directory: str, name: str) -> Path:
-    """Return the path of a helper's log or a worker's startup log in the agent's directory."""
     return Path(directory) / f"{name}.log"

@@ -141,7 +141,6 @@ class ProcessHandle:
         return reaped_status(self._fd)
 
     def close(self) -> None:
-        """Close the pidfd."""
         if self.has_pidfd:
             os.close(self._fd)
             self._fd = _NO_PIDFD

@@ -118,7 +118,6 @@ class FileTailer:
         return data
 
     def close(self) -> None:
-        """Close the file."""
         if self._fd is not None:
             os.close(self._fd)
             self._fd = None
@@ -198,7 +197,6 @@ class Merger:
         self._open_line_source: Source | None = None
 
     def show(self, source: Source, data: bytes) -> None:
-        """Write a chunk of output to the console."""
         if source.prefix is None:
             self._show_unchanged(source, data)
         else:
@@ -230,7 +228,6 @@ class Merger:
         self._write(b"".join(lines))
 
     def end_line(self) -> None:
-        """Write a newline if the console's last line is incomplete."""
         if self._open_line_source is not None:
             self._write(b"\n")
             self._open_line_source = None

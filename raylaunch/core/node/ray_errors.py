@@ -93,7 +93,6 @@ def _ending_from_constructor_error(text: str) -> Ending:
 
 
 def _last_line(text: str) -> str:
-    """Return the last line of a text that isn't blank."""
     for line in reversed(text.splitlines()):
         if line.strip():
             return line.strip()

@@ -107,7 +107,6 @@ def _find_dead_workers(handles: dict[Process, ProcessHandle], raylet_handle: Pro
 
 
 def _kill_orphans(descendants: Sequence[tuple[Process, Process]]) -> None:
-    """Kill each descendant whose worker has exited."""
     for process, worker in descendants:
         # Open a new handle, because the worker may belong to another Ray node on the same host.
         with ProcessHandle(worker) as handle:
@@ -117,7 +116,6 @@ def _kill_orphans(descendants: Sequence[tuple[Process, Process]]) -> None:
 
 
 def _wait_for_next_exit(handles: dict[Process, ProcessHandle], raylet_handle: ProcessHandle) -> None:
-    """Block until a worker or the raylet exits."""
     poller = select.poll()
     for handle in handles.values():
         poller.register(handle.fileno(), select.POLLIN)
@@ -127,7 +125,6 @@ def _wait_for_next_exit(handles: dict[Process, ProcessHandle], raylet_handle: Pr
 
 
 def main() -> None:
-    """Run the reaper. This is the entry point of its process."""
     settings: _ReaperSettings = detach()
     report_started()
     wait_for_exit(settings.agent, settings.lease)

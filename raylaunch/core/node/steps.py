@@ -75,7 +75,6 @@ class StepMonitor:
         self._save_task: asyncio.Task[None] | None = None
 
     def watch(self, worker: int, exit_record: Path, *, generation: int, node_rank: int = 0) -> None:
-        """Start to read the steps of a rank."""
         self._ranks[worker] = _MonitoredRank(generation=generation, node_rank=node_rank, exit_record=exit_record)
         if generation > self._generation:  # The step count may go back, because a generation may repeat steps.
             self._generation = generation

@@ -120,7 +120,6 @@ class NodeWorker(abc.ABC):
         return ()
 
     async def run(self) -> Ending:
-        """Wait until the rank's function or script has finished, and return the outcome."""
         assert self._run_reply is not None, "join must be called first"
         ending, self.exception = await self._run_reply
         return ending
@@ -170,7 +169,6 @@ class NodeWorker(abc.ABC):
                 handle.kill(SIGCONT)
 
     def _processes(self) -> tuple[Process, ...]:
-        """Return the processes of which the worker consists."""
         return (self._process,)
 
     def kill_actor(self) -> None:  # noqa: B027 - only actors need it
@@ -199,7 +197,6 @@ class NodeWorker(abc.ABC):
         return (), ""
 
     def _rank_settings(self, assignment: Assignment) -> RankSettings:
-        """Return the settings that the worker's process needs in order to become a rank."""
         cpus, note = self._cpu_binding(assignment)
         return RankSettings(
             assignment=assignment,

@@ -45,7 +45,6 @@ class ScriptMixin(ByValueMixin):
         self.definitions: dict[str, Any] = {}
 
     def reducer_override(self, value: Any) -> Any:
-        """Reduce `value`, and record it if it is a definition that is pickled by value."""
         reduce_tuple = super().reducer_override(value)
         if reduce_tuple is not NotImplemented and issubclass(type(value), type):
             self.classes[uuid.uuid4().hex] = value
@@ -100,7 +99,6 @@ def _has_lost_its_name(definition: Any) -> bool:
 
 
 def script_names() -> set[str]:
-    """Return the top-level names of the script's definitions."""
     variables = dict(vars(sys.modules["__main__"]))
     names = {name for name, value in variables.items() if is_script_definition(value) and value.__qualname__ == name}
     return names | _script_names

@@ -95,7 +95,6 @@ def function_name(fn: Any) -> str:
 
 
 def _safe_str(error: BaseException) -> str:
-    """Return an exception's message, even if its `__str__` raises an error."""
     try:
         return str(error)
     except Exception:

@@ -67,7 +67,6 @@ class WorkerConfig:
 
     @property
     def driver_node(self) -> str:
-        """The id of the driver's node."""
         return self.home[0]
 
     @property
@@ -87,7 +86,6 @@ class WorkerConfig:
 
     @property
     def use_gpu(self) -> bool:
-        """Whether the ranks have GPUs."""
         return bool(self.spec.gpus_per_worker)
 
     @property

@@ -128,7 +128,6 @@ class ControlPage(ctypes.Structure):
     first_optimizer_step: int
 
     def record_progress(self) -> None:
-        """Record a progress update."""
         now = time.monotonic()
         count = self.count
         if count >= FIRST_STEPS and now - self.last_at > self.longest_pause:
@@ -137,14 +136,12 @@ class ControlPage(ctypes.Structure):
         self.last_at = now
 
     def record_step(self) -> None:
-        """Record a progress update that completes a step."""
         self.record_progress()
         if not self.first_step_at:
             self.first_step_at = self.last_at
 
 
 def read_steps(path: Path) -> RankSteps:
-    """Read a rank's progress from its control page."""
     page = _read(path)
     save_statistics = None
     if page.saves:
@@ -233,7 +230,6 @@ def open_control_page(path: Path) -> ControlPage:
 
 
 def control_page_path(exit_record: Path) -> Path:
-    """Return the path of a rank's control page, which is next to its exit record."""
     return exit_record.with_suffix(".steps")
 
 
@@ -243,6 +239,5 @@ def inspector_path(exit_record: Path) -> Path:
 
 
 def remove_progress_files(exit_record: Path) -> None:
-    """Remove the control page and the inspector socket of a worker that has exited."""
     for path in (inspector_path(exit_record), control_page_path(exit_record)):
         path.unlink(missing_ok=True)

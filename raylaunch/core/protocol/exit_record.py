@@ -194,7 +194,6 @@ def request_exit(directory: str, process: Process) -> bool:
 
 
 def remove_exit_record(directory: str, process: Process) -> None:
-    """Remove the exit record of a process, and its FIFO."""
     path = exit_record_path(directory, process)
     path.unlink(missing_ok=True)
     _fifo_path(path).unlink(missing_ok=True)

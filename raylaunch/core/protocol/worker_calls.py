@@ -29,7 +29,6 @@ def unhealthy_node_ending(host: str, reason: str) -> Ending:
 
 
 def unsendable_result_ending(error: BaseException) -> Ending:
-    """Return the `Ending` of a rank whose return value can't be sent to the driver."""
     message = f"its return value can't be sent to the driver: {error!r}"
     trace = ending_of(error).traceback
     return Ending(EndKind.CANNOT_WORK, message=message, traceback=trace, fatal=True)

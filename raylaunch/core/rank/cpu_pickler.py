@@ -64,7 +64,6 @@ def dump(pickler: ModuleType, value: Any, file: IO[bytes]) -> None:
 
 
 def dumps(pickler: ModuleType, value: Any) -> bytes:
-    """Pickle a value as `dump` does, and return the bytes."""
     file = io.BytesIO()
     dump(pickler, value, file)
     return file.getvalue()

@@ -47,5 +47,4 @@ def import_rank_modules(plugins: tuple[str, ...]) -> list[ModuleType]:
 
 
 def load_rank_hooks(plugins: tuple[str, ...]) -> list[RankHooks]:
-    """Create the hooks of each of these plugins for the current process."""
     return [module.hooks() for module in import_rank_modules(plugins)]

@@ -29,7 +29,6 @@ class SpecObserver:
         sys.meta_path = [self, *sys.meta_path]
 
     def close(self) -> None:
-        """Remove the finder from `sys.meta_path`."""
         sys.meta_path = [finder for finder in sys.meta_path if finder is not self]
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:

@@ -62,7 +62,6 @@ def current_log_settings() -> LogSettings:
 
 
 def set_levels(settings: LogSettings) -> None:
-    """Apply the driver's log levels to the loggers of this process."""
     overridden_packages = {
         package
         for package, variable in _LEVEL_VARIABLES.items()

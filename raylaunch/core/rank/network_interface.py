@@ -81,6 +81,5 @@ def _address_of_own_name() -> ipaddress.IPv4Address | ipaddress.IPv6Address:
 
 
 def _resolve(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
-    """Return the first IP address of a host."""
     *_, socket_address = socket.getaddrinfo(host, None)[0]
     return ipaddress.ip_address(socket_address[0])

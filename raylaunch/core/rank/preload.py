@@ -40,7 +40,6 @@ def add_code_path(paths: Sequence[str]) -> None:
 
 
 def describe_import_error(preload: Sequence[str], error: BaseException) -> str:
-    """Return the error message for a module in `preload` that failed to import."""
     return f"preload={list(preload)!r} can't be imported there: {type(error).__name__}: {error}"
 
 

@@ -80,7 +80,6 @@ class StepCounter:
                 self._count(optimizer)
 
     def _get_tracked_optimizer(self) -> Any:
-        """Return the tracked optimizer, or None if there is none yet or it has been garbage-collected."""
         return None if self._tracked_optimizer is None else self._tracked_optimizer()
 
     def _update_tracked_optimizer(self, optimizer: Any) -> None:

@@ -69,7 +69,6 @@ def bind_to_cpus(cpus: Sequence[int]) -> None:
 
 
 def set_rank_variables(config: WorkerConfig, rank: RankSettings, *, error_file: str, gloo_interface: str) -> None:
-    """Add the variables of a rank, such as RANK and MASTER_ADDR, to the environment of this process."""
     os.environ.update(
         env.rank_env(
             rank.assignment,

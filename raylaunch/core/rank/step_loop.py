@@ -58,7 +58,6 @@ class _Vote(NamedTuple):
 
     @property
     def requests_exit(self) -> bool:
-        """Whether the notice asks the ranks to exit after they have saved."""
         return self.notice_code % 2 == 1
 
 

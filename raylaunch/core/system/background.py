@@ -23,7 +23,6 @@ class Background:
         task.add_done_callback(self._on_task_done)
 
     def cancel(self) -> None:
-        """Cancel all tasks."""
         for task in self._tasks:
             task.cancel()
 

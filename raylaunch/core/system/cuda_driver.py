@@ -80,7 +80,6 @@ def device_count() -> int:
 
 
 def describe(error: int) -> str:
-    """Describe an error code of `cuInit`, for use in a message."""
     if error == TIMED_OUT:
         return f"CUDA can't start: cuInit hasn't returned after {PROBE_TIMEOUT:g} s"
     description = f"CUDA can't start: cuInit returns {error}"
@@ -91,7 +90,6 @@ def describe(error: int) -> str:
 
 
 def remedy(error: int) -> str:
-    """Return advice on how to repair a node on which `cuInit` returns this error code."""
     if error not in _ERRORS:
         return _DEFAULT_REMEDY
     _, advice = _ERRORS[error]

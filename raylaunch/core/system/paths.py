@@ -110,7 +110,6 @@ def make_as_rays_user(ray_session_dir: str, *directories: str, private: bool = F
 
 
 def ray_session_directory() -> str:
-    """Return Ray's session directory on this node."""
     context = _ray_context()
     directory: str = os.path.join(context.get_temp_dir(), context.get_session_name())
     return directory
@@ -163,7 +162,6 @@ def _archive_old_file(path: Path) -> None:
 
 
 def rank_folder(root: str, run_id: str, generation: int, rank: int) -> str:
-    """Return the path of a rank's log directory."""
     return os.path.join(root, run_id, f"generation_{generation}", str(rank))
 
 
@@ -177,7 +175,6 @@ def remove_old_logs(root: str, run_id: str, generation: int, kept: int) -> None:
 
 
 def describe_log_error(root: str, error: OSError) -> str:
-    """Return the message for an error that occurred while creating log files below `root`."""
     reason = f"the ranks' logs can't be written below {root}: {error.strerror}"
     if isinstance(error, PermissionError):
         return f"{reason}. Set log_dir or --log-dir to a directory that you own"
@@ -193,5 +190,4 @@ def working_directory() -> str:
 
 
 def can_enter(directory: str) -> bool:
-    """Return whether a directory exists and this process has permission to change into it."""
     return os.path.isdir(directory) and os.access(directory, os.X_OK)

@@ -58,7 +58,6 @@ def trust(user: int) -> None:
 
 
 def is_trusted(user: int) -> bool:
-    """Return whether a user is this process's user, root, or a user that was passed to `trust`."""
     return user in (0, os.geteuid()) or user in _trusted_users
 
 
@@ -155,7 +154,6 @@ def make_log_folder(path: StrPath) -> None:
 
 
 def is_own_folder(path: StrPath) -> bool:
-    """Return whether a directory exists and passes the checks of `own_folder`."""
     with contextlib.suppress(OSError), own_folder(path):
         return True
     return False

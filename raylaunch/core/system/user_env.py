@@ -135,5 +135,4 @@ def is_rays_debugger(name: str, value: str) -> bool:
 
 
 def matches(name: str, patterns: Sequence[str]) -> bool:
-    """Return whether a variable's name matches any of these shell patterns."""
     return any(fnmatchcase(name, pattern) for pattern in patterns)

@@ -67,7 +67,6 @@ def _map_values(value: Any, convert: Callable[[Any], Any]) -> Any:
 
 
 def _pack(value: Any) -> Any:
-    """Convert a small dense tensor to a `SmallTensor`. Return any other value unchanged."""
     is_small = type(value) is torch.Tensor and value.layout is torch.strided and value.nbytes <= _SMALL_TENSOR_BYTES
     return SmallTensor(value) if is_small else value
 
@@ -313,7 +312,6 @@ class ModelBackup:
                 self._weights[name] = local_shard(value.detach()).to("cpu", copy=True)
 
     def restore(self) -> None:
-        """Undo the changes since the backup was made."""
         for optimizer, groups in zip(self._trainer.optimizers, self._groups, strict=True):
             optimizer.param_groups[:] = [group for group, _ in groups]
             for group, saved_options in groups:

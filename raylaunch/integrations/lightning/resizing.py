@@ -55,7 +55,6 @@ class WorldSizeAdapter:
         return int(steps) if 0 < steps < math.inf else None
 
     def warn_about_world_sizes(self) -> None:
-        """Warn if the run can reach a world size at which the global batch size can't be preserved."""
         trainer = self._trainer
         conflicting_feature = self._conflicting_feature()
         if not conflicting_feature:

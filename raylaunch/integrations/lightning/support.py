@@ -71,7 +71,6 @@ def is_instance_by_name(value: Any, *class_names: str) -> bool:
 
 
 def missing_attributes(trainer: Any, *names: str) -> list[str]:
-    """Return the given attribute names that this release of Lightning doesn't have."""
     return missing_names(dict.fromkeys(names, trainer))
 
 

@@ -241,5 +241,4 @@ def prune_checkpoints(directory: str, *, keep: int) -> None:
 
 
 def record_layout(state: Any, layout: StepLayout) -> None:
-    """Make Trainer write the layout into its checkpoints."""
     state.stateful_callbacks[_LAYOUT_KEY] = asdict(layout)

@@ -34,7 +34,6 @@ class StepLayout:
 
     @classmethod
     def from_arguments(cls, args: Any) -> StepLayout:
-        """Return the layout that `TrainingArguments` describe."""
         return cls(
             world_size=args.world_size,
             batch_size=args.train_batch_size,

@@ -13,7 +13,6 @@ from raylaunch.plugins.early_imports.rank_record import record_path
 
 
 def hooks(agent: AgentServices) -> AgentHooks:
-    """Return this plugin's hooks for the node agent."""
     config = agent.config
 
     def import_record(command: ImportEarly) -> Path:

@@ -51,12 +51,10 @@ class Owner(enum.Enum):
 
 
 def owner_of(spec: ModuleSpec) -> Owner:
-    """Classify a module as part of Python, of a library, or of the user's code."""
     return owner_of_file(spec.origin) if spec.has_location and spec.origin else Owner.PYTHON
 
 
 def owner_of_file(path: str) -> Owner:
-    """Classify a source file as part of Python, of a library, or of the user's code."""
     components = path.split(os.sep)
     if path.startswith(_LIBRARY_PREFIXES) or "site-packages" in components or "dist-packages" in components:
         return Owner.LIBRARY
@@ -88,12 +86,10 @@ def native_variables() -> dict[str, str]:
 
 
 def diff_environ(before: Mapping[str, str], after: Mapping[str, str]) -> EnvChanges:
-    """Return the changes that turn one environment into another."""
     return {name: after.get(name) for name in before.keys() | after.keys() if before.get(name) != after.get(name)}
 
 
 def apply_env_changes(changes: Mapping[str, str | None], environ: Any = os.environ) -> None:
-    """Set and remove variables in an environment, by default in `os.environ`."""
     for name, value in changes.items():
         if value is None:
             environ.pop(name, None)
@@ -120,7 +116,6 @@ def process_state() -> dict[str, Any]:
 
 
 def changed_parts(before: Mapping[str, Any], after: Mapping[str, Any]) -> set[str]:
-    """Return the keys whose values differ between two results of `process_state`."""
     return {name for name, value in before.items() if after.get(name) != value}
 
 

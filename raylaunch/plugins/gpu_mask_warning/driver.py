@@ -27,7 +27,6 @@ class MaskChecker:
         self._is_disabled = _RAY_WORKER_VARIABLE in environ
 
     def check(self, worker: WorkerStarted) -> None:
-        """Log the warning if the worker has a GPU outside the driver's mask."""
         # Under Slurm, for example, every node has its own mask, and the driver's mask isn't meant for other nodes.
         is_remote_node_with_mask = bool(worker.device_order) and worker.node != self._driver_node
         if self._is_disabled or is_remote_node_with_mask:
@@ -47,7 +46,6 @@ class MaskChecker:
 
 
 def hooks() -> DriverHooks:
-    """Return this plugin's hooks for the driver."""
     return DriverHooks(run_hooks=_run_hooks)
 
 

@@ -61,7 +61,6 @@ RANK_GRACE_SECONDS = 0.1
 
 
 def hooks(agent: AgentServices) -> AgentHooks:
-    """Return the hooks that report idle ranks and that inspect a rank before it is killed."""
     monitor = IdleMonitor(agent.config.spec.timeouts.hang, agent.emit)
 
     def watch(rank: JoinedRank) -> None:
@@ -113,7 +112,6 @@ class MonitoredRank:
 
     @property
     def is_reported_idle(self) -> bool:
-        """Whether the coordinator has been told that the rank is idle."""
         return self.reported_seconds > 0
 
     @property
@@ -129,7 +127,6 @@ class MonitoredRank:
         return not inspection.stack and not inspection.stopped
 
     def read_steps(self) -> RankSteps:
-        """Read the rank's step counters from its control page."""
         return read_steps(control_page_path(self.exit_record))
 
 
@@ -148,11 +145,9 @@ class IdleMonitor:
         self._longest_pause = 0.0
 
     def watch(self, worker: int, rank: MonitoredRank) -> None:
-        """Start monitoring a rank."""
         self._ranks[worker] = rank
 
     def forget(self, worker: int) -> None:
-        """Stop monitoring a rank."""
         rank = self._ranks.pop(worker, None)
         if rank is not None:
             self._record_pause(rank.read_steps())
@@ -350,7 +345,6 @@ async def _inspect_if_absent(rank: MonitoredRank) -> Inspection | None:
 
 
 def _is_unchanged(before: Inspection | None, after: Inspection | None) -> bool:
-    """Return whether two inspections show the main thread and the collectives in the same state."""
     if before is None or after is None:
         return False
     return before.place == after.place and before.stack == after.stack and before.counters == after.counters

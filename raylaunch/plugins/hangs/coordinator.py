@@ -35,7 +35,6 @@ MAX_PLACES = 6
 
 
 def hooks() -> CoordinatorHooks[CoordinatorState]:
-    """Return this plugin's hooks for the coordinator."""
     return CoordinatorHooks(
         handlers={RankIdle: rank_idle, RankActive: rank_active, RankAbsent: rank_absent},
         rank_returned=rank_returned,
@@ -103,7 +102,6 @@ def rank_idle(state: CoordinatorState, event: RankIdle) -> None:
 
 
 def rank_active(state: CoordinatorState, event: RankActive) -> None:
-    """Record that a rank is no longer idle."""
     idleness = state.generation.plugins.get(Idleness)
     if event.generation != state.generation.number or event.worker not in idleness.reports:
         state.output.ignore("the rank isn't recorded as idle")
@@ -183,7 +181,6 @@ class Hang:
         return None
 
     def _find_suspects(self) -> list[Worker]:
-        """Return the workers that may have caused the hang."""
         if self.proof is not None:
             return self.proof.suspects
         # The ranks inside a collective are waiting for the ranks that haven't reached it.
@@ -228,7 +225,6 @@ class Hang:
         return f"all ranks idle for {self.seconds:.0f} s: {'; '.join(parts)}"
 
     def ending(self, worker: Worker) -> Ending:
-        """Return the `Ending` that records a suspect as hung."""
         return Ending(EndKind.HUNG, message=self.describe(), traceback=self.stacks(), pid=self._reports[worker].pid)
 
     def stacks(self) -> str:

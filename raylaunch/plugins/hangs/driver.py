@@ -46,7 +46,6 @@ class StackWriter:
 
 
 def hooks() -> DriverHooks:
-    """Return this plugin's hooks for the driver."""
     return DriverHooks(run_hooks=_run_hooks)
 
 

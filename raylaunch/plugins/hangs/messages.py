@@ -96,7 +96,6 @@ def _explain_silence(pid: int, socket_path: Path) -> Inspection | None:
 
 
 def _is_traced(pid: int) -> bool:
-    """Return whether a debugger such as gdb is attached to a process."""
     try:
         return re.search(r"TracerPid:\s+[1-9]", Path(f"/proc/{pid}/status").read_text()) is not None
     except OSError:  # The process has exited.

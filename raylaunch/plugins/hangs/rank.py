@@ -135,7 +135,6 @@ def _is_readable(sock: socket.socket, timeout_ms: int | None) -> bool:
 
 
 def _inspect(recorder: FlightRecorder) -> Inspection:
-    """Describe the current state of this process."""
     record = recorder.read()
     main_thread_id = threading.main_thread().ident or 0
     with _gc_paused():
@@ -195,7 +194,6 @@ def _has_collateral_error(current_error: BaseException | None) -> bool:
 
 
 def _waits_on_purpose(frame: Frame) -> bool:
-    """Return whether a frame belongs to a debugger or to `wait_until`."""
     if _DEBUGGER_MODULE.match(frame.module):
         return True
     return frame.module == wait_until.__module__ and frame.function == wait_until.__name__

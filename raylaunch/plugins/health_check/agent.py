@@ -68,7 +68,6 @@ class HealthCheckFailedError(Exception):
 
 
 def hooks(agent: AgentServices) -> AgentHooks:
-    """Return the hook that runs the health check, if the run has one."""
     check = agent.take_settings("health_check")
     if check is None:
         return AgentHooks()

@@ -31,7 +31,6 @@ def pack_check(check: Any, dumps: Callable[[Any], bytes]) -> Check | None:
 
 
 def hooks() -> DriverHooks:
-    """Return this plugin's hooks for the driver."""
     return DriverHooks(check_options=_check_options, configure=_configure)
 
 
@@ -41,6 +40,5 @@ def _check_options(options: Options) -> None:
 
 
 def _configure(config: WorkerConfig, options: Options) -> WorkerConfig:
-    """Return a copy of `config` that contains the serialized health check."""
     check = pack_check(options.health_check, ray.cloudpickle.dumps)
     return replace(config, plugin_settings={**config.plugin_settings, "health_check": check})

@@ -66,7 +66,6 @@ class Splitter:
         return self._shards
 
     def stop(self) -> None:
-        """Stop the execution of all datasets."""
         ray_private.stop_reading([shards[0] for shards in self._shards.values()])
 
 
@@ -135,7 +134,6 @@ def _splitter_class() -> Any:
 
 
 def hooks() -> DriverHooks:
-    """Return this plugin's hooks for the driver."""
     return DriverHooks(run_hooks=_run_hooks)
 
 

@@ -11,7 +11,6 @@ from raylaunch.errors import ConfigError
 
 
 def hooks() -> RankHooks:
-    """Return this plugin's hooks for a rank."""
     return RankHooks(open_shards=DatasetShards)
 
 

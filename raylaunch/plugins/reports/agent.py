@@ -21,7 +21,6 @@ MIN_HOLE_BYTES = 4 << 20
 
 
 def hooks(agent: AgentServices) -> AgentHooks:
-    """Return the hooks that relay the ranks' reports."""
     relay = ReportRelay(agent.config.directory, agent.driver)
     return AgentHooks(
         rank_joined=lambda rank: relay.follow(rank.assignment.num_nodes), worker_ended=lambda _: relay.flush()

@@ -46,13 +46,11 @@ class Point:
 
     @classmethod
     def from_value(cls, position: int, value: float) -> Point:
-        """Return the point of a single value."""
         if not math.isfinite(value):
             return cls(first=position, last=position, non_finite=1)
         return cls(first=position, last=position, finite=1, mean=value, low=value, high=value)
 
     def merge(self, point: Point) -> None:
-        """Add the values of another point."""
         self.first = min(self.first, point.first)
         self.last = max(self.last, point.last)
         self.non_finite += point.non_finite
@@ -86,7 +84,6 @@ class Curve:
         self._next_positions: dict[int, int] = {}
 
     def add(self, report: Report, value: float) -> None:
-        """Add this metric's value in a report."""
         position = self._assign_position(report) if report.step is None else report.step
 
         if (report.generation, position) > (self._latest_generation, self.latest.last):

@@ -96,7 +96,6 @@ def _decode(line: bytes, parse_constant: Callable[[str], Any] = float) -> Report
 
 
 def hooks() -> DriverHooks:
-    """Return this plugin's hooks for the driver."""
     return DriverHooks(run_hooks=_run_hooks)
 
 

@@ -78,7 +78,6 @@ class CurveRecorder:
             self._thread.join(CLOSE_TIMEOUT)
 
     def _record_loop(self) -> None:
-        """Add queued reports to the summary and save it periodically, until the recorder is closed."""
         next_save = 0.0
         has_changed = False
         is_closing = False

@@ -156,7 +156,6 @@ def _retrieve_exception(future: asyncio.Future[Any]) -> None:
 
 
 async def _connect(directory: str, forkserver: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Connect to the Unix socket of the named forkserver."""
     # A socket path is limited to 107 bytes, so reach the directory through a short alias.
     with shared_folders.own_folder(directory) as short_path:
         return await asyncio.open_unix_connection(f"{short_path}/{forkserver}.sock")
@@ -178,11 +177,9 @@ class ForkWorker(NodeWorker):
         return port
 
     async def ping(self) -> None:
-        """Ping the fork, and wait for its reply."""
         await self._client.call("ping")
 
     def close(self) -> None:
-        """Close the connection to the fork, and release the worker's resources."""
         self._client.close()
         super().close()
 

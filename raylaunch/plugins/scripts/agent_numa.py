@@ -170,7 +170,6 @@ class _MachineTopology:
         return sorted(os.listdir(self._gpus)) if self._gpus.is_dir() else []
 
     def socket_of(self, cpu: int) -> int:
-        """Return the id of the socket that contains a CPU."""
         return int(self._read_text(f"devices/system/cpu/cpu{cpu}/topology/physical_package_id") or 0)
 
     def core_of(self, cpu: int) -> int:

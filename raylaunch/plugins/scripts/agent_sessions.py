@@ -75,7 +75,6 @@ class RankSessions:
         return bool(fields) and int(fields[SESSION]) in self._sessions
 
     def add(self, leader: Process, generation: int) -> RankSession:
-        """Add the session of a rank."""
         session = RankSession(leader=leader, generation=generation)
         self._sessions[leader.pid] = session
         return session
@@ -227,7 +226,6 @@ def _pgid_of(process: Process) -> int | None:
 
 
 def _may_signal(pid: int) -> bool:
-    """Return whether this process has permission to send signals to `pid`."""
     try:
         os.kill(pid, 0)
     except PermissionError:

@@ -9,7 +9,6 @@ from raylaunch.plugins.scripts.latest_checkpoint.events import LatestFound
 
 
 def hooks() -> CoordinatorHooks[CoordinatorState]:
-    """Return this plugin's hooks for the coordinator."""
     return CoordinatorHooks(
         handlers={LatestFound: latest_found},
         before_generation=record_outcome,

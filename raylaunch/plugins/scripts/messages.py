@@ -53,6 +53,5 @@ class ImportRequest:
 
 
 def encode_message(message: Any) -> bytes:
-    """Return the pickled message with a length prefix."""
     data = pickle.dumps(message)
     return len(data).to_bytes(SIZE_BYTES, "big") + data

@@ -256,7 +256,6 @@ def _read_exactly(connection: socket.socket, size: int) -> bytes:
 
 
 def _reset_signal_handlers() -> None:
-    """Restore Python's default signal handlers, which a preloaded module may have changed."""
     for signum in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGINT}:
         if callable(signal.getsignal(signum)):
             signal.signal(signum, signal.SIG_DFL)
@@ -324,7 +323,6 @@ def _run_path(target: str, _main: types.ModuleType) -> None:
 
 
 def _is_directory_or_zip(path: str) -> bool:
-    """Return whether `path` is a directory or a zip file, which Python runs through its `__main__.py`."""
     return os.path.isdir(path) or zipfile.is_zipfile(path)
 
 

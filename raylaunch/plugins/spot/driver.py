@@ -12,7 +12,6 @@ logger = logging.getLogger("raylaunch")
 
 
 def hooks() -> DriverHooks:
-    """Return this plugin's hooks for the driver."""
     return DriverHooks(run_hooks=_run_hooks)
 
 

@@ -90,7 +90,6 @@ class MetadataService:
     def _request(
         self, path: str, headers: Mapping[str, str], *, method: str = "GET", timeout: float = REQUEST_SECONDS
     ) -> str:
-        """Send a request, and return the text of the answer."""
         # Unlike urllib, http.client ignores variables such as HTTP_PROXY. A proxy would ask about its own machine.
         with contextlib.closing(http.client.HTTPConnection(self.address, timeout=timeout)) as connection:
             connection.request(method, path, headers=headers)

@@ -108,7 +108,6 @@ class Watcher:
 
 
 def watcher_of_own_node(cloud: str, *, warn: Callable[[SpotWarning], object]) -> Watcher:
-    """Return a watcher that drains the Ray node of this process."""
     context = ray.get_runtime_context()
     drain = functools.partial(ray_private.drain_node, context.gcs_address, context.get_node_id())
     return Watcher(cloud, drain=drain, warn=warn)

@@ -94,7 +94,6 @@ class StarvationMonitor:
         self._quiet_until = time.monotonic() + QUIET_SECONDS
 
     async def poll(self) -> None:
-        """Check for starved requests periodically, until the task is cancelled."""
         previous_requests: set[str] = set()
         reported_requests: set[str] = set()
         while True:
@@ -181,7 +180,6 @@ def _unreserved_resources(
 
 
 def hooks() -> DriverHooks:
-    """Return this plugin's hooks for the driver."""
     return DriverHooks(run_hooks=_run_hooks)
 
 

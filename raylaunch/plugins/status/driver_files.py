@@ -35,7 +35,6 @@ def directory_of(ray_session_dir: str) -> Path:
 
 
 def path_of(ray_session_dir: str, run: str) -> Path:
-    """Return the path of a run's status file."""
     return directory_of(ray_session_dir) / f"{run}.json"
 
 
@@ -71,7 +70,6 @@ def write(ray_session_dir: str, status: RunStatus) -> None:
 
 
 def remove(ray_session_dir: str, run: str) -> None:
-    """Remove a run's status file if it exists."""
     with contextlib.suppress(OSError), shared_folders.own_folder(directory_of(ray_session_dir)) as directory:
         (directory / f"{run}.json").unlink()
 
@@ -85,7 +83,6 @@ def read(path: Path) -> RunStatus | None:
 
 
 def read_all(ray_session_dir: str) -> list[RunStatus]:
-    """Return the statuses of all runs of a Ray session."""
     statuses = [read(path) for path in _list_files(ray_session_dir)]
     return [status for status in statuses if status is not None]
 

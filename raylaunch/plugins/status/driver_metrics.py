@@ -54,7 +54,6 @@ GAUGES = {
 
 
 def set_gauges(status: RunStatus) -> None:
-    """Update the gauges of a run from its status."""
     for sample in _samples(status):
         labels = {"run_id": status.run}
         extra_label = GAUGES[sample.name].extra_label

@@ -83,7 +83,6 @@ class ChecksumWriter:
         self._blocks: list[int] = []
 
     def write(self, data: Any) -> int:
-        """Append data to the file, and return the number of bytes written."""
         view = memoryview(data)
         if not view.nbytes:
             return 0
@@ -106,7 +105,6 @@ class ChecksumWriter:
         return len(view)
 
     def tell(self) -> int:
-        """Return the number of bytes that have been written."""
         return self._size
 
     def flush(self) -> None:
@@ -116,7 +114,6 @@ class ChecksumWriter:
         """Do nothing. DCP calls this method before the file has been synced."""
 
     def checksums(self) -> FileChecksums:
-        """Return the checksums of the bytes that have been written."""
         return FileChecksums(size=self._size, blocks=self._blocks)
 
 
@@ -148,15 +145,12 @@ class VerifyingReader(io.RawIOBase):
         self._cache: dict[int, memoryview] = {}
 
     def readable(self) -> bool:
-        """Return True."""
         return True
 
     def seekable(self) -> bool:
-        """Return True."""
         return True
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        """Move to another position, and return that position."""
         origins = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._checksums.size}
         self._position = origins[whence] + offset
         return self._position

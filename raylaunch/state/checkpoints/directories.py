@@ -135,7 +135,6 @@ class DirectoryManager:
         return f"step-{step:09d}-{serial:06d}_{self._writer_id}{self._run_tag}"
 
     def create(self, name: str) -> None:
-        """Create the directory of a checkpoint."""
         self._files.make_directory(name)
         self._files.write(f"{name}/{OWNER_MARKER}", _owner_marker(name))
 

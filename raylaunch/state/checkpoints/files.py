@@ -127,12 +127,10 @@ class StorageRoot:
             return None
 
     def read(self, path: str, start: int | None = None, end: int | None = None) -> bytes:
-        """Return the contents of a file, or a byte range of it."""
         return bytes(self._fs.cat_file(self._absolute_path(path), start=start, end=end))
 
     @contextlib.contextmanager
     def create(self, path: str) -> Iterator[Any]:
-        """Open a new file for writing."""
         absolute_path = self._absolute_path(path)
         with self._fs.open(absolute_path, "wb") as file:
             yield file
@@ -142,7 +140,6 @@ class StorageRoot:
         self._sync_parent(absolute_path)
 
     def write(self, path: str, data: bytes) -> None:
-        """Create a file."""
         with self.create(path) as file:
             file.write(data)
 
@@ -328,31 +325,25 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
         raise NotImplementedError
 
     def mkdir(self, path: str) -> None:
-        """Create a directory."""
         with self._files.hiding_password():
             self._files.make_directory(path)
 
     def exists(self, path: str) -> bool:
-        """Return whether a file exists."""
         with self._files.hiding_password():
             return self._files.exists(path)
 
     def rm_file(self, path: str) -> None:
-        """Remove a file."""
         with self._files.hiding_password():
             self._files.remove_file(path)
 
     def concat_path(self, path: str, suffix: str) -> str:
-        """Return the path of a file in a directory."""
         return f"{path}/{suffix}"
 
     def init_path(self, path: str) -> str:
-        """Return the path unchanged."""
         return path
 
     @classmethod
     def validate_checkpoint_id(cls, _: str) -> bool:
-        """Accept any path."""
         return True
 
 
@@ -366,7 +357,6 @@ class CheckpointReader(dcp.FileSystemReader):  # type: ignore[misc]
         self._metadata = super().read_metadata()  # `dcp.load` would hide the cause of an error.
 
     def read_metadata(self) -> dcp.Metadata:
-        """Return the metadata that the constructor has read."""
         return self._metadata
 
     def prepare_local_plan(self, plan: dcp.LoadPlan) -> dcp.LoadPlan:

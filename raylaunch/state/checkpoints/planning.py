@@ -43,12 +43,10 @@ class Region(NamedTuple):
 
     @classmethod
     def of(cls, chunk: Chunk) -> Region:
-        """Return the region of a chunk."""
         leaf = chunk.leaf
         return cls(dtype=leaf.dtype, shape=leaf.shape, offsets=chunk.offsets, sizes=tuple(chunk.tensor.shape))
 
     def write_item(self, key: str) -> WriteItem:
-        """Return DCP's description of the chunk."""
         chunk = dcp.ChunkStorageMetadata(offsets=torch.Size(self.offsets), sizes=torch.Size(self.sizes))
         data = TensorWriteData(chunk=chunk, properties=TensorProperties(dtype=self.dtype), size=torch.Size(self.shape))
         return WriteItem(index=MetadataIndex(key, self.offsets), type=WriteItemType.SHARD, tensor_data=data)
@@ -75,7 +73,6 @@ class Receipt(NamedTuple):
 
     @classmethod
     def of(cls, results: list[WriteResult], assignment: Assignment, checksums: dict[str, FileChecksums]) -> Receipt:
-        """Summarize the results of DCP's writer."""
         locations = {}
         value_keys = []
         for result in results:

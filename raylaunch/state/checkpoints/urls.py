@@ -60,7 +60,6 @@ def open_file_system(url: str) -> tuple[Any, str]:
 
 
 def without_password(url: str) -> str:
-    """Return a URL with its password replaced by asterisks."""
     for password in _passwords(url):
         url = url.replace(f":{password}@", f":{HIDDEN}@")
     return url

@@ -54,7 +54,6 @@ class FeistelPermutation:
         self._round_tables = torch.randint(self._side, (FEISTEL_ROUNDS, self._side), generator=generator, device="cpu")
 
     def apply(self, positions: torch.Tensor) -> torch.Tensor:
-        """Return the permutation's values at the given positions."""
         left = positions // self._side
         right = positions % self._side
         for table in self._round_tables:

@@ -54,7 +54,6 @@ class EpochOrder:
 
 
 def set_sampler_epoch(sampler: Any, epoch: int) -> None:
-    """Call the sampler's `set_epoch`, if that method exists."""
     for level in (getattr(sampler, "sampler", None), sampler):  # torch's `BatchSampler` doesn't forward the call.
         set_epoch = getattr(level, "set_epoch", None)
         if set_epoch is not None:

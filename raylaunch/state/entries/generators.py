@@ -30,7 +30,6 @@ def get_generator_states(*, cuda: bool = True) -> dict[str, Any]:
 
 
 def set_generator_states(states: dict[str, Any]) -> None:
-    """Restore the result of `get_generator_states`."""
     random.setstate(states["python"])
     torch.set_rng_state(_to_tensor(states["torch"]))
     if "numpy" in states:
@@ -61,7 +60,6 @@ def reseed_generators(salt: int) -> None:
 
 
 def seed_cpu_generators(seed: int) -> None:
-    """Seed the generators of Python, numpy and torch's CPU."""
     random.seed(seed)
     torch.default_generator.manual_seed(seed)
     if "numpy" in sys.modules:
@@ -71,7 +69,6 @@ def seed_cpu_generators(seed: int) -> None:
 
 @contextlib.contextmanager
 def preserve_cpu_generators() -> Iterator[None]:
-    """Restore the generators of Python, numpy and torch's CPU at the end of the block."""
     if "numpy" in sys.modules:
         importlib.import_module("numpy.random")  # numpy 2 imports this module at its first use.
     states = get_generator_states(cuda=False)

@@ -51,7 +51,6 @@ class ParameterChanges:
         self._messages = messages
 
     def register(self, traversal: EntryTraversal, names: Collection[str]) -> None:
-        """Record the properties of the new entries with the given names."""
         for property_id, description in traversal.properties.items():
             if tree.belongs_to(property_id.key, names):
                 self.properties.setdefault(property_id, description)
@@ -144,7 +143,6 @@ class ParameterChanges:
 
 
 def format_of(tensor: torch.Tensor) -> TensorFormat:
-    """Return a tensor's dtype and shape."""
     return tensor.dtype, tuple(tensor.shape)
 
 

@@ -269,7 +269,6 @@ class Restoration:
             per_rank.update({name: self._restore(node) for name, node in self.structure.per_rank.items()})
 
     def _restore_tensor(self, leaf: Leaf) -> torch.Tensor:
-        """Return the tensor that takes a leaf's place in the restored entries."""
         target = self.targets[leaf.key]
         if id(leaf) in self._restored_objects:
             live_tensor = self._restored_objects[id(leaf)]
@@ -418,7 +417,6 @@ def is_same(first: Any, second: Any) -> bool:
 
 
 def short_repr(value: Any) -> str:
-    """Return the `repr` of a value, shortened for a message."""
     text = repr(value)
     return text if len(text) <= 60 else f"{text[:57]}..."
 

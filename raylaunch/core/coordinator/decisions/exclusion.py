@@ -129,7 +129,6 @@ def excluded_nodes(state: CoordinatorState) -> list[Node]:
 
 
 def readmit(state: CoordinatorState, nodes: list[Node], *, reason: str) -> None:
-    """End the exclusion of the given nodes."""
     for node in nodes:
         state.cluster.set_healthy(node)
         state.log(f"node {short_id(node.id)} is no longer excluded: {reason}", Level.WARNING)

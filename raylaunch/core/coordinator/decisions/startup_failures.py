@@ -129,7 +129,6 @@ def _fail_before_first_generation(state: CoordinatorState, worker: Worker, failu
 
 
 def _exclude_failing_node(state: CoordinatorState, node: Node, last_failure: Failure) -> None:
-    """Exclude a node on which workers keep failing to start."""
     # Mark all of the node's slots as exhausted, so that they don't each trigger another exclusion.
     for slot in node.slots():
         slot.failed_starts = max(slot.failed_starts, MAX_FAILED_STARTS)

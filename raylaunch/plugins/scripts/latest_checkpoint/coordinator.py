@@ -41,7 +41,6 @@ class CheckpointChoice:
     skipped: set[Match] = field(default_factory=set)
 
     def choose(self, paths: tuple[str | None, ...], generation: int) -> None:
-        """Record a generation's paths."""
         self.paths = paths
         self.generation = generation
 

@@ -46,7 +46,6 @@ class PseudoTerminal:
         os.set_blocking(self._slave, False)
 
     def resize(self, size: Resize) -> None:
-        """Set the window size that the rank sees."""
         fcntl.ioctl(self._slave, termios.TIOCSWINSZ, struct.pack("4H", size.lines, size.columns, 0, 0))
 
 
@@ -181,7 +180,6 @@ class TerminalOutput(PseudoTerminal):
                     link.replace(directory / path.name)
 
     def _store_output(self, data: bytes) -> None:
-        """Append output to the spool and to the log file."""
         if not data:
             return
         with self._spool_lock, contextlib.suppress(OSError):
@@ -220,17 +218,14 @@ class TerminalInput(PseudoTerminal):
         return None
 
     def has_unread_keys(self) -> bool:
-        """Return whether the terminal contains input that the rank hasn't read yet."""
         (unread_bytes,) = struct.unpack("i", fcntl.ioctl(self._slave, termios.FIONREAD, bytes(4)))
         return bool(unread_bytes)
 
     def write(self, keys: bytes) -> None:
-        """Send the user's keystrokes to the rank."""
         with contextlib.suppress(BlockingIOError):  # discard keys when the input buffer is full
             os.write(self.master, keys)
 
     def release(self) -> None:
-        """Close the terminal."""
         os.close(self._slave)
         os.close(self.master)
 
@@ -251,7 +246,6 @@ class RankTerminal:
 
     @property
     def open_ptys(self) -> list[TerminalInput | TerminalOutput]:
-        """The pseudo-terminals that are open."""
         if self.released:
             return []
         return [pty for pty in (self.stdin, self.output) if pty is not None]
@@ -267,7 +261,6 @@ class RankTerminal:
         return request
 
     def at_prompt(self) -> bool:
-        """Return whether the rank is waiting for input."""
         return self.prompt_mode is not None
 
     def release(self) -> None:

@@ -81,7 +81,6 @@ class LauncherTerminal:
         self._thread = threading.Thread(target=self._poll_loop, name="raylaunch-terminal", daemon=True)
 
     def start(self) -> None:
-        """Start watching the terminal, if there is one."""
         if self._streams:
             self._thread.start()
 
@@ -102,7 +101,6 @@ class LauncherTerminal:
         return None
 
     def record_prompt(self, prompt: Prompt) -> None:
-        """Record whether a rank waits for input."""
         with self._lock:
             self._prompts[prompt.worker] = prompt
             if prompt.mode is None:
@@ -116,7 +114,6 @@ class LauncherTerminal:
     # The following methods run in the background thread.
 
     def _poll_loop(self) -> None:
-        """Forward size changes and keystrokes until `close` is called."""
         # The launcher may be moved to the background just before this thread accesses the terminal. Blocking these
         # signals keeps that access from suspending the whole process.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTIN, signal.SIGTTOU})
@@ -192,7 +189,6 @@ def _wait_for_input(timeout: float) -> bool:
 
 
 def _in_foreground() -> bool:
-    """Return whether the launcher is the terminal's foreground job."""
     try:
         return os.tcgetpgrp(_STDIN) == os.getpgrp()
     except OSError:  # stdin isn't the controlling terminal, so there is no job control
@@ -216,7 +212,6 @@ class TerminalRelay:
         self._loop: asyncio.AbstractEventLoop
 
     async def start(self) -> None:
-        """Start watching the terminal, if there is one."""
         self._loop = asyncio.get_running_loop()
         self.terminal.start()
 
@@ -241,7 +236,6 @@ class TerminalRelay:
 
 
 def relay_terminal(driver: Driver) -> RunHooks:
-    """Return the hooks that connect the launcher's terminal to the ranks."""
     relay = TerminalRelay(driver.config.plugin_settings[TERMINAL_STREAMS], driver.workers)
     return RunHooks(
         background=relay.start,

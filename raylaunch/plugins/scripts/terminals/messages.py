@@ -46,7 +46,6 @@ class Keys(Command):
 
     @property
     def ends_line(self) -> bool:
-        """Whether the keystrokes end with Enter or Ctrl-D, after which the rank may stop reading."""
         return self.data.endswith((b"\n", EOF))
 
 
