@@ -117,7 +117,7 @@ def leftovers(log_dir: Path) -> list[str]:
         for line in journal_lines(journal):
             if line.get("event") == "WorkerStarted" and _same_process(line["pid"], line["pid_started"]):
                 left.append(f"worker process {line['pid']}")
-        wanted = re.compile(rf"^RAYLAUNCH_RUN_ID={re.escape(journal.parent.name)}(-\d+)?$")  # a launcher's runs too
+        wanted = re.compile(rf"^RAYLAUNCH_RUN_ID={re.escape(journal.parent.name)}$")
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error, OSError):
                 environment = Path(f"/proc/{process.pid}/environ").read_text(errors="replace").split("\0")
@@ -131,7 +131,7 @@ def leftovers(log_dir: Path) -> list[str]:
 
 
 def run_folders(name: str) -> list[Path]:
-    """Return the folders of a run, or of a launcher, on the nodes of this machine."""
+    """Return the folders of a run on the nodes of this machine."""
     return list(Path(os.environ["RAY_TMPDIR"]).glob(f"raylaunch-{name}-*"))
 
 

@@ -368,7 +368,7 @@ def test_a_restart_does_not_begin_at_step_0_if_the_path_has_vanished(cluster, tm
     path.rename(tmp_path / "away")
     assert any(isinstance(outcome, CheckpointError) for outcome in cluster.run("cb", start, 2))
     assert not path.exists()
-    assert cluster.run("ab", start, 0) == [0, 0], "a launcher's next run may use the emptied path"
+    assert cluster.run("ab", start, 0) == [0, 0], "a first generation may use the emptied path"
 
 
 def test_a_path_that_vanishes_during_training_is_reported(tmp_path, caplog):

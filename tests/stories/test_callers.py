@@ -6,7 +6,6 @@ import os
 import signal
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -112,17 +111,25 @@ def test_runs_use_the_callers_bundles_one_after_another(in_group, tmp_path):
 
 
 def test_two_runs_at_once_get_different_bundles(in_group, tmp_path):
-    def meets(mine: str, other: str) -> str:
-        (tmp_path / mine).touch()
-        while not (tmp_path / other).exists():
-            time.sleep(0.05)
+    def visible_gpus() -> str:
         return os.environ["CUDA_VISIBLE_DEVICES"]
+
+    def waits_for_second_run() -> str:
+        raylaunch.get_context().report({"is_running": True})
+        while not (tmp_path / "second has ended").exists():
+            time.sleep(0.05)
+        return visible_gpus()
 
     def trial():
         options = {**QUICK, "use_gpu": True, "isolation": "process"}  # forks take none of a bundle's resources
-        with ThreadPoolExecutor() as threads:
-            runs = [threads.submit(raylaunch.run, meets, args=names, **options) for names in (("a", "b"), ("b", "a"))]
-        return sorted(run.result()[0] for run in runs)
+        gpus = []
+
+        def run_second(_):  # Ray shows a task's placement group only to the task's own thread.
+            gpus.extend(raylaunch.run(visible_gpus, **options))
+            (tmp_path / "second has ended").touch()
+
+        gpus.extend(raylaunch.run(waits_for_second_run, on_report=run_second, **options))
+        return sorted(gpus)
 
     assert in_group(trial, [{"CPU": 1}] + [{"CPU": 1, "GPU": 1}] * 2) == ["0", "1"]
 

@@ -104,7 +104,7 @@ ENDINGS_OF_ACTORS = ("sys.exit", "SIGTERM", "watchdog", "exit handler")
 
 
 @pytest.mark.parametrize(("workers", "names"), [("forks", tuple(ENDINGS)), ("actor", ENDINGS_OF_ACTORS)])
-def test_endings_are_reported_exactly(request, workers, names):
+def test_endings_are_reported_exactly(one_node, request, workers, names):
     """Each generation ends in another way. A peer's RuntimeError is only a consequence, so `no_retry` ignores it."""
     endings = [ENDINGS[name] for name in names]
 

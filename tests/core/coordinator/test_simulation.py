@@ -306,7 +306,7 @@ class ChargedChanges(Mutant):
 class IgnoredSteps(Mutant):
     """Counts all failures of a run, whatever steps it reaches."""
 
-    seeds = range(1292, 10_000)  # few find it
+    seeds = range(1622, 10_000)  # few find it
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
         self.run.restarts.before_progress = 0

@@ -56,7 +56,7 @@ def test_a_notice_makes_the_first_node_report_each_save_promptly(tmp_path: Path)
 
 
 def test_each_generation_reports_its_steps(tmp_path: Path):
-    """A launcher's next run begins with low numbers again. The first step says what is repeated after a restart."""
+    """A generation may begin with low numbers again. The first step says what is repeated after a restart."""
     said: list[StepReached] = []
 
     async def train() -> None:
