@@ -174,8 +174,9 @@ def cli_connection(plan: Plan) -> Iterator[None]:
 
     check_with_ray(plan.options, plugins=PLUGINS)
     address = "local" if plan.standalone else plan.address
+    options = plan.options_for_connecting()
     with disconnecting():
-        connect(plan.options, address=address, before_start=lambda: check_before_start(plan), log_to_driver=False)
+        connect(options, address=address, before_start=lambda: check_before_start(plan), log_to_driver=False)
         yield
 
 

@@ -16,6 +16,7 @@ import math
 import os
 import re
 import signal
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -145,6 +146,15 @@ class Plan:
 
     def __post_init__(self) -> None:
         check_max_restarts("max_restarts", self.max_restarts)
+
+    def options_for_connecting(self) -> Options:
+        """Return the options from which a private Ray instance derives its number of CPUs."""
+        request = self.size_request
+        wants_all_gpus = request.per_node == "gpu" or (request.per_node == "auto" and request.use_gpu is not False)
+        if not wants_all_gpus:
+            return self.options
+        # The provisional options assume one worker per node, but the instance needs CPUs for a worker on each GPU.
+        return replace(self.options, num_workers=(request.min_nodes, sys.maxsize))
 
     def options_for(self, size: Size) -> Options:
         """Return the final options of the run, or raise `ConfigError` if they are invalid for the resolved size."""

@@ -9,6 +9,7 @@ import signal
 import pytest
 from facts import facts
 
+from raylaunch.core.driver import connection
 from raylaunch.core.protocol.rank_command import Entry, RankCommand, Streams
 from raylaunch.errors import ConfigError
 from raylaunch.torchrun.options import WITHOUT_EFFECT
@@ -118,6 +119,15 @@ def test_gpus_are_reserved_when_they_are_asked_for():
 def test_the_cluster_is_asked_only_if_needed():
     assert explicit_size(planned("--nproc-per-node=2 --no-use-gpu train.py").size_request) == Size(2, use_gpu=False)
     assert explicit_size(planned("--nproc-per-node=auto train.py").size_request) is None
+
+
+@pytest.mark.parametrize(("per_node", "cpus"), [("gpu", 8), ("auto", 8), ("cpu", 2), ("3", 3)])
+def test_a_private_ray_has_cpus_for_all_requested_gpus(monkeypatch, per_node, cpus):
+    """A container has eight GPUs, and may use two CPUs."""
+    options = planned(f"--standalone --nproc-per-node={per_node} train.py").options_for_connecting()
+    monkeypatch.setattr(connection, "usable_cpus", lambda: 2)
+    monkeypatch.setattr("glob.glob", lambda _: [f"/dev/nvidia{index}" for index in range(8)])
+    assert connection.cpus_to_declare(options.spec("")) == cpus
 
 
 def test_standalone_is_one_node():
