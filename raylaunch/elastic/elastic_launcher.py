@@ -212,9 +212,8 @@ class ElasticLauncher(RankInfo):
             raise ConfigError("this launcher is already running a launch; use clone() to get another launcher")
         try:
             self.freeze()
-            # The constructor validates the function and its arguments.
             check_callable("train_fn", entrypoint)
-            Options(entrypoint, args=args, kwargs=kwargs)
+            Options(entrypoint, args=args, kwargs=kwargs)  # The constructor validates the function's arguments.
             from raylaunch.elastic.rank_launch import announce_run, launch
 
             if self._params.eager_mode:

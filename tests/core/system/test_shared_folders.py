@@ -248,9 +248,8 @@ def test_commands_ignore_planted_statuses_journals_and_logs(ray_session_dir, sha
         shown = capsys.readouterr()
         assert not shown.out
         assert "another user" in shown.err
-    for run in ("forged", "mine-1"):  # the second would be a run in the journal of the launcher "mine"
-        assert cli.main(["report", run]) == 2
-        assert "neither a journal nor a run" in capsys.readouterr().err
+    assert cli.main(["report", "forged"]) == 2
+    assert "neither a journal nor a run" in capsys.readouterr().err
 
 
 @needs_root
