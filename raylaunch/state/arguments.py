@@ -11,6 +11,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from raylaunch.errors import StateUsageError
+from raylaunch.state.messages import MISTAKES
 
 #: The `DataLoader` arguments that would invalidate the saved position in the data, each with advice for the user.
 _REFUSED_LOADER_OPTIONS = {
@@ -42,6 +43,11 @@ def check_arguments(
 def check_hyperparameters(choice: Any) -> None:
     if choice not in (None, "saved", "program"):
         raise StateUsageError(f"hyperparameters={choice!r}: must be 'saved', 'program' or None")
+
+
+def check_ignore_warnings(names: Any) -> None:
+    if not isinstance(names, list | tuple | set | frozenset) or not all(name in MISTAKES for name in names):
+        raise StateUsageError(f"ignore_warnings={names!r}: must be a list with some of the names {list(MISTAKES)}")
 
 
 def check_entry_names(argument: str, entries: Any) -> None:

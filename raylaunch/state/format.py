@@ -11,16 +11,14 @@ import functools
 import importlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 
 from raylaunch.errors import StateError
 
-#: The format that this release writes. It reads this format and all earlier ones.
+#: The format that this release writes. It reads no other format.
 FORMAT_VERSION = 1
-#: The modules in which checkpoints of format 0 expect the definitions of this module.
-FORMER_MODULES = frozenset(f"raylaunch.state.{name}" for name in ("data", "loop", "tensors", "tree"))
 #: The value of `Position.loop` before a loop has started.
 NO_LOOP = ""
 #: Classes and functions by their module and qualified name.
@@ -28,10 +26,13 @@ Definitions = Mapping[tuple[str, str], Any]
 
 
 class _Record:
-    """A dataclass that is unpickled by its constructor, which supplies missing fields and rejects unknown fields."""
+    """A dataclass that is unpickled by its constructor, which supplies missing fields and drops obsolete fields."""
+
+    __dataclass_fields__: ClassVar[dict[str, Any]]
 
     def __setstate__(self, fields: dict[str, Any]) -> None:
-        type(self).__init__(self, **fields)
+        known_fields = {name: value for name, value in fields.items() if name in self.__dataclass_fields__}
+        type(self).__init__(self, **known_fields)
 
 
 class Mesh(NamedTuple):
@@ -202,16 +203,12 @@ class Structure(_Record):
     properties: dict[Property, str]
     #: The checksums of the frozen parameters that `skip_frozen` omitted, by key.
     frozen: dict[str, int]
-    #: For a pipeline, the first rank of each stage, by the digest of the stage's keys (see `entries/stages.py`).
+    #: For a pipeline, the first rank of each stage, by the stage's number (see `entries/stages.py`).
     stages: dict[str, int] = field(default_factory=dict)
     #: The world size at which the program has computed `settings`, if it is known.
     settings_world_size: int | None = None
     #: The `requires_grad` of each parameter for which the training loop has changed that flag, by key.
     changed_requires_grad: dict[str, bool] = field(default_factory=dict)
-    #: For each parameter that the loop has replaced with another of the model's parameters: the key of that parameter.
-    added_ties: dict[str, str] = field(default_factory=dict)
-    #: For each parameter whose dtype or shape the loop has changed: the dtype and the shape that the set-up gave it.
-    initial_formats: dict[str, tuple[torch.dtype, tuple[int, ...]]] = field(default_factory=dict)
 
 
 def find_definition(module: str, qualname: str, known: Definitions | None = None) -> Any:

@@ -14,6 +14,8 @@ from raylaunch.core.protocol.agent_socket import SHOW_MESSAGE, SHOW_MESSAGE_ONCE
 
 #: The timeout for the agent to accept a message, in seconds. After a timeout, the rank logs the message itself.
 DELIVERY_TIMEOUT = 10.0
+#: The warnings about common mistakes, by their names in the argument `ignore_warnings` of State.
+MISTAKES = ("optimizer", "scheduler", "gradients", "epoch_start")
 
 
 class Messages:
@@ -23,9 +25,11 @@ class Messages:
         rank: The rank of this process. If it isn't 0, all messages are dropped.
         agent: The directory of the node agent. It is None or empty outside a run.
         is_muted: Whether all messages are dropped.
+        ignored: The `MISTAKES` about which the user wants no warning.
     """
 
-    def __init__(self, *, rank: int, agent: str | None, is_muted: bool = False) -> None:
+    def __init__(self, *, rank: int, agent: str | None, is_muted: bool = False, ignored: Collection[str] = ()) -> None:
+        self.ignored = ignored
         self._is_muted = is_muted or rank > 0
         self._agent = agent
         self._topics: set[str] = set()
@@ -38,6 +42,14 @@ class Messages:
         """Show a message, unless this generation or an earlier one has shown a message on this topic."""
         message = {"topic": topic, "text": f"State: {text}"}
         self._send(f"{SHOW_MESSAGE_ONCE} {json.dumps(message)}", text)
+
+    def warn_about_mistake(self, name: str, text: str, *, harmless_if: str, subject: str = "") -> None:
+        """Warn about one of the `MISTAKES`, once per run for each subject."""
+        topic = f"{name} {subject}"
+        if name not in self.ignored and topic not in self._topics:
+            self._topics.add(topic)
+            text += f'. This is harmless if {harmless_if}. In that case, pass ignore_warnings=["{name}"] to State'
+            self.warn_once_per_run(text, topic=topic)
 
     def _send(self, request: str, text: str) -> None:
         if self._is_muted:

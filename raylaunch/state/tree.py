@@ -38,7 +38,6 @@ import torch
 
 from raylaunch.errors import StateError
 from raylaunch.state.format import (
-    FORMER_MODULES,
     Definitions,
     Leaf,
     SavedContainer,
@@ -66,6 +65,8 @@ _IMMUTABLE_TYPES = (
 )
 #: The `Leaf.key` of an optimizer's parameter whose name is unknown.
 UNNAMED_PARAMETER = ""
+#: The location of a value in nested containers. As in DCP, an int indexes a list, and a string indexes a dict.
+KeyPath = tuple[str | int, ...]
 
 
 def is_immutable(value: Any) -> bool:
@@ -163,6 +164,21 @@ def _flatten(key: str, node: Any) -> Iterator[tuple[str, Any]]:
         yield key, _to_plain_value(node)
 
 
+def key_paths(path: KeyPath, node: Any) -> Iterator[KeyPath]:
+    """Yield the path of each value that `flatten` yields for a node, in the same order."""
+    if isinstance(node, SavedObject):
+        yield from key_paths(path, node.state)
+    elif isinstance(node, SavedContainer) and not _is_plain_sequence(node):
+        is_sequence = isinstance(node.items, list) and not node.attributes
+        # An empty dict has no key. DCP can't rebuild a list with such a gap, so that list becomes a dict.
+        is_list = is_sequence and all(any(_flatten("", item)) for item in node.items)
+        for name, child in children(node):
+            if name != "_metadata":
+                yield from key_paths((*path, name if is_list else f"{name}"), child)
+    else:
+        yield path
+
+
 def _is_plain_sequence(node: SavedContainer) -> bool:
     """Return whether a container is a sequence without tensors or dicts, which DCP stores as a single value."""
     if isinstance(node.items, dict) or node.attributes:
@@ -257,8 +273,6 @@ def _unpickle(data: bytes, *, find: Callable[[str, str], Any]) -> Structure:
 
     class StructureUnpickler(pickle.Unpickler):
         def find_class(self, module: str, name: str) -> Any:
-            if module in FORMER_MODULES:
-                module = Structure.__module__
             try:
                 definition = super().find_class(module, name)
             except ImportError:

@@ -25,24 +25,11 @@ def counts(path, total, entries=(), per_rank=(), during=lambda *_: None):
     return began
 
 
-def test_a_tensor_of_one_rank_is_put_into_per_rank(cluster, tmp_path):
-    def adds(step, state):
-        if (step, dist.get_rank()) == (3, 0):
-            state["best"] = torch.ones(1)
-
-    cluster.run("aa", counts, tmp_path / "run", 2, agents=False)
-    said = error_of(cluster.run("aa", counts, tmp_path / "run", 5, during=adds))
-    advised = {re.findall(r"move the entry to (\w+)", said)[0]: {"best": None}}
-    assert cluster.run("aa", counts, tmp_path / "run", 5, during=adds, agents=False, **advised) == [2, 2]
-    cluster.lose("a")
-    assert cluster.run("aa", counts, tmp_path / "run", 6, **advised) == [5, 5]
-
-
 def test_an_entry_that_differs_is_moved_to_per_rank(cluster, tmp_path):
     def differs(step, state):
-        state["seen"] += dist.get_rank()
+        state["seen"].data += dist.get_rank()
 
-    seen = {"seen": torch.zeros(1)}
+    seen = {"seen": torch.zeros(1, requires_grad=True)}
     said = error_of(cluster.run("aa", counts, tmp_path / "run", 3, seen, during=differs))
     advised = {re.findall(r"move the entry to (\w+)", said)[0]: seen}
     assert cluster.run("aa", counts, tmp_path / "run", 3, during=differs, agents=False, **advised) == [0, 0]

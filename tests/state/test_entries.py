@@ -503,6 +503,20 @@ def test_a_stateful_loader_is_refused_until_it_is_in_per_rank():
     raylaunch.State({}, per_rank={"data": [loader]})
 
 
+def test_an_iterable_object_is_no_loader(tmp_path):
+    class Schedules(Holder):
+        def __iter__(self):
+            return iter(self.rates)
+
+    raylaunch.State({"schedules": Schedules(rates=[1])}, path=tmp_path).save()
+    assert list(raylaunch.State({"schedules": Schedules(rates=[])}, path=tmp_path)["schedules"]) == [1]
+
+
+def test_an_entry_that_cannot_be_pickled_is_named():
+    with pytest.raises(StateError, match="'second'"):
+        raylaunch.State({"first": Holder(), "second": Holder(lock=threading.Lock())})
+
+
 def test_objects_that_swap_their_places_are_refused(tmp_path):
     models = [nn.Linear(1, 1), nn.Linear(1, 1)]
     with pytest.raises(StateError, match=r"models\.1"):
@@ -541,6 +555,22 @@ def test_an_object_that_loads_something_else_is_reported(tmp_path, caplog):
     assert "forgetful.average" in message
 
 
+@pytest.mark.parametrize("is_ignored", [False, True])
+@pytest.mark.parametrize("mistake", ["optimizer", "scheduler", "gradients"])
+def test_an_inner_optimizer_hides_no_mistake(tmp_path, caplog, mistake, is_ignored):
+    model = nn.Linear(4, 4)
+    optimizer = torch.optim.Adam(model.parameters())
+    objects = {"model": model, "optimizer": optimizer, "scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 1)}
+    entries = {name: value for name, value in objects.items() if name != mistake}
+    for _ in raylaunch.State(entries, path=tmp_path, ignore_warnings=[mistake] if is_ignored else []).steps(4):
+        learner = copy.deepcopy(model)
+        descend(learner, torch.optim.Adam(learner.parameters()))
+        model(torch.ones(4)).sum().backward()
+        if mistake != "gradients":
+            optimizer.step()
+    assert [f'ignore_warnings=["{mistake}"]' in message for message in said(caplog)] == ([] if is_ignored else [True])
+
+
 def test_a_trained_parameter_that_is_in_no_entry_is_reported(tmp_path, caplog):
     model = nn.Linear(1, 1)
     optimizer = torch.optim.Adam([*model.parameters(), nn.Parameter(torch.ones(1))])
@@ -552,23 +582,15 @@ def test_a_trained_parameter_that_is_in_no_entry_is_reported(tmp_path, caplog):
 @pytest.mark.parametrize(
     ("before", "after", "fact"),
     [
-        (lambda: nn.Parameter(torch.ones(2)), lambda: nn.Parameter(torch.ones(3)), "[3]"),
         (Holder, type("Other", (Holder,), {}), "Other"),
     ],
-    ids=["shape", "class"],
+    ids=["class"],
 )
 def test_an_entry_that_the_program_has_changed_is_reported(tmp_path, caplog, before, after, fact):
     train(lambda: Training({"entry": before()}, print, lambda _: None), tmp_path, 1)
     raylaunch.State({"entry": after()}, path=tmp_path)
     (message,) = said(caplog)
     assert fact in message
-
-
-def test_a_cast_of_the_model_is_reported(tmp_path, caplog):
-    for total, dtype in enumerate((torch.float32, torch.bfloat16), 1):
-        train(lambda: Training({"model": nn.Linear(1, 1, dtype=dtype)}, print, lambda _: None), tmp_path, total)  # noqa: B023
-    (message,) = said(caplog)
-    assert "bfloat16" in message
 
 
 @pytest.mark.parametrize("change", ["group", "removal"])
@@ -619,11 +641,11 @@ CHANGES = {
     "dtype": nn.Module.double,
     "tie and dtype": lambda model: setattr(model.double()[1], "weight", model[0].weight),
     "shape": widen,
+    "shared module": lambda model: model.add_module("1", model[0]),
 }
 
 
 def changing_training(change, width=4):
-    """The layers have different rates, so the result shows which of two tied parameters has survived."""
     model = nn.Sequential(nn.Linear(4, width, bias=False), nn.Linear(width, 4, bias=False))
     optimizer = torch.optim.Adam([{"params": model[0].parameters()}, {"params": model[1].parameters(), "lr": 0.1}])
 
@@ -637,26 +659,42 @@ def changing_training(change, width=4):
 
 
 @pytest.mark.parametrize("name", CHANGES)
-def test_the_loops_change_of_a_parameter_is_restored(tmp_path, caplog, name):
+def test_a_changed_structure_is_refused_and_never_saved(tmp_path, name):
     build = functools.partial(changing_training, CHANGES[name])
-    expected = train(build, tmp_path / "undisturbed")
-    train(build, tmp_path / "resumed", total=4)
-    with raylaunch.State(build().entries, path=tmp_path / "resumed") as state:
-        state.save()  # A checkpoint before the loop must pass the changes on.
-    train(build, tmp_path / "resumed", total=6)
-    assert train(build, tmp_path / "resumed") == expected
-    assert bool(said(caplog)) == (name == "shape")
+    train(build, tmp_path, total=2)
+    with pytest.raises(StateError, match=r"model\.\d\.weight"):
+        train(build, tmp_path)
+    assert raylaunch.State.peek(tmp_path).step == 2
+
+    edited = build()
+    CHANGES[name](edited.entries["model"])
+    with pytest.raises(StateError, match=r"model\.\d\.weight"):
+        train(lambda: edited, tmp_path)
 
 
-def test_an_edited_shape_is_not_mistaken_for_the_loops_change(tmp_path):
-    train(lambda: changing_training(widen), tmp_path, total=4)
-    with pytest.raises(StateError, match="another model"):
-        train(lambda: changing_training(widen, width=3), tmp_path)
+def test_the_set_up_may_cast_and_tie_after_the_state_but_not_resize(tmp_path):
+    def run(change, total):
+        model = changing_training(None).entries["model"]
+        with raylaunch.State({"model": model}, path=tmp_path / change) as state:
+            CHANGES[change](model)
+            return list(state.steps(total))
+
+    assert [run("tie and dtype", total) for total in (1, 2)] == [[0], [1]]
+    with pytest.raises(StateError, match="shape"):
+        run("shape", 0)
 
 
-@pytest.mark.parametrize("replacement", [lambda model: model[0], lambda _: nn.Linear(4, 4, bias=False)])
-def test_a_replaced_module_is_reported(tmp_path, caplog, replacement):
-    train(lambda: changing_training(lambda model: model.add_module("1", replacement(model))), tmp_path)
+def test_a_parameter_outside_of_a_module_keeps_its_shape(tmp_path):
+    scale = nn.Parameter(torch.ones(2))
+    training = Training({"scale": scale}, lambda *_: setattr(scale, "data", torch.ones(3)), lambda _: None)
+    train(lambda: training, tmp_path, total=0)
+    for message in ("shape of scale", "scale had the shape"):
+        with pytest.raises(StateError, match=message):
+            train(lambda: training, tmp_path)
+
+
+def test_a_replaced_module_is_reported(tmp_path, caplog):
+    train(lambda: changing_training(lambda model: model.add_module("1", nn.Linear(4, 4, bias=False))), tmp_path)
     assert ["new process" in message for message in said(caplog)] == [True]
 
 
@@ -686,27 +724,17 @@ def checkpoint_bytes(path) -> int:
     return sum(file.stat().st_size for file in path.rglob("*.distcp"))
 
 
-def test_skip_frozen_is_suggested_once_and_leaves_the_base_out(tmp_path, caplog):
+def test_skip_frozen_leaves_the_base_out(tmp_path, caplog):
     def build(**options):
         model = nn.Sequential(nn.Linear(500, 500).requires_grad_(False), nn.Linear(500, 1))
         return Training({"model": model}, lambda *_: None, lambda _: None, {"keep": 1, **options})
 
     train(build, tmp_path, 1)
     train(build, tmp_path, 2)
-    (message,) = said(caplog)
-    assert "skip_frozen=['model']" in message
+    assert said(caplog) == []
     assert checkpoint_bytes(tmp_path) > 1e6
     train(lambda: build(skip_frozen=["model"]), tmp_path, 3)
     assert checkpoint_bytes(tmp_path) < 1e5
-
-
-@pytest.mark.parametrize("is_submodule", [False, True])
-def test_skip_frozen_is_not_suggested_for_a_teacher(tmp_path, caplog, is_submodule):
-    modules = {"student": nn.Linear(50, 50), "teacher": nn.Linear(50, 50).requires_grad_(False)}
-    modules["student"].bias.requires_grad_(False)
-    entries = {"model": nn.ModuleDict(modules)} if is_submodule else modules
-    train(lambda: Training(entries, lambda *_: None, lambda _: None), tmp_path, 1)
-    assert said(caplog) == []
 
 
 def test_tied_weights_are_stored_once(tmp_path):

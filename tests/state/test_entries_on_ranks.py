@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+import importlib
+import os
 
 import pytest
 import torch
@@ -115,10 +117,10 @@ def test_strides_are_kept_in_memory_and_between_nodes(cluster):
 @pytest.mark.parametrize("agents", [True, False], ids=["snapshots", "checkpoints"])
 def test_replicas_that_begin_to_differ_late_are_never_saved_as_a_mixture(cluster, tmp_path, agents):
     def local_sgd():
-        counts = torch.zeros(5000, dtype=torch.int64)  # The ranks' values differ, but have the same sum.
+        counts = torch.zeros(5000, requires_grad=True)  # The ranks' values differ, but have the same sum.
         with raylaunch.State({"counts": counts}, path=tmp_path / "run" if not agents else None, overhead=1.0) as state:
             for step in state.steps(10):
-                counts[0 if step < 5 else dist.get_rank()] += 1
+                counts.data[0 if step < 5 else dist.get_rank()] += 1
 
     assert "counts" in error_of(cluster.run("aa", local_sgd, agents=agents))
     assert steps_in(tmp_path / "run") == []
@@ -139,6 +141,47 @@ def test_the_best_weights_of_a_model_with_batch_norm_return_to_each_rank(cluster
     assert first != second
     assert cluster.run("aa", run, 2) == [first, second]
     assert cluster.run("a", run, 2) == [first]
+
+
+@pytest.mark.parametrize("agents", [True, False], ids=["snapshots", "checkpoints"])
+def test_best_weights_and_an_average_that_only_rank_0_keeps(cluster, tmp_path, agents):
+    def run(total):
+        model = nn.Linear(1, 1, bias=False)
+        average = torch.optim.swa_utils.AveragedModel(model) if dist.get_rank() == 0 else None
+        entries = {"model": model, "optimizer": torch.optim.SGD(model.parameters()), "average": average, "best": {}}
+        with raylaunch.State(entries, path=tmp_path / "run", overhead=1) as state:
+            for step in state.steps(total):
+                model.weight.data.fill_(step)
+                if average is not None:
+                    average.update_parameters(model)
+                    if step == 1:
+                        state["best"] = copy.deepcopy(model.state_dict())
+        return whole(state["best"]), average and average.module.weight.item()
+
+    best = {"weight": [[1]]}
+    cluster.run("aa", run, 2, agents=agents)
+    assert cluster.run("aa", run, 3, agents=agents) == [(best, 1), ({}, None)]
+    assert cluster.run("aab", run, 5, agents=agents) == [(best, 2), (best, None), (best, None)]
+    assert not [message for message in cluster.messages if "average" in message]
+
+
+@pytest.mark.proof
+@pytest.mark.quick
+def test_the_optimizer_of_deepspeed_is_refused(cluster):
+    def run():
+        os.environ["LOCAL_RANK"] = "0"
+        importlib.import_module("deepspeed.comm.torch").build_shm_op = lambda: None  # This saves a compilation.
+        model = nn.Linear(4, 4)
+        config = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": {"stage": 2, "reduce_bucket_size": 1000}}
+        engine, optimizer, _, _ = importlib.import_module("deepspeed").initialize(
+            model=model, optimizer=torch.optim.AdamW(model.parameters()), config=config
+        )
+        for entries, per_rank in (({"model": engine}, {}), ({"model": model}, {"optimizer": optimizer})):
+            with pytest.raises(raylaunch.StateError, match="save_checkpoint"):
+                raylaunch.State(entries, per_rank=per_rank)
+        return True
+
+    assert cluster.run("a", run, agents=False) == [True]
 
 
 def test_a_model_continues_with_and_without_ddp(cluster, tmp_path):

@@ -1,4 +1,4 @@
-"""Checkpoints outlive releases. `formats/` has a checkpoint of each format, which two ranks have written.
+"""Checkpoints outlive releases. `formats/` has a checkpoint of the current format, which two ranks have written.
 
 To add the checkpoint of format N, run `torchrun --nproc-per-node=2 tests/state/test_format.py tests/state/formats/N`.
 """
@@ -48,9 +48,8 @@ def train(path, total):
     return first_step, state
 
 
-@pytest.mark.parametrize("version", range(saved_format.FORMAT_VERSION + 1))
-def test_training_continues_from_a_checkpoint_of_each_format(tmp_path, version):
-    shutil.copytree(FORMATS / str(version), tmp_path, dirs_exist_ok=True)
+def test_training_continues_from_a_checkpoint_of_the_current_format(tmp_path):
+    shutil.copytree(FORMATS / str(saved_format.FORMAT_VERSION), tmp_path, dirs_exist_ok=True)
     assert raylaunch.State.peek(tmp_path).world_size == 2
     first_step, state = train(tmp_path, total=4)
     assert first_step == 2
@@ -77,18 +76,19 @@ def test_a_new_field_gets_its_default(monkeypatch):
 
 
 @pytest.mark.parametrize("is_renamed", [False, True])
-def test_a_newer_format_is_an_error_and_is_never_deleted(tmp_path, is_renamed):
+@pytest.mark.parametrize("fields", [{}, {"format": saved_format.FORMAT_VERSION + 1}], ids=["older", "newer"])
+def test_another_format_is_an_error_and_is_never_deleted(tmp_path, fields, is_renamed):
     train(tmp_path, total=1)
     train(tmp_path, total=2)
     older, newer = sorted(tmp_path.iterdir())
-    body = json.dumps({"format": saved_format.FORMAT_VERSION + 1, "step": 2}).encode()
+    body = json.dumps({**fields, "step": 2}).encode()
     (newer / ".committed").write_bytes(b"%08x\n%b" % (zlib.crc32(body), body))
     if is_renamed:
         newer = newer.rename(tmp_path / "best")
 
-    with pytest.raises(CheckpointError, match="Upgrade"):
+    with pytest.raises(CheckpointError, match="checkpoint format"):
         train(tmp_path, total=3)
-    with pytest.raises(CheckpointError, match="Upgrade"):
+    with pytest.raises(CheckpointError, match="checkpoint format"):
         raylaunch.State.peek(tmp_path)
 
     raylaunch.State({}, path=tmp_path, first_step=5, keep=1).save()

@@ -212,7 +212,8 @@ def train_stages(total, *, is_sharded, path=None):
     if is_sharded:
         fully_shard(model, mesh=mesh["dp"])
     optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
-    with raylaunch.State({"model": model, "optimizer": optimizer}, path=path, skip_frozen=["model"]) as state:
+    entries = {"model": model, "optimizer": optimizer, "own": torch.tensor(dist.get_rank())}
+    with raylaunch.State(entries, path=path, skip_frozen=["model"], pipeline_stage=stage) as state:
         loaded_step = state.step
         for _ in state.steps(total):
             model(torch.randn(3, 4)).exp().sum().backward()
@@ -237,7 +238,9 @@ def test_the_stages_of_a_pipeline_do_not_silently_receive_different_samples(clus
     def run():
         mesh = init_device_mesh("cpu", (2, 1), mesh_dim_names=("pp", "dp"))
         model = nn.ModuleDict({f"layer{dist.get_rank()}": nn.Linear(1, 1)})
-        with raylaunch.State({"model": model}) as state:
+        with pytest.raises(raylaunch.StateError, match="pipeline_stage"):
+            raylaunch.State({"model": model})
+        with raylaunch.State({"model": model}, pipeline_stage=dist.get_rank()) as state:
             with pytest.raises(raylaunch.StateUsageError, match="group="):
                 state.loader(range(8), global_batch_size=2)
             loader = state.loader(range(8), global_batch_size=2, shuffle=False, group=mesh["dp"].get_group())

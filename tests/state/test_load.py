@@ -8,10 +8,11 @@ from collections import OrderedDict
 import pytest
 import torch
 import torch.distributed as dist
-from test_entries import adapted_model
+from test_entries import adapted_model, descend, tied_model
 from test_entries_on_ranks import whole
 from test_large_states import train_stages
 from torch import nn
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from trainings import train
@@ -59,6 +60,25 @@ def test_the_stages_of_a_pipeline_are_joined(cluster, tmp_path):
     model = nn.Sequential(layers)
     raylaunch.State.load(tmp_path / "run", {"model": model})
     assert whole(model.state_dict()) == first["model"] | second["model"]
+    assert convert(tmp_path / "run")["model"].keys() == model.state_dict().keys() - {"linear0.bias"}
+
+
+def convert(path):
+    dcp_to_torch_save(max(path.glob("step-*")), path / "all.pt")
+    return torch.load(path / "all.pt")
+
+
+def test_torch_converts_a_checkpoint_to_nested_state_dicts(tmp_path):
+    model = tied_model()
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.5)
+    descend(model, optimizer)
+    others = {"gaps": [{}, 1, {}], "long": [*range(2000), torch.ones(1)], "a.b": (torch.ones(1), 2)}
+    entries = {"model": model, "optimizer": optimizer, **others}
+    raylaunch.State(entries, per_rank={"own": torch.ones(1)}, path=tmp_path).save()
+    converted = convert(tmp_path)
+    assert whole(converted["model"]) == whole(model.state_dict())
+    assert converted["optimizer"]["param_groups"][0]["lr"] == 0.5
+    assert converted["a.b"] == [1, 2]
 
 
 def test_a_path_without_a_checkpoint_is_an_error_and_is_not_created(tmp_path):

@@ -644,7 +644,7 @@ def wait_longer_for_a_busy_rank_and_declare_its_tensor_in_per_rank(training):
 
 def name_the_stages_differently_and_pass_the_world_as_the_group(training):
     stage = nn.ModuleDict({f"stage{dist.get_rank()}": training.model})
-    with training.state(model=stage) as state:
+    with raylaunch.State({**training.entries, "model": stage}, pipeline_stage=dist.get_rank()) as state:
         batches = state.loader(range(6), 2, group=dist.group.WORLD).endless()
         for _ in state.steps(9):
             training.step(next(batches))

@@ -111,12 +111,6 @@ def create_all_groups_before_the_state(training, follows_advice):
     train(training, state, after_step=unfreeze)
 
 
-@mistake("skip_frozen=['model']")
-def skip_the_frozen_parameters(training, follows_advice):
-    training.model.table = nn.Parameter(torch.rand(99, 9), requires_grad=False)
-    train(training, raylaunch.State(training.entries, skip_frozen=["model"] if follows_advice else []))
-
-
 @mistake("from skip_frozen")
 def remove_a_teacher_from_skip_frozen(training, follows_advice):
     student = training.model.module[0]
@@ -273,21 +267,6 @@ def test_continue_from_a_chosen_checkpoint_in_an_empty_directory(tmp_path, caplo
         target.symlink_to(checkpoint)
     assert raylaunch.State.peek(target.parent).step == 4
     assert_resumes_exactly(train, tmp_path, fails_at=[7])
-
-
-def test_set_an_attribute_from_the_restored_shape(tmp_path, caplog):
-    def program(training):
-        table = nn.Embedding(1, 1)
-        with training.state(table=table) as state:
-            table.num_embeddings = len(table.weight)
-            for batch in batches_of(state):
-                table.num_embeddings += 1
-                table.weight.data = torch.rand(table.num_embeddings, 1)
-                training.step(batch)
-        return table.weight.tolist()
-
-    assert len(assert_resumes_exactly(program, tmp_path)) == 10
-    assert "from the shape" in caplog.text
 
 
 def test_move_the_newest_checkpoint_away(tmp_path):

@@ -383,16 +383,16 @@ def test_tensors_that_differ_between_ranks_are_an_error(cluster):
     assert "0.bias" in error_of(cluster.run("ab", train, "unwrapped"))
 
 
-def test_a_tensor_that_only_one_rank_adds_is_an_error_and_spoils_nothing(cluster, tmp_path):
+def test_a_trained_tensor_that_only_one_rank_adds_is_an_error_and_spoils_nothing(cluster, tmp_path):
     def adds(total):
         with raylaunch.State({"weight": torch.ones(9)}, path=tmp_path / "run", keep=1) as state:
             for step in state.steps(total):
                 if (step, dist.get_rank()) == (5, 0):
-                    state["best"] = torch.ones(1)
+                    state["best"] = torch.ones(1, requires_grad=True)
         return "best" in state
 
     cluster.run("aa", adds, 2)
-    assert "all ranks" in error_of(cluster.run("aa", adds, 6))
+    assert "best" in error_of(cluster.run("aa", adds, 6))
     assert steps_in(tmp_path / "run") == [2]
     assert cluster.run("aa", adds, 5) == [False, False]
 

@@ -55,8 +55,8 @@ class FitProgress:
     def unpickle(value: bytes) -> FitProgress:
         """Unpickle saved progress. As with any checkpoint, the data must come from a trusted path."""
         saved = pickle.loads(value)  # noqa: S301
-        # Only the fields are saved, so that this class can move. Checkpoints of format 0 contain the instance.
-        return saved if isinstance(saved, FitProgress) else FitProgress(**saved)
+        # Only the fields are saved, so that this class can move.
+        return FitProgress(**saved)
 
 
 class PendingResume:

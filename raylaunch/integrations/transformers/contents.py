@@ -71,8 +71,6 @@ class TrainerProgress:
     @staticmethod
     def unpickle(data: bytes) -> TrainerProgress:
         saved = pickle.loads(data)  # noqa: S301 - State unpickles its checkpoints too
-        if isinstance(saved, TrainerProgress):  # Checkpoints of format 0 contain the instance.
-            return TrainerProgress(**vars(saved), mean_sums={})
         return TrainerProgress(**{**saved, "layout": StepLayout(**saved["layout"])})
 
     @property

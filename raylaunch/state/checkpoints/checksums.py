@@ -45,9 +45,9 @@ class CommitMarker(NamedTuple):
     format_version: int = FORMAT_VERSION
 
     @property
-    def has_newer_format(self) -> bool:
-        """Whether only a later release can read the checkpoint. `files` is then empty."""
-        return self.format_version > FORMAT_VERSION
+    def has_other_format(self) -> bool:
+        """Whether only another release can read the checkpoint. `files` is then empty."""
+        return self.format_version != FORMAT_VERSION
 
     def encode(self) -> bytes:
         """Serialize the marker as two lines: the checksum of the JSON body, and then the body."""
@@ -62,7 +62,7 @@ class CommitMarker(NamedTuple):
             raise ChecksumError("the checksum of the commit marker is wrong")
         fields = json.loads(body)
         marker = cls(step=fields["step"], files={}, format_version=fields.get("format", 0))
-        if marker.has_newer_format:  # The other fields may have changed.
+        if marker.has_other_format:  # The other fields may have changed.
             return marker
         files = {name: FileChecksums(*size_and_blocks) for name, size_and_blocks in fields["files"].items()}
         return marker._replace(files=files)

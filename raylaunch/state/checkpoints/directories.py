@@ -6,7 +6,7 @@ Each checkpoint is written to a new directory, so nothing is ever overwritten. A
   a checkpoint, the name no longer matches the marker, and the checkpoint then belongs to the user. The same
   applies to a symbolic link. State can load such a checkpoint, but never deletes it or counts it towards `keep`.
 - The *commit marker* is written last and deleted first. It contains the format's version, the step and the checksums of
-  the files. State never deletes a checkpoint of a newer format, or counts it towards `keep`.
+  the files. State never deletes a checkpoint of another format, or counts it towards `keep`.
 
 Two runs may use the same path by mistake, and must not delete each other's checkpoints. They may even have the same run
 id, so each State generates a random *writer id* and includes it in its directory names. A State deletes only the
@@ -235,7 +235,7 @@ class DirectoryManager:
         for entry in self._entries():
             try:
                 directory = self._inspect(entry)
-                if directory is not None and not self._has_newer_format(directory):
+                if directory is not None and not self._has_other_format(directory):
                     directories.append(directory)
             except OSError as error:
                 self._warn_about_deletion(entry.name, error)
@@ -254,11 +254,11 @@ class DirectoryManager:
                 )
         return [directory for directory in deletable if directory.writer_id not in self._concurrent_writer_ids]
 
-    def _has_newer_format(self, directory: CheckpointDirectory) -> bool:
+    def _has_other_format(self, directory: CheckpointDirectory) -> bool:
         if directory.writer_id == self._writer_id or not directory.is_committed:
             return False
         try:
-            return CommitMarker.decode(self._files.read(f"{directory.name}/{COMMIT_MARKER}")).has_newer_format
+            return CommitMarker.decode(self._files.read(f"{directory.name}/{COMMIT_MARKER}")).has_other_format
         except ChecksumError:  # No release can load this checkpoint.
             return False
 

@@ -28,6 +28,7 @@ from torch.distributed.checkpoint.storage import WriteResult
 
 from raylaunch.state.checkpoints.checksums import FileChecksums
 from raylaunch.state.tensors import Chunk
+from raylaunch.state.tree import KeyPath
 
 #: Maps the key of each chunk that a rank writes to the aliases of that key.
 Assignment = dict[str, list[str]]
@@ -70,6 +71,8 @@ class Receipt(NamedTuple):
     #: The keys of the non-tensor values.
     value_keys: list[str]
     checksums: dict[str, FileChecksums]
+    #: The path of each key in the entries, with which DCP rebuilds a nested state dict.
+    paths: dict[str, KeyPath]
 
     @classmethod
     def of(cls, results: list[WriteResult], assignment: Assignment, checksums: dict[str, FileChecksums]) -> Receipt:
@@ -82,7 +85,9 @@ class Receipt(NamedTuple):
             else:
                 for alias in assignment[result.index.fqn]:
                     locations[MetadataIndex(alias, result.index.offset)] = result.storage_data
-        return cls(locations=zlib.compress(pickle.dumps(locations)), value_keys=value_keys, checksums=checksums)
+        return cls(
+            locations=zlib.compress(pickle.dumps(locations)), value_keys=value_keys, checksums=checksums, paths={}
+        )
 
 
 def plan(offers: list[Offer]) -> tuple[list[Assignment], dict[str, dcp.TensorStorageMetadata]]:
@@ -135,8 +140,14 @@ def pickle_metadata(tensors: dict[str, dcp.TensorStorageMetadata], receipts: lis
     values = {key: dcp.BytesStorageMetadata() for receipt in receipts for key in receipt.value_keys}
     locations_by_rank = [_Call(pickle.loads, _Call(zlib.decompress, receipt.locations)) for receipt in receipts]
     merged_locations = _Call(functools.reduce, operator.ior, locations_by_rank)
+    paths: dict[str, KeyPath] = {key: (key,) for key in values | tensors}
+    for receipt in receipts:
+        paths.update(receipt.paths)
     metadata = dcp.Metadata(
-        state_dict_metadata=values | tensors, storage_data=merged_locations, version=filesystem.CURRENT_DCP_VERSION
+        state_dict_metadata=values | tensors,
+        planner_data=paths,
+        storage_data=merged_locations,
+        version=filesystem.CURRENT_DCP_VERSION,
     )
     return pickle.dumps(metadata)
 

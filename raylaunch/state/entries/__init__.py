@@ -8,12 +8,12 @@ The entries are the program's own objects, such as the model and the optimizer. 
     captured.py         divides the captured chunks among the ranks that save them
     restore.py          applies a saved tree to the entries
     objects.py          handles the special cases of modules and optimizers
-    parameters.py       restores the loop's changes of `requires_grad`, of ties, and of shapes
+    parameters.py       restores the loop's changes of `requires_grad`, and checks ties, shapes and dtypes
     frozen.py           verifies the parameters that `skip_frozen` omits
     loaders.py          seeds and checks the loaders that are entries, such as a `StatefulDataLoader`
-    differing.py        finds the tensors that differ between the ranks, for the integrations
+    differing.py        finds the untrained tensors that differ between the ranks
     hyperparameters.py  decides between the saved hyperparameters and the program's
     omissions.py        warns about optimizers and schedulers that are in no entry
-    stages.py           recognizes the stages of a pipeline
+    stages.py           checks the stages of a pipeline
     generators.py       saves and seeds the global random generators
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -33,13 +34,11 @@ class CapturedState:
     #: The frozen parameters that `skip_frozen` omits, by key.
     skipped: dict[str, torch.Tensor]
     definitions: Definitions
+    #: The first rank of this rank's stage, or None without a pipeline.
+    stage: int | None
 
     def signature(self) -> int:
-        """Return a checksum of the keys and shapes of the replicated tensors.
-
-        All ranks must have the same signature, because each rank computes on its own which replicated tensors it
-        saves. If the ranks had different lists of tensors, some tensors might not be saved by any rank.
-        """
+        """Return a checksum of the keys and shapes of the replicated tensors."""
         keys_and_shapes = [(chunk.leaf.key, chunk.leaf.shape) for chunk in self.replicated]
         return zlib.crc32(repr(keys_and_shapes).encode())
 
@@ -71,15 +70,22 @@ class CapturedState:
         replicated = [chunk._replace(tensor=empty_tensor) for chunk in self.replicated]
         return replace(self, replicated=replicated, rank_local=[], skipped={})
 
-    def flat_entries(self) -> dict[str, Any]:
-        """Return the entries as a flat dict with the keys that DCP would use. A `Leaf` replaces each tensor.
+    def flat_entries(self, rank: int) -> Iterator[tuple[str, tree.KeyPath, Any]]:
+        """Yield the key, the path and the value of each item that a rank lists for readers that use plain DCP.
 
-        If a tensor is stored under another key, as a tied weight is, its `Leaf.key` differs from its key in the dict.
+        Rank 0 lists its entries, and the first rank of each later stage adds the tensors of its modules. A `Leaf`
+        replaces each tensor. If a tensor is stored under another key, as a tied weight is, `Leaf.key` is that key.
         """
-        flat: dict[str, Any] = {}
+        if rank not in (0, self.stage):
+            return
         for name, node in tree.loads(self.structure, self.definitions).entries.items():
-            values = dict(tree.flatten({name: node}))
-            leaves = {key: value for key, value in values.items() if isinstance(value, Leaf)}
-            non_tensor_count = len(values) - len(leaves)
-            flat.update(leaves if non_tensor_count > MAX_FLAT_VALUES else values)
-        return flat
+            items = list(tree.flatten({name: node}))
+            non_tensor_count = sum(not isinstance(value, Leaf) for _, value in items)
+            has_gaps = non_tensor_count > MAX_FLAT_VALUES
+            for (key, value), path in zip(items, tree.key_paths((name,), node), strict=True):
+                if isinstance(value, Leaf):
+                    is_listed = rank == 0 or not value.key.startswith("raylaunch.")
+                else:
+                    is_listed = rank == 0 and not has_gaps
+                if is_listed:
+                    yield key, tuple(map(str, path)) if has_gaps else path, value

@@ -1,33 +1,54 @@
 """Finds the untrained tensors that differ between the ranks, such as a moving average that only rank 0 updates.
 
-A program that uses an integration can't declare such tensors in `per_rank`. `contents.py` therefore compares them at
-each save. A tensor that differs is saved like a module's buffer: each rank saves its own copy, and at another world
-size all ranks load rank 0's copy. Equal tensors are still saved only once.
+`contents.py` compares the ranks at each save. A tensor that differs is saved like a module's buffer: each rank saves
+its own copy, and at another world size all ranks load rank 0's copy. Equal tensors are saved only once.
 """
 
 from __future__ import annotations
 
 import zlib
 
+from raylaunch.errors import StateError
 from raylaunch.state.entries.capture import EntryTraversal, rank_key
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.tensors import digest
 
+#: Replaces the digest of a tensor that all ranks must have. The `Saver` compares the values of trained tensors.
+_REQUIRED = -1
 
-def find_differing_keys(traversal: EntryTraversal, *, previous_keys: set[str], peers: PeerGroup) -> set[str]:
+
+def find_differing_keys(
+    traversal: EntryTraversal, *, previous_keys: set[str], peers: PeerGroup, advice: str
+) -> set[str]:
     """Return the keys of the untrained tensors that differ or that some rank lacks. All ranks must call this function.
 
     `previous_keys` is the previous result, with which the traversal was made. These tensors may have become equal.
+
+    Raises:
+        StateError: Some rank lacks a trained tensor or a DTensor. The message ends with `advice`.
     """
-    tensors = {chunk.leaf.key: chunk.tensor for chunk in traversal.replicated if not chunk.must_be_finite}
+    chunks = {chunk.leaf.key: chunk for chunk in traversal.replicated}
     for chunk in traversal.rank_local:
         key = chunk.leaf.key.removeprefix(rank_key(peers.rank, ""))
-        if key in previous_keys and not chunk.must_be_finite:
-            tensors[key] = chunk.tensor
-    digests = {(key, tuple(tensor.shape), digest(tensor)) for key, tensor in tensors.items()}
+        if key in previous_keys or chunk.leaf.sharding:
+            chunks[key] = chunk
+
+    idle_keys = traversal.idle_parameter_keys()
+    digests = set()
+    for key, chunk in chunks.items():
+        is_trained = chunk.must_be_finite and key not in idle_keys
+        checksum = _REQUIRED if is_trained or chunk.leaf.sharding else digest(chunk.tensor)
+        digests.add((key, chunk.leaf.shape, str(chunk.leaf.dtype), checksum))
 
     # Usually all tensors are equal, which a single all-reduce can show.
     minimum, maximum = peers.extremes([zlib.crc32(repr(sorted(digests)).encode())])
     if minimum == maximum:
         return set()
-    return {key for rank_digests in peers.gather(digests) for key, _, _ in rank_digests ^ digests}
+    mismatches = {item for rank_digests in peers.gather(digests) for item in rank_digests ^ digests}
+    required_keys = [key for key, _, _, checksum in mismatches if checksum == _REQUIRED]
+    if required_keys:
+        raise StateError(
+            f"{min(required_keys)} is trained or sharded, so all ranks must have it, with the same shape and dtype."
+            f" Create it on all ranks{advice}"
+        )
+    return {key for key, _, _, _ in mismatches}

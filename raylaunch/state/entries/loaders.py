@@ -7,26 +7,22 @@ such a stream omits just after a resume is filled in.
 
 from __future__ import annotations
 
-import contextlib
-import copy
-import itertools
-import sys
-from collections.abc import Collection, Iterator, Sized
+from collections.abc import Collection
 from typing import Any
 
 import torch
-from torch.utils.data import BatchSampler, DataLoader
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from raylaunch.errors import StateError
 from raylaunch.state import tree
-from raylaunch.state.data.seeding import nested_attributes, seeded_generators
+from raylaunch.state.data.seeding import nested_attributes
 from raylaunch.state.entries import objects
 from raylaunch.state.entries.capture import EntryTraversal
-from raylaunch.state.entries.generators import derive_seed, seed_cpu_generators
+from raylaunch.state.entries.generators import derive_seed
 from raylaunch.state.messages import Messages
 
-#: The number of indices that are drawn to find out whether a sampler is random (chosen).
-PROBED_INDICES = 16
+#: A subclass that overrides `__iter__` may have a repeatable order.
+_RANDOM_ITERATIONS = (RandomSampler.__iter__, SubsetRandomSampler.__iter__, WeightedRandomSampler.__iter__)
 
 
 class StatefulLoaders:
@@ -114,31 +110,15 @@ def _batch_count(state: Any) -> int:
 
 
 def _has_unsaved_random_order(loader: DataLoader[Any]) -> bool:
-    """Return whether a sampler has no state and depends on generators. torchdata 0.11 would draw its order anew."""
+    """Return whether a loader has one of torch's random samplers, whose order torchdata 0.11 would draw anew."""
     sampler: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-    if isinstance(sampler, BatchSampler) and getattr(sampler, "sampler", None) is loader.sampler:
-        sampler = loader.sampler  # The loader has built this batch sampler itself.
-    if objects.is_stateful(sampler) or isinstance(sampler, Iterator):  # The probe would consume an iterator.
-        return False
-
-    orders = set()
-    for seed in (0, 1):
-        # An infinite sampler is replayed from its very beginning, so its own generators do no harm.
-        own_seed = seed if isinstance(sampler, Sized) else 0
-        # A sampler may be unable to iterate before the program has called its `set_epoch`.
-        with seeded_generators(sampler, own_seed), contextlib.suppress(Exception):
-            seed_cpu_generators(seed)
-            indices = iter(copy.copy(sampler))  # The sampler may count its iterations.
-            if objects.is_stateful(indices):
-                return False
-            orders.add(repr(list(itertools.islice(indices, PROBED_INDICES))))
-    return len(orders) > 1
+    if isinstance(sampler, BatchSampler) and not objects.is_stateful(sampler):
+        sampler = getattr(sampler, "sampler", None)
+    return getattr(type(sampler), "__iter__", None) in _RANDOM_ITERATIONS and not objects.is_stateful(sampler)
 
 
 def _is_hugging_face_stream(value: Any) -> bool:
-    # A program may have its own package with this name.
-    stream_class = getattr(sys.modules.get("datasets.iterable_dataset"), "IterableDataset", None)
-    return stream_class is not None and isinstance(value, stream_class) and objects.is_stateful(value)
+    return objects.is_instance(value, "datasets.iterable_dataset", "IterableDataset") and objects.is_stateful(value)
 
 
 def _has_shuffle_buffer(stream: Any) -> bool:

@@ -1,32 +1,28 @@
-"""Records how the training loop changes the parameters apart from their values, and repeats that after a resume.
+"""Restores the loop's changes of `requires_grad`, and refuses changes of the parameters' ties, shapes and dtypes.
 
-A state dict doesn't say which parameters are frozen or tied, and it can be loaded only into the same shapes. A resumed
-program runs its set-up again, so only the changes since the end of the set-up have to be saved. An edit of the set-up
-is therefore never overridden.
+A resumed program runs its set-up again, so only the flags that have changed since the end of the set-up are saved. An
+edit of the set-up is therefore never overridden. The flags are restored when the loop starts, because DDP and the
+optimizers must see the same parameters as at the first start.
 
-`restore.py` restores a dtype or a shape together with the values. The flags and the ties are restored when the loop
-starts, because DDP and the optimizers must see the same parameters as at the first start. State can't repeat the
-creation or the removal of a parameter, and warns about such a change.
+The structure is checked when the loop starts and before each save, so a state that the set-up can't rebuild never
+replaces one that it can. New parameters and groups get only a warning, because a resume can't overlook them, and the
+program may rebuild them with the help of `State.peek`.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 import torch
-from torch import nn
 
+from raylaunch.errors import StateError
 from raylaunch.state import tree
-from raylaunch.state.entries import objects
 from raylaunch.state.entries.capture import EntryTraversal
-from raylaunch.state.format import Property, Structure
+from raylaunch.state.format import NO_LOOP, Property, Structure
 from raylaunch.state.messages import Messages, summarize
 from raylaunch.state.tensors import is_sharded
-
-#: A tensor's dtype and shape.
-TensorFormat = tuple[torch.dtype, tuple[int, ...]]
 
 
 class _InitialParameter(NamedTuple):
@@ -34,7 +30,6 @@ class _InitialParameter(NamedTuple):
 
     reference: weakref.ref[torch.Tensor]
     requires_grad: bool
-    format: TensorFormat
 
 
 class ParameterChanges:
@@ -42,111 +37,96 @@ class ParameterChanges:
 
     def __init__(self, messages: Messages) -> None:
         self.requires_grad: dict[str, bool] = {}
-        self.ties: dict[str, str] = {}
-        self.initial_formats: dict[str, TensorFormat] = {}
         self.properties: dict[Property, str] = {}
         #: The names of the properties that an integration restores itself, so that their changes need no warning.
         self.restored_properties: Collection[str] = ()
         self._initial: dict[str, _InitialParameter] = {}
+        self._has_saved_loop = False
         self._messages = messages
 
     def register(self, traversal: EntryTraversal, names: Collection[str]) -> None:
         for property_id, description in traversal.properties.items():
-            if tree.belongs_to(property_id.key, names):
+            is_saved_tie = self._has_saved_loop and property_id.name == "tie"
+            if tree.belongs_to(property_id.key, names) and not is_saved_tie:
                 self.properties.setdefault(property_id, description)
 
     def load(self, structure: Structure) -> None:
         """Adopt the changes of the saved loop."""
-        self.requires_grad = structure.changed_requires_grad
-        self.ties = structure.added_ties
-        self.initial_formats = structure.initial_formats
-        self.properties = structure.properties
+        self._has_saved_loop = structure.position.loop != NO_LOOP
+        if self._has_saved_loop:
+            self.requires_grad = structure.changed_requires_grad
+            self.properties = structure.properties
 
     def begin_loop(self, traversal: EntryTraversal) -> None:
-        """Record the result of the set-up, and then repeat the saved loop's changes."""
-        parameters = dict(traversal.trainable)
-        for key, parameter in parameters.items():
+        """Check and record the result of the set-up, and then repeat the saved loop's changes."""
+        if not self._has_saved_loop:  # The set-up may cast and tie parameters after State has loaded their values.
+            self.properties |= {key: text for key, text in traversal.properties.items() if key.name in ("dtype", "tie")}
+        self._require_same_structure(traversal)
+
+        for key, parameter in traversal.trainable.items():
             self._initial[key] = _InitialParameter(
-                reference=weakref.ref(parameter), requires_grad=parameter.requires_grad, format=format_of(parameter)
+                reference=weakref.ref(parameter), requires_grad=parameter.requires_grad
             )
-        for key, source_key in self.ties.items():
-            owner, attribute = _find_owner(traversal, key)
-            parameters[key] = parameters[source_key]
-            setattr(owner, attribute, parameters[key])
-        for key in self.requires_grad.keys() & parameters.keys():
-            parameters[key].requires_grad_(self.requires_grad[key])
+        for key in self.requires_grad.keys() & traversal.trainable.keys():
+            traversal.trainable[key].requires_grad_(self.requires_grad[key])
 
     def update(self, traversal: EntryTraversal) -> None:
-        """Compare the parameters with those of the set-up, and warn about changes that a resume can't repeat."""
+        """Compare the parameters with those of the set-up, and report the changes that a resume can't repeat."""
         self.requires_grad = {}
-        original_keys = {}
-        replaced_keys = []
+        changes = []
         for key in traversal.trainable.keys() & self._initial.keys():
             parameter = traversal.trainable[key]
-            initial = self._initial[key]
-            if parameter.requires_grad != initial.requires_grad:
+            if parameter.requires_grad != self._initial[key].requires_grad:
                 self.requires_grad[key] = parameter.requires_grad
-            if key not in traversal.parameter_keys or is_sharded(parameter):
-                continue
-            if format_of(parameter) != initial.format:
-                self.initial_formats.setdefault(key, initial.format)
-            if parameter is initial.reference():
-                original_keys[id(parameter)] = key
-            else:
-                replaced_keys.append(key)
-
-        self.ties = {}
-        changes = []
-        for key in sorted(replaced_keys):
-            source_key = original_keys.get(id(traversal.trainable[key]))
-            # If both keys lead to one attribute, the program has replaced a whole module, which a tie doesn't repeat.
-            if source_key is not None and _find_owner(traversal, key) != _find_owner(traversal, source_key):
-                self.ties[key] = source_key
-                continue
-            self.initial_formats.pop(key, None)
             original = self._initial[key].reference()
-            if original is not None and original.requires_grad:  # An optimizer presumably still has the original.
+            is_replaced = original is not None and original is not parameter and original.requires_grad
+            if is_replaced and key in traversal.parameter_keys and not is_sharded(parameter):
                 changes.append(f"{key} has been replaced with a new parameter")
 
         if traversal.properties != self.properties:
-            changes += self._check_properties(traversal)
+            self._require_same_structure(traversal)
+            changes += self._describe_other_changes(traversal)
             self.properties = traversal.properties
         if changes:
             self._messages.warn_once(
-                f"{summarize(changes)}. State doesn't restore such a change, so a new process would lack it. Create"
-                " all parameters and parameter groups before you create the State",
+                f"{summarize(sorted(changes))}. State doesn't restore such a change, so a new process would lack it."
+                " Create all parameters and parameter groups before you create the State",
                 topic="properties",
             )
 
-    def _check_properties(self, traversal: EntryTraversal) -> list[str]:
-        """Warn about a changed shape, and describe the changes that State doesn't restore at all."""
-        restored_names = ("requires_grad", *self.restored_properties)
-        tied_ids = {id(traversal.trainable[key]) for key in self.ties}
+    def _require_same_structure(self, traversal: EntryTraversal) -> None:
+        common_ids = sorted(self.properties.keys() & traversal.properties.keys())
+        keys = [key for name, key in common_ids if name == "shape"]
+        before = self.properties | _ties(self.properties, keys)
+        now = traversal.properties | _ties(traversal.properties, keys)
+        for property_id in sorted(before.keys() & now.keys()):
+            name, key = property_id
+            if name in ("shape", "dtype", "tied parameter") and before[property_id] != now[property_id]:
+                raise StateError(
+                    f"the {name} of {key} was {before[property_id]}, and is {now[property_id]} now. State restores only"
+                    " values, so give the parameters their final ties, shapes and dtypes when you build the model. To"
+                    " change a trained model, load it with State.load, change it, and train with another path"
+                )
+
+    def _describe_other_changes(self, traversal: EntryTraversal) -> list[str]:
+        """Describe the parameters of modules and the groups that have been added or removed, and changed classes."""
+        ignored_names = ("requires_grad", "dtype", "tie", *self.restored_properties)
         changes = []
         for property_id in self.properties | traversal.properties:
             name, key = property_id
             before = self.properties.get(property_id, "absent")
             now = traversal.properties.get(property_id, "absent")
-            is_restored_tie = name == "tie" and id(traversal.trainable.get(key)) in tied_ids
-            if before == now or name in restored_names or is_restored_tie:
-                continue
-            change = f"the {name} of {key} was {before}, and is {now} now"
-            if name == "shape" and key in self.initial_formats:
-                self._messages.warn_once(
-                    f"{change}. State restores the shape, but not attributes such as out_features or vocab_size. If"
-                    " the model reads them, set them from the shape after you have created the State",
-                    topic="shape",
-                )
-            else:
-                changes.append(change)
+            is_changed = before != now and name not in ignored_names
+            if is_changed and (name != "shape" or tree.belongs_to(key, traversal.module_keys)):
+                changes.append(f"the {name} of {key} was {before}, and is {now} now")
         return changes
 
 
-def format_of(tensor: torch.Tensor) -> TensorFormat:
-    return tensor.dtype, tuple(tensor.shape)
-
-
-def _find_owner(traversal: EntryTraversal, key: str) -> tuple[nn.Module | None, str]:
-    """Return the submodule and the attribute of a module's parameter."""
-    module_key = next(module_key for module_key, keys in traversal.module_keys.items() if key in keys)
-    return objects.find_owner(traversal.stateful[module_key], key.removeprefix(f"{module_key}."))
+def _ties(properties: Mapping[Property, str], keys: list[str]) -> dict[Property, str]:
+    """Name the first of `keys` that each key is tied to. The result doesn't depend on the order of the entries."""
+    first_keys: dict[str, str] = {}
+    ties = {}
+    for key in keys:
+        first_key = first_keys.setdefault(properties.get(Property("tie", key), key), key)
+        ties[Property("tied parameter", key)] = "none" if first_key == key else first_key
+    return ties

@@ -25,7 +25,6 @@ from raylaunch.errors import StateError
 from raylaunch.state import tree
 from raylaunch.state.entries import objects
 from raylaunch.state.entries.capture import EntryTraversal, is_array
-from raylaunch.state.entries.parameters import format_of
 from raylaunch.state.format import Leaf, Property, SavedContainer, SavedObject, SavedValue, Structure
 from raylaunch.state.tensors import TensorDescriber, digest, is_sharded, local_shard, memory_key
 
@@ -92,6 +91,8 @@ class Restoration:
         """Check a node and its descendants against the program's objects, and collect the leaves."""
         if isinstance(node, Leaf):
             self._leaves[id(node)] = node
+            if node.origin is not None and isinstance(self._live_object(node), nn.Parameter):
+                self._check_parameter(node.origin, node)
         elif isinstance(node, (SavedObject, SavedContainer, SavedValue)) and id(node) not in self._prepared_ids:
             self._prepared_ids.add(id(node))
             if isinstance(node, SavedObject):
@@ -111,7 +112,7 @@ class Restoration:
             self._prepare_module(node, live_object)
         elif node.parameters is not None and node.key in self._initial_traversal.optimizer_parameters:
             groups = self._initial_traversal.optimizer_parameters[node.key]
-            objects.align_parameters(node, groups, added_ties=self.structure.added_ties)
+            objects.align_parameters(node, groups)
             self._find_templates(node, live_object)
 
     def _prepare_module(self, node: SavedObject, module: nn.Module) -> None:
@@ -141,7 +142,7 @@ class Restoration:
 
     def _check_parameter(self, key: str, leaf: Leaf) -> None:
         live_shape = tuple(self._initial_traversal.tensors[key].shape)
-        if leaf.shape != live_shape and not self._is_replaceable(leaf):
+        if leaf.shape != live_shape:
             raise StateError(
                 f"it was saved from another model: {key} had the shape {leaf.shape}, and has {live_shape} now"
             )
@@ -234,19 +235,17 @@ class Restoration:
         # As with `load_state_dict`, a module keeps the dtype that the program has chosen. If the saved dtype is
         # different, `Restoration.differences` reports that after loading.
         keeps_dtype = id(leaf) in self._module_locations and not self._is_replaceable(leaf)
-        return live_tensor.dtype == leaf.dtype or keeps_dtype
+        return live_tensor.dtype == leaf.dtype or keeps_dtype or isinstance(live_tensor, nn.Parameter)
 
     def _is_replaceable(self, leaf: Leaf) -> bool:
         """Return whether a module's tensor may be replaced by a saved tensor with a different dtype or shape.
 
-        The tensor should be replaced if training changed its dtype or shape, but not if the user edited the program.
-        The initial dtype and shape distinguish the two cases. For a buffer, the settings record them.
+        Only a buffer is replaced, and only if training has changed it, as the observers of quantization do. The initial
+        dtype and shape in the settings distinguish that case from an edit of the program.
         """
         assert leaf.origin is not None
-        if leaf.origin not in self._initial_traversal.parameter_keys:
-            return self._settings.get(leaf.origin) == self.structure.settings.get(leaf.origin)
-        parameter = self._initial_traversal.tensors[leaf.origin]
-        return self.structure.initial_formats.get(leaf.origin) == format_of(parameter) and not is_sharded(parameter)
+        is_buffer = leaf.origin not in self._initial_traversal.parameter_keys
+        return is_buffer and self._settings.get(leaf.origin) == self.structure.settings.get(leaf.origin)
 
     def fill_from(self, tensors: Mapping[str, torch.Tensor]) -> None:
         """Fill the targets of a late entry from the tensors that were loaded when the State was created."""
@@ -278,9 +277,12 @@ class Restoration:
             return live_tensor
 
         if id(leaf) in self._module_locations:
-            if leaf.origin in self._initial_traversal.parameter_keys or self._is_replaceable(leaf):
-                module, name = self._module_locations[id(leaf)]
-                objects.replace_tensor(module, name, target)
+            owner, attribute = objects.find_owner(*self._module_locations[id(leaf)])
+            current = getattr(owner, attribute, None)
+            if isinstance(current, nn.Parameter):  # The set-up has given two parameters the same memory.
+                current.data = target.to(current.device)
+            elif self._is_replaceable(leaf) and hasattr(owner, attribute):
+                setattr(owner, attribute, target)
             return target
 
         live_tensor = self._live_object(leaf)

@@ -1,6 +1,6 @@
-"""Recognizes the stages of a pipeline, and checks the tensors that only some of the ranks have.
+"""Records the stages of a pipeline, and checks the tensors that only some of the ranks have.
 
-A *stage* is the set of ranks whose parameters have the same keys. Most programs have a single stage. With several
+A *stage* is the set of ranks that pass the same `pipeline_stage`. Most programs have a single stage. With several
 stages, no tensor is replicated on all ranks, so each rank saves all of its tensors. The tensors of modules keep their
 keys, as they do in `torch.distributed.checkpoint`. All other keys get the stage as a prefix, because the optimizer of
 each stage numbers its parameters from 0.
@@ -8,31 +8,27 @@ each stage numbers its parameters from 0.
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 from raylaunch.errors import StateError, StateUsageError
 from raylaunch.state.format import Structure
 from raylaunch.state.peers import PeerGroup
-from raylaunch.state.tensors import Chunk, digest, text_digest
+from raylaunch.state.tensors import Chunk, digest
 
 
 class Stages:
     """The stages of the ranks. All ranks must call the constructor together.
 
     Args:
-        keys: The keys of this rank's parameters and DTensors.
+        stage: The argument `pipeline_stage` of this rank's State.
         peers: The process group of the training thread.
-        advice: A further remedy for the error messages.
 
     Attributes:
-        first_ranks: The first rank of each stage, by the digest of the stage's keys. It is empty without a pipeline.
+        first_ranks: The first rank of each stage, by the stage's number. It is empty without a pipeline.
         first_rank: The first rank of this rank's stage, or None without a pipeline.
     """
 
-    def __init__(self, keys: Collection[str], peers: PeerGroup, *, advice: str) -> None:
-        self._advice = advice
+    def __init__(self, stage: int | None, peers: PeerGroup) -> None:
         self._peers = peers
-        self._stage = text_digest(sorted(keys))
+        self._stage = str(stage)
         self._stages_by_rank = peers.gather(self._stage)
         first_ranks = {stage: self._stages_by_rank.index(stage) for stage in set(self._stages_by_rank)}
         self.first_ranks = first_ranks if len(first_ranks) > 1 else {}
@@ -42,8 +38,8 @@ class Stages:
         """Return a rank that had this rank's stage when a pipeline was saved."""
         if self._stage not in structure.stages:
             raise StateError(
-                f"it was saved by a pipeline of {len(structure.stages)} stages, none of which had the parameters of"
-                f" rank {self._peers.rank}. Divide the model into the same stages as before"
+                f"it was saved by a pipeline of {len(structure.stages)} stages, none of which was the stage of"
+                f" rank {self._peers.rank}. Use the same stages and the same values of pipeline_stage as before"
             )
         return structure.stages[self._stage]
 
@@ -51,7 +47,7 @@ class Stages:
         """Raise `StateUsageError` if the loader would, by default, give each stage of a pipeline different samples."""
         if self.first_ranks and group is None:
             raise StateUsageError(
-                "the ranks have different parameters, as in a pipeline, so state.loader needs the data-parallel group."
+                "in a pipeline, state.loader needs the data-parallel group."
                 " Otherwise, the labels of the last stage wouldn't belong to the inputs of the first stage. Pass"
                 " group=mesh['dp'].get_group(), even if that group has a single rank. If each rank should receive"
                 " different samples, pass group=dist.group.WORLD"
@@ -91,6 +87,6 @@ class Stages:
         for chunk in chunks:
             if chunk.leaf.sharding and not ranks.issuperset(chunk.leaf.sharding.mesh.ranks):
                 raise StateError(
-                    f"{chunk.leaf.key} is distributed over ranks whose parameters have different names. Give these"
-                    f" ranks the same modules{self._advice}"
+                    f"{chunk.leaf.key} is distributed over the ranks of several stages. Give these"
+                    " ranks the same pipeline_stage"
                 )
