@@ -137,6 +137,8 @@ class DataOrder(_Record):
     #: The argument that gives the order: "sampler", "batch_sampler" or None. With a batch sampler, `global_batch_size`
     #: is 1, because the loader counts whole batches.
     sampler: str | None = None
+    #: The seed for the sampler's own generators. `seed` applies to the global generators.
+    sampler_seed: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -311,7 +311,8 @@ def test_each_fold_is_a_training_of_its_own(trainings, tmp_path, caplog):
         weights = []
         for failing_step in (1, None, interrupted_at):
             model = trainings.Model(tmp_path, trainings.crashes_at(("training", failing_step)))
-            loader = torch.utils.data.DataLoader(list(enumerate(torch.randn(8, 4))), batch_size=4)
+            split, _ = torch.utils.data.random_split(list(enumerate(torch.randn(10, 4))), [8, 2])
+            loader = torch.utils.data.DataLoader(split, batch_size=4)
             callbacks = [] if plain else [trainings.Snapshots(tmp_path / "state")]
             trainer = lightning.Trainer(max_epochs=2, logger=False, enable_checkpointing=False, callbacks=callbacks)
             with contextlib.suppress(trainings.CrashError):

@@ -11,7 +11,6 @@ import pytest
 from starting import CHANGED, PATIENCE_SECONDS, AsFunction, AsScript, moves_while_evaluating, world_size_of_accelerate
 
 from raylaunch import Timeouts
-from raylaunch.state.data.digest import DIGEST_SAMPLES
 
 pytestmark = pytest.mark.proof
 
@@ -142,7 +141,6 @@ def survives(program, folder: Path, name: str, form, *, victim: int, **arguments
     assert [rank["steps"] for rank in told] == [STEPS, STEPS]
     assert told[0]["weights"] == told[1]["weights"]
     taken = [set(rank["samples"]) for rank in told]
-    inspected_samples = DIGEST_SAMPLES if uses_state else 0  # State reads these in order to notice changed data.
-    assert len(taken[0]) > inspected_samples
-    assert len(taken[0] & taken[1]) <= inspected_samples, "both ranks trained on the same data"
+    assert taken[0]
+    assert not taken[0] & taken[1], "both ranks trained on the same data"
     return told[0]["weights"]

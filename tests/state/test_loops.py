@@ -243,7 +243,7 @@ def test_an_epoch_drops_its_incomplete_step_and_the_index_continues_after_a_resu
     assert indices()[:5] == [(0, 1, 2), (0, 1, 3), (0, 2, 4), (0, 2, 5), (1, 3, 0)]
 
 
-@pytest.mark.parametrize("change", [{"dataset": range(21)}, {"seed": 1}, {"global_batch_size": 4}])
+@pytest.mark.parametrize("change", [{"dataset": range(21)}, {"seed": 4321}, {"global_batch_size": 4}])
 def test_a_changed_loader_is_reported(tmp_path, caplog, change):
     def samples(total, **change):
         with raylaunch.State({}, path=tmp_path) as state:

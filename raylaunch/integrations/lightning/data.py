@@ -16,7 +16,7 @@ import copy
 import itertools
 import math
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any, NamedTuple
 
 import torch
@@ -56,6 +56,8 @@ class BatchOrder:
     seed: int | None = None
     shuffle: bool = False
     drop_last: bool = False
+    #: The program's seed for torch. A random sampler's order follows from it at another world size.
+    torch_seed: int = field(default=0, compare=False)
 
 
 class _ResumePoint(NamedTuple):
@@ -138,6 +140,7 @@ class ResumableBatchSampler:
         #: Whether this class forms the batches itself, instead of passing on the original sampler's batches.
         self._is_redistributed = False
         if initial_order is not None:
+            self.order = replace(self.order, torch_seed=initial_order.torch_seed)
             has_size_changed = initial_order.ranks != world_size
             # With a single rank, Lightning may or may not use a DistributedSampler.
             had_distributed_sampler = initial_order.seed is not None
@@ -164,6 +167,7 @@ class ResumableBatchSampler:
             batch_size=self.batch_size,
             length=len(self.sampler.dataset if self._base_sampler is None else self._base_sampler),
             is_random=isinstance(self._base_sampler, _RANDOM_SAMPLERS),
+            torch_seed=torch.initial_seed(),
         )
         if not isinstance(self.sampler, DistributedSampler):
             return order
@@ -246,7 +250,7 @@ class ResumableBatchSampler:
             self.needs_new_iterator = self.order.seed is not None
             return
 
-        has_same_order = position.get("order") == asdict(self.order)
+        has_same_order = "order" in position and BatchOrder(**position["order"]) == self.order
         if is_same_training:
             self.check_compatible(BatchOrder(**position["order"]))
         elif not has_same_order:
@@ -293,7 +297,7 @@ class ResumableBatchSampler:
 
         # To redistribute batches, all ranks must shuffle identically, even if their own seeds differ.
         if torch_state is None and self._is_redistributed:
-            seed = derive_seed(self._trainer.current_epoch)
+            seed = derive_seed(self.order.torch_seed, self._trainer.current_epoch)
             torch_state = _encode_state(torch.Generator().manual_seed(seed))
 
         epoch_batches = self._redistributed_batches() if self._is_redistributed else self._original_batch_sampler

@@ -61,6 +61,8 @@ class TrainerProgress:
     run_id: str | None = None
     #: The `dataset_digest` of the training data.
     data_digest: str | None = None
+    #: See `RepeatableSampler.order_seed`.
+    order_seed: int | None = None
     #: The result of `save_metrics`.
     metrics: dict[str, bytes] = field(default_factory=dict)
 

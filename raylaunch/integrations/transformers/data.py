@@ -120,6 +120,15 @@ class RepeatableSampler:
                 topic="last step",
             )
 
+    def order_seed(self) -> int | None:
+        """Return the seed of Accelerate's `SeedableRandomSampler`, or None for other samplers."""
+        return getattr(self._sampler, "initial_seed", None)
+
+    def restore_seed(self, seed: int | None) -> None:
+        """Apply a saved `order_seed`, because a program may choose another seed at each start."""
+        if seed is not None and self.order_seed() is not None:
+            self._sampler.initial_seed = seed
+
     def __getattr__(self, name: str) -> Any:
         if name == "_sampler":  # The object is being copied or unpickled.
             raise AttributeError(name)

@@ -33,14 +33,23 @@ _PLACEHOLDER = "raylaunch-directory"
 HIDDEN = "***"
 
 
+def absolute_path(path: str | os.PathLike[str]) -> str:
+    """Return the spelling of a directory or URL that identifies a training, whatever the working directory becomes."""
+    url = os.fspath(path)
+    local_protocol = _LOCAL_PROTOCOL.match(url)
+    if not local_protocol and _URL.fullmatch(url):
+        return url.rstrip("/")
+    directory = Path(os.path.expanduser(url[local_protocol.end() :] if local_protocol else url))
+    # Only the file system knows the parent of a symbolic link.
+    return str(directory.resolve() if ".." in directory.parts else directory.absolute())
+
+
 def open_file_system(url: str) -> tuple[Any, str]:
     """Return the fsspec file system for a directory or URL, and the directory's path within that file system."""
     local_protocol = _LOCAL_PROTOCOL.match(url)
     parts = _URL.fullmatch(url)
     if local_protocol or parts is None:
-        directory = url[local_protocol.end() :] if local_protocol else url
-        # Make the path absolute, in case the program later changes its working directory.
-        return fsspec.filesystem("file"), str(Path(os.path.expanduser(directory)).absolute())
+        return fsspec.filesystem("file"), absolute_path(url)
 
     # Don't use fsspec's instance cache. A forked DataLoader worker that uses fsspec would close the cached instances,
     # and with them the rank's connections.

@@ -5,6 +5,6 @@ The package has these modules:
     batches.py      loads one rank's slice of each global batch, and tracks the position
     sampling.py     draws the order of an epoch
     permutation.py  shuffles the samples
-    seeding.py      seeds the generators of a sampler or a data set
-    digest.py       notices that a data set has changed
+    seeding.py      seeds the generators of a sampler
+    digest.py       notices that a data set's length or split has changed
 """

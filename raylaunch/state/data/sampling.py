@@ -1,6 +1,6 @@
 """Draws the order of one epoch, from the loader's own permutation or from the user's sampler. `batches.py` calls it.
 
-Every rank draws the order of all ranks together, with generators whose seeds depend only on the loader's seed and the
+Every rank draws the order of all ranks together, with generators whose seeds depend only on the loader's seeds and the
 epoch. A resumed rank draws the same order again and skips to its position, so a sampler needs no `state_dict`.
 
 An order consists of *items*. An item is the index of a sample or, for a batch sampler, a list of such indices.
@@ -13,8 +13,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from raylaunch.state.data.permutation import BLOCK_SIZE, MAX_STORED_PERMUTATION, index_blocks
-from raylaunch.state.data.seeding import seeded_generators
-from raylaunch.state.entries.generators import derive_seed
+from raylaunch.state.data.seeding import seeded_sampler
 from raylaunch.state.format import DataOrder, LoaderPosition
 from raylaunch.state.tensors import text_digest
 
@@ -60,10 +59,10 @@ def set_sampler_epoch(sampler: Any, epoch: int) -> None:
             set_epoch(epoch)
 
 
-def sampler_length(sampler: Any, *, seed: int, epoch: int) -> int | None:
+def sampler_length(sampler: Any, *, order: DataOrder, epoch: int) -> int | None:
     """Return the length of a sampler, or None if it has none."""
     # Some batch samplers form random batches in order to count them, and keep them for the next iteration.
-    with seeded_generators(sampler, derive_seed(seed, epoch)):
+    with seeded_sampler(sampler, order, epoch):
         try:
             return len(sampler)
         except (TypeError, NotImplementedError, OverflowError):
@@ -83,10 +82,10 @@ def _permutation_blocks(position: LoaderPosition) -> Iterator[list[Any]]:
 def _sampler_blocks(sampler: Any, order: DataOrder, epoch: int) -> Iterator[list[Any]]:
     """Yield at least one block. If possible, it is the whole epoch, so that later changes can't affect the epoch."""
     is_batched = order.sampler == "batch_sampler"
-    with seeded_generators(sampler, derive_seed(order.seed, epoch)):
+    with seeded_sampler(sampler, order, epoch):
         set_sampler_epoch(sampler, epoch)
         size = BATCHES_PER_BLOCK if is_batched else BLOCK_SIZE
-        length = sampler_length(sampler, seed=order.seed, epoch=epoch)
+        length = sampler_length(sampler, order=order, epoch=epoch)
         samples_per_item = BLOCK_SIZE // size
         if length is not None and length * samples_per_item <= MAX_STORED_PERMUTATION:
             size += length  # The length may be an estimate.
@@ -97,7 +96,7 @@ def _sampler_blocks(sampler: Any, order: DataOrder, epoch: int) -> Iterator[list
         yield block
         if len(block) < size:
             return
-        with seeded_generators(sampler, derive_seed(order.seed, epoch, number)):
+        with seeded_sampler(sampler, order, epoch, number):
             block = list(itertools.islice(items, size))
 
 

@@ -1,8 +1,9 @@
-"""Makes the random numbers of a user's sampler or data set repeatable, without affecting the training."""
+"""Makes the random numbers of a user's sampler repeatable, without affecting the training."""
 
 from __future__ import annotations
 
 import contextlib
+import copy
 import random
 import sys
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ from typing import Any
 import torch
 
 from raylaunch.state.entries.generators import derive_seed, preserve_cpu_generators, seed_cpu_generators
+from raylaunch.state.format import DataOrder
 
 #: The depth of the search for generators, which reaches `subset.dataset.transform.transforms[0].rng` (chosen).
 SEARCH_DEPTH = 5
@@ -19,11 +21,32 @@ SEARCH_DEPTH = 5
 MAX_SEARCHED_ITEMS = 32
 
 
+def seed_from_generators(sampler: Any, *, dataset: Any) -> int:
+    """Hash the states of a sampler's own generators. Generators that belong to the data set don't count."""
+    numpy_random = sys.modules.get("numpy.random")
+    states: list[Any] = []
+    for _, value in nested_attributes(sampler, ancestors=(id(dataset),)):
+        if isinstance(value, torch.Generator):
+            states.append(value.get_state().tolist())
+        elif type(value) is random.Random:
+            states.append(value.getstate())
+        elif numpy_random and isinstance(value, numpy_random.RandomState | numpy_random.Generator):
+            states.append(copy.deepcopy(value).random())
+    return derive_seed(repr(states).encode())
+
+
+def seeded_sampler(sampler: Any, order: DataOrder, *position: int) -> contextlib.AbstractContextManager[None]:
+    """Seed all generators from which a sampler may draw. `position` is an epoch, and optionally a block's number."""
+    return seeded_generators(
+        sampler, derive_seed(order.sampler_seed, *position), global_seed=derive_seed(order.seed, *position)
+    )
+
+
 @contextlib.contextmanager
-def seeded_generators(owner: Any, seed: int) -> Iterator[None]:
-    """Seed the global CPU generators and the generators in the attributes of `owner`, and restore them afterwards."""
+def seeded_generators(owner: Any, seed: int, *, global_seed: int) -> Iterator[None]:
+    """Seed the generators in the attributes of `owner` and the global CPU generators, and restore them afterwards."""
     with preserve_cpu_generators(), contextlib.ExitStack() as restores:
-        seed_cpu_generators(seed)
+        seed_cpu_generators(global_seed)
         numpy_random = sys.modules.get("numpy.random")
         for path, value in nested_attributes(owner):
             own_seed = derive_seed(seed, repr(path).encode())

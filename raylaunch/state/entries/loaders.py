@@ -38,7 +38,6 @@ class StatefulLoaders:
         self._unread_states: list[Any] = []
         self._rank = rank
         self._messages = messages
-        self._seed = torch.initial_seed()
         self._generator: torch.Generator | None = None
 
     def register(self, traversal: EntryTraversal, names: Collection[str]) -> None:
@@ -96,9 +95,9 @@ class StatefulLoaders:
         return {name: self._with_loaded_positions(item, loaded_state.get(name)) for name, item in state.items()}
 
     def seed(self, step: int) -> None:
-        """Make the seed that a loader draws for a new epoch depend only on the step."""
+        """Make the seed that a loader draws for a new epoch depend only on the step and on torch's saved seed."""
         if self._generator is not None:
-            self._generator.manual_seed(derive_seed(self._seed, step, self._rank))
+            self._generator.manual_seed(derive_seed(torch.initial_seed(), step, self._rank))
 
 
 def _batch_count(state: Any) -> int:
