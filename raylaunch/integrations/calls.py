@@ -12,6 +12,7 @@ import os
 import zlib
 from typing import Any
 
+from raylaunch.core.protocol.events import StateAction
 from raylaunch.errors import StateError
 from raylaunch.state.run_link import RunLink
 
@@ -32,9 +33,18 @@ def call_suffix(path: Any) -> str:
     return f"-{len(outcomes) + 1}{errors}"
 
 
+def begin_fallback(path: str, *, has_resumed: bool) -> None:
+    """Tell the run where a fallback saves. Raise `StateUsageError` if a restart has changed that path."""
+    run_link = RunLink(path)
+    run_link.open()
+    run_link.begin_loop(has_resumed=has_resumed, action=StateAction.FELL_BACK)
+
+
 def record_call(path: Any, *, error: BaseException | None, has_trained: bool) -> None:
     """Record the end of a call. A refused call doesn't count, so that a corrected call finds the same directory."""
     is_refused = isinstance(error, StateError) and not has_trained
     if not is_refused:
         outcomes_by_path[absolute_url(path)].append(error is None)
         RunLink(path).allow_other_calls()  # This call may have ended differently before a restart.
+    if error is None:
+        RunLink(path).report(StateAction.COMPLETED)

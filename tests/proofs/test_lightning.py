@@ -92,6 +92,34 @@ def test_early_stopping_is_final_but_a_limit_on_time_is_not(trainings, tmp_path)
 
 
 @quick
+def test_a_sweep_may_use_one_relative_path_in_several_directories(trainings, tmp_path, monkeypatch):
+    snapshots = trainings.Snapshots("state")
+    for folder in (tmp_path / "one", tmp_path / "two"):
+        folder.mkdir()
+        monkeypatch.chdir(folder)
+        assert resumed_steps(trainings, "Model", folder, options=None, callbacks=[snapshots], max_steps=2) == [0, 1]
+
+
+@quick
+def test_the_saved_seed_gives_the_order_at_another_world_size(trainings, tmp_path):
+    import torch
+
+    from raylaunch.integrations.lightning.data import ResumableBatchSampler
+
+    trainer, _ = trainings.build("Model", tmp_path, options=None)
+    loader = torch.utils.data.DataLoader(range(32), batch_size=2, shuffle=True)
+
+    def batches_after_growth(seed):
+        arguments = {"trainer": trainer, "rank": 0, "limit": 1.0}
+        torch.manual_seed(seed)
+        order = ResumableBatchSampler(loader, world_size=1, initial_order=None, **arguments).order
+        torch.seed()
+        return list(ResumableBatchSampler(loader, world_size=2, initial_order=order, **arguments))
+
+    assert batches_after_growth(1) == batches_after_growth(1) != batches_after_growth(2)
+
+
+@quick
 @pytest.mark.parametrize("state_step", [None, 2, 8])
 def test_the_newer_of_state_and_ckpt_path_continues_at_the_next_sample(trainings, tmp_path, monkeypatch, state_step):
     from lightning.pytorch.callbacks import ModelCheckpoint
