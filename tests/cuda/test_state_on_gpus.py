@@ -151,7 +151,7 @@ if is_first_start:
     train("saved", "checkpoints")
 else:
     train("memory", "checkpoints")
-    train("checkpoint", os.path.abspath("checkpoints"))  # Snapshots are found by the spelling of the path.
+    train("checkpoint", "/proc/self/cwd/checkpoints")  # Another absolute path has no snapshots.
 dist.barrier()
 sys.exit(is_first_start)
 """

@@ -16,6 +16,7 @@ from trainings import die
 
 import raylaunch
 from raylaunch.state.checkpoints import storage
+from raylaunch.state.saver import Saver
 from raylaunch.state.snapshots import parts
 
 
@@ -25,6 +26,7 @@ from raylaunch.state.snapshots import parts
 )
 def test_a_frozen_rank_that_wakes_alters_no_snapshot_and_commits_nothing(cluster, tmp_path, owner, method):
     def add(amount, total):
+        Saver.free_snapshots = lambda *_: None  # The test inspects the snapshots after the end of the training.
         with raylaunch.State({"sum": torch.zeros(1)}, path=tmp_path / "run", overhead=1.0, keep=1) as state:
             for _ in state.steps(total):
                 state["sum"] += amount

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import math
 import os
@@ -177,6 +178,7 @@ def test_invalid_arguments_are_refused(options):
 
 def test_a_flipped_bit_in_a_mirror_is_found(cluster, tmp_path):
     saved = cluster.run("ab", train, "fsdp", 3, path=tmp_path / "run")[0].weights
+    cluster.run("ab", train, "fsdp", path=tmp_path / "run", during=dies_at(5))
     cluster.lose("a")
     for mirror in [part for part in cluster.nodes["b"].parts() if "mirror" in part.name]:
         with mirror.open("r+b") as file:
@@ -458,10 +460,13 @@ def test_a_concurrent_run_at_the_same_path_is_reported_and_neither_loaded_nor_de
             other.write(capture, capture.replicated)
 
     def counts(total, others=()):
-        with raylaunch.State({"count": torch.zeros(1)}, path=path, keep=1) as state:
-            another_run_writes(others)
-            for _ in state.steps(total):
+        state = raylaunch.State({"count": torch.zeros(1)}, path=path, keep=1)
+        another_run_writes(others)
+        with contextlib.suppress(raylaunch.PlannedExit):
+            for step in state.steps(99):
                 state["count"] += 1
+                if step + 1 == total:
+                    state.pause()  # Unlike a complete loop, a pause keeps the snapshots.
         return state["count"].item()
 
     assert cluster.run("a", counts, 3, (1, 50)) == [3]

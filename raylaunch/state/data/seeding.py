@@ -35,21 +35,17 @@ def seed_from_generators(sampler: Any, *, dataset: Any) -> int:
     return derive_seed(repr(states).encode())
 
 
-def seeded_sampler(sampler: Any, order: DataOrder, *position: int) -> contextlib.AbstractContextManager[None]:
-    """Seed all generators from which a sampler may draw. `position` is an epoch, and optionally a block's number."""
-    return seeded_generators(
-        sampler, derive_seed(order.sampler_seed, *position), global_seed=derive_seed(order.seed, *position)
-    )
-
-
 @contextlib.contextmanager
-def seeded_generators(owner: Any, seed: int, *, global_seed: int) -> Iterator[None]:
-    """Seed the generators in the attributes of `owner` and the global CPU generators, and restore them afterwards."""
+def seeded_sampler(sampler: Any, order: DataOrder, *position: int) -> Iterator[None]:
+    """Seed the global CPU generators and a sampler's own generators, and restore them afterwards.
+
+    `position` is an epoch, optionally followed by the number of a block in that epoch.
+    """
     with preserve_cpu_generators(), contextlib.ExitStack() as restores:
-        seed_cpu_generators(global_seed)
+        seed_cpu_generators(derive_seed(order.seed, *position))
         numpy_random = sys.modules.get("numpy.random")
-        for path, value in nested_attributes(owner):
-            own_seed = derive_seed(seed, repr(path).encode())
+        for path, value in nested_attributes(sampler):
+            own_seed = derive_seed(order.sampler_seed, *position, repr(path).encode())
             if isinstance(value, torch.Generator):
                 restores.callback(value.set_state, value.get_state())
                 value.manual_seed(own_seed)
