@@ -35,7 +35,8 @@ def check_arguments(
         raise StateUsageError(f"skip_frozen={skip_frozen!r}: must be a list of names of entries, such as ['model']")
 
     check_path(path)
-    check_save_every(save_every)
+    if save_every is not None and not (isinstance(save_every, int | float) and save_every >= 0):
+        raise StateUsageError(f"save_every={save_every!r}: must be a number of seconds, or None for the default")
     if not (isinstance(overhead, int | float) and 0 <= overhead <= 1):
         raise StateUsageError(f"overhead={overhead!r}: must be a share of the training time, from 0 to 1")
 
@@ -64,11 +65,6 @@ def _is_entry_name(name: Any) -> bool:
 def check_path(path: Any) -> None:
     if path is not None and not (isinstance(path, str | os.PathLike) and os.fspath(path)):
         raise StateUsageError(f"path={path!r}: must be a directory, a URL or None")
-
-
-def check_save_every(save_every: Any) -> None:
-    if not (isinstance(save_every, int | float) and save_every >= 0):
-        raise StateUsageError(f"save_every={save_every!r}: must be a number of seconds")
 
 
 def check_name(name: Any) -> None:

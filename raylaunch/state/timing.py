@@ -1,23 +1,15 @@
-"""Measures how long `State` blocks training, and computes the time between snapshots.
-
-`saver.py` uses the measurements to keep the cost of snapshots within the user's `overhead`. `CostMeter` publishes the
-cost for the run's status. All durations are in seconds.
-"""
+"""Measures how long `State` blocks training, and publishes that cost for the run's status. Durations are in seconds."""
 
 from __future__ import annotations
 
 import contextlib
-import math
-import statistics
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 from raylaunch.context import step_loop
 from raylaunch.core.protocol.control_page import ControlPage
 
-#: The number of recent measurements from which a median is computed.
-MEDIAN_WINDOW = 5
 #: The value that `CostMeter` publishes instead of a step if there is no snapshot or checkpoint.
 NOT_SAVED = -1
 
@@ -87,18 +79,3 @@ class CostMeter:
         self._page.blocked += self._blocked_seconds
         self._last_step_ended_at = now
         self._blocked_seconds = 0.0
-
-
-def snapshot_interval(copy_durations: Sequence[float], overhead: float) -> float:
-    """Return the shortest training time between snapshots that keeps their cost within `overhead`.
-
-    Args:
-        copy_durations: How long the recent copies have blocked training.
-        overhead: The maximum ratio of blocked time to training time. The value 1 requests a snapshot at every step,
-            so that the number of lost steps doesn't depend on the machine's speed. The value 0 disables snapshots.
-    """
-    if overhead == 1:
-        return 0.0
-    if overhead == 0:
-        return math.inf
-    return statistics.median_low(copy_durations or [0.0]) / overhead

@@ -199,6 +199,20 @@ def test_a_missing_name_causes_the_fallback(trainings, tmp_path, caplog, monkeyp
     assert len(files(tmp_path)) == 2
 
 
+@quick
+def test_the_fallback_paces_its_checkpoints(trainings, tmp_path, monkeypatch):
+    def saved_steps():
+        return sorted(int(path.stem.removeprefix("step-")) for path in tmp_path.glob("state/lightning/step-*"))
+
+    trainer, model = trainings.build("Streaming", tmp_path, options={"keep": 9}, max_epochs=5, max_steps=14)
+    # On this clock, each step and each checkpoint takes ten minutes.
+    monkeypatch.setattr(
+        "raylaunch.state.pacing.generation_age", lambda: 600 * (trainer.global_step + len(saved_steps()))
+    )
+    trainer.fit(model)
+    assert saved_steps() == [1, 6, 13]
+
+
 def test_a_stateful_loader_continues_at_the_next_sample_in_the_fallback(trainings, tmp_path, monkeypatch):
     from torchdata.stateful_dataloader import StatefulDataLoader
 

@@ -31,7 +31,6 @@ from raylaunch.state.entries.contents import StateContents
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.snapshots import memory, parts, reader
-from raylaunch.state.timing import snapshot_interval
 
 
 def first_step(outcomes) -> int:
@@ -276,19 +275,6 @@ def test_checkpoints_are_plain_and_damaged_ones_are_skipped(cluster, tmp_path):
     assert older.name in error_of(cluster.run("ab", train, "fsdp", 3, **options))
 
 
-@pytest.mark.parametrize(
-    ("times", "overhead", "seconds"),
-    [
-        ([0.5], 1.0, 0),
-        ([0.3, 9.0, 0.2], 0.03, 10),
-        ([], 0.03, 0),
-        ([], 0.0, math.inf),
-    ],
-)
-def test_snapshots_are_as_frequent_as_the_overhead_allows(times, overhead, seconds):
-    assert snapshot_interval(times, overhead) == pytest.approx(seconds)
-
-
 def saves_with_durations(path, durations):
     """Let each step advance the clocks by its duration. Return the steps of the snapshots and of the checkpoints."""
     rank = dist.get_rank()
@@ -298,7 +284,7 @@ def saves_with_durations(path, durations):
         monotonic=lambda: 1e6 * rank + elapsed * (1 + rank / 100), time=lambda: 1e9 - rank * elapsed
     )
     saver.time = schedule.time = clock
-    saver.snapshot_interval = lambda *_: 10.0
+    saver.snapshot_interval = lambda *_, **__: 10.0
     snapshots = []
     seal = memory.SnapshotStore.seal
     memory.SnapshotStore.seal = lambda self, step: (snapshots.append(step), seal(self, step))
@@ -330,6 +316,7 @@ def timed(overhead: float, snapshots: int):
 
     Returns the steps of the snapshots, the seconds in and between all steps, and what State has measured.
     """
+    saver.generation_age = lambda: 0.0  # In a new generation, only `overhead` limits the snapshots.
     state = raylaunch.State({}, per_rank={"weight": torch.zeros(4_000_000)}, overhead=overhead)
     taken, seal = [], memory.SnapshotStore.seal
     memory.SnapshotStore.seal = lambda self, step: (taken.append(step), seal(self, step))

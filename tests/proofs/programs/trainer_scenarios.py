@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -26,7 +25,7 @@ from transformers.trainer_callback import ExportableState
 import raylaunch
 from raylaunch.context import step_loop
 from raylaunch.integrations import transformers as integration
-from raylaunch.integrations.transformers import fallback, support
+from raylaunch.state import pacing, support
 from raylaunch.state.checkpoints.checksums import BLOCK_BYTES
 
 #: The logged values that depend on the clock.
@@ -300,7 +299,12 @@ def run(
     if notice_at is not None:
         trainer.add_callback(PlannedChange(notice_at))
     if step_seconds is not None:
-        fallback.time = SimpleNamespace(monotonic=lambda: trainer.state.global_step * step_seconds)
+        # On this clock, each checkpoint of the fallback takes as long as a step. The other ranks' clocks run faster.
+        def age() -> float:
+            saves = len(list(folder.glob("out/_raylaunch-fallback/*")))
+            return (trainer.state.global_step + saves) * step_seconds * (1 + trainer.args.process_index)
+
+        pacing.generation_age = age
 
     def note_samples(module: Any, _args: Any, inputs: dict[str, Any]) -> None:
         if module.training:

@@ -1,0 +1,88 @@
+"""Computes the time between saves that block training: State's snapshots, and the fallbacks' checkpoints (ADR 52).
+
+Frequent saves waste time on saving, and rare saves waste time on the steps that a failure repeats. Young's formula
+(1974) gives the interval with the smallest sum, but it needs the time between failures. That time is estimated from the
+generation's age, because a run that fails often has only young generations.
+
+Each rank has its own clock and measurements, so the callers must make the ranks agree. All durations are in seconds.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+import os
+import time
+from collections.abc import Iterator
+
+#: The default interval of State's checkpoints, which don't block training and therefore aren't paced.
+SAVE_EVERY = 600
+#: The time between failures that a fallback assumes in a new generation.
+FALLBACK_TIME_BETWEEN_FAILURES = 3600
+
+
+def paced_interval(duration: float, *, age: float, initial_time_between_failures: float = 0) -> float:
+    """Return the training time until the next save, if a save blocks training for `duration`."""
+    time_between_failures = initial_time_between_failures + 2 * age
+    return math.sqrt(2 * duration * time_between_failures)
+
+
+def snapshot_interval(duration: float, *, age: float, overhead: float) -> float:
+    """Return the training time until the next snapshot.
+
+    `overhead` is the maximum ratio of blocked time to training time. The value 1 requests a snapshot at every step, so
+    that the number of lost steps doesn't depend on the machine's speed. The value 0 disables snapshots.
+    """
+    if overhead == 1:
+        return 0.0
+    if overhead == 0:
+        return math.inf
+    return max(duration / overhead, paced_interval(duration, age=age))
+
+
+def fallback_interval(duration: float | None, *, age: float) -> float:
+    """Return the training time until a fallback's next checkpoint. `duration` is None until a checkpoint is timed."""
+    if duration is None:
+        return SAVE_EVERY
+    return paced_interval(duration, age=age, initial_time_between_failures=FALLBACK_TIME_BETWEEN_FAILURES)
+
+
+class FallbackTimer:
+    """Tells a fallback when a checkpoint is due on this rank's clock. An explicit `save_every` overrides the pace."""
+
+    def __init__(self, save_every: float | None) -> None:
+        self._save_every = save_every
+        self._duration: float | None = None
+        self._interval_began_at = generation_age()
+
+    def is_due(self) -> bool:
+        interval = self._save_every
+        if interval is None:
+            interval = fallback_interval(self._duration, age=self._interval_began_at)
+        return generation_age() - self._interval_began_at >= interval
+
+    def begin_interval(self) -> None:
+        self._interval_began_at = generation_age()
+
+    @contextlib.contextmanager
+    def saving(self) -> Iterator[None]:
+        """Time the checkpoint that the `with` block writes."""
+        started_at = generation_age()
+        yield
+        self._duration = generation_age() - started_at
+
+
+def generation_age() -> float:
+    """Return the time since this process first called this function, which happens when its first training begins.
+
+    Each generation has new processes. The age of the process would be wrong, because a spare may have waited for days.
+    """
+    began_at = _time_of_first_call(os.getpid())
+    return time.monotonic() - began_at
+
+
+@functools.cache
+def _time_of_first_call(_pid: int) -> float:
+    """The argument keeps a forked process from using its parent's cached result."""
+    return time.monotonic()
