@@ -99,7 +99,7 @@ def table() -> Iterator[str]:
         for seconds, (name, _) in FAILURES.items():
             fixed = {interval: lost_share(workload, seconds, interval) for interval in FIXED_INTERVALS}
             shares = (lost_share(workload, seconds), fixed[20], fixed[600], min(fixed.values()))
-            cells = " | ".join(f"{100 * share:.1f} %" for share in shares)
+            cells = " | ".join(f"{100 * share:.2f} %" for share in shares)
             yield f"| {workload.title} | {name} | {cells} |"
 
 

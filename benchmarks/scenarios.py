@@ -55,7 +55,7 @@ FRAMEWORKS = ("transformers", "lightning")
 PARALLEL = {"ddp": "DDP", "fsdp2": "FSDP2"}
 #: With this many layers, `benchmarks.transformer` has 83 million parameters, and 1.0 GB of state.
 GIGABYTE_LAYERS = 26
-#: A framework with `State` is killed within this time, in seconds. It is chosen to exceed a snapshot interval.
+#: A framework with `State` is killed within this time, in seconds. A young generation saves more often than that.
 SNAPSHOTS_SECONDS = 4.0
 #: A group has made this many steps before it is killed. At first, `State` takes a snapshot at every step.
 SETTLING_STEPS = 8

@@ -34,7 +34,7 @@ def train(
         test_data: The data on which the accuracy is measured.
         steps: The total number of steps, including the steps before any restart.
         path: A shared directory or a URL for checkpoints. If None, the state is kept only in the nodes' memory.
-        overhead: The fraction of the training time that may be spent on snapshots, which are in-memory copies of the
+        overhead: The largest fraction of the training time to spend on snapshots, which are in-memory copies of the
             state. A value of 1 takes a snapshot after every step.
     """
     context = raylaunch.get_context()

@@ -8,7 +8,7 @@ On a cluster, the run can shrink and grow. `output_dir` must then be a directory
     raylaunch run --nnodes=1:4 --nproc-per-node=2 --world-sizes=2,4,8 --max-restarts=3 \
         examples/finetune_lora.py --output_dir /shared/lora-run
 
-If you kill a rank, the run recovers and repeats about one step. The script also runs under torchrun and plain Python.
+If you kill a rank, the run recovers and repeats a few steps. The script also runs under torchrun and plain Python.
 It accepts `--model`, `--text` and all options of `TrainingArguments`; `--help` lists them.
 
 By default, distilgpt2 (350 MB, from the Hugging Face hub) learns to write like the first act of Shakespeare's

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks import lost_time
 from benchmarks.experiment import ROOT
 from benchmarks.report import ROWS, write_pages
 from benchmarks.scenarios import COMMAND, SCENARIOS, UNSHARED
@@ -24,6 +25,10 @@ def samples(peer: str, *values: float | None) -> list[Sample]:
 
 def cells(text: str) -> list[list[str]]:
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in text.splitlines()[2:]]
+
+
+def test_the_documentation_shows_the_simulation_of_the_current_pace() -> None:
+    assert "\n".join(lost_time.table()) in Path(ROOT, "docs/explanation/performance.md").read_text()
 
 
 def test_failures_are_not_part_of_the_median() -> None:

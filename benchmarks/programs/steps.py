@@ -1,4 +1,4 @@
-"""Records the steps of a framework's program, and paces the framework's own checkpoints as `State` paces snapshots."""
+"""Records the steps of a framework's program, and paces the framework's own checkpoints by State's `overhead`."""
 
 from __future__ import annotations
 

@@ -204,7 +204,7 @@ def test_the_fallback_paces_its_checkpoints(trainings, tmp_path, monkeypatch):
     def saved_steps():
         return sorted(int(path.stem.removeprefix("step-")) for path in tmp_path.glob("state/lightning/step-*"))
 
-    trainer, model = trainings.build("Streaming", tmp_path, options={"keep": 9}, max_epochs=5, max_steps=14)
+    trainer, model = trainings.build("Streaming", tmp_path, options={"keep": 9}, max_epochs=5, callbacks=[])
     # On this clock, each step and each checkpoint takes ten minutes.
     monkeypatch.setattr(
         "raylaunch.state.pacing.generation_age", lambda: 600 * (trainer.global_step + len(saved_steps()))

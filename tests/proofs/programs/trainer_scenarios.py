@@ -25,7 +25,8 @@ from transformers.trainer_callback import ExportableState
 import raylaunch
 from raylaunch.context import step_loop
 from raylaunch.integrations import transformers as integration
-from raylaunch.state import pacing, support
+from raylaunch.integrations.transformers import support
+from raylaunch.state import pacing
 from raylaunch.state.checkpoints.checksums import BLOCK_BYTES
 
 #: The logged values that depend on the clock.
