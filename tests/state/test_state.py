@@ -447,14 +447,15 @@ def test_a_concurrent_run_at_the_same_path_is_reported_and_neither_loaded_nor_de
             other.write(capture, capture.replicated)
 
     def counts(total, others=()):
-        state = raylaunch.State({"count": torch.zeros(1)}, path=path, keep=1)
+        count = torch.zeros(1)
+        state = raylaunch.State({"count": count}, path=path, keep=1)
         another_run_writes(others)
         with contextlib.suppress(raylaunch.PlannedExit):
             for step in state.steps(99):
                 state["count"] += 1
                 if step + 1 == total:
                     state.pause()  # Unlike a complete loop, a pause keeps the snapshots.
-        return state["count"].item()
+        return count.item()
 
     assert cluster.run("a", counts, 3, (1, 50)) == [3]
     assert sorted(steps_in(path)) == [1, 3, 50]
