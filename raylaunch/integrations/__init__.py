@@ -8,7 +8,6 @@ State and drives it from the framework's callbacks. All of this code runs in the
 - `common.py` contains the rules and messages that both integrations share.
 - `calls.py` separates the trainings of a program that trains several times.
 - `metrics.py` saves the states of torchmetrics.
-- `settings.py` notices changed hyperparameters in the fallback.
 
 Training can resume from three sources:
 

@@ -199,7 +199,7 @@ class Structure(_Record):
     saved_at: float
     #: The `Position` of the training loop (see `loop.py`).
     position: Any
-    #: The plain values with which the training began, such as the initial learning rate.
+    #: The hyperparameters with which the training began, and the initial dtype and shape of each buffer.
     settings: dict[str, Any]
     #: The facts about the objects that a state dict doesn't restore, such as `requires_grad`.
     properties: dict[Property, str]

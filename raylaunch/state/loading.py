@@ -13,7 +13,6 @@ from raylaunch.state.candidates import CheckpointId
 from raylaunch.state.checkpoints.checksums import UnreadableError
 from raylaunch.state.checkpoints.storage import CheckpointStore
 from raylaunch.state.entries.capture import EntryTraversal
-from raylaunch.state.entries.hyperparameters import settings_of
 from raylaunch.state.entries.restore import Restoration
 from raylaunch.state.format import Property, SavedContainer, SavedObject, Structure
 from raylaunch.state.messages import Messages
@@ -70,7 +69,7 @@ def _restore(store: CheckpointStore, checkpoint: CheckpointId, entries: dict[str
     selection = replace(structure, entries={name: structure.entries[name] for name in entries}, per_rank={})
     _check_selection(selection, traversal)
     has_shards = any(map(is_sharded, traversal.tensors.values()))
-    restoration = Restoration(selection, traversal, describer, settings_of(traversal), may_shard=has_shards)
+    restoration = Restoration(selection, traversal, describer, may_shard=has_shards)
     with torch.no_grad():
         fill(restoration.targets)
     restoration.apply(entries, per_rank={})

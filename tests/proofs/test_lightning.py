@@ -401,6 +401,31 @@ def test_a_finished_schedule_is_extended_only_on_request(trainings, tmp_path):
 
 
 @quick
+@pytest.mark.usefixtures("saves_every_step")
+@pytest.mark.parametrize("name", ["Model", "Streaming"], ids=["state", "fallback"])
+def test_a_scheduler_without_a_state(trainings, tmp_path, monkeypatch, name):
+    import torch
+
+    class Halving:
+        def __init__(self, optimizer):
+            self.optimizer = optimizer
+
+        state_dict = load_state_dict = lambda *_: None
+
+    def configure_optimizers(model):
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.08)
+        return [optimizer], [Halving(optimizer)]
+
+    def lr_scheduler_step(_model, scheduler, _metric):
+        scheduler.optimizer.param_groups[0]["lr"] /= 2
+
+    monkeypatch.setattr(trainings.Model, "configure_optimizers", configure_optimizers)
+    monkeypatch.setattr(trainings.Model, "lr_scheduler_step", lr_scheduler_step)
+    trainings.train(name, tmp_path, options={}, max_epochs=1)
+    assert trainings.train(name, tmp_path, options={}, max_epochs=2)["rates"] == [0.02]
+
+
+@quick
 def test_a_rate_that_a_hook_sets_is_no_changed_hyperparameter(trainings, tmp_path, monkeypatch):
     def warm_up(model):
         model.trainer.optimizers[0].param_groups[0]["lr"] = 0.01 * (1 + model.current_epoch)
@@ -446,5 +471,5 @@ def test_the_fallback_refuses_other_values_and_the_advice_works(
     assert trainings.train("Streaming", tmp_path, **arguments)["weights"] == expected["weights"]
 
     configure(rate=0.05, milestone=2)
-    with pytest.raises(raylaunch.StateError, match=r"saved: scheduler0\.milestones"):
+    with pytest.raises(raylaunch.StateError, match=r"changed: scheduler0\.milestones"):
         trainings.train("Streaming", tmp_path, options={"hyperparameters": "program"})

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import sys
+import types
 
 import pytest
 import torch
@@ -61,9 +63,9 @@ def test_a_schedule_resumes_and_is_extended_only_on_request(tmp_path, caplog, na
     assert train(path, 8, fails_at=5, **options) + train(path, 8, **options) == train(tmp_path / "8", 8, **options)
     assert said(caplog) == []
 
-    with pytest.raises(StateError, match=r'scheduler.*"program".*another path') as error:
-        train(path, 16, **options)
-    assert ('"saved"' in str(error.value)) == (name != "lambda")
+    if name != "lambda":  # Code isn't compared.
+        with pytest.raises(StateError, match=r'scheduler.*"saved".*"program".*another path'):
+            train(path, 16, **options)
     extension = train(path, 16, fails_at=11, hyperparameters="program", **options) + train(path, 16, **options)
     assert extension == train(tmp_path / "16", 16, **options)[8:]
 
@@ -102,10 +104,6 @@ def test_a_rate_that_follows_the_world_size_is_only_a_warning(cluster, tmp_path)
 
 
 def test_a_choice_that_is_impossible_is_refused(tmp_path):
-    train(tmp_path / "lambda", 4, schedule=SCHEDULES["lambda"])
-    with pytest.raises(StateError, match='"program"'):
-        train(tmp_path / "lambda", 8, schedule=SCHEDULES["lambda"], hyperparameters="saved")
-
     def with_two_schedulers(total):
         optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))])
         entries = {"optimizer": optimizer, "schedulers": phases(optimizer, total)}
@@ -116,20 +114,50 @@ def test_a_choice_that_is_impossible_is_refused(tmp_path):
         with_two_schedulers(8)
 
 
-def test_a_function_that_reads_another_counter_has_not_changed(tmp_path):
-    def run(total):
-        step = 0
-        optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], lr=1)
-        scheduler = schedules.LambdaLR(optimizer, lambda _: 0.5**step)
-        with raylaunch.State({"optimizer": optimizer, "scheduler": scheduler}, path=tmp_path) as state:
-            for _ in state.steps(total):
-                step = state.step
-                optimizer.step()
-                scheduler.step()
-        return scheduler.get_last_lr()
+@pytest.mark.parametrize("choice", [None, "saved", "program"])
+def test_a_resume_does_not_call_the_function_of_a_schedule(tmp_path, caplog, choice):
+    calls = []
 
-    assert run(total=2) == [0.5]
-    assert run(total=3) == [0.25]
+    def schedule(optimizer, _total):
+        return schedules.LambdaLR(optimizer, lambda step: calls.append(step) or 1 / len(calls))
+
+    train(tmp_path, 4, schedule=schedule, fails_at=2)
+    train(tmp_path, 4, schedule=schedule, hyperparameters=choice)
+    assert calls == [0, 1, 2, 0, 3, 4]
+    assert said(caplog) == []
+
+
+@pytest.mark.parametrize("is_late", [False, True], ids=["initial", "late"])
+@pytest.mark.parametrize("saved", [None, {}, (), 0], ids=repr)
+def test_a_scheduler_without_a_state(tmp_path, caplog, saved, is_late):
+    class Halving:
+        def __init__(self, optimizer, _total):
+            self.optimizer = optimizer
+
+        def step(self):
+            self.optimizer.param_groups[0]["lr"] /= 2
+
+        def state_dict(self):
+            return saved
+
+        def load_state_dict(self, state):
+            assert state == saved
+
+    options = {"schedule": Halving, "is_late": is_late}
+    path = tmp_path / "run"
+    assert train(path, 4, fails_at=2, **options) + train(path, 4, **options) == train(tmp_path / "4", 4, **options)
+    assert said(caplog) == []
+    with pytest.raises(StateError, match=r"State\.load"):
+        train(path, 8, rate=0.2, hyperparameters="program", **options)
+
+
+def test_other_saved_values_win_without_a_comparison(tmp_path, caplog):
+    for started_at in (1, 2):
+        config = {"started_at": started_at}
+        with raylaunch.State({"config": config}, path=tmp_path) as state:
+            state.save()
+    assert config == {"started_at": 1}
+    assert said(caplog) == []
 
 
 class Decay(Holder):
@@ -211,12 +239,12 @@ def test_accelerates_wrapper_does_not_hide_another_class(tmp_path):
         raylaunch.State({"optimizer": AcceleratedOptimizer(optimizer)}, path=tmp_path).save()
 
     run(torch.optim.Adam)
-    with pytest.raises(StateError, match="class RAdam"):
+    with pytest.raises(StateError, match="class is 'RAdam'"):
         run(torch.optim.RAdam)
 
 
 @pytest.mark.parametrize("t_in_epochs", [True, False])
-def test_a_schedule_of_timm_is_extended(tmp_path, t_in_epochs):
+def test_a_schedule_of_timm_is_extended(tmp_path, monkeypatch, t_in_epochs):
     class Scheduler:
         """timm itself would need torchvision."""
 
@@ -251,5 +279,6 @@ def test_a_schedule_of_timm_is_extended(tmp_path, t_in_epochs):
                     scheduler.step_update(state.step + 1)
                 scheduler.step(epoch + 1)
 
+    monkeypatch.setitem(sys.modules, "timm.scheduler.scheduler", types.SimpleNamespace(Scheduler=Scheduler))
     list(rates("extended", total=2))
     assert list(rates("extended", total=4)) == list(rates("long", total=4))[4:]

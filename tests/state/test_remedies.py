@@ -170,8 +170,8 @@ def editable(training, edit=None):
         model.extra = model.module[0].bias
     if edit == "all of its groups":
         training.optimizer.add_param_group({"params": [model.extra]})
-    decay = 0.5 if edit == "undo the change" else 0.9
-    scheduler = LambdaLR(training.optimizer, lambda step: decay**step)
+    scheduler_class = torch.optim.lr_scheduler.MultiplicativeLR if edit == "undo the change" else LambdaLR
+    scheduler = scheduler_class(training.optimizer, lambda step: 0.9**step)
     helpers = [] if edit == "Add it to State" else [nn.Linear(1, 1)]
 
     state = raylaunch.State({**training.entries, "helpers": helpers}, skip_frozen=["model"])
@@ -200,24 +200,6 @@ def test_a_refused_edit_leaves_the_training_intact(tmp_path, caplog, keyword):
 
 
 # -- messages that lead to a changed training ------------------------------------------------------------------------
-
-
-def test_assign_a_new_value_at_the_saved_step(tmp_path, caplog):
-    def program(training, initial_scale=1, new_scale=None):
-        config = {"scale": initial_scale}
-        with training.state(config=config, scales=[]) as state:
-            if state.step == 3 and new_scale is not None:
-                config["scale"] = new_scale
-            for batch in batches_of(state):
-                training.step(batch * config["scale"])
-                state["scales"].append(config["scale"])
-        return state["scales"]
-
-    for name in ("undisturbed", "disturbed"):
-        attempt(program, tmp_path / name, fails_at=3)
-    with gives_advice(caplog, "state.step == 3"):
-        attempt(functools.partial(program, initial_scale=2), tmp_path / "disturbed", fails_at=3)
-    assert assert_resumes_exactly(functools.partial(program, new_scale=2), tmp_path) == [1] * 3 + [2] * 6
 
 
 def test_load_the_model_and_train_with_another_optimizer_in_a_new_directory(tmp_path, caplog):

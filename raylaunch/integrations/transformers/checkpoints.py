@@ -21,8 +21,7 @@ from accelerate.utils import broadcast_object_list
 
 from raylaunch.context import get_context
 from raylaunch.errors import StateUsageError
-from raylaunch.integrations.common import warn_once
-from raylaunch.integrations.settings import SETTINGS_KEY
+from raylaunch.integrations.common import SETTINGS_KEY, warn_once
 from raylaunch.integrations.transformers.data import StepLayout
 from raylaunch.integrations.transformers.support import (
     CONTROL_KEY,
@@ -51,7 +50,7 @@ class TrainerCheckpoint:
     #: The layout with which the training began, or None if a plain `trainer.train()` has written the checkpoint.
     layout: StepLayout | None
     #: The hyperparameters with which the training began. Only the fallback records them.
-    settings: dict[str, str]
+    settings: dict[str, Any]
     #: Whether a callback stopped training after an evaluation, as early stopping does.
     is_stopped_early: bool
     #: False if the checkpoint has only the weights, as with `save_only_model`.

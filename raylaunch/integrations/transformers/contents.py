@@ -20,6 +20,7 @@ from raylaunch.integrations.common import warn_once
 from raylaunch.integrations.transformers.checkpoints import TrainerCheckpoint
 from raylaunch.integrations.transformers.data import StepLayout
 from raylaunch.state.entries.objects import make_name_unwrapper
+from raylaunch.state.entries.settings import CODE_SUFFIX, read_settings
 from raylaunch.state.run_link import is_restart
 
 #: The key of the pickled `TrainerProgress` in `SavedState.values`.
@@ -111,6 +112,13 @@ def export_callbacks(trainer: Any) -> dict[str, list[Any]]:
     for class_name, callbacks in _exportable_callbacks(trainer).items():
         states[class_name] = [callback.state() for callback in callbacks]
     return states
+
+
+def schedule_settings(args: Any) -> dict[str, Any]:
+    """Return the arguments from which Trainer builds the function of its `LambdaLR`. No state dict contains them."""
+    arguments = {name: getattr(args, name, None) for name in ("lr_scheduler_type", "warmup_steps", "warmup_ratio")}
+    arguments["lr_scheduler_kwargs"] = sorted((args.lr_scheduler_kwargs or {}).items())
+    return read_settings({f"scheduler.{name}{CODE_SUFFIX}": value for name, value in arguments.items()})
 
 
 def restore_callbacks(trainer: Any, states: Mapping[str, Any]) -> None:

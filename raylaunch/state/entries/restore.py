@@ -36,7 +36,6 @@ class Restoration:
         structure: The saved tree.
         initial: The traversal of the program's entries from when the State was created.
         describer: The describer that the traversal used, which has recorded the program's device meshes.
-        settings: The program's current settings, in the format of `Structure.settings`.
         late_leaves: The tensors of the entries that the program will add later. They get targets too.
         may_shard: Whether new tensors may be DTensors.
         keys_by_memory: The attribute of the restoration of the earlier entries, if this restoration adds an entry.
@@ -55,7 +54,6 @@ class Restoration:
         structure: Structure,
         initial: EntryTraversal,
         describer: TensorDescriber,
-        settings: Mapping[str, Any],
         *,
         late_leaves: Collection[Leaf] = (),
         may_shard: bool = True,
@@ -67,7 +65,7 @@ class Restoration:
         self.keys_by_memory = {} if keys_by_memory is None else keys_by_memory
         self._initial_traversal = initial
         self._describer = describer
-        self._settings = settings
+        self._buffer_layouts = self._initial_traversal.buffer_layouts()
         #: The digest of each target after it has been filled, by key.
         self._digests: dict[str, int] = {}
 
@@ -245,7 +243,7 @@ class Restoration:
         """
         assert leaf.origin is not None
         is_buffer = leaf.origin not in self._initial_traversal.parameter_keys
-        return is_buffer and self._settings.get(leaf.origin) == self.structure.settings.get(leaf.origin)
+        return is_buffer and self._buffer_layouts.get(leaf.origin) == self.structure.settings.get(leaf.origin)
 
     def fill_from(self, tensors: Mapping[str, torch.Tensor]) -> None:
         """Fill the targets of a late entry from the tensors that were loaded when the State was created."""

@@ -114,6 +114,21 @@ class Stream(torch.utils.data.IterableDataset):
         return iter(self.samples)
 
 
+class Halving:
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+        self.optimizer = optimizer
+
+    def step(self) -> None:
+        self.optimizer.param_groups[0]["lr"] /= 2
+
+    def get_last_lr(self) -> list[float]:
+        return [self.optimizer.param_groups[0]["lr"]]
+
+
+class HalvingWithEmptyState(Halving):
+    state_dict = load_state_dict = lambda *_: None
+
+
 class OwnLoading(Trainer):
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         super()._load_optimizer_and_scheduler(checkpoint)
@@ -172,6 +187,11 @@ def make_trainer(folder: Path, *, kind: str, length: int, dropout: float, argume
     if kind == "own_optimizer":  # Only the optimizer knows the rate.
         optimizer = torch.optim.AdamW(model.parameters(), lr=arguments.pop("learning_rate"))
         return OwnLoading(model, TrainingArguments(**arguments), train_dataset=data, optimizers=(optimizer, None))
+    if kind in ("no_state_dict", "empty_schedule", "empty_schedule_in_fallback"):
+        optimizer = torch.optim.AdamW(model.parameters())
+        scheduler = Halving(optimizer) if kind == "no_state_dict" else HalvingWithEmptyState(optimizer)
+        trainer_class = OwnLoading if kind == "empty_schedule_in_fallback" else Trainer
+        return trainer_class(model, **options, optimizers=(optimizer, scheduler))
     if kind == "model_init":
         return Trainer(model_init=lambda: language_model(dropout), **options)
     trainer = (OwnLoading if kind == "own_loading" else Trainer)(model, **options)
