@@ -14,6 +14,7 @@ from typing import Any
 
 from raylaunch.core.protocol.events import StateAction
 from raylaunch.errors import StateError
+from raylaunch.state import state as state_module
 from raylaunch.state.run_link import RunLink
 
 #: For each path, whether each earlier call of this process has returned normally.
@@ -22,6 +23,16 @@ outcomes_by_path: dict[str, list[bool]] = collections.defaultdict(list)
 
 def absolute_url(path: Any) -> str:
     return str(path) if "://" in str(path) else os.path.realpath(path)
+
+
+def redirect_during_check(path: Any) -> Any:
+    """Return `path`, or a temporary directory under `check_resume`, which must not touch the user's checkpoints."""
+    scratch_directory = state_module.scratch_directory
+    if scratch_directory is None or str(path).startswith(scratch_directory):
+        return path
+    directory = os.path.join(scratch_directory, f"{zlib.crc32(os.fsencode(absolute_url(path))):08x}")
+    os.makedirs(directory, exist_ok=True)
+    return directory
 
 
 def call_suffix(path: Any) -> str:

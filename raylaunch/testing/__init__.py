@@ -3,7 +3,7 @@
 - `LocalCluster` (cluster.py) starts a Ray cluster of several nodes, and can kill, pause or drain parts of it. Its
   helper process (cluster_reaper.py) cleans up even if the test process is killed.
 - `BackgroundRun` (background_run.py) is a run that proceeds in a thread while the test causes failures.
-- `check_resume` (resume.py) checks that a failure doesn't change the result of a training function.
+- `check_resume` (resume.py) checks that a failure doesn't change the result of a training function or script.
 
 raylaunch's pytest plugin provides a `LocalCluster` as a fixture:
 

@@ -170,6 +170,13 @@ RECIPES = {
         "sample_losses_on_all_ranks": lambda _: torch.rand(3 * 512),
     },
     "Add a scheduler that needs the loader": lambda _: {},
+    "Use your own generator of batches": lambda _: {
+        "documents": ["Now is", "the winter of", "our", "discontent"],
+        "tokenize": lambda text: list(text.encode()),
+        "sequence_length": 5,
+        "rank": 0,
+        "world_size": 1,
+    },
     "Read several datasets": lambda _: {"extra_dataset": range(300)},
     "Change the data between epochs": lambda _: {"dataset": range(6 * 512)},
 }

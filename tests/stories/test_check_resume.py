@@ -27,10 +27,51 @@ def train(path, *, fault=""):
             optimizer.zero_grad()
 
 
-@pytest.mark.usefixtures("one_node")
-def test_a_correct_training_passes_and_its_path_is_not_touched(tmp_path):
-    check_resume(train, args=(tmp_path / "run",), isolation="process")
-    assert not (tmp_path / "run").exists()
+SCRIPT = """
+import itertools, sys
+import torch, raylaunch
+from neighbor import STEPS
+
+def main():
+    torch.distributed.init_process_group("gloo")
+    total = torch.zeros(1)
+    with raylaunch.State({"total": total}, path="run") as state:
+        batches = itertools.count(state.step if sys.argv[1:] == ["--skip", "1"] else 0)
+        for _ in state.steps(STEPS):
+            total += next(batches)
+    torch.save(total, "model.pt")
+    torch.distributed.destroy_process_group()
+
+if __name__ == "__main__":
+    sys.exit(main())
+"""
+
+
+@pytest.fixture
+def project(one_node, tmp_path, monkeypatch):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    (tmp_path / "neighbor.py").write_text("STEPS = 6")
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+def test_a_correct_script_passes_and_its_files_are_not_touched(project):
+    (project / "model.pt").write_bytes(b"a real model")
+    check_resume("train.py", args=["--skip", 1])
+    assert not (project / "run").exists()
+    assert (project / "model.pt").read_bytes() == b"a real model"
+
+
+def test_a_module_whose_data_begins_again_is_found(project):
+    with pytest.raises(AssertionError, match="total differs on rank 0 after 5 steps"):
+        check_resume(["-m", "train", "--skip", "0"], num_workers=1)
+    assert (project / "model.pt").exists()
+
+
+@pytest.mark.parametrize(("script", "options"), [("missing.py", {}), ([], {}), ("train.py", {"args": "--skip 1"})])
+def test_a_wrong_command_line_is_refused(script, options):
+    with pytest.raises(raylaunch.ConfigError, match="list"):
+        check_resume(script, **options)
 
 
 @pytest.mark.usefixtures("one_node")
