@@ -65,7 +65,7 @@ class Restoration:
         self.keys_by_memory = {} if keys_by_memory is None else keys_by_memory
         self._initial_traversal = initial
         self._describer = describer
-        self._buffer_layouts = self._initial_traversal.buffer_layouts()
+        self._buffer_layouts = initial.buffer_layouts()
         #: The digest of each target after it has been filled, by key.
         self._digests: dict[str, int] = {}
 

@@ -187,10 +187,10 @@ def make_trainer(folder: Path, *, kind: str, length: int, dropout: float, argume
     if kind == "own_optimizer":  # Only the optimizer knows the rate.
         optimizer = torch.optim.AdamW(model.parameters(), lr=arguments.pop("learning_rate"))
         return OwnLoading(model, TrainingArguments(**arguments), train_dataset=data, optimizers=(optimizer, None))
-    if kind in ("no_state_dict", "empty_schedule", "empty_schedule_in_fallback"):
+    if kind.startswith(("no_state_dict", "empty_schedule")):
         optimizer = torch.optim.AdamW(model.parameters())
-        scheduler = Halving(optimizer) if kind == "no_state_dict" else HalvingWithEmptyState(optimizer)
-        trainer_class = OwnLoading if kind == "empty_schedule_in_fallback" else Trainer
+        scheduler = Halving(optimizer) if kind.startswith("no_state_dict") else HalvingWithEmptyState(optimizer)
+        trainer_class = OwnLoading if kind.endswith("_in_fallback") else Trainer
         return trainer_class(model, **options, optimizers=(optimizer, scheduler))
     if kind == "model_init":
         return Trainer(model_init=lambda: language_model(dropout), **options)
