@@ -21,11 +21,11 @@ import mmap
 import os
 import pickle
 import struct
-import zlib
 from pathlib import Path
 from typing import NamedTuple
 
 import torch
+import xxhash
 
 from raylaunch.state.candidates import PartLabel, SnapshotId
 from raylaunch.state.format import Leaf
@@ -36,7 +36,7 @@ HEADER_BYTES = 128
 #: The header starts with ten integers: eight for the `PartLabel`, then the table's offset and the used size in bytes.
 _FIELDS = struct.Struct("10q")
 #: The checksum follows those fields.
-_CHECKSUM = struct.Struct("q")
+_CHECKSUM = struct.Struct("Q")
 _ALIGNMENT = 64
 
 
@@ -172,4 +172,6 @@ class SnapshotPart:
         return PartMetadata(chunks=chunks, structure=stream.read())
 
     def _checksum(self, fields: bytes, size: int) -> int:
-        return zlib.crc32(memoryview(self._map)[HEADER_BYTES:size], zlib.crc32(fields))
+        checksum = xxhash.xxh3_64(fields)
+        checksum.update(memoryview(self._map)[HEADER_BYTES:size])  # This call releases the GIL.
+        return checksum.intdigest()
