@@ -5,8 +5,8 @@ edit of the set-up is therefore never overridden. The flags are restored when th
 optimizers must see the same parameters as at the first start.
 
 The structure is checked when the loop starts and before each save, so a state that the set-up can't rebuild never
-replaces one that it can. New parameters and groups get only a warning, because a resume can't overlook them, and the
-program may rebuild them with the help of `State.peek`.
+replaces a usable state. New parameters and groups get only a warning, because the program may rebuild them with
+the help of `State.peek`.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class ParameterChanges:
             traversal.trainable[key].requires_grad_(self.requires_grad[key])
 
     def update(self, traversal: EntryTraversal) -> None:
-        """Compare the parameters with those of the set-up, and report the changes that a resume can't repeat."""
+        """Compare the parameters with the result of the set-up, and report the changes that a resume can't repeat."""
         self.requires_grad = {}
         changes = []
         for key in traversal.trainable.keys() & self._initial.keys():
