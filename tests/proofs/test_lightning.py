@@ -120,6 +120,52 @@ def test_the_saved_seed_gives_the_order_at_another_world_size(trainings, tmp_pat
 
 
 @quick
+@pytest.mark.parametrize(("batches", "falls_back"), [(2, False), (3, False), (5, False), (7, False), (5, True)])
+def test_another_stop_ends_only_its_own_run(trainings, tmp_path, monkeypatch, batches, falls_back):
+    from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback
+
+    from raylaunch.integrations import common
+    from raylaunch.integrations.lightning import support
+
+    def stop(trainer, *_):
+        trainer.should_stop = trainer.fit_loop.total_batch_idx + 1 == batches
+
+    if falls_back:
+        monkeypatch.setattr(support, "trainer_fallback_reason", lambda _: "the test says so")
+    # A stop causes a further validation, which draws a seed. So this training must not depend on random numbers.
+    monkeypatch.setattr(trainings.Model, "is_random", False)
+    monkeypatch.setattr(trainings.Model, "train_dataloader", lambda _: trainings.DataLoader(trainings.Samples(20), 4))
+    expected = trainings.train("Model", tmp_path / "plain", options=None, accumulate_grad_batches=2)
+    arguments = {"options": {}, "accumulate_grad_batches": 2}
+    callbacks = [LambdaCallback(on_train_batch_end=stop), EarlyStopping("score", patience=9)]
+    stopped = trainings.train("Model", tmp_path, callbacks=callbacks, **arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(common, "is_restart", lambda: True)
+        assert trainings.train("Model", tmp_path, **arguments)["steps"] == stopped["steps"]
+    outcome = trainings.train("Model", tmp_path, **arguments)
+    assert outcome["steps"] == expected["steps"]
+    assert outcome["weights"] == expected["weights"]
+
+
+@quick
+@pytest.mark.usefixtures("saves_every_step")
+@pytest.mark.parametrize("sanity_steps", [0, 2])
+def test_sparse_validation_keeps_the_best_model(trainings, tmp_path, sanity_steps):
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    def arguments(folder):
+        best = ModelCheckpoint(folder, monitor="score", every_n_train_steps=4, save_top_k=2)
+        limits = {"max_epochs": 4, "limit_train_batches": 2, "num_sanity_val_steps": sanity_steps}
+        return {"callbacks": [best], "check_val_every_n_epoch": 2, **limits}
+
+    expected = trainings.train("Model", tmp_path / "plain", options=None, **arguments(tmp_path / "plain"))
+    for step in (1, 7):
+        crash(trainings, "Model", tmp_path, step, **arguments(tmp_path))
+    assert trainings.train("Model", tmp_path, options={}, **arguments(tmp_path)) == expected
+
+
+@quick
 @pytest.mark.parametrize("state_step", [None, 2, 8])
 def test_the_newer_of_state_and_ckpt_path_continues_at_the_next_sample(trainings, tmp_path, monkeypatch, state_step):
     from lightning.pytorch.callbacks import ModelCheckpoint
@@ -296,13 +342,26 @@ def test_the_state_of_a_data_module_is_restored(trainings, tmp_path):
     assert train() == 6
 
 
-def test_a_peft_base_is_left_out_but_not_a_teacher(trainings, tmp_path):
+@quick
+def test_only_the_pretrained_weights_of_a_trained_peft_model_are_left_out(trainings, tmp_path):
+    import peft
+    import torch
     from torch.distributed.checkpoint import FileSystemReader
+    from transformers import BertConfig, BertForMaskedLM, BertModel
 
-    trainings.train("Lora", tmp_path, options={})
-    (metadata,) = tmp_path.rglob(".metadata")
-    keys = FileSystemReader(metadata.parent).read_metadata().state_dict_metadata
-    assert {key.split(".")[1] for key in keys if key.startswith("model.") and "base_layer" in key} == {"teacher"}
+    config = BertConfig(vocab_size=20, hidden_size=8, num_hidden_layers=1, num_attention_heads=1, intermediate_size=8)
+    BertForMaskedLM(config).save_pretrained(tmp_path / "base")
+    for max_epochs in (1, 2):
+        trainer, model = trainings.build("Model", tmp_path, options={"keep": 1}, max_epochs=max_epochs)
+        torch.manual_seed(max_epochs)  # The files lack the pooler, so each job draws other weights.
+        model.student = peft.get_peft_model(BertModel.from_pretrained(tmp_path / "base"), peft.LoraConfig())
+        model.teacher = peft.get_peft_model(BertModel.from_pretrained(tmp_path / "base"), peft.LoraConfig())
+        model.teacher.requires_grad_(False)
+        trainer.fit(model)
+
+    keys = FileSystemReader(max(tmp_path.rglob(".metadata")).parent).read_metadata().state_dict_metadata
+    for part in ("base_layer", "word_embeddings"):
+        assert {key.split(".")[1] for key in keys if key.startswith("model.") and part in key} == {"teacher"}
 
 
 @pytest.mark.usefixtures("saves_every_step")

@@ -273,20 +273,6 @@ def load_structure(trainer: Any, structure: dict[str, Any]) -> None:
             optimizer.param_groups.append(options)
 
 
-def peft_keys(module: torch.nn.Module) -> list[str]:
-    """Return the State keys, such as "model.backbone", of the PEFT models that are being trained.
-
-    A completely frozen PEFT model is omitted. It may be a moving average, whose weights change and must be saved.
-    """
-    unwrap_name = make_name_unwrapper(module)
-    keys = []
-    for name, child in module.named_modules():
-        is_peft_model = "peft_config" in vars(child)
-        if is_peft_model and any(parameter.requires_grad for parameter in child.parameters()):
-            keys.append(unwrap_name(f"model.{name}.").strip("."))
-    return keys
-
-
 class ModelBackup:
     """A copy of the weights and the optimizers' parameter groups, taken just after State has loaded them.
 

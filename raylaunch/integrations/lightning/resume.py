@@ -14,9 +14,10 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any
 
+from raylaunch.integrations.common import is_restart_of
 from raylaunch.integrations.lightning import contents, data, support
 from raylaunch.integrations.lightning.resizing import WorldSizeAdapter
 from raylaunch.integrations.metrics import find_metrics, load_metrics
@@ -44,8 +45,12 @@ class FitProgress:
     is_in_epoch: bool
     #: Whether any validation batch had run.
     has_validated: bool
-    #: Whether the program had stopped training for good, for example through `EarlyStopping`.
+    #: Whether `EarlyStopping` had stopped the training.
     has_stopped_early: bool
+    #: The ID of the run in which the program had set `should_stop`, or None.
+    stopped_in_run: str | None = None
+    #: If a stop has cut the last epoch short, the values of the fields with which a later run continues that epoch.
+    unfinished_epoch: dict[str, Any] = field(default_factory=dict)
     #: The `dataset_digest` of the training data.
     data_digest: str | None = None
     #: Whether the schedulers are entries of the State. Older checkpoints have them only in the extras.
@@ -57,6 +62,20 @@ class FitProgress:
         saved = pickle.loads(value)  # noqa: S301
         # Only the fields are saved, so that this class can move.
         return FitProgress(**saved)
+
+
+def reopened_loop(trainer: Any) -> dict[str, Any]:
+    """Return the state dict of a loop that has ended, with the counters of its last step boundary."""
+    loop: dict[str, Any] = trainer.fit_loop.state_dict()
+    batches = loop[support.BATCH_PROGRESS]
+    batches["is_last_batch"] = False
+    # The gradients of an incomplete step aren't saved, so its batches must be repeated.
+    unused_batches = batches["current"]["completed"] % trainer.accumulate_grad_batches
+    for scope in ("total", "current"):
+        batches[scope] = dict.fromkeys(batches[scope], batches[scope]["completed"] - unused_batches)
+        loop["epoch_progress"][scope]["processed"] -= 1
+        loop["epoch_progress"][scope]["completed"] -= 1
+    return loop
 
 
 class PendingResume:
@@ -84,17 +103,22 @@ class PendingResume:
         self._size_adapter = size_adapter
         self._callbacks_without_dirpath = callbacks_without_dirpath
 
+        contents.share_items_of_rank_0(trainer, self._extras["checkpoint"])
+        self._backup = contents.ModelBackup(trainer, skip_frozen=skip_frozen)
+        contents.load_extras(trainer, self._extras, callbacks_without_dirpath=callbacks_without_dirpath)
+
         progress = FitProgress.unpickle(entry["progress"])
+        is_stopped = progress.has_stopped_early or is_restart_of(progress.stopped_in_run)
+        # Each rank has its own clock, so rank 0 decides.
+        self._should_stop = trainer.strategy.broadcast(is_stopped or support.is_out_of_time(trainer))
+        if not self._should_stop:
+            progress = replace(progress, **progress.unfinished_epoch)
         self.progress = progress
         self._is_same_size = progress.position["ranks"] == size_adapter.world_size
         if not self._is_same_size:
             # To redistribute the batches, all ranks must use the same order. Take rank 0's.
             progress.position = trainer.strategy.broadcast(progress.position)
         size_adapter.scale_counters(progress.loop, saved_world_size=progress.position["ranks"])
-
-        contents.share_items_of_rank_0(trainer, self._extras["checkpoint"])
-        self._backup = contents.ModelBackup(trainer, skip_frozen=skip_frozen)
-        contents.load_extras(trainer, self._extras, callbacks_without_dirpath=callbacks_without_dirpath)
 
         # With `reload_dataloaders_every_n_epochs`, the loader may depend on the epoch. Let Lightning create the loader
         # in its original epoch. `on_train_start` then sets the real counters.
@@ -103,14 +127,19 @@ class PendingResume:
         epoch_counters.completed = progress.loader_epoch
 
     def on_train_start(self) -> None:
-        """Restore the loop's counters, and decide whether training is already over.
+        """Restore the loop's counters, the validation loader, and any stop that still applies.
 
         If the counters were restored earlier, Lightning would skip `on_train_end` for a completed training.
         """
         trainer = self._trainer
+        if self.progress.has_validated:
+            # Until this loader exists, `ModelCheckpoint` of Lightning 2.6 doesn't wait for a validation, and ranks a
+            # model by the old score. In the stage of the sanity check, creating the loader doesn't delay its reload.
+            trainer.sanity_checking = True
+            trainer.fit_loop.epoch_loop.val_loop.setup_data()
+            trainer.training = True
         self._load_counters()
-        should_stop = self.progress.has_stopped_early or support.is_out_of_time(trainer)
-        trainer.should_stop = trainer.strategy.broadcast(should_stop)  # Each rank has its own clock.
+        trainer.should_stop = self._should_stop
 
     def position_loader(self, batch_sampler: data.ResumableBatchSampler) -> None:
         """Make the loader continue with the first batch after the snapshot."""

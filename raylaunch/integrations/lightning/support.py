@@ -13,6 +13,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
+from raylaunch.context import get_context
 from raylaunch.integrations.common import missing_names
 
 #: The Trainer attributes that control which checkpoint Lightning loads. Even the fallback needs these attributes.
@@ -37,6 +38,7 @@ UNDOCUMENTED_NAMES = (
     "fit_loop.epoch_loop.restarting",
     "fit_loop.epoch_loop.on_iteration_done",
     "fit_loop.epoch_loop.val_loop.on_iteration_done",
+    "fit_loop.epoch_loop.val_loop.setup_data",
     "fit_loop.epoch_loop.batch_progress.total.completed",
     "fit_loop.epoch_loop.batch_progress.current.completed",
     "fit_loop.epoch_loop.batch_progress.is_last_batch",
@@ -115,11 +117,19 @@ def is_out_of_time(trainer: Any) -> bool:
 
 
 def has_stopped_early(trainer: Any) -> bool:
-    """Return whether the program has stopped training for good, for example through `EarlyStopping`.
+    """Return whether `EarlyStopping` has stopped the training, which is final."""
+    for callback in trainer.early_stopping_callbacks:
+        has_fired = callback.stopped_epoch > 0 or getattr(callback, "stopping_reason_message", None)
+        # The callback also remembers the stop of an earlier `fit`. Only a minimum can delay a stop beyond its epoch.
+        is_current = callback.stopped_epoch >= trainer.current_epoch - 1 or trainer.min_epochs or trainer.min_steps
+        if trainer.should_stop and has_fired and is_current:
+            return True
+    return False
 
-    Reaching `max_time` doesn't count, because the user can continue with a larger `max_time`.
-    """
-    return bool(trainer.should_stop) and not is_out_of_time(trainer)
+
+def stopped_run(trainer: Any) -> str | None:
+    """Return the run's ID if the program has asked for a stop. Such a stop holds for the restarts of that run."""
+    return get_context().run_id if trainer.should_stop else None
 
 
 def override(undo: contextlib.ExitStack, trainer: Any, name: str, value: Any) -> None:

@@ -6,13 +6,14 @@ checkpoint, so incomplete checkpoints must be recognized and skipped.
 
 from __future__ import annotations
 
+import contextlib
 import fnmatch
 import io
 import json
 import os
 import shutil
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,7 @@ from accelerate.utils import broadcast_object_list
 
 from raylaunch.context import get_context
 from raylaunch.errors import StateUsageError
-from raylaunch.integrations.common import SETTINGS_KEY, warn_once
+from raylaunch.integrations.common import SETTINGS_KEY, is_restart_of, warn_once
 from raylaunch.integrations.transformers.data import StepLayout
 from raylaunch.integrations.transformers.support import (
     CONTROL_KEY,
@@ -37,6 +38,7 @@ _LAYOUT_KEY = "raylaunch"
 #: The subdirectory of `output_dir` for the fallback's checkpoints. There, they don't count towards `save_total_limit`.
 #: The leading underscore keeps `push_to_hub` from uploading them.
 FALLBACK_DIRECTORY = "_raylaunch-fallback"
+_STOP_FILE = "stop.json"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,7 +53,7 @@ class TrainerCheckpoint:
     layout: StepLayout | None
     #: The hyperparameters with which the training began. Only the fallback records them.
     settings: dict[str, Any]
-    #: Whether a callback stopped training after an evaluation, as early stopping does.
+    #: Whether `EarlyStoppingCallback` has ended the training.
     is_stopped_early: bool
     #: False if the checkpoint has only the weights, as with `save_only_model`.
     has_optimizer: bool
@@ -99,8 +101,6 @@ def read_checkpoint(directory: Path) -> TrainerCheckpoint | None:
     control_flags = callbacks.get(CONTROL_KEY, {}).get("args", {})
     is_stopped = control_flags.get("should_training_stop", False)
     step = state["global_step"]
-    last_logs = [entry for entry in state["log_history"] if entry.get("step") == step]
-    is_evaluated = any(name.startswith("eval_") for entry in last_logs for name in entry)
     rank_files = _list(directory, RANK_FILES)
     has_optimizer_files = any(_list(directory, pattern) for pattern in OPTIMIZER_FILES)
     # ZeRO-3 may write its directory despite `save_only_model`, but then neither generators nor a scheduler are saved.
@@ -113,9 +113,20 @@ def read_checkpoint(directory: Path) -> TrainerCheckpoint | None:
         world_size=len(rank_files) if rank_files else None,
         layout=StepLayout(**callbacks[_LAYOUT_KEY]) if _LAYOUT_KEY in callbacks else None,
         settings=callbacks.get(SETTINGS_KEY, {}),
-        is_stopped_early=is_stopped and is_evaluated and step < state["max_steps"],
+        is_stopped_early=is_stopped and is_out_of_patience(callbacks) and step < state["max_steps"],
         has_optimizer=is_from_fallback or (has_optimizer_files and has_training_files),
     )
+
+
+def is_out_of_patience(callback_states: Mapping[str, Any]) -> bool:
+    """Return whether the exported states of the callbacks include an `EarlyStoppingCallback` that demands a stop."""
+    for states in callback_states.values():
+        for state in states if isinstance(states, list) else [states]:
+            patience = state.get("args", {}).get("early_stopping_patience")
+            bad_evaluations = state.get("attributes", {}).get("early_stopping_patience_counter", -1)
+            if patience is not None and bad_evaluations >= patience:
+                return True
+    return False
 
 
 def _list(directory: Path, pattern: str) -> list[Path]:
@@ -177,6 +188,26 @@ def earlier_training_error(path: object) -> StateUsageError:
         " To continue that training, omit resume_from_checkpoint. For a new training, choose another output_dir, and"
         " another path if you pass one to train()"
     )
+
+
+def record_stop(directory: str, *, step: int, is_final: bool) -> None:
+    """Record a callback's stop for the fallback. The step's checkpoint may have been written before the decision."""
+    context = get_context()
+    if context.rank == 0 and context.is_current():
+        os.makedirs(directory, exist_ok=True)
+        stop = {"step": step, "is_final": is_final, "run_id": context.run_id}
+        Path(directory, _STOP_FILE).write_text(json.dumps(stop))
+
+
+def is_stopped_at(directory: str, *, step: int) -> bool:
+    """Return whether a recorded stop at a step still applies. All ranks must call this function."""
+    is_stopped = False
+    if get_context().rank == 0:
+        with contextlib.suppress(FileNotFoundError, ValueError):
+            stop = json.loads(Path(directory, _STOP_FILE).read_bytes())
+            is_stopped = stop["step"] == step and (stop["is_final"] or is_restart_of(stop["run_id"]))
+    (is_stopped,) = broadcast_object_list([is_stopped])
+    return is_stopped
 
 
 def has_later_calls(output_dir: str) -> bool:

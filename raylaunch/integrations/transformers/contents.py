@@ -1,27 +1,23 @@
 """The data that is saved in addition to the tensors: `TrainerState`, the running sums for logging, and the callbacks.
 
 snapshots.py pickles a `TrainerProgress` into every snapshot and State checkpoint. resume.py reads it to choose the
-starting point, before any tensors are loaded. This module also decides which untrained weights are saved.
+starting point, before any tensors are loaded.
 """
 
 from __future__ import annotations
 
 import pickle
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-import torch
-from transformers import EarlyStoppingCallback, PreTrainedModel
+from transformers import EarlyStoppingCallback
 from transformers.trainer_callback import ExportableState
 
-from raylaunch.context import get_context
-from raylaunch.integrations.common import warn_once
+from raylaunch.integrations.common import is_restart_of, warn_once
 from raylaunch.integrations.transformers.checkpoints import TrainerCheckpoint
 from raylaunch.integrations.transformers.data import StepLayout
-from raylaunch.state.entries.objects import make_name_unwrapper
 from raylaunch.state.entries.settings import CODE_SUFFIX, read_settings
-from raylaunch.state.run_link import is_restart
 
 #: The key of the pickled `TrainerProgress` in `SavedState.values`.
 PROGRESS_KEY = "progress._pickled"
@@ -51,7 +47,7 @@ class TrainerProgress:
     order_generators: dict[str, Any] | None
     #: Whether an evaluation has run, and has thus started any persistent workers of the evaluation loaders.
     has_evaluated: bool
-    #: Whether a callback stopped training after an evaluation, as early stopping does.
+    #: Whether `EarlyStoppingCallback` has ended the training.
     is_stopped_early: bool
     #: The ID of the run in which a callback stopped training, or None if no callback did.
     stopped_in_run: str | None
@@ -81,17 +77,12 @@ class TrainerProgress:
         """The number of finished steps."""
         return int(self.fields["global_step"])
 
-    def is_from_this_run(self) -> bool:
-        """Return whether an earlier generation of this run has saved the progress."""
-        # Comparing run IDs isn't enough, because torchrun may give all runs the same ID.
-        return is_restart() and self.run_id == get_context().run_id
-
     def is_stopped(self) -> bool:
         """Return whether a callback stopped training, and that decision still applies.
 
         Early stopping is final. Any other stop, such as a time limit, applies only to restarts within the same run.
         """
-        return self.is_stopped_early or (self.stopped_in_run is not None and self.is_from_this_run())
+        return self.is_stopped_early or is_restart_of(self.stopped_in_run)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -161,39 +152,3 @@ def warn_about_moving_reference(trainer: Any) -> None:
             " checkpoint returns the reference model to its initial weights",
             topic="reference model",
         )
-
-
-def without_resized_embeddings(skip_frozen: Collection[str], model: Any) -> Collection[str]:
-    """Narrow `skip_frozen` so that resized embeddings are saved. Their new rows are random, although frozen."""
-    base_model = next((module for module in model.modules() if isinstance(module, PreTrainedModel)), None)
-    if not skip_frozen or base_model is None or not _may_be_resized(base_model):
-        return skip_frozen
-
-    layers = [base_model.get_input_embeddings(), base_model.get_output_embeddings()]
-    saved_ids = {id(weight) for layer in layers if layer is not None for weight in layer.parameters()}
-    unwrap_name = make_name_unwrapper(model)
-
-    def skipped_keys(module: torch.nn.Module, prefix: str) -> Iterator[str]:
-        key = f"model.{unwrap_name(prefix)}"
-        is_selected = any(key.startswith(f"{name}.") for name in skip_frozen)
-        if is_selected and saved_ids.isdisjoint(map(id, module.parameters())):
-            yield key.rstrip(".")
-        else:
-            for name, child in module.named_children():
-                yield from skipped_keys(child, prefix=f"{prefix}{name}.")
-
-    return list(skipped_keys(model, prefix=""))
-
-
-def _may_be_resized(model: Any) -> bool:
-    """Return whether a model has token embeddings whose size may differ from the pretrained size."""
-    try:
-        size = model.config.get_text_config().vocab_size
-        model.get_input_embeddings()
-    except (AttributeError, NotImplementedError, ValueError):
-        return False
-    try:
-        pretrained = type(model.config).from_pretrained(model.name_or_path, local_files_only=True)
-    except (OSError, ValueError):  # The model wasn't created by `from_pretrained`, or its files are gone.
-        return True
-    return bool(pretrained.get_text_config().vocab_size != size)

@@ -51,6 +51,19 @@ class StepLayout:
         return self.samples_per_pass * self.accumulation
 
 
+def requested_layout(saved: StepLayout, current: StepLayout) -> StepLayout:
+    """Return the initial layout for `resume_from_checkpoint`, with which a program may choose another global batch."""
+    has_same_share = current.batch_size * current.accumulation == saved.batch_size * saved.accumulation
+    if has_same_share or current.global_batch_size == saved.global_batch_size:
+        return saved
+    warn_once(
+        f"a step had {saved.global_batch_size} samples, and has {current.global_batch_size} from now on. Trainer"
+        " computes its position from the number of steps, so samples may be repeated or skipped",
+        topic="batch size",
+    )
+    return current
+
+
 def adapted_accumulation(initial: StepLayout, current: StepLayout) -> int:
     """Return the value of `gradient_accumulation_steps` that preserves the initial global batch size.
 
@@ -61,8 +74,8 @@ def adapted_accumulation(initial: StepLayout, current: StepLayout) -> int:
     if remainder:
         raise StateUsageError(
             f"the saved training has {initial.global_batch_size} samples in a step, which can't be divided into"
-            f" batches of {current.batch_size}. Set per_device_train_batch_size={initial.batch_size} again, or begin a"
-            " new training in another output_dir"
+            f" batches of {current.batch_size}. Set per_device_train_batch_size={initial.batch_size} again, or pass"
+            " resume_from_checkpoint=True to continue with another global batch"
         )
 
     accumulation = accumulation_steps(batches_per_step, option=_ACCUMULATION_OPTION)
@@ -76,7 +89,7 @@ def adapted_accumulation(initial: StepLayout, current: StepLayout) -> int:
             f" {_ACCUMULATION_OPTION}={initial.accumulation}, but the program now sets {current.batch_size} and"
             f" {current.accumulation}. A step keeps its {initial.global_batch_size} samples, so"
             f" {_ACCUMULATION_OPTION} is {accumulation}."
-            " For another global batch, begin a training in a new output_dir",
+            " For another global batch, pass resume_from_checkpoint=True",
             topic="batch size",
         )
     return accumulation

@@ -92,6 +92,16 @@ class Leave(TrainerCallback):
             control.should_training_stop = True
 
 
+class StopAtEvent(TrainerCallback):
+    """Stops at the first call of a hook, without asking for a checkpoint."""
+
+    def __init__(self, event: str) -> None:
+        setattr(self, event, self.stop)
+
+    def stop(self, _args: Any, _state: Any, control: Any, **_: Any) -> None:
+        control.should_training_stop = True
+
+
 class PlannedChange(TrainerCallback):
     """Does what the agent does before a drain, in the middle of a step."""
 
@@ -134,6 +144,11 @@ class OwnLoading(Trainer):
         super()._load_optimizer_and_scheduler(checkpoint)
 
 
+class OwnGeneratorLoading(Trainer):
+    def _load_rng_state(self, checkpoint: str) -> None:
+        torch.set_rng_state(torch.load(f"{checkpoint}/rng_state.pth", weights_only=False)["cpu"])
+
+
 def samples(count: int) -> list[dict[str, list[int]]]:
     """Return sequences whose first token is their number."""
     tokens = torch.randint(64, (count, 5), generator=torch.Generator().manual_seed(count)).tolist()
@@ -173,13 +188,15 @@ def make_trainer(folder: Path, *, kind: str, length: int, dropout: float, argume
         return dpo_trainer(model, length, arguments)
     if kind == "new_token":
         model = with_new_token(model, folder / "pretrained")
+    if kind == "qlora":
+        model = qlora_model(folder / "pretrained")
     if kind == "metric":
         import torchmetrics
 
         model.mean = torchmetrics.MeanMetric()
         model.lm_head.register_forward_hook(lambda _, __, logits: logits * (1 + running_mean(model.mean, logits)))
     if kind == "sft":
-        return sft_trainer(model, samples(length), arguments)
+        return sft_trainer(reloaded(model, folder / "base"), samples(length), arguments)
     data = Stream(samples(length)) if kind == "stream" else samples(length)
     options: dict[str, Any] = {"args": TrainingArguments(**arguments), "train_dataset": data}
     model = prepare_fsdp(model, options["args"])
@@ -194,7 +211,8 @@ def make_trainer(folder: Path, *, kind: str, length: int, dropout: float, argume
         return trainer_class(model, **options, optimizers=(optimizer, scheduler))
     if kind == "model_init":
         return Trainer(model_init=lambda: language_model(dropout), **options)
-    trainer = (OwnLoading if kind == "own_loading" else Trainer)(model, **options)
+    subclasses = {"own_loading": OwnLoading, "own_generator_loading": OwnGeneratorLoading}
+    trainer = subclasses.get(kind, Trainer)(model, **options)
     if kind == "scaler":  # Accelerate creates a scaler only for GPUs.
         trainer.accelerator.scaler = torch.amp.GradScaler("cpu", growth_interval=2)
         trainer.accelerator.native_amp = True
@@ -240,15 +258,31 @@ def running_mean(metric: Any, values: torch.Tensor) -> float:
     return metric.compute().item()
 
 
+def reloaded(model: Any, directory: Path, **options: Any) -> Any:
+    model.save_pretrained(directory)  # Only rank 0 writes.
+    if torch.distributed.is_initialized():
+        torch.distributed.barrier()
+    return GPT2LMHeadModel.from_pretrained(directory, **options)
+
+
 def with_new_token(model: Any, directory: Path) -> Any:
-    """Return a LoRA model with a frozen row of embeddings that differs in each process."""
+    """Return a LoRA model with a frozen row of embeddings and a frozen layer that differ in each process."""
     from peft import LoraConfig, get_peft_model
 
-    model.save_pretrained(directory)
-    model = GPT2LMHeadModel.from_pretrained(directory)
     torch.seed()
+    model = reloaded(model, directory, n_layer=2)
     model.resize_token_embeddings(65, mean_resizing=False)
     return get_peft_model(model, LoraConfig(r=2, fan_in_fan_out=True))
+
+
+def qlora_model(directory: Path) -> Any:
+    from peft import LoraConfig, get_peft_model
+    from transformers import BitsAndBytesConfig
+
+    model = GPT2LMHeadModel(GPT2Config(vocab_size=64, n_positions=8, n_embd=64, n_layer=1, n_head=1))
+    config = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True)
+    model = reloaded(model, directory, quantization_config=config)
+    return get_peft_model(model, LoraConfig(r=32))
 
 
 def tokenizer() -> Any:
@@ -296,6 +330,7 @@ def run(
     failures: list[tuple[str, int]] | None = None,
     patience: int = 0,
     leave_at: int | None = None,
+    stop_event: str | None = None,
     notice_at: int | None = None,
     calls: int = 1,
     retry_options: dict[str, Any] | None = None,
@@ -317,6 +352,8 @@ def run(
     stopping = EarlyStoppingCallback(patience, early_stopping_threshold=10.0)
     for callback in [counter, Leave(leave_at), watcher] + [stopping] * bool(patience):
         trainer.add_callback(callback)
+    if stop_event is not None:
+        trainer.add_callback(StopAtEvent(stop_event))
     if notice_at is not None:
         trainer.add_callback(PlannedChange(notice_at))
     if step_seconds is not None:
