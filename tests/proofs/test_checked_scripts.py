@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from test_recipes import recipe
+from test_recipes import assert_resumes_exactly, recipe, run_recipe
 
 from raylaunch.testing import check_resume
 
-pytestmark = [pytest.mark.proof, pytest.mark.usefixtures("one_node")]
+pytestmark = pytest.mark.proof
 
 SET_UP = """
 import torch, raylaunch
@@ -57,12 +57,22 @@ trainer.save_model()
 
 
 @pytest.mark.quick
+@pytest.mark.filterwarnings("ignore")
 def test_the_recipe_for_fabric(tmp_path):
+    def program(training):
+        run_recipe(recipe("Use Lightning Fabric"), training, compute_loss=lambda _, batch: training.loss(batch))
+
+    assert_resumes_exactly(program, tmp_path)
+
+
+@pytest.mark.usefixtures("one_node")
+def test_the_recipe_for_fabric_with_ddp(tmp_path):
     script = tmp_path / "train.py"
     script.write_text(SET_UP + recipe("Use Lightning Fabric").replace("epochs(90)", "epochs(2)"))
     check_resume(script, preload=["torch", "lightning"])
 
 
+@pytest.mark.usefixtures("one_node")
 @pytest.mark.parametrize("code", [LIGHTNING, TRAINER], ids=["lightning", "trainer"])
 def test_the_frameworks_checkpoints_are_not_touched(tmp_path, monkeypatch, code):
     monkeypatch.chdir(tmp_path)
