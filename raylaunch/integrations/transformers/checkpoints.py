@@ -207,7 +207,7 @@ def is_stopped_at(directory: str, *, step: int) -> bool:
             stop = json.loads(Path(directory, _STOP_FILE).read_bytes())
             is_stopped = stop["step"] == step and (stop["is_final"] or is_restart_of(stop["run_id"]))
     (is_stopped,) = broadcast_object_list([is_stopped])
-    return is_stopped
+    return bool(is_stopped)
 
 
 def has_later_calls(output_dir: str) -> bool:
