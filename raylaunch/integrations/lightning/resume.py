@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Collection
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from raylaunch.integrations.common import is_restart_of
@@ -48,13 +48,11 @@ class FitProgress:
     #: Whether `EarlyStopping` had stopped the training.
     has_stopped_early: bool
     #: The ID of the run in which the program had set `should_stop`, or None.
-    stopped_in_run: str | None = None
+    stopped_in_run: str | None
     #: If a stop has cut the last epoch short, the values of the fields with which a later run continues that epoch.
-    unfinished_epoch: dict[str, Any] = field(default_factory=dict)
+    unfinished_epoch: dict[str, Any]
     #: The `dataset_digest` of the training data.
-    data_digest: str | None = None
-    #: Whether the schedulers are entries of the State. Older checkpoints have them only in the extras.
-    has_scheduler_entries: bool = False
+    data_digest: str | None
 
     @staticmethod
     def unpickle(value: bytes) -> FitProgress:
@@ -166,7 +164,7 @@ class PendingResume:
         contents.load_structure(self._trainer, self.progress.structure)
         contents.load_extras(self._trainer, self._extras, callbacks_without_dirpath=self._callbacks_without_dirpath)
         metrics = find_metrics(self._trainer.lightning_module, owners=self._trainer.callbacks)
-        load_metrics(metrics, self._extras.get("metrics", {}), is_resized=not self._is_same_size)
+        load_metrics(metrics, self._extras["metrics"], is_resized=not self._is_same_size)
         if self.progress.is_in_epoch:
             self._load_counters()
             self._size_adapter.set_accumulation(self.progress.position["batches_per_step"])
