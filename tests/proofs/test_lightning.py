@@ -363,6 +363,16 @@ def test_only_the_pretrained_weights_of_a_trained_peft_model_are_left_out(traini
     for part in ("base_layer", "word_embeddings"):
         assert {key.split(".")[1] for key in keys if key.startswith("model.") and part in key} == {"teacher"}
 
+    def change_base(*_):
+        model.student.get_input_embeddings().weight.add_(1)
+
+    model.on_train_batch_end = change_base
+    trainer, _ = trainings.build("Model", tmp_path / "default", options={}, max_steps=1)
+    with pytest.raises(raylaunch.StateError, match=r"skip_frozen=\[\]"):
+        trainer.fit(model)
+    trainer, _ = trainings.build("Model", tmp_path / "advised", options={"skip_frozen": []}, max_steps=1)
+    trainer.fit(model)
+
 
 @pytest.mark.usefixtures("saves_every_step")
 def test_a_compiled_module_resumes(trainings, tmp_path):
