@@ -149,6 +149,23 @@ def test_another_stop_ends_only_its_own_run(trainings, tmp_path, monkeypatch, ba
 
 
 @quick
+@pytest.mark.parametrize("name", ["Model", "Streaming"])
+def test_the_fallback_continues_an_epoch_that_a_stop_has_cut_short(trainings, tmp_path, monkeypatch, name):
+    from lightning.pytorch.callbacks import LambdaCallback
+
+    def stop(trainer, *_):
+        trainer.should_stop = trainer.global_step == 2
+
+    monkeypatch.setattr("raylaunch.integrations.lightning.support.trainer_fallback_reason", lambda _: "of the test")
+    assert resumed_steps(trainings, name, tmp_path, max_epochs=1, callbacks=[LambdaCallback(on_train_batch_end=stop)])
+    with monkeypatch.context() as patch:
+        patch.setattr("raylaunch.integrations.common.is_restart", lambda: True)
+        assert resumed_steps(trainings, name, tmp_path, max_epochs=1) == []
+    assert resumed_steps(trainings, name, tmp_path, max_epochs=1)[:2] == [2, 3]
+    assert resumed_steps(trainings, name, tmp_path, max_epochs=1) == []
+
+
+@quick
 @pytest.mark.usefixtures("saves_every_step")
 @pytest.mark.parametrize("sanity_steps", [0, 2])
 def test_sparse_validation_keeps_the_best_model(trainings, tmp_path, sanity_steps):

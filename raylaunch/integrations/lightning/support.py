@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -125,6 +126,16 @@ def has_stopped_early(trainer: Any) -> bool:
         if trainer.should_stop and has_fired and is_current:
             return True
     return False
+
+
+def has_stopped_in_epoch(trainer: Any) -> bool:
+    """Return whether a stop that isn't final has cut the last epoch short."""
+    if not trainer.should_stop or has_stopped_early(trainer) or missing_attributes(trainer, *UNDOCUMENTED_NAMES):
+        return False
+    batches = trainer.fit_loop.epoch_loop.batch_progress
+    if math.isinf(trainer.num_training_batches):
+        return not batches.is_last_batch
+    return bool(batches.current.completed < trainer.num_training_batches)
 
 
 def stopped_run(trainer: Any) -> str | None:
