@@ -760,3 +760,21 @@ def test_a_skipped_parameter_that_changes_is_an_error(tmp_path):
     for changes in ("before loading", "in a step"):
         with pytest.raises(StateError, match=r"model\.0\.weight"):
             train(lambda: build(changes=changes), tmp_path)  # noqa: B023
+
+
+@pytest.mark.parametrize("skip_frozen", [[], ["model"]])
+def test_a_quantized_layer_may_cast_its_frozen_bias(tmp_path, monkeypatch, skip_frozen):
+    # bitsandbytes isn't a dependency of the tests, so the loop casts the bias as that library's forward pass does.
+    library = types.SimpleNamespace(Linear4bit=nn.Linear, Linear8bitLt=nn.Linear)
+    monkeypatch.setitem(sys.modules, "bitsandbytes.nn", library)
+
+    def run():
+        torch.manual_seed(0)
+        model = nn.Linear(2, 2).requires_grad_(False)
+        with raylaunch.State({"model": model}, path=tmp_path, skip_frozen=skip_frozen) as state:
+            for _ in state.steps(2):
+                model.bias.data = model.bias.data.bfloat16()
+        return model.bias.dtype, model.bias.tolist()
+
+    expected = run()
+    assert run() == expected

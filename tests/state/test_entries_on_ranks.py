@@ -95,10 +95,10 @@ def test_tensor_parallelism_with_parameters_outside_of_the_plan_resumes_but_uneq
                     state["best"] = copy.deepcopy(model.state_dict())
         return whole({"last": model.state_dict(), "best": state["best"]})
 
-    expected = cluster.run("aabb", run, 3, agents=False)
+    expected = cluster.run("aabb", run, 3, path=tmp_path / "run", agents=False)
     assert isinstance(expected[0], dict), expected
-    cluster.run("aabb", run, 1, path=tmp_path / "run")
-    assert cluster.run("aabb", run, 3, path=tmp_path / "run") == expected
+    cluster.run("aabb", run, 1)
+    assert cluster.run("aabb", run, 3) == expected
     assert cluster.run("aa", run, 3, path=tmp_path / "run", agents=False) == expected[:2]
     assert "pipeline" in error_of(cluster.run("aa", run, 1, is_pipeline=True, agents=False))
 
@@ -134,11 +134,12 @@ def test_the_best_weights_of_a_model_with_batch_norm_return_to_each_rank(cluster
         for _ in state.steps(total):
             model(torch.randn(4, 2)).sum().backward()
             state["best"] = copy.deepcopy(model.state_dict())
-        return whole(state["best"])
+            state["matrix"] = torch.ones(2, 2).triu().transpose(0, dist.get_rank())  # Only the strides differ.
+        return whole(state["best"]), whole(state["matrix"])
 
     first, second = cluster.run("aa", run, 2)
-    assert isinstance(first, dict), first
-    assert first != second
+    assert isinstance(first, tuple), first
+    assert first[0] != second[0]
     assert cluster.run("aa", run, 2) == [first, second]
     assert cluster.run("a", run, 2) == [first]
 
@@ -149,7 +150,7 @@ def test_best_weights_and_an_average_that_only_rank_0_keeps(cluster, tmp_path, a
         model = nn.Linear(1, 1, bias=False)
         average = torch.optim.swa_utils.AveragedModel(model) if dist.get_rank() == 0 else None
         entries = {"model": model, "optimizer": torch.optim.SGD(model.parameters()), "average": average, "best": {}}
-        with raylaunch.State(entries, path=tmp_path / "run", overhead=1) as state:
+        with raylaunch.State(entries, path=None if agents else tmp_path / "run", overhead=1) as state:
             for step in state.steps(total):
                 model.weight.data.fill_(step)
                 if average is not None:

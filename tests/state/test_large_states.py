@@ -224,14 +224,16 @@ def train_stages(total, *, is_sharded, path=None):
 
 @pytest.mark.parametrize("is_sharded", [True, False], ids=["sharded", "plain"])
 def test_pipeline_stages_resume_after_a_lost_node_and_at_another_size(cluster, tmp_path, is_sharded):
-    options = {"is_sharded": is_sharded, "path": tmp_path / "run"}
-    expected = [values for _, values in cluster.run("aabb", train_stages, 4, is_sharded=is_sharded, agents=False)]
+    options = {"is_sharded": is_sharded}
+    stored_options = {**options, "path": tmp_path / "run", "agents": False}
+    expected = [values for _, values in cluster.run("aabb", train_stages, 4, **stored_options)]
     cluster.run("aabb", train_stages, 2, **options)
     cluster.lose("b")
     assert cluster.run("aacc", train_stages, 4, **options) == [(2, values) for values in expected]
     assert "memory" in cluster.messages[-1]
-    for agents in (False, True):
-        assert cluster.run("ac", train_stages, 4, agents=agents, **options) == [(4, values) for values in expected[::2]]
+    resized = [(4, values) for values in expected[::2]]
+    assert cluster.run("ac", train_stages, 4, **options) == resized
+    assert cluster.run("ac", train_stages, 4, **stored_options) == resized
 
 
 def test_the_stages_of_a_pipeline_do_not_silently_receive_different_samples(cluster):

@@ -37,7 +37,9 @@ def find_differing_keys(
     digests = set()
     for key, chunk in chunks.items():
         is_trained = chunk.must_be_finite and key not in idle_keys
-        checksum = _REQUIRED if is_trained or chunk.leaf.sharding else digest(chunk.tensor)
+        checksum = _REQUIRED
+        if not is_trained and not chunk.leaf.sharding:  # A tensor and its transpose have the same digest.
+            checksum = zlib.crc32(repr(chunk.leaf.strides).encode(), digest(chunk.tensor))
         digests.add((key, chunk.leaf.shape, str(chunk.leaf.dtype), checksum))
 
     # Usually all tensors are equal, which a single all-reduce can show.

@@ -112,7 +112,10 @@ def _has_unsaved_random_order(loader: DataLoader[Any]) -> bool:
     """Return whether a loader has one of torch's random samplers, whose order torchdata 0.11 would draw anew."""
     sampler: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     if isinstance(sampler, BatchSampler) and not objects.is_stateful(sampler):
+        hides_inner_state = type(sampler).__iter__ is BatchSampler.__iter__  # torchdata's subclass saves that state.
         sampler = getattr(sampler, "sampler", None)
+        if hides_inner_state and objects.is_instance(sampler, "torchdata.stateful_dataloader.sampler", "RandomSampler"):
+            return True
     return getattr(type(sampler), "__iter__", None) in _RANDOM_ITERATIONS and not objects.is_stateful(sampler)
 
 

@@ -42,10 +42,13 @@ class OmissionCheck:
         self._first_steps: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
         self._reported_subjects: set[str] = set()
         self._saved_ids: set[int] | None = None
+        #: The result of this step's search. A program may have an optimizer for each parameter.
+        self._schedulers: list[LRScheduler] | None = None
         self._step = 0
 
     def finish_step(self) -> None:
         self._step += 1
+        self._schedulers = None
         self.has_updated_entries = False
 
     def after_optimizer_step(self, optimizer: Optimizer) -> None:
@@ -78,10 +81,11 @@ class OmissionCheck:
             self._check_schedulers(optimizer, self._saved_ids)
 
     def _check_schedulers(self, optimizer: Optimizer, saved_ids: set[int]) -> None:
-        for value in gc.get_objects():
+        if self._schedulers is None:
             # Unlike `isinstance`, this test doesn't wake lazy modules and proxies.
-            is_scheduler = issubclass(type(value), LRScheduler)
-            if is_scheduler and vars(value).get("optimizer") is optimizer and id(value) not in saved_ids:
+            self._schedulers = [value for value in gc.get_objects() if issubclass(type(value), LRScheduler)]
+        for value in self._schedulers:
+            if vars(value).get("optimizer") is optimizer and id(value) not in saved_ids:
                 self._warn("scheduler", type(value).__name__, harmless_if="it is unused, or is set from state.step")
 
     def _warn(self, name: str, subject: str, *, harmless_if: str) -> None:

@@ -105,7 +105,8 @@ class ParameterChanges:
                 raise StateError(
                     f"the {name} of {key} was {before[property_id]}, and is {now[property_id]} now. State restores only"
                     " values, so give the parameters their final ties, shapes and dtypes when you build the model. To"
-                    " change a trained model, load it with State.load, change it, and train with another path"
+                    " change a trained model, load it with State.load, change it, and train with another path. To"
+                    " convert the model for an export, close the State first"
                 )
 
     def _describe_other_changes(self, traversal: EntryTraversal) -> list[str]:

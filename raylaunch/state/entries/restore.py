@@ -277,7 +277,7 @@ class Restoration:
         if id(leaf) in self._module_locations:
             owner, attribute = objects.find_owner(*self._module_locations[id(leaf)])
             current = getattr(owner, attribute, None)
-            if isinstance(current, nn.Parameter):  # The set-up has given two parameters the same memory.
+            if isinstance(current, nn.Parameter):  # The parameter shares its memory, or its layer has cast it.
                 current.data = target.to(current.device)
             elif self._is_replaceable(leaf) and hasattr(owner, attribute):
                 setattr(owner, attribute, target)
