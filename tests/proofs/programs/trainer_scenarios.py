@@ -93,13 +93,13 @@ class Leave(TrainerCallback):
 
 
 class StopAtEvent(TrainerCallback):
-    """Stops at the first call of a hook, without asking for a checkpoint."""
+    """Stops at a hook's first call after a step, without asking for a checkpoint."""
 
     def __init__(self, event: str) -> None:
         setattr(self, event, self.stop)
 
-    def stop(self, _args: Any, _state: Any, control: Any, **_: Any) -> None:
-        control.should_training_stop = True
+    def stop(self, _args: Any, state: Any, control: Any, **_: Any) -> None:
+        control.should_training_stop = state.global_step > 0
 
 
 class PlannedChange(TrainerCallback):
@@ -354,6 +354,7 @@ def run(
         trainer.add_callback(callback)
     if stop_event is not None:
         trainer.add_callback(StopAtEvent(stop_event))
+        trainer.add_callback(PrinterCallback)  # This callback changes the summary that later callbacks receive.
     if notice_at is not None:
         trainer.add_callback(PlannedChange(notice_at))
     if step_seconds is not None:
