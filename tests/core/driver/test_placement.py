@@ -181,11 +181,11 @@ def test_ray_is_asked_once_where_a_group_is(monkeypatch):
     monkeypatch.setattr(placement, "create_group", lambda *_: SimpleNamespace(ready=ready))
     monkeypatch.setattr(placement, "placement_group_table", table)
     executor = object.__new__(Executor)
-    executor._spec, executor.run, executor._post = make_spec(), None, events.append
+    executor._spec, executor._post = make_spec(), events.append
     executor._background, executor._groups, executor._bundle_nodes, executor._worker_nodes = Background(), {}, {}, {}
     executor._previously_used_nodes, executor._prestarted_nodes, executor._borrowed = set(), set(), None
     executor.hooks = ()
-    executor._nodes = SimpleNamespace(send=lambda *order: orders.append(order))
+    executor._nodes = SimpleNamespace(send=lambda *order, **_: orders.append(order))
 
     async def story() -> None:
         executor.carry_out([RequestBundles(group=1, bundles=4, minimum=True)])
