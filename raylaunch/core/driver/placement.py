@@ -374,11 +374,16 @@ def describe_shortage(
     caller_advice = describe_caller(spec, ask_ray(ray.available_resources))
     if caller_advice:
         lines.append(caller_advice)
-    if ask_ray(ray_private.has_private_ray) and (address := discovery.cluster_to_join(below=None)):
+    if ask_ray(ray_private.has_private_ray):
         lines.append(
-            "this program has started its own Ray; to use the cluster that already runs on this machine, set"
-            f" RAY_ADDRESS={address}, and leave out --standalone or ray.init's address"
+            "this program has started its own Ray, whose resources are fixed; if an earlier run needed fewer CPUs, call"
+            " ray.shutdown() between the runs"
         )
+        if address := discovery.cluster_to_join(below=None):
+            lines.append(
+                f"to use the cluster that already runs on this machine, set RAY_ADDRESS={address}, and leave out"
+                " --standalone or ray.init's address"
+            )
 
     for group in groups:
         info = ask_ray(placement_group_table, group)
