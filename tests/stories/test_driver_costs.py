@@ -16,9 +16,9 @@ from raylaunch.core.protocol.commands import Promote, StartWorker
 def test_a_node_gets_one_message_per_step(one_node, start, monkeypatch):
     messages, send = [], Nodes.send
 
-    def record(nodes, node, commands, *rest):
+    def record(nodes, node, commands, *rest, **keywords):
         messages.append([type(command) for command in commands])
-        send(nodes, node, commands, *rest)
+        send(nodes, node, commands, *rest, **keywords)
 
     monkeypatch.setattr(Nodes, "send", record)
     start(os.getpid, num_workers=4, isolation="process").result()
