@@ -208,7 +208,7 @@ def test_an_agent_that_cannot_report_is_killed(gpu_node):
         lost = asyncio.Event()
         nodes = Nodes(SimpleNamespace(), print, lambda *_: lost.set(), None)
         nodes._start_agent = lambda *_: agent
-        nodes.send("node", (), {}, None)
+        nodes.send("node", (), {})
         await lost.wait()
 
     asyncio.run(story())
