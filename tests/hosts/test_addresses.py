@@ -75,8 +75,10 @@ def test_a_refused_driver_gets_the_reason(debian):
 
 
 def test_another_ray_on_the_machine_is_named(debian):
-    program = "import raylaunch; raylaunch.run(print, num_workers=99, timeouts=raylaunch.Timeouts(placement=0))"
-    output, _ = debian.start(1, [*AS_NOBODY, sys.executable, "-c", program], HOME="/tmp").communicate(timeout=120)
+    options = "resources_per_worker={'disk': 1}, timeouts=raylaunch.Timeouts(placement=0)"
+    program = f"import raylaunch; raylaunch.run(print, {options})"
+    driver = debian.start(1, [*AS_NOBODY, sys.executable, "-c", program], HOME="/tmp", RAY_ADDRESS="local")
+    output, _ = driver.communicate(timeout=120)
     assert f"set RAY_ADDRESS={debian.address(1)}:6379" in output
 
 
