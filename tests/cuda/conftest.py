@@ -1,8 +1,7 @@
 """The fixtures of the tests on simulated GPUs. `make test-cuda` runs them, with torch's CUDA build.
 
-The tests of a pytest process share one cluster. Its first node is the driver's, and has no GPU. Kernels and collectives
-compute nothing, so only values that are copied to a GPU are defined: `torch.tensor([1.5], device="cuda")`, but not
-`torch.ones`.
+The tests of a pytest process share one cluster. Its first node is the driver's, and has no GPU.
+The GPUs compute, unless a test uses `asynchronous_gpus`.
 """
 
 from __future__ import annotations
@@ -21,18 +20,27 @@ NODES = {"four": (0, 1, 2, 3), "three": (4, 5, 6), "two": (8, 9)}
 
 
 @pytest.fixture(scope="session")
-def cluster():
+def cluster(libraries):
     """The cluster. Tests use it through `nodes`, `start` and `script`."""
     with LocalCluster(nodes=1, cpus=0, fast_health_checks=False) as cluster:  # spinning ranks delay health checks
         yield cluster
 
 
 @pytest.fixture(scope="session")
-def _gpu_nodes(cluster, tmp_path_factory):
+def libraries(tmp_path_factory):
+    """The folder of the compiled simulation, for `gpu_environment`."""
     if problem := missing_tool():
         pytest.exit(problem, returncode=1)
-    libraries = tmp_path_factory.mktemp("gpus")
-    build(libraries)
+    folder = tmp_path_factory.mktemp("gpus")
+    build(folder)
+    with pytest.MonkeyPatch.context() as patch:  # Ranks get the driver's import path.
+        patch.setenv("PYTHONPATH", str(folder), prepend=":")
+        patch.syspath_prepend(folder)
+        yield folder
+
+
+@pytest.fixture(scope="session")
+def _gpu_nodes(cluster, libraries):
     return {name: add_gpu_node(cluster, libraries, name, gpus) for name, gpus in NODES.items()}
 
 
@@ -42,6 +50,17 @@ def nodes(_gpu_nodes):
     yield _gpu_nodes
     for node in _gpu_nodes.values():
         node.repair()
+
+
+@pytest.fixture
+def asynchronous_gpus(nodes):
+    """Let the host run ahead of its GPU, and delay each copy until something waits for it.
+
+    Kernels and collectives then compute nothing, so only values that are copied to a GPU are defined:
+    `torch.tensor([1.5], device="cuda")`, but not `torch.ones`.
+    """
+    for node in nodes.values():
+        node.inject("asynchronous", 1)
 
 
 @pytest.fixture

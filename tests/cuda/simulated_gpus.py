@@ -37,11 +37,16 @@ def missing_tool() -> str:
 
 
 def build(folder: Path) -> None:
-    """Compile the libraries into this folder."""
+    """Compile the libraries into this folder, and add the kernels as a device extension of torch."""
     for name, (sources, links) in LIBRARIES.items():
         line = ["gcc", "-shared", "-fPIC", "-O1", "-g", "-Wall", *(f"-isystem{path}" for path in HEADERS)]
         line += [*(SOURCES / source for source in sources), "-o", folder / name, f"-Wl,-soname,{name}"]
         subprocess.run([*line, f"-L{folder}", f"-Wl,-rpath,{folder}", *links], check=True)
+    shutil.copy(SOURCES / "simulated_kernels.py", folder)
+    metadata = folder / "simulated_kernels-0.dist-info"
+    metadata.mkdir(exist_ok=True)
+    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: simulated_kernels\nVersion: 0\n")
+    (metadata / "entry_points.txt").write_text("[torch.backends]\nsimulated = simulated_kernels:load\n")
 
 
 @dataclass(frozen=True)
@@ -64,12 +69,14 @@ class GpuNode:
             path.unlink()
 
 
-def add_gpu_node(cluster: LocalCluster, libraries: Path, name: str, gpus: tuple[int, ...]) -> GpuNode:
-    """Add a node with these GPUs, and the label `name`."""
-    faults, communicators = libraries / f"faults-{name}", libraries / "communicators"
-    faults.mkdir()
+def gpu_environment(libraries: Path, name: str, gpus: tuple[int, ...]) -> dict[str, str]:
+    """Return the variables with which any command sees these GPUs. Faults are injected separately for each name."""
+    faults = libraries / f"faults-{name}"
+    faults.mkdir(exist_ok=True)
+    communicators = libraries / "communicators"
     communicators.mkdir(exist_ok=True)
-    env = {
+    return {
+        "PYTHONPATH": os.pathsep.join(filter(None, [str(libraries), os.environ.get("PYTHONPATH")])),
         "LD_LIBRARY_PATH": os.pathsep.join(filter(None, [str(libraries), os.environ.get("LD_LIBRARY_PATH")])),
         "LD_PRELOAD": str(libraries / "libpreload.so"),
         "CUDA_VISIBLE_DEVICES": ",".join(map(str, gpus)),
@@ -78,6 +85,11 @@ def add_gpu_node(cluster: LocalCluster, libraries: Path, name: str, gpus: tuple[
         "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100",  # by default, the watchdog waits a minute before it aborts
         FAKE_GPUS: "",  # with LocalCluster's fake GPUs, ranks would skip the CUDA code
     }
+
+
+def add_gpu_node(cluster: LocalCluster, libraries: Path, name: str, gpus: tuple[int, ...]) -> GpuNode:
+    """Add a node with these GPUs, and the label `name`."""
+    env = gpu_environment(libraries, name, gpus)
     with environment({"LD_PRELOAD": env["LD_PRELOAD"]}):  # otherwise Ray 2.60 replaces it by its jemalloc
         node = cluster.add_node(cpus=8, gpus=len(gpus), labels={"name": name}, env_vars=env)
     return GpuNode(node.node_id, gpus, env)

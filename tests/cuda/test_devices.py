@@ -56,6 +56,7 @@ def survive_a_killed_rank():
 
 
 @pytest.mark.parametrize("isolation", ["actor", "process"])
+@pytest.mark.usefixtures("asynchronous_gpus")
 def test_a_function_recovers_on_its_own_gpus(start, nodes, isolation):
     options = {"isolation": isolation, "preload": ("torch", "looks_for_gpus"), "max_restarts": 1}
     result = start(survive_a_killed_rank, on=["two"], num_workers=2, **options).result()

@@ -37,6 +37,7 @@ def test_torch_contains_a_known_text(kind):
     ("code", "name", "is_collateral"),
     [(1, "ncclUnhandledCudaError", False), (6, "ncclRemoteError", True)],
 )
+@pytest.mark.usefixtures("asynchronous_gpus")
 def test_the_watchdogs_reason_is_reported(start, nodes, code, name, is_collateral):
     def train():
         one = torch.tensor([1.0], device="cuda")

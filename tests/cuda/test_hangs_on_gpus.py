@@ -10,6 +10,8 @@ import raylaunch
 from raylaunch import Timeouts
 from raylaunch.errors import EndKind
 
+pytestmark = pytest.mark.usefixtures("asynchronous_gpus")
+
 
 def last_rank_sleeps():
     """Rank 0 spins for its GPU, and the other ranks run ahead into `between_steps`."""

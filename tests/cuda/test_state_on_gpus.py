@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from command_lines import said
 
 SCRIPT = """
@@ -65,6 +66,7 @@ sys.exit(1)
 """
 
 
+@pytest.mark.usefixtures("asynchronous_gpus")
 def test_a_snapshot_is_copied_to_pinned_memory_between_the_steps_of_any_stream(script):
     run = script("--nproc-per-node=2 --max-restarts=1", OWN_STREAM, on=["two"])
     assert run.exit_code() == 0, run.stderr
@@ -103,6 +105,7 @@ sys.exit(1)
 """
 
 
+@pytest.mark.usefixtures("asynchronous_gpus")
 def test_snapshots_work_unpinned_and_the_pace_counts_the_gpus_work_as_the_steps(script, nodes):
     nodes["two"].inject("cudaHostRegister", 2)
     run = script("--nproc-per-node=2 --max-restarts=1", RUNS_AHEAD, on=["two"])
@@ -114,7 +117,7 @@ def test_snapshots_work_unpinned_and_the_pace_counts_the_gpus_work_as_the_steps(
     assert times["training"] >= 1.0
 
 
-#: Only copies between equal strides are defined on a simulated GPU, so the values show that no copy has reordered them.
+#: Only copies between equal strides are defined on asynchronous GPUs, so the values show that no copy reordered them.
 #: The loop is left early and the State isn't closed, because the last checkpoint would look for NaN with a kernel.
 CHANNELS_LAST = """
 import torch, torch.distributed as dist, raylaunch
@@ -157,6 +160,7 @@ sys.exit(is_first_start)
 """
 
 
+@pytest.mark.usefixtures("asynchronous_gpus")
 def test_channels_last_tensors_keep_their_strides_device_and_values(script):
     run = script("--nproc-per-node=2 --max-restarts=1", CHANNELS_LAST, on=["two"])
     assert run.exit_code() == 0, run.stderr
@@ -196,6 +200,7 @@ for step in state.steps(9):
 """
 
 
+@pytest.mark.usefixtures("asynchronous_gpus")
 def test_a_background_checkpoint_does_not_synchronize_the_trainings_stream(script):
     run = script("--nproc-per-node=1", PENDING_WORK, on=["two"])
     assert run.exit_code() == 0, run.stderr

@@ -1,10 +1,13 @@
-// The calls of NCCL that torch makes. They model who waits for whom, and move no data.
+// The calls of NCCL that torch makes.
 //
-// Creating or splitting a communicator blocks until all its ranks have done so. A collective returns at once, and is
-// complete when all ranks have enqueued as many collectives. The ranks count them in a shared file.
+// Creating or splitting a communicator blocks until all its ranks have done so. A collective is complete when all ranks
+// have enqueued as many collectives, which they count in a shared file. On GPUs that compute, a collective blocks until
+// then, and moves its data through files. On asynchronous GPUs, it returns at once and moves no data.
 #include <fcntl.h>
 #include <nccl.h>
 #include <stdatomic.h>
+#include <stdint.h>
+#include <string.h>
 #include <sys/mman.h>
 #include <time.h>
 #include <unistd.h>
@@ -24,7 +27,7 @@ typedef struct {
 // What the ranks of a communicator share.
 typedef struct {
     atomic_int arrived;
-    int gpus[MAX_RANKS];
+    char gpus[MAX_RANKS][128];  // the host name and the index
     atomic_long collectives[MAX_RANKS];
     Split splits[MAX_SPLITS];
 } Shared;
@@ -81,11 +84,13 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t *comm, int size, ncclUniqueId id,
     Shared *shared = map_shared(&id);
     if (shared == MAP_FAILED || size > MAX_RANKS) return ncclInternalError;
     if (cudaGetDevice(&device)) return ncclUnhandledCudaError;
-    shared->gpus[rank] = physical_gpu(device);
+    char host[65];
+    gethostname(host, sizeof host);
+    snprintf(shared->gpus[rank], sizeof shared->gpus[rank], "%s:%d", host, physical_gpu(device));
     wait_for_all(&shared->arrived, size);
     for (int one = 0; one < size; one++) {
         for (int other = 0; other < one; other++) {
-            if (shared->gpus[one] == shared->gpus[other]) return ncclInvalidUsage;  // "Duplicate GPU detected"
+            if (!strcmp(shared->gpus[one], shared->gpus[other])) return ncclInvalidUsage;  // "Duplicate GPU detected"
         }
     }
     *comm = malloc(sizeof **comm);
@@ -142,9 +147,88 @@ ncclResult_t ncclCommMemStats(ncclComm_t comm, ncclCommMemStat_t stat, uint64_t 
 
 // -- collectives -----------------------------------------------------------------------------------------------------
 
-static ncclResult_t enqueue(ncclComm_t comm) {
-    position = (Position){comm, ++comm->shared->collectives[comm->rank]};
-    return ncclSuccess;
+// The number of collectives that this process has enqueued. Tests read it with ctypes.
+long simulated_collectives;
+
+static const size_t SIZES[ncclNumTypes] = {
+    [ncclInt8] = 1,   [ncclUint8] = 1,   [ncclInt32] = 4,   [ncclUint32] = 4,  [ncclInt64] = 8,
+    [ncclUint64] = 8, [ncclFloat16] = 2, [ncclFloat32] = 4, [ncclFloat64] = 8, [ncclBfloat16] = 2,
+};
+
+// Opens a rank's input to a collective. Two files alternate, because a rank is at most one collective ahead.
+static int open_input(ncclComm_t comm, int rank, long collective) {
+    char path[4096];
+    const char *folder = getenv("SIMULATED_GPU_COMMUNICATORS");
+    snprintf(path, sizeof path, "%s/%s.%d.%ld", folder, comm->id.internal, rank, collective % 2);
+    return open(path, O_RDWR | O_CREAT, 0600);
+}
+
+// Enqueues a collective. Returns whether the inputs of all ranks can now be read.
+static bool exchange(ncclComm_t comm, const void *in, size_t size) {
+    Position end = {comm, comm->shared->collectives[comm->rank] + 1};
+    if (gpus_compute()) {
+        copy_all();
+        int file = open_input(comm, comm->rank, end.collectives);
+        if (write(file, in, size) != size) abort();
+        close(file);
+    }
+    simulated_collectives++;
+    comm->shared->collectives[comm->rank]++;
+    position = end;
+    if (!gpus_compute()) return false;
+    while (!is_reached(end)) usleep(POLL_MICROSECONDS);
+    return !comm->aborted;
+}
+
+static void read_input(ncclComm_t comm, int rank, void *out, size_t size, size_t offset) {
+    int file = open_input(comm, rank, comm->shared->collectives[comm->rank]);
+    if (pread(file, out, size, offset) != size) abort();
+    close(file);
+}
+
+#define COMBINE(Type) \
+    for (size_t i = 0; i < count; i++) { \
+        Type a = ((Type *)out)[i], b = ((Type *)in)[i]; \
+        if (op == ncclMax) a = a > b ? a : b; \
+        else if (op == ncclMin) a = a < b ? a : b; \
+        else if (op == ncclProd) a *= b; \
+        else a += b; \
+        ((Type *)out)[i] = a / divisor; \
+    } \
+    return ncclSuccess
+
+static ncclResult_t combine(void *out, void *in, size_t count, ncclDataType_t type, ncclRedOp_t op, int divisor) {
+    switch (type) {
+        case ncclInt8: COMBINE(int8_t);
+        case ncclUint8: COMBINE(uint8_t);
+        case ncclInt32: COMBINE(int32_t);
+        case ncclInt64: COMBINE(int64_t);
+        case ncclFloat32: COMBINE(float);
+        case ncclFloat64: COMBINE(double);
+        case ncclBfloat16:  // the upper half of a float
+            for (size_t i = 0; i < count; i++) {
+                uint16_t a[] = {0, ((uint16_t *)out)[i]}, b[] = {0, ((uint16_t *)in)[i]};
+                combine(a, b, 1, ncclFloat32, op, divisor);
+                ((uint16_t *)out)[i] = a[1];
+            }
+            return ncclSuccess;
+        default: return ncclInvalidArgument;
+    }
+}
+
+// Reduces one part of the inputs, in the order of the ranks. Each part has `count` elements.
+static ncclResult_t reduce(ncclComm_t comm, void *out, size_t count, int part, ncclDataType_t type, ncclRedOp_t op) {
+    size_t size = count * SIZES[type];
+    void *in = malloc(size);
+    ncclResult_t error = ncclSuccess;
+    read_input(comm, 0, out, size, part * size);
+    for (int rank = 1; rank < comm->size; rank++) {
+        bool divides = op == ncclAvg && rank == comm->size - 1;
+        read_input(comm, rank, in, size, part * size);
+        error = combine(out, in, count, type, op, divides ? comm->size : 1);
+    }
+    free(in);
+    return error;
 }
 
 ncclResult_t ncclGroupStart(void) { return ncclSuccess; }
@@ -153,15 +237,34 @@ ncclResult_t ncclGroupEnd(void) { return ncclSuccess; }
 ncclResult_t ncclAllReduce(
     const void *in, void *out, size_t count, ncclDataType_t type, ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream
 ) {
-    return enqueue(comm);
+    if (!exchange(comm, in, count * SIZES[type])) return ncclSuccess;
+    return reduce(comm, out, count, 0, type, op);
 }
 
-ncclResult_t ncclBcast(void *data, size_t count, ncclDataType_t type, int root, ncclComm_t comm, cudaStream_t stream) {
-    return enqueue(comm);
+ncclResult_t ncclReduceScatter(
+    const void *in, void *out, size_t count, ncclDataType_t type, ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream
+) {
+    if (!exchange(comm, in, count * SIZES[type] * comm->size)) return ncclSuccess;
+    return reduce(comm, out, count, comm->rank, type, op);
+}
+
+ncclResult_t ncclAllGather(
+    const void *in, void *out, size_t count, ncclDataType_t type, ncclComm_t comm, cudaStream_t stream
+) {
+    size_t size = count * SIZES[type];
+    if (!exchange(comm, in, size)) return ncclSuccess;
+    for (int rank = 0; rank < comm->size; rank++) read_input(comm, rank, (char *)out + rank * size, size, 0);
+    return ncclSuccess;
 }
 
 ncclResult_t ncclBroadcast(
     const void *in, void *out, size_t count, ncclDataType_t type, int root, ncclComm_t comm, cudaStream_t stream
 ) {
-    return enqueue(comm);
+    size_t size = count * SIZES[type];
+    if (exchange(comm, in, root == comm->rank ? size : 0)) read_input(comm, root, out, size, 0);
+    return ncclSuccess;
+}
+
+ncclResult_t ncclBcast(void *data, size_t count, ncclDataType_t type, int root, ncclComm_t comm, cudaStream_t stream) {
+    return ncclBroadcast(data, data, count, type, root, comm, stream);
 }

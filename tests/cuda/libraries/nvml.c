@@ -15,7 +15,8 @@ int nvmlShutdown(void) { return NVML_SUCCESS; }
 const char *nvmlErrorString(int error) { return "simulated error"; }
 
 int nvmlDeviceGetCount_v2(unsigned *count) {
-    *count = GPU_COUNT;
+    const char *chosen = getenv("SIMULATED_GPU_COUNT");
+    *count = chosen ? atoi(chosen) : GPU_COUNT;
     return NVML_SUCCESS;
 }
 

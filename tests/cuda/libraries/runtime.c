@@ -1,4 +1,4 @@
-// The calls of the CUDA runtime that torch makes, except those in copies.c. Kernels do nothing.
+// The calls of the CUDA runtime that torch makes, except those in copies.c.
 #include <cuda.h>
 #include <cuda_runtime_api.h>
 
@@ -195,16 +195,31 @@ cudaError_t cudaEventElapsedTime(float *milliseconds, cudaEvent_t start, cudaEve
 
 // -- kernels ---------------------------------------------------------------------------------------------------------
 
+int gpus_compute(void) {
+    static int computes = -1;
+    if (computes < 0) computes = !injected_error("asynchronous");
+    return computes;
+}
+
+// On GPUs that compute, a kernel that simulated_kernels.py hasn't replaced would silently leave its result undefined.
+static cudaError_t launch_kernel(void) {
+    if (gpus_compute()) {
+        fputs("The simulated GPUs can't run this kernel. Does PYTHONPATH still include their folder?\n", stderr);
+        abort();
+    }
+    return use_context();
+}
+
 cudaError_t cudaLaunchKernel(
     const void *function, dim3 grid, dim3 block, void **arguments, size_t shared_memory, cudaStream_t stream
 ) {
-    return use_context();
+    return launch_kernel();
 }
 
 // nvcc translates `kernel<<<...>>>(...)` into these four calls. Their other arguments aren't needed.
 unsigned __cudaPushCallConfiguration(void) { return 0; }
 cudaError_t __cudaPopCallConfiguration(void) { return cudaSuccess; }
-cudaError_t __cudaLaunchKernel(void) { return use_context(); }
+cudaError_t __cudaLaunchKernel(void) { return launch_kernel(); }
 
 cudaError_t __cudaGetKernel(const void **kernel, const void *function) {
     *kernel = function;

@@ -5,6 +5,9 @@
 //   libpreload.so       runtime.c, nccl.c,  replaces the calls of libcudart and libnccl by LD_PRELOAD
 //                       copies.c
 //
+// By default, the GPUs compute: simulated_kernels.py replaces torch's kernels, and the host waits for each operation.
+// A test can make them asynchronous instead. The host then runs ahead, but kernels and collectives compute nothing.
+//
 // The real libcudart can't run on driver.c, because it needs undocumented tables (cuGetExportTable).
 //
 // A call that isn't replaced goes to the real library, and usually fails or crashes. To support another operation of
@@ -43,6 +46,9 @@ int physical_gpu(int device);
 
 // runtime.c: starts the driver, and creates the context of the thread's device. Returns an error code.
 int use_context(void);
+
+// runtime.c: whether the GPUs compute, or are asynchronous. The first call decides for the life of the process.
+int gpus_compute(void);
 
 // A position in the copies of one stream.
 typedef struct {
