@@ -29,12 +29,14 @@ from pathlib import Path
 from raylaunch.core.node.hooks import AgentHooks, AgentServices, JoinedRank
 from raylaunch.core.node.processes import ProcessHandle
 from raylaunch.core.node.steps import POLL_INTERVAL
-from raylaunch.core.protocol.commands import Process
+from raylaunch.core.protocol.commands import KillWorkers, Process
 from raylaunch.core.protocol.control_page import RankSteps, control_page_path, read_steps
 from raylaunch.core.protocol.events import Event
 from raylaunch.core.system import shared_folders
+from raylaunch.core.system.background import Background
 from raylaunch.core.system.linux import start_time
 from raylaunch.plugins.hangs.agent_activity import Usage, measure_usage
+from raylaunch.plugins.hangs.agent_survivors import kill_if_blocked
 from raylaunch.plugins.hangs.events import RankAbsent, RankActive, RankIdle
 from raylaunch.plugins.hangs.messages import STACKS_SIGNAL, Inspection, inspect_rank
 
@@ -76,12 +78,16 @@ def hooks(agent: AgentServices) -> AgentHooks:
         )
         monitor.watch(rank.number, monitored_rank)
 
-    def inspect(worker: int, peer_failed: bool) -> Awaitable[None] | None:
-        if not monitor.needs_inspection(worker, peer_failed=peer_failed):
+    def before_kill(worker: int, command: KillWorkers) -> Awaitable[None] | None:
+        if command.after_failure and not agent.config.calls_function:
+            monitor.watch_survivor(worker)
+        if not monitor.needs_inspection(worker, peer_failed=command.collect_errors):
             return None
-        return monitor.inspect_before_kill(worker, peer_failed=peer_failed)
+        return monitor.inspect_before_kill(worker, peer_failed=command.collect_errors)
 
-    return AgentHooks(rank_joined=watch, steps_polled=monitor.poll, worker_ended=monitor.forget, before_kill=inspect)
+    return AgentHooks(
+        rank_joined=watch, steps_polled=monitor.poll, worker_ended=monitor.forget, before_kill=before_kill
+    )
 
 
 @dataclass
@@ -109,6 +115,10 @@ class MonitoredRank:
     idle_seconds: float = 0.0
     #: The value of `idle_seconds` in the latest `RankIdle` event. It is reset to 0 when the rank becomes active.
     reported_seconds: float = 0.0
+
+    @property
+    def process(self) -> Process:
+        return Process(pid=self.pid(), started=start_time(self.pid()) or 0)
 
     @property
     def is_reported_idle(self) -> bool:
@@ -143,6 +153,7 @@ class IdleMonitor:
         self._ranks: dict[int, MonitoredRank] = {}
         #: The longest pause between two steps that any rank has made on this node, in seconds.
         self._longest_pause = 0.0
+        self._background = Background()
 
     def watch(self, worker: int, rank: MonitoredRank) -> None:
         self._ranks[worker] = rank
@@ -152,13 +163,17 @@ class IdleMonitor:
         if rank is not None:
             self._record_pause(rank.read_steps())
 
+    def watch_survivor(self, worker: int) -> None:
+        if rank := self._ranks.get(worker):
+            self._background.start(kill_if_blocked(rank.process, rank.exit_record))
+
     def needs_inspection(self, worker: int, *, peer_failed: bool) -> bool:
         """Return whether `inspect_before_kill` can learn anything about this worker."""
         rank = self._ranks.get(worker)
         if rank is None or not (peer_failed or rank.holds_gil):
             return False
         try:
-            with _open_process(rank) as process:
+            with ProcessHandle(rank.process) as process:
                 # An exiting process can't answer, and may take seconds to disappear.
                 return not process.exiting()
         except OSError:  # The agent has run out of file descriptors.
@@ -177,7 +192,7 @@ class IdleMonitor:
         if peer_failed:
             await self._report_if_absent(worker, rank)
         if holds_gil:
-            with _open_process(rank) as process:
+            with ProcessHandle(rank.process) as process:
                 process.kill(STACKS_SIGNAL)
             await asyncio.sleep(RANK_GRACE_SECONDS)
 
@@ -355,10 +370,6 @@ def _truncate(stack: str) -> str:
         return stack
     complete_lines, _, _ = stack[:MAX_STACK_LENGTH].rpartition("\n")
     return f"{complete_lines}\n  ..."
-
-
-def _open_process(rank: MonitoredRank) -> ProcessHandle:
-    return ProcessHandle(Process(pid=rank.pid(), started=start_time(rank.pid()) or 0))
 
 
 def _write_stacks(path: Path, stacks: str) -> None:

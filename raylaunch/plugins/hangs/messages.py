@@ -45,6 +45,8 @@ class Inspection:
     in_training_code: bool = False
     #: Whether the rank is paused in a debugger, or is waiting for the storage that `State` uses.
     waits_on_purpose: bool = False
+    #: Whether the main thread seems to wait for a collective. See `agent_survivors.py`.
+    waits_for_peers: bool = False
     #: Whether a signal has stopped the process while no debugger is attached.
     stopped: bool = False
     #: Whether the rank appears to be neither communicating, failing nor exiting. See `RankAbsent`.

@@ -13,6 +13,7 @@ import _thread
 import atexit
 import contextlib
 import faulthandler
+import functools
 import gc
 import json
 import os
@@ -170,6 +171,7 @@ def _inspect(recorder: FlightRecorder) -> Inspection:
         timeout=longest_timeout(),
         in_training_code=any(frame.module.startswith(_TRAINING_MODULES) for frame in main_frames),
         waits_on_purpose=any(_waits_on_purpose(frame) for frame in main_frames),
+        waits_for_peers=is_in_c10d or (is_communicating and not _is_in_sigterm_handler(main_frames)),
         absent=recorder_is_on and not is_communicating and not is_exiting,
     )
 
@@ -191,6 +193,16 @@ def _has_collateral_error(current_error: BaseException | None) -> bool:
     """Return whether a peer's failure caused the current exception or the last uncaught exception."""
     uncaught_error = getattr(sys, "last_value", None)
     return any(error is not None and is_collateral(error) for error in (current_error, uncaught_error))
+
+
+def _is_in_sigterm_handler(frames: list[Frame]) -> bool:
+    handler = signal.getsignal(signal.SIGTERM)
+    function = handler.func if isinstance(handler, functools.partial) else handler
+    # A function or a method has code of its own. A callable object has code in its class.
+    code = getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)
+    return code is not None and any(
+        frame.file == code.co_filename and frame.function == code.co_name for frame in frames
+    )
 
 
 def _waits_on_purpose(frame: Frame) -> bool:

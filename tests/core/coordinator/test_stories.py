@@ -441,6 +441,7 @@ def test_ranks_are_asked_only_without_a_known_cause(first: Ending, collect_error
     story.fail(1, first)
     (kill,) = story.new(c.KillWorkers)
     assert kill.collect_errors is collect_errors
+    assert kill.after_failure
 
 
 @pytest.mark.parametrize("fatal", [True, False])
