@@ -21,7 +21,7 @@ PYTEST := $(BIN)/pytest $(PARALLEL)
 FAST_TESTS := spec or not (story or heavy)
 ORDINARY_TESTS := not proof and not hosts
 
-.PHONY: help check demo examples test test-stories test-left-out test-all test-hosts test-slurm slurm-packages test-cuda core soak proofs proofs-quick matrix bench bench-quick chaos gpu-check lint types docs dist test-dist diagram recording clean
+.PHONY: help check demo examples test test-stories test-left-out test-all test-hosts test-slurm slurm-packages test-cuda core soak proofs proofs-quick matrix bench bench-quick chaos lint types docs dist test-dist diagram recording clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 12
@@ -82,7 +82,6 @@ test-stories: $(READY)  ## the other stories, and the tests that take several se
 test-left-out: $(PROOFS_READY) examples  ## only what CI leaves out; CONTRIBUTING.md lists it
 	$(PYTEST) -m "slow or (proof and not quick)"
 	$(BIN)/python -m benchmarks.scale --nodes 10 --json
-	$(BIN)/python -m benchmarks.gpu_check --fake 2
 
 test-all: test test-stories test-dist test-cuda test-hosts test-slurm proofs-quick test-left-out  ## every test: needs root and gcc
 
@@ -130,10 +129,6 @@ SEED ?= 0
 FAULTS ?= 0
 chaos: $(READY)  ## random faults hit a training for MINUTES=15, from SEED=0; FAULTS=100 continues until that count
 	$(BIN)/python -m benchmarks.chaos --minutes $(MINUTES) --seed $(SEED) --faults $(FAULTS)
-
-# Uses the system's Python, because its torch matches the GPU driver.
-gpu-check:  ## test raylaunch on this machine's GPUs: needs torch and Ray, under 10 minutes
-	$(PYTHON) -m benchmarks.gpu_check
 
 lint: $(READY)  ## style, formatting and import rules
 	$(BIN)/ruff check

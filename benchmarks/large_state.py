@@ -4,7 +4,7 @@
 
 Two ranks run on two nodes of a `LocalCluster`. The run loses a rank, then loses a node that is replaced, and finally
 writes and loads checkpoints. The program prints a table, and fails if a restored value is wrong. README.md in this
-folder explains the rows. `gpu_check.py` calls `measure` with GPUs, but this code has never run on a real GPU.
+folder explains the rows.
 
 This file uses only raylaunch's public API, and imports no other benchmark, so it can also measure another checkout:
 
@@ -48,10 +48,9 @@ WARM_UP_SNAPSHOTS = 3
 REPEATS = 3
 #: The stalls after a restore are summed over each of these numbers of steps. The longer sum shows postponed stalls.
 STEPS_AFTER_RESTORE = (3, 12)
-#: The default limit for a whole measurement, in seconds (chosen).
+#: The limit for a whole measurement, in seconds (chosen).
 LIMIT_SECONDS = 900.0
 ENDLESS = 10**9
-SNAPSHOT_STALL = "a typical snapshot: stall, s"
 
 #: The results by their titles, which end with the unit.
 Figures = dict[str, float]
@@ -65,7 +64,6 @@ class Workload:
     tensors: int = 400
     parallel: str = "fsdp2"
     step_seconds: float = 0.5
-    device: str = "cpu"
 
 
 @dataclass(frozen=True)
@@ -98,10 +96,10 @@ class Training:
         self._workload = workload
         count = max(1, workload.tensors // TENSORS_PER_PARAMETER)
         rows = max(RANKS, round(workload.gb * 1e9 / BYTES_PER_WEIGHT / count / COLUMNS))
-        parameters = torch.nn.ParameterList(torch.zeros(rows, COLUMNS, device=workload.device) for _ in range(count))
+        parameters = torch.nn.ParameterList(torch.zeros(rows, COLUMNS) for _ in range(count))
         model = torch.nn.Sequential(parameters)
         if workload.parallel == "fsdp2":
-            self._model = fully_shard(model, mesh=init_device_mesh(workload.device, (RANKS,)))
+            self._model = fully_shard(model, mesh=init_device_mesh("cpu", (RANKS,)))
         else:
             self._model = torch.nn.parallel.DistributedDataParallel(model)
         self._optimizer = torch.optim.AdamW(self._model.parameters())
@@ -143,7 +141,7 @@ class Training:
     def _initial_values(self, index: int, *, like: torch.Tensor) -> torch.Tensor:
         """Return values that differ between tensors and shards. They are whole numbers, so additions are exact."""
         shard = dist.get_rank() if self._workload.parallel == "fsdp2" else 0
-        positions = torch.arange(like.numel(), dtype=like.dtype, device=like.device)
+        positions = torch.arange(like.numel(), dtype=like.dtype)
         return positions.view_as(like) + (index * RANKS + shard)
 
     def _local_tensors(self) -> list[torch.Tensor]:
@@ -173,16 +171,15 @@ def train(workload: Workload, folder: Path) -> Figures:
     training = Training(workload)
     detector = SnapshotDetector()
     entries = {**training.entries, "detector": detector}
-    device = workload.device
     figures = {}
 
-    restore_seconds, state = timed(lambda: raylaunch.State(entries, path=folder / "state", save_every=ENDLESS), device)
+    restore_seconds, state = timed(lambda: raylaunch.State(entries, path=folder / "state", save_every=ENDLESS))
     with state:
         detector.was_saved = False
         for number, stall_seconds, cpu_seconds in with_stalls(state.steps(ENDLESS)):
             memory = psutil.Process().memory_info()
             own_values = [stall_seconds, cpu_seconds, memory.rss - memory.shared, (folder / "stop").exists()]
-            longest_stall, most_cpu, private_bytes, should_stop = maxima(own_values, device)
+            longest_stall, most_cpu, private_bytes, should_stop = maxima(own_values)
             step = Step(
                 generation=raylaunch.get_context().generation,
                 number=number,
@@ -202,10 +199,10 @@ def train(workload: Workload, folder: Path) -> Figures:
                 break
         steps = number + 1
         training.verify(steps=steps, after="the failures")
-        figures["writing a checkpoint: `state.save`, s"], _ = timed(state.save, device)
+        figures["writing a checkpoint: `state.save`, s"], _ = timed(state.save)
 
     figures["writing a checkpoint: `dcp.save`, s"], _ = timed(
-        lambda: dcp.save(training.entries, checkpoint_id=folder / "dcp"), device
+        lambda: dcp.save(training.entries, checkpoint_id=folder / "dcp")
     )
     loaders = {
         # State identifies its snapshots by the path, so it finds only the checkpoint through the link.
@@ -214,10 +211,10 @@ def train(workload: Workload, folder: Path) -> Figures:
     }
     for name, load in loaders.items():
         training.erase()
-        figures[f"loading a checkpoint: {name}, s"], _ = timed(load, device)
+        figures[f"loading a checkpoint: {name}, s"], _ = timed(load)
         training.verify(steps=steps, after=f"loading a checkpoint with {name}")
 
-    return {**time_plain_copies(training.local_bytes(), device), **figures}
+    return {**time_plain_copies(training.local_bytes()), **figures}
 
 
 def with_stalls(steps: Iterator[int]) -> Iterator[tuple[int, float, float]]:
@@ -230,28 +227,26 @@ def with_stalls(steps: Iterator[int]) -> Iterator[tuple[int, float, float]]:
         cpu_before = time.thread_time()
 
 
-def time_plain_copies(size: int, device: str) -> Figures:
+def time_plain_copies(size: int) -> Figures:
     """Measure the copy of one tensor with `size` bytes into host memory that has been used before."""
-    source = torch.ones(size, dtype=torch.uint8, device=device)
-    target = torch.ones(size, dtype=torch.uint8, pin_memory=device == "cuda")
-    durations = [timed(lambda: target.copy_(source), device)[0] for _ in range(REPEATS)]
+    source = torch.ones(size, dtype=torch.uint8)
+    target = torch.ones(size, dtype=torch.uint8)
+    durations = [timed(lambda: target.copy_(source))[0] for _ in range(REPEATS)]
     return {"a plain `copy_` of a rank's tensors, s": statistics.median(durations)}
 
 
-def timed(function: Callable[[], Any], device: str) -> tuple[float, Any]:
+def timed(function: Callable[[], Any]) -> tuple[float, Any]:
     """Call a function on all ranks at once. Return the slowest rank's time in seconds, and this rank's result."""
     dist.barrier()
     started_at = time.monotonic()
     result = function()
-    if device == "cuda":
-        torch.cuda.synchronize()
-    (seconds,) = maxima([time.monotonic() - started_at], device)
+    (seconds,) = maxima([time.monotonic() - started_at])
     return seconds, result
 
 
-def maxima(values: list[float], device: str) -> list[float]:
+def maxima(values: list[float]) -> list[float]:
     """Return the maximum of each value over all ranks."""
-    tensor = torch.tensor(values, dtype=torch.float64, device=device)
+    tensor = torch.tensor(values, dtype=torch.float64)
     dist.all_reduce(tensor, op=dist.ReduceOp.MAX)
     return list(tensor.tolist())
 
@@ -290,24 +285,9 @@ class Observer:
         return self._run.wait_until(look, what, seconds=self.seconds_left)
 
 
-def measure(
-    cluster: LocalCluster,
-    workload: Workload,
-    *,
-    add_node: Callable[[], Any],
-    seconds: float = LIMIT_SECONDS,
-    **run_options: Any,
-) -> Figures:
-    """Run the benchmark, and return its figures.
-
-    Args:
-        cluster: A cluster with one node.
-        workload: The state and the steps.
-        add_node: Adds a node for one rank to the cluster, and returns the node.
-        seconds: The limit for all waits together.
-        run_options: Further arguments of `raylaunch.run`.
-    """
-    second_node = add_node()
+def measure(cluster: LocalCluster, workload: Workload) -> Figures:
+    """Run the benchmark on a cluster that begins with one node, and return the figures."""
+    second_node = cluster.add_node()
     with tempfile.TemporaryDirectory(prefix="large-state-") as directory:
         folder = Path(directory)
         (folder / "link").symlink_to(folder / "state")
@@ -319,13 +299,12 @@ def measure(
             max_restarts=2,  # A third failure, such as a wrong value, ends the run.
             isolation="process",
             preload=("torch.distributed.fsdp", "torch.distributed.checkpoint"),
-            **run_options,
         )
-        observer = Observer(run, folder, seconds=seconds)
+        observer = Observer(run, folder, seconds=LIMIT_SECONDS)
         snapshots = measure_snapshots(observer)
         memory = {"shared memory of both nodes: before the failures, GB": observer.shared_bytes[-1] / 1e9}
         killed_rank = measure_failure(observer, "a killed rank", cause=lambda: cluster.kill_worker(run, rank=1))
-        add_node()
+        cluster.add_node()
         lost_node = measure_failure(observer, "a lost node", cause=lambda: cluster.kill_node(second_node))
         memory["shared memory of both nodes: peak, GB"] = max(observer.shared_bytes) / 1e9
         private_bytes = max(step.private_bytes for step in observer.steps())
@@ -347,7 +326,7 @@ def measure_snapshots(observer: Observer) -> Figures:
         "a typical snapshot: CPU time of the training thread, s": statistics.median(
             step.cpu_seconds for step in typical
         ),
-        SNAPSHOT_STALL: statistics.median(step.stall_seconds for step in typical),
+        "a typical snapshot: stall, s": statistics.median(step.stall_seconds for step in typical),
     }
 
 
@@ -380,7 +359,7 @@ def report(workload: Workload, figures: Figures) -> str:
     """Return the settings and the figures as Markdown."""
     settings = (
         f"{time.strftime('%Y-%m-%d')}; {psutil.cpu_count()} cores, torch {torch.__version__}; {workload.parallel} on"
-        f" {workload.device}, {workload.gb:g} GB in {workload.tensors} tensors, steps of {workload.step_seconds:g} s."
+        f" cpu, {workload.gb:g} GB in {workload.tensors} tensors, steps of {workload.step_seconds:g} s."
     )
     rows = [f"| {title} | {value:.3g} |" for title, value in figures.items()]
     return "\n".join([settings, "", "| what | result |", "|---|---|", *rows])
@@ -399,7 +378,7 @@ def main() -> None:
     workload = Workload(**vars(parser.parse_args()))
     print(f"measuring {Path(raylaunch.__file__).parent}", flush=True)
     with LocalCluster(nodes=1, cpus=1) as cluster:
-        figures = measure(cluster, workload, add_node=cluster.add_node)
+        figures = measure(cluster, workload)
     print(report(workload, figures))
 
 

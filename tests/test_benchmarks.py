@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 import sys
@@ -114,13 +113,3 @@ training.verify(steps=1, after="the damage")
 """
     done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False)
     assert "wrong values after the damage" in done.stderr
-
-
-@pytest.mark.heavy
-def test_the_gpu_check_reports_a_missing_gpu() -> None:
-    """With fake GPUs, .ci/run tests all of it."""
-    line = [sys.executable, "-m", "benchmarks.gpu_check"]
-    environ = {**os.environ, "CUDA_VISIBLE_DEVICES": ""}
-    done = subprocess.run(line, env=environ, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout) == (2, "")
-    assert "No GPU to check: " in done.stderr

@@ -243,8 +243,10 @@ def _add_doctor(commands: Any) -> None:
     doctor = commands.add_parser(
         "doctor",
         help="check whether the cluster is ready for runs",
-        description="Checks the cluster's nodes and the network between them, and prints one line for each check. "
-        "Takes at most five minutes, and leaves nothing behind. Exit code: 0, or 1 if a check has failed.",
+        description="Checks the cluster's nodes and the network between them. Then trains briefly, kills a rank, "
+        "and compares the weights with an undisturbed training. Prints one line for each check, and takes at most ten "
+        "minutes. Without a cluster, use `raylaunch cluster -- raylaunch doctor`. "
+        "Exit code: 0, or 1 if a check has failed.",
     )
     doctor.add_argument("--json", action="store_true", help="print one JSON object for each check")
     doctor.set_defaults(handler=_doctor)

@@ -1,18 +1,19 @@
 """Implements `raylaunch doctor`, which checks whether a cluster is ready for runs, and suggests remedies.
 
 A `NodeProbe` actor on each node reports the node's versions, GPUs and limits, and tests TCP connections to other nodes.
-Finally, small test runs perform an all-reduce with gloo and, if the cluster has free GPUs, with NCCL.
+Finally, test runs train and recover from a killed rank (`doctor_training.py`): first with gloo on CPUs, and then with
+NCCL on all GPUs, unless a GPU is in use.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import io
 import logging
 import os
 import sys
 import threading
-import time
 import uuid
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -25,6 +26,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from raylaunch import ray_private
 from raylaunch.api import run
 from raylaunch.cli.clusters import NoAnswerError, address_from_env, connected, running_clusters
+from raylaunch.cli.doctor_training import EARLIEST_RESUMED_STEP, KILLED_STEP, TOLERANCE, train_and_compare
 from raylaunch.cli.node_probe import TORCH_TIMEOUT, NodeInfo, NodeProbe
 from raylaunch.core.coordinator.decisions.handlers import version_mismatch
 from raylaunch.core.driver.discovery import NO_CLUSTER, with_other_users_clusters
@@ -34,18 +36,19 @@ from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, shor
 from raylaunch.options import Timeouts
 from raylaunch.plugins.status import driver_files as status_files
 from raylaunch.plugins.status.driver import forget
+from raylaunch.result import RunResult
 from raylaunch.text import plural
 from raylaunch.version import versions
 
-#: Timeout for all checks together, in seconds. On a healthy cluster they take about 15.
-TOTAL_TIMEOUT = 300.0
+#: Timeout for all checks together, in seconds.
+TOTAL_TIMEOUT = 600.0
 #: Timeout for a node's answer. Ray starts a process there, which may import torch.
 NODE_TIMEOUT = TORCH_TIMEOUT + cuda_driver.PROBE_TIMEOUT + 10
 NO_ANSWER = f"no answer within {NODE_TIMEOUT:g} s"
 #: The number of other nodes to which each node connects.
 PEERS = 8
 #: The timeouts of a test run.
-TIMEOUTS = Timeouts(placement=15, start=90, process_group=30, hang=30, stop=1)
+TIMEOUTS = Timeouts(placement=15, start=90, process_group=60, hang=60, stop=1)
 #: A test rank reserves no CPU, because all CPUs may be in use. It reserves memory, because Ray refuses empty bundles.
 RESOURCES = {"CPU": 0, "memory": 1 << 20}
 #: The minimum requirements for a node. These values were chosen, not measured. Docker's /dev/shm has 64 MB.
@@ -82,7 +85,7 @@ def time_limit(seconds: float) -> Iterator[None]:
 
     def abort() -> None:
         text = f"raylaunch doctor: stopped after {seconds:g} s: the cluster doesn't answer; `ray status` may show more"
-        print(text, file=sys.stderr, flush=True)  # noqa: T201 - the command's output
+        print(text, file=sys.__stderr__, flush=True)  # A test run redirects sys.stderr.
         os._exit(1)
 
     timer = threading.Timer(seconds, abort)
@@ -98,8 +101,10 @@ def run_checks() -> Iterator[Check]:
     logging.getLogger("raylaunch").addHandler(logging.NullHandler())  # hides the log messages of the test runs
     clusters = running_clusters()
     if not clusters:
-        remedy = "start one with `ray start --head`, or run this command on a node of your cluster"
-        remedy = with_other_users_clusters(f"{remedy}. `raylaunch run --standalone` needs none")
+        remedy = with_other_users_clusters(
+            "`raylaunch cluster -- raylaunch doctor` checks this machine, or with `srun` the nodes of a Slurm job."
+            " Otherwise run this command on a node of your cluster, or start a cluster with `ray start --head`"
+        )
         yield Check("cluster", ok=False, found=NO_CLUSTER, remedy=remedy)
         return
     permanent_clusters = [cluster for cluster in clusters if not cluster.ray_session_dir]
@@ -145,7 +150,7 @@ def _check_connected_cluster() -> Iterator[Check]:
     # Test gloo with a rank on each node that has CPUs.
     gloo_nodes = [node for node in node_infos if nodes[node]["Resources"].get("CPU")] or list(node_infos)
     strategy = "STRICT_SPREAD" if len(gloo_nodes) > 1 else "PACK"
-    yield _check_all_reduce(
+    yield _check_training(
         "gloo", ranks=max(2, len(gloo_nodes)), strategy=strategy, probes=probes, excluded=nodes.keys() - gloo_nodes
     )
 
@@ -157,7 +162,7 @@ def _check_connected_cluster() -> Iterator[Check]:
         elif used > 0:
             yield Check("NCCL", ok=None, found=f"{used}/{gpus} GPUs are in use", remedy="try again when they are free")
         else:
-            yield _check_all_reduce("nccl", ranks=gpus, strategy="PACK", probes=probes, excluded=errors)
+            yield _check_training("nccl", ranks=gpus, strategy="PACK", probes=probes, excluded=errors)
 
 
 def _gather(calls: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
@@ -300,52 +305,66 @@ def _check_connections(probes: Mapping[str, Any], names: Mapping[str, str]) -> C
     return Check("TCP", ok=True, found="every node reaches the others" if len(nodes) > 1 else "there is only one node")
 
 
-def _check_all_reduce(
+def _check_training(
     backend: str, ranks: int, strategy: str, probes: Mapping[str, Any], excluded: Iterable[str]
 ) -> Check:
-    """Check an all-reduce in a separate run, and remove the run's status and logs."""
+    """Train in a separate run, and remove the run's status and logs. Only a failed run shows its ranks' output."""
     run_id = f"doctor-{uuid.uuid4().hex[:8]}"
     name = {"gloo": "gloo", "nccl": "NCCL"}[backend]
-    began = time.monotonic()
+    devices: set[str] = set()
+    output = io.StringIO()
     try:
-        values = run(
-            count_ranks,
-            num_workers=ranks,
-            use_gpu=backend == "nccl",
-            resources_per_worker=RESOURCES,
-            placement_strategy=strategy,
-            exclude_nodes=tuple(excluded),
-            backend=backend,
-            max_restarts=0,
-            spares=0,
-            timeouts=TIMEOUTS,
-            run_id=run_id,
-        )
-        found = f"{ranks} ranks completed an all-reduce {time.monotonic() - began:.0f} s after the start"
-        if any(value != ranks for value in values):
-            return Check(name, ok=False, found=f"{found}; its sum is wrong")
-        return Check(name, ok=True, found=found)
-    except PlacementTimeout as error:
-        return Check(
-            name, ok=None, found=error.message.splitlines()[0], remedy="try again when the cluster has free capacity"
-        )
+        with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
+            result = run(
+                train_and_compare,
+                on_report=lambda report: devices.add(report.metrics["device"]),
+                num_workers=ranks,
+                use_gpu=backend == "nccl",
+                resources_per_worker=RESOURCES,
+                placement_strategy=strategy,
+                exclude_nodes=tuple(excluded),
+                backend=backend,
+                max_restarts=1,
+                isolation="process",
+                preload=("torch", "raylaunch.state.state"),
+                spares=0,
+                timeouts=TIMEOUTS,
+                run_id=run_id,
+            )
+        check = check_recovery(name, result)
     except (RunFailedError, ConfigError) as error:
+        summary = str(error).splitlines()[0]
+        has_started = bool(devices)
+        if isinstance(error, PlacementTimeout) and not has_started:
+            return Check(name, ok=None, found=summary, remedy="try again when the cluster has free capacity")
+        details, _, _ = str(error).partition("\njournal: ")  # The journal is removed below.
+        print(output.getvalue() + details, file=sys.stderr, flush=True)  # noqa: T201 - a message
         remedy = f"if no check above has failed, set {backend.upper()}_SOCKET_IFNAME to the network interface's name"
         if backend == "nccl":
             remedy += "; NCCL_DEBUG=INFO shows more"
-        return Check(name, ok=False, found=str(error).splitlines()[0], remedy=remedy)
+        check = Check(name, ok=False, found=summary, remedy=remedy)
     finally:
         forget(run_id)
         status_files.remove(ray_session_directory(), run_id)
         _gather({node: probe.remove_logs.remote(run_id) for node, probe in probes.items()})
+    hardware = " and ".join(sorted(devices)) or "unknown devices"
+    return dataclasses.replace(check, found=f"{plural(ranks, 'rank')} on {hardware}: {check.found}")
 
 
-def count_ranks() -> float:
-    import torch
-
-    total = torch.ones(1, device="cuda" if torch.distributed.get_backend() == "nccl" else "cpu")
-    torch.distributed.all_reduce(total)
-    return float(total.item())
+def check_recovery(name: str, result: RunResult) -> Check:
+    """Check that the ranks of a test run have resumed after the kill, and have reached the undisturbed weights."""
+    resumed_step = min(step for step, _ in result)
+    wrong_ranks = [rank for rank, (_, difference) in enumerate(result) if not difference <= TOLERANCE]  # NaN is wrong.
+    weights = f"wrong weights on {plural(len(wrong_ranks), 'rank')}" if wrong_ranks else "same weights as undisturbed"
+    found = (
+        f"killed a rank at step {KILLED_STEP}, resumed at step {resumed_step} after"
+        f" {result.costs.recovery_seconds:.1f} s, {weights}; {result.costs.seconds:.0f} s in all"
+    )
+    if wrong_ranks or result.restarts != 1 or resumed_step < EARLIEST_RESUMED_STEP:
+        causes = "; ".join(recovery.cause for recovery in result.recoveries)
+        remedy = "if no check above has failed, report this table as a bug, and don't rely on recoveries here"
+        return Check(name, ok=False, found=f"{found}. Restarts: {causes}", remedy=remedy)
+    return Check(name, ok=True, found=found)
 
 
 def _group_by_problem(problems: Mapping[str, str]) -> str:

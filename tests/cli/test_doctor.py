@@ -9,8 +9,9 @@ from dataclasses import replace
 
 import pytest
 
-from raylaunch import cli
-from raylaunch.cli.doctor import check_nodes
+from raylaunch import RunResult, cli
+from raylaunch.cli.doctor import check_nodes, check_recovery
+from raylaunch.cli.doctor_training import KILLED_STEP
 from raylaunch.cli.node_probe import NodeInfo, _torch_gpus
 
 HERE = {"python": "3.11", "raylaunch": "1.0", "torch": "2.13.0", "ray": "2.60.0"}
@@ -45,6 +46,22 @@ def test_a_bad_node_is_named(name, change, found):
     assert "6 more" in failed.found
     assert "aaaaaaaa" not in failed.found
     assert failed.remedy
+
+
+@pytest.mark.parametrize(
+    ("resumed_step", "difference", "restarts", "ok"),
+    [
+        pytest.param(KILLED_STEP - 1, 1e-15, 1, True, id="rounding"),
+        pytest.param(KILLED_STEP, 1e-5, 1, False, id="other weights"),
+        pytest.param(KILLED_STEP, math.nan, 1, False, id="NaN"),
+        pytest.param(0, 0.0, 1, False, id="no snapshot"),
+        pytest.param(KILLED_STEP, 0.0, 2, False, id="a further failure"),
+    ],
+)
+def test_one_rank_can_fail_the_training(resumed_step, difference, restarts, ok):
+    values = ((KILLED_STEP, 0.0), (resumed_step, difference))
+    result = RunResult(values, run_id="doctor", world_size=2, generation=restarts + 1, restarts=restarts, journal="")
+    assert check_recovery("NCCL", result).ok is ok
 
 
 def test_a_python_that_says_nothing_is_reported(monkeypatch):
