@@ -62,7 +62,7 @@ DRIVER_ENV = {
     "MASTER_ADDR": "elsewhere",
     "SLURM_PROCID": "7",
     "PMI_RANK": "7",
-    "RAY_OF_THE_DRIVER": "1",
+    "RAY_of_the_driver": "1",
     "CUDA_VISIBLE_DEVICES": "5",
 }
 
@@ -195,7 +195,7 @@ def test_ranks_have_torchruns_variables(ranks):
 def test_copy_env_and_env_choose_the_variables_of_the_ranks(ranks):
     """The variables of other launchers and of Ray are not copied, although patterns match them."""
     chosen = {"NCCL_DEBUG": "INFO", "OMP_NUM_THREADS": "2", "MY_FLAG": "on", "HF_HOME": "/mine"}
-    others = {"OTHER_FLAG", "SLURM_PROCID", "PMI_RANK", "RAY_OF_THE_DRIVER", "ACCELERATE_USE_CPU"}
+    others = {"OTHER_FLAG", "SLURM_PROCID", "PMI_RANK", "RAY_of_the_driver", "ACCELERATE_USE_CPU"}
     for rank in ranks:
         assert chosen.items() <= rank.env.items()
         assert rank.threads == 2  # the variable was set before torch was imported

@@ -39,18 +39,29 @@ DEFAULT_COPY_ENV: tuple[str, ...] = (
 #: The maximum combined size of a name and its value: Linux's MAX_ARG_STRLEN, minus the "=" and the final zero byte.
 _MAX_VARIABLE_BYTES = 128 * 1024 - 2
 #: `rank_env` sets these variables for each rank, so they aren't allowed in `env`.
-_RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_*", "ROLE_*", "NODE_RANK", "MASTER_*")
-_RUN_VARIABLES = ("TORCHELASTIC_*", "RAYLAUNCH_*")
+_RANK_VARIABLES = (
+    *("RANK", "LOCAL_RANK", "GROUP_RANK", "NODE_RANK", "ROLE_RANK", "ROLE_NAME", "MASTER_ADDR", "MASTER_PORT"),
+    *("WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE", "ROLE_WORLD_SIZE"),
+)
+_RUN_VARIABLES = (
+    *("TORCHELASTIC_RUN_ID", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS", "TORCHELASTIC_ERROR_FILE"),
+    *("TORCHELASTIC_USE_AGENT_STORE", "RAYLAUNCH_*"),
+)
 #: These variables aren't allowed in `env` either, because Ray's reservation determines which GPUs a rank sees.
 _DEVICE_VARIABLES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES")
 #: These variables are never copied, even if they match `copy_env`. The variables of another launcher would make a
 #: framework assume that it runs under that launcher (Lightning checks SLURM_NTASKS first). Ray's variables apply only
-#: to the driver's process.
+#: to the driver's process. A prefix must not match users' own names, such as PMI_THRESHOLD or RAY_SAMPLES.
 NEVER_COPIED = (
     *_RANK_VARIABLES,
     *_RUN_VARIABLES,
     *_DEVICE_VARIABLES,
-    *("SLURM_*", "SLURMD_*", "PMI*", "PMIX_*", "OMPI_*", "MPI_LOCAL*", "MV2_COMM_WORLD_*", "PALS_*", "RAY_*"),
+    *("SLURM_*", "SLURMD_*", "PMIX_*", "OMPI_*", "MV2_COMM_WORLD_*", "PALS_*", "MPI_LOCALRANKID", "MPI_LOCALNRANKS"),
+    *("PMI_RANK", "PMI_SIZE", "PMI_LOCAL_RANK", "PMI_LOCAL_SIZE", "PMI_FD", "PMI_PORT", "PMI_ID", "PMI_JOBID"),
+    *("PMI_CONTROL_PORT", "PMI_SHARED_SECRET"),
+    *("RAY_ADDRESS", "RAY_JOB_ID", "RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_RAYLET_PID", "RAY_CLIENT_MODE", "RAY_TMPDIR"),
+    *("RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH", "RAY_REDIS_PASSWORD", "RAY_LD_PRELOAD_ON_WORKERS"),
+    "RAY_[a-z]*",  # These are the settings of Ray's C++ core.
     "HOSTNAME",  # Each node has its own hostname.
 )
 #: These variables describe a host and its user, so the pattern `*` copies them only to ranks on the driver's node.
@@ -61,8 +72,9 @@ _MACHINE_VARIABLES = (
     # the user
     *("HOME", "USER", "LOGNAME", "SHELL", "MAIL", "KRB5CCNAME"),
     # the login, the terminal, the container
-    *("XDG_RUNTIME_DIR", "XDG_SESSION_*", "DBUS_*", "SSH_*", "DISPLAY", "WAYLAND_DISPLAY", "XAUTHORITY"),
-    *("POD_*", "KUBERNETES_*"),
+    *("XDG_RUNTIME_DIR", "XDG_SESSION_*", "DBUS_*", "DISPLAY", "WAYLAND_DISPLAY", "XAUTHORITY"),
+    *("SSH_AUTH_SOCK", "SSH_AGENT_PID", "SSH_CLIENT", "SSH_CONNECTION", "SSH_TTY"),
+    *("POD_NAME", "POD_NAMESPACE", "POD_IP", "POD_UID", "KUBERNETES_*"),
 )
 
 

@@ -153,6 +153,15 @@ def test_variables_of_other_launchers_are_never_copied():
         copied_env({}, "WANDB_*")
 
 
+def test_a_users_variable_may_begin_like_a_launchers():
+    names = ("GROUP_SIZE", "ROLE_ARN", "MASTER_SEED", "PMI_THRESHOLD", "RAY_SAMPLES", "POD_SIZE", "TORCHELASTIC_MINE")
+    variables = dict.fromkeys(names, "1")
+    check_env("env", variables)
+    assert copied_env(variables, ("*",)) == variables
+    inherited = process_env(variables, run_id="run", copied={}, env={}, cpus_per_worker=1, use_gpu=False, cwd="/")
+    assert variables.items() <= inherited.items()
+
+
 def test_env_overrides_copies_and_defaults():
     env = spare({"OMP_NUM_THREADS": "2", "HF_HOME": "a"}, {"HF_HOME": "b"})
     assert (env["OMP_NUM_THREADS"], env["HF_HOME"]) == ("2", "b")
