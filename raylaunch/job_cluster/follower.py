@@ -105,7 +105,11 @@ def check_same_job(job: Job, record: JobRecord, log: Callable[[str], None]) -> N
         )
 
     try:
-        warning = job.identity.check_may_follow(LaunchIdentity.from_json(record.identity.encode()))
+        warning = job.identity.check_may_follow(
+            LaunchIdentity.from_json(record.identity.encode()),
+            runs_own_command=job.allows_own_arguments,
+            has_node_rank=bool(job.node_rank),
+        )
     except ConfigError as error:
         raise ConfigError(f"{error}\n{advice}") from None
     if warning:

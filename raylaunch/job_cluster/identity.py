@@ -1,6 +1,6 @@
 """Describes a launcher's command, and decides whether the launcher may follow the run of another launcher.
 
-A follower exits with the driver's exit code, and never runs its own command. If the trials of a sweep share a run id
+A follower exits with the driver's exit code, even if its own command never ran. If the trials of a sweep share a run id
 by mistake, all trials would therefore report success, although only the first trial ran.
 """
 
@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 
 from raylaunch.errors import ConfigError
+from raylaunch.plugins.scripts.latest_checkpoint.placeholder import parse_placeholders
 
 
 @dataclass(frozen=True)
@@ -44,27 +45,48 @@ class LaunchIdentity:
         fields["args"] = tuple(fields["args"])
         return cls(**fields)
 
-    def check_may_follow(self, active: LaunchIdentity) -> str:
-        """Compare this launcher with the run's driver, and return a warning, or "" if the commands are the same.
+    def check_may_follow(
+        self, active: LaunchIdentity, *, runs_own_command: bool = False, has_node_rank: bool = False
+    ) -> str:
+        """Compare this launcher with the run's driver, and return a warning, or "" if nothing is suspicious.
+
+        Args:
+            active: The identity of the driver.
+            runs_own_command: Whether the ranks on this launcher's node run this launcher's command.
+            has_node_rank: Whether --node-rank shows that this launcher is meant as a further node of a job.
 
         Raises:
-            ConfigError: This launcher has another program, or has other arguments on the driver's host.
+            ConfigError: The run can't honour this launcher's command, or the command seems to belong to another job.
         """
-        same_path = self.path == active.path
-        same_command = same_path and self.args == active.args
-        if self.host == active.host:
-            may_follow = same_command
-        else:
-            # Each host may have its own copy of the program, and its own arguments, such as a node rank.
-            may_follow = same_path or self._program_name() == active._program_name()
-
         commands = f"\n  the run:       {active._describe()}\n  this launcher: {self._describe()}\n"
+        if runs_own_command and parse_placeholders(self.args) != parse_placeholders(active.args):
+            raise ConfigError(
+                f"all ranks resume from the checkpoint that rank 0 finds, but the placeholders differ:{commands}"
+                "Give all launchers of a job the same {latest:GLOB}."
+            )
+
+        same_path = self.path == active.path
+        same_args = self.args == active.args
+        same_command = same_path and same_args and self.cwd == active.cwd
+        if same_command or (runs_own_command and has_node_rank):
+            return ""
+
+        if self.host == active.host:
+            may_follow = same_path and same_args
+        else:  # Each host may have its own copy of the program.
+            same_program = same_path or self._program_name() == active._program_name()
+            may_follow = same_program and (same_args or runs_own_command)
+
         advice = "If these are separate jobs, give each job its own --rdzv-id (run_id in a LaunchConfig)."
         if not may_follow:
-            raise ConfigError(f"the run id is in use by another command, so this command didn't run:{commands}{advice}")
-        if same_command and self.cwd == active.cwd:
-            return ""
-        return f"this launcher only follows a run whose arguments or directories differ from its own:{commands}{advice}"
+            raise ConfigError(
+                f"the run id is in use by another command, so this command didn't run:{commands}{advice} For one job"
+                " with a command for each node, use `raylaunch run --address=local` in torchrun's static form, with"
+                " --nnodes, --master-addr and --node-rank."
+            )
+        if runs_own_command:
+            return f"the ranks of this node run another command than the head's ranks:{commands}{advice}"
+        return f"this launcher follows a run whose directories differ from its own:{commands}{advice}"
 
     def _program_name(self) -> str:
         return os.path.basename(os.path.normpath(self.program))

@@ -9,6 +9,7 @@ import signal
 import socket
 from dataclasses import dataclass
 
+from raylaunch.core.protocol.rank_command import RankCommand
 from raylaunch.errors import ConfigError
 from raylaunch.job_cluster.identity import LaunchIdentity
 
@@ -101,6 +102,10 @@ class Job:
     min_cpus: int = 0
     #: The options that determine the run's size. Only the head's options take effect, so all launchers must agree.
     size_options: str = ""
+    #: The command of this node's ranks, or None if the head's command determines what all ranks run.
+    rank_command: RankCommand | None = None
+    #: Whether the launchers' arguments may differ. With --num-workers they may not, because a node may get no ranks.
+    allows_own_arguments: bool = False
 
     @property
     def has_all_nodes(self) -> bool:

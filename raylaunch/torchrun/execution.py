@@ -23,6 +23,7 @@ from raylaunch.core.driver import discovery
 from raylaunch.core.driver.console_logging import announce
 from raylaunch.core.driver.signals import debounce, with_forwarded_signal
 from raylaunch.errors import ConfigError, signal_name
+from raylaunch.job_cluster import slurm
 from raylaunch.options import Options
 from raylaunch.plugins import PLUGINS
 from raylaunch.result import RunResult
@@ -149,7 +150,15 @@ def has_cluster(plan: Plan) -> bool:
     _, address = discovery.requested_address(plan.address)
     if plan.standalone or address == "local":
         return False
-    return address not in ("", "auto") or bool(discovery.cluster_to_join(below=os.environ.get("RAY_TMPDIR")))
+    if address not in ("", "auto"):
+        return True
+    found_address = discovery.cluster_to_join(below=os.environ.get("RAY_TMPDIR"))
+    # Outside Slurm, the alternative to an unusable cluster is a private instance, which `connect` chooses itself.
+    if found_address and not address and slurm.is_compute_node(os.environ):
+        from raylaunch.core.driver.connection import is_usable
+
+        return is_usable(found_address)
+    return bool(found_address)
 
 
 def check_before_start(plan: Plan) -> None:

@@ -15,9 +15,10 @@ from __future__ import annotations
 import argparse
 import math
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
+from raylaunch.core.driver import discovery
 from raylaunch.errors import ConfigError
 from raylaunch.job_cluster import slurm
 from raylaunch.job_cluster.identity import LaunchIdentity
@@ -35,6 +36,34 @@ JOIN_SECONDS = 600.0
 SLURM_JOIN_SECONDS = 180.0
 #: How long a run that has lost too many nodes waits if no further node will come, in seconds. A cut link may heal.
 SLURM_PLACEMENT_SECONDS = 90.0
+
+
+def choose_cluster(args: argparse.Namespace, plan: Plan, log: Callable[[str], None]) -> Plan:
+    """Return a plan that ignores this host's Ray cluster if the user has named an endpoint, but not that cluster.
+
+    A platform such as SkyPilot runs its own Ray on each machine, in which each launcher would execute the whole job.
+
+    Raises:
+        ConfigError: The user has named a cluster, in which this launcher would repeat the run of node 0.
+    """
+    setting, address = discovery.requested_address(plan.address)
+    if plan.standalone or address == "local":
+        return plan
+    if address and plan.run_id is None and plan.bounds[1] > 1:
+        problem = (
+            f"{setting}={address} selects an existing cluster, in which each launcher starts a whole run. If every node"
+            " has a launcher, add --address=local to form a cluster for the job, or give all the same --rdzv-id"
+        )
+        if args.node_rank:
+            raise ConfigError(f"--node-rank={args.node_rank}: {problem}")
+        if args.rdzv_endpoint:
+            log(problem)
+    elif not address and (found_address := discovery.cluster_to_join(below=os.environ.get("RAY_TMPDIR"))):
+        endpoint = _named_endpoint(args, in_step=False)
+        if endpoint is not None and endpoint.port != 0:
+            log(f"the command names an endpoint, so the Ray at {found_address} isn't used; --address=auto selects it")
+            return replace(plan, address="local")
+    return plan
 
 
 def job_for_run(args: argparse.Namespace, plan: Plan, environ: Mapping[str, str], driver: Sequence[str]) -> Job | None:
@@ -71,7 +100,14 @@ def job_for_run(args: argparse.Namespace, plan: Plan, environ: Mapping[str, str]
     min_cpus = math.ceil(workers * plan.size_request.resources.get("CPU", 1.0))
     bounds = f"{minimum}:{maximum}"
     size_options = f"--nnodes={bounds} --nproc-per-node={per_node}" if counts_nodes else f"--num-workers={bounds}"
-    return replace(job, min_cpus=min_cpus, size_options=size_options, stop_signals=plan.signals)
+    return replace(
+        job,
+        min_cpus=min_cpus,
+        size_options=size_options,
+        stop_signals=plan.signals,
+        rank_command=plan.command,
+        allows_own_arguments=counts_nodes,
+    )
 
 
 def job_for_cluster(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Job:
@@ -216,9 +252,9 @@ def _may_lead(endpoint: Endpoint, node_rank: int | None, min_nodes: int | None, 
 
 def plan_for_head(plan: Plan, job: Job) -> Plan:
     """Adapt a plan to the job's cluster, in which the head has started this process."""
-    # Each node inherits the environment of its own launcher, as under torchrun. Only OMP_NUM_THREADS needs a copy,
-    # because Ray overwrites that variable.
-    copy_env = ("OMP_NUM_THREADS", *(pattern for pattern in plan.options.copy_env if pattern != "*"))
+    # As under torchrun, each node has the command and the environment of its own launcher.
+    plan = replace(plan, command=replace(plan.command, is_per_node=True))
+    copy_env = tuple(pattern for pattern in plan.options.copy_env if pattern != "*")
     is_port_taken = job.endpoint is not None and job.endpoint.port == plan.command.master_port
     timeouts = plan.options.timeouts or Timeouts()
     if job.has_all_nodes and timeouts.placement is None:

@@ -348,12 +348,13 @@ def _ray_connection(config: Any, options: Options) -> Iterator[None]:
     def refuse_to_train_alone() -> None:
         if expects_other_hosts:
             raise ConfigError(
-                f"rdzv_endpoint={config.rdzv_endpoint!r}: there is no Ray cluster, so each node would train alone."
-                " Start this program on each node with"
+                f"rdzv_endpoint={config.rdzv_endpoint!r}: no Ray cluster is named, so each node would train alone."
+                " Set RAY_ADDRESS=auto if the nodes share a cluster, or start this program on each node with"
                 f" `raylaunch cluster --rdzv-endpoint={config.rdzv_endpoint} -- python PROGRAM`"
             )
 
-    connect(options, before_start=refuse_to_train_alone)
+    # A cluster that is merely found on this host may be a platform's own Ray.
+    connect(options, may_search=not expects_other_hosts, before_start=refuse_to_train_alone)
     yield
 
 

@@ -74,6 +74,22 @@ def test_a_refused_driver_gets_the_reason(debian):
     assert re.search("user.*65534", train(debian, 1, *other, HOME="/tmp", **quick, **TOKEN))
 
 
+@pytest.mark.parametrize(
+    ("setup", "variables", "reason"),
+    [
+        ("pass", {}, "token"),
+        ("pass", {"RAY_AUTH_MODE": "token"}, "token"),
+        ("ray.__version__ = '2.9.3'", TOKEN, "2.9.3"),
+    ],
+)
+def test_a_found_cluster_that_refuses_the_driver_is_skipped(debian, setup, variables, reason):
+    program = f"import ray, raylaunch; {setup}; raylaunch.run(print, num_workers=2, workers_per_node=1)"
+    driver = debian.start(1, [*AS_NOBODY, sys.executable, "-c", program], HOME="/tmp", **variables)
+    output, _ = driver.communicate(timeout=120)
+    assert re.search(f"skipping.*{debian.address(1)}:6379.*{reason}", output), output
+    assert "needs 2 nodes" in output
+
+
 def test_another_ray_on_the_machine_is_named(debian):
     options = "resources_per_worker={'disk': 1}, timeouts=raylaunch.Timeouts(placement=0)"
     program = f"import raylaunch; raylaunch.run(print, {options})"

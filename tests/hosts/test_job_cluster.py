@@ -11,11 +11,17 @@ from harness import eventually
 from several_hosts import Hosts
 
 PROGRAM = counted_steps.__file__
+SHOWS_COMMAND = f"""
+import os, runpy, sys
+restart, threads = os.environ["TORCHELASTIC_RESTART_COUNT"], os.environ["OMP_NUM_THREADS"]
+print("restart %s: %s in %s with %s threads" % (restart, sys.argv[2], os.getcwd(), threads))
+runpy.run_path({PROGRAM!r}, run_name="__main__")
+"""
 
 
-def start(hosts: Hosts, host: int, *arguments: str, **environment: str) -> subprocess.Popen[str]:
+def start(hosts: Hosts, host: int, *arguments: str, cwd: str = ".", **environment: str) -> subprocess.Popen[str]:
     """Start a launcher, which writes its pid to /tmp/launcher. The hosts share a home directory."""
-    command = ["sh", "-c", 'echo $$ >/tmp/launcher; exec raylaunch "$@"', "sh", *arguments]
+    command = ["sh", "-c", f'cd {cwd}; echo $$ >/tmp/launcher; exec raylaunch "$@"', "sh", *arguments]
     return hosts.start(host, command, **{"HOME": str(hosts.shared), **environment})
 
 
@@ -73,21 +79,27 @@ def test_nodes_come_and_go_in_any_order(hosts, tmp_path):
     eventually(lambda: not machines.ray_processes(2), "the end of the killed head's processes", 10)
 
 
-def test_the_static_form_keeps_the_node_ranks_and_each_nodes_environment(hosts, tmp_path):
+def test_the_static_form_keeps_the_node_ranks_and_each_nodes_command(hosts, tmp_path):
     machines = hosts(3)
+    machines.start_ray(1)  # This is the Ray of a platform, which the job must neither use nor end.
     progress = Progress(tmp_path / "training")
     variables = {"PET_NNODES": "3", "PET_MASTER_ADDR": machines.address(3), "PET_MASTER_PORT": "29500"}
-    launchers = [
-        start(machines, host, "run", f"--node-rank={rank}", PROGRAM, str(progress.folder), COLOR=color, **variables)
-        for host, rank, color in ((3, 0, "red"), (1, 2, "blue"), (2, 1, "green"))
-    ]
+    launchers = []
+    for host, rank, color in ((3, 0, "red"), (1, 2, "blue"), (2, 1, "green")):
+        machines.run(host, ["sh", "-c", f'mkdir /tmp/{color}; echo "$0" >/tmp/{color}/{color}.py', SHOWS_COMMAND])
+        line = ("run", f"--node-rank={rank}", "--max-restarts=1", f"{color}.py", str(progress.folder), f"part-{rank}")
+        own_variables = {"COLOR": color, "OMP_NUM_THREADS": str(rank + 1)}
+        launchers.append(start(machines, host, *line, cwd=f"/tmp/{color}", **variables, **own_variables))
     wait_for_ranks_on(progress, launchers[0], "h3", "h2", "h1")
 
     (progress.folder / "fail").touch()
     codes, outputs = zip(*map(finish, launchers), strict=True)
     assert codes == (7, 7, 7), outputs
     assert "rank 2 has the job None and the color blue" in outputs[0]
-    assert not any(machines.ray_processes(host) for host in (1, 2, 3))
+    for restart in (0, 1):
+        assert f"restart {restart}: part-2 in /tmp/blue with 3 threads" in outputs[0]
+    assert not any(machines.ray_processes(host) for host in (2, 3))
+    assert sum("--raylet_socket_name" in line for line in machines.ray_processes(1)) == 1
 
 
 def test_a_follower_fails_with_a_killed_head_and_the_next_job_succeeds(hosts, tmp_path):

@@ -24,7 +24,7 @@ def identity(line, cwd, *, elsewhere=False):
         ("{root}/train.py --lr=1", ".", "follows", "follows"),
         ("link.py --lr=1", ".", "follows", "follows"),
         ("../train.py --lr=1", "other", "warned", "warned"),
-        ("train.py --lr=2", ".", "refused", "warned"),
+        ("train.py --lr=2", ".", "refused", "refused"),
         ("other/train.py --lr=1", ".", "refused", "warned"),
         ("train.py --lr=1", "other", "refused", "warned"),
         ("evaluate.py --lr=1", ".", "refused", "refused"),
@@ -43,6 +43,21 @@ def test_a_second_launcher_follows_is_warned_or_is_refused(tmp_path, line, folde
 
     assert verdict(elsewhere=False) == on_this_host
     assert verdict(elsewhere=True) == on_another_host
+
+
+def test_the_nodes_of_a_job_may_have_their_own_commands_but_not_their_own_placeholders(tmp_path):
+    head = identity("train.py part-0 {latest:a-*}", tmp_path)
+
+    def check(line, *, has_node_rank):
+        follower = identity(line, tmp_path, elsewhere=True)
+        return follower.check_may_follow(head, runs_own_command=True, has_node_rank=has_node_rank)
+
+    assert check("other.py part-1 {latest:a-*}", has_node_rank=True) == ""
+    assert "part-1" in check("train.py part-1 {latest:a-*}", has_node_rank=False)
+    with pytest.raises(ConfigError, match="--node-rank"):
+        check("other.py part-1 {latest:a-*}", has_node_rank=False)
+    with pytest.raises(ConfigError, match="placeholders"):
+        check("train.py part-1 {latest:b-*}", has_node_rank=True)
 
 
 def test_the_refusal_shows_both_commands_and_the_remedy(tmp_path):

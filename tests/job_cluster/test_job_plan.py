@@ -17,7 +17,7 @@ from raylaunch.job_cluster.board import JobRecord
 from raylaunch.job_cluster.follower import check_same_job
 from raylaunch.job_cluster.job import Endpoint
 from raylaunch.job_cluster.slurm import Allocation
-from raylaunch.torchrun.job_plan import job_for_cluster, job_for_run, plan_for_head
+from raylaunch.torchrun.job_plan import choose_cluster, job_for_cluster, job_for_run, plan_for_head
 from raylaunch.torchrun.parser import parse, parse_cluster_command
 from raylaunch.torchrun.plan import plan
 
@@ -77,6 +77,22 @@ def test_the_tasks_of_a_step_meet_on_its_first_node(options):
     assert first.endpoint == other.endpoint
     assert first.endpoint.host == "gpu07"
     assert (first.may_lead, other.may_lead) == (True, False)
+
+
+def test_a_further_node_does_not_silently_repeat_the_run_on_an_existing_cluster(monkeypatch):
+    monkeypatch.setenv("RAY_ADDRESS", "head:1")
+
+    def messages(*options):
+        args = parse(["--nnodes=2", *options, "train.py"])
+        lines = []
+        choose_cluster(args, plan(args, {}, "/"), log=lines.append)
+        return lines
+
+    with pytest.raises(ConfigError, match=r"--address=local.*--rdzv-id"):
+        messages("--node-rank=1")
+    assert messages("--rdzv-endpoint=head")
+    assert not messages("--node-rank=1", "--address=local")
+    assert not messages("--node-rank=1", "--rdzv-id=a")
 
 
 def test_neighbouring_jobs_and_steps_have_different_ports():

@@ -15,6 +15,8 @@ from dataclasses import dataclass, field
 #: With more ranks than this, the console shows only the first and the last rank. The last rank is included because it
 #: computes the loss in pipeline parallelism.
 MAX_SHOWN_RANKS = 16
+#: In a job's cluster, each launcher pickles its `RankCommand` and its copied variables to this file in its directory.
+NODE_COMMAND_FILE = "command.pickle"
 
 
 class Entry(str, enum.Enum):
@@ -55,6 +57,8 @@ class RankCommand:
     numa_binding: str = ""
     #: The encoded `LaunchIdentity` of the launcher, if other launchers may follow the run. See `torchrun/attach.py`.
     launch_identity: bytes = field(default=b"", repr=False)
+    #: Whether each node that has a launcher runs that launcher's command instead. See `NODE_COMMAND_FILE`.
+    is_per_node: bool = False
 
     def check_target(self, cwd: str, env: Mapping[str, str]) -> None:
         """Raise `FileNotFoundError` if the script or the executable program doesn't exist on this host."""

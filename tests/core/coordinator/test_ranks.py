@@ -69,6 +69,16 @@ def test_the_nodes_of_a_rack_have_neighbouring_ranks(generations: str):
         assert [bundle.node for (bundle,) in assign(order, group.bundles, cluster.nodes)] == expected
 
 
+def test_a_late_node_gets_the_rank_that_it_has_requested():
+    cluster, order = ClusterState(slots_per_bundle=1), RankOrder()
+    for arrivals in ("20", "201"):
+        group = cluster.add_group(len(arrivals), minimum=True)
+        for bundle, node in zip(group.bundles, arrivals, strict=True):
+            cluster.place(bundle, node)
+            cluster.nodes[node].requested_rank = int(node)
+        assert [bundle.node for (bundle,) in assign(order, group.bundles, cluster.nodes)] == sorted(arrivals)
+
+
 def test_a_new_bundle_takes_the_rank_of_a_released_one_on_its_node():
     cluster, order = ClusterState(slots_per_bundle=1), RankOrder()
     first, released, last, new = bundles = cluster.add_group(4, minimum=True).bundles

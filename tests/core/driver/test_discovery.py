@@ -152,6 +152,17 @@ def test_an_address_file_without_a_raylet_is_ignored(rays_folder):
         assert discovery.cluster_to_join(below=str(rays_folder)) == ""
 
 
+def test_a_dead_cluster_is_skipped_unless_the_user_insists(fake_cluster, ray_cannot_start, monkeypatch, caplog):
+    cluster = fake_cluster()
+    cluster.listener.close()
+    with pytest.raises(ConnectionError, match="Ray can't start"):  # The driver has tried to start its own Ray.
+        raylaunch.run(print)
+    assert cluster.address in caplog.text
+    monkeypatch.setenv("RAY_ADDRESS", "auto")
+    with pytest.raises(ConnectionError, match=cluster.address):
+        raylaunch.run(print)
+
+
 def test_the_address_file_chooses_among_the_users_clusters(fake_cluster, rays_folder, tmp_path):
     inside = fake_cluster()
     outside = fake_cluster(ray_session_dir=tmp_path / "session_2")
