@@ -11,9 +11,9 @@
 #SBATCH --signal=TERM@120
 #SBATCH --requeue
 #SBATCH --open-mode=append
-#SBATCH --no-kill
-# --signal stops the run two minutes before the time limit, and State saves the current step. --no-kill, here and for
-# srun below, keeps the job alive when a node is lost. For GPUs, add --gpus-per-node=8, and use_gpu=True in the script.
+# --signal stops the run two minutes before the time limit, and State saves the current step. With --requeue, Slurm also
+# starts the job again after the loss of a node. Give --no-kill only to srun: as an option of sbatch, it prevents that
+# requeue even if the first node is lost. For GPUs, add --gpus-per-node=8, and use_gpu=True in the script.
 set -uo pipefail
 
 # Every node needs the same Python, torch, Ray and raylaunch: use shared storage, a module or a container.

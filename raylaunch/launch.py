@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import sys
 
+from raylaunch.core.system.own_ray import translate_rocr_mask
 from raylaunch.torchrun.run_command import main
 
 if __name__ == "__main__":
+    translate_rocr_mask()
     sys.exit(main(sys.argv[1:], prog="raylaunch.launch", launch_style=True))

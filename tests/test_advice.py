@@ -18,7 +18,7 @@ from raylaunch.options import Options
 
 #: Options of other programs: Ray, Slurm, Docker, nvidia-smi, torch.distributed.launch and the user's script.
 FOREIGN = {"--head", "--labels", "--node-ip-address", "--working-dir", "--shm-size", "--ulimit", "--use-env"}
-FOREIGN |= {"--epochs", "--resume", "--local-rank", "--temp-dir"}
+FOREIGN |= {"--epochs", "--resume", "--local-rank", "--temp-dir", "--num-gpus"}
 FOREIGN |= {"--cpus-per-task", "--gpus-per-node", "--jobid", "--nodes", "--ntasks", "--ntasks-per-node", "--overlap"}
 
 

@@ -58,10 +58,15 @@ def test_the_advised_command_line_is_accepted(wrong, pattern, corrected):
         planned(corrected.format(one))
 
 
-def test_the_advised_option_waits_for_gpus():
-    note = size_for(planned("--nproc-per-node=4").size_request, NODES).note
-    option = re.findall(r"with (--[\w-]+)", note)[0]
-    assert size_for(planned(f"--nproc-per-node=4 {option}").size_request, NODES).use_gpu
+def test_each_option_that_is_advised_for_too_few_gpus_works():
+    with pytest.raises(ConfigError, match="4 GPUs") as raised:
+        size_for(planned("--nproc-per-node=4").size_request, NODES)
+    reserved_gpus = []
+    for option in re.findall(r"--\S*\w", str(raised.value)):
+        corrected = planned(f"--nproc-per-node=4 {option}")
+        options = corrected.options_for(size_for(corrected.size_request, NODES))
+        reserved_gpus.append(options.spec("").bundle_resources.get("GPU", 0))
+    assert reserved_gpus == [2, 0, 2, 4]
 
 
 def backend_of(parameters: str) -> str | None:

@@ -19,10 +19,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
+from raylaunch.core.system.own_ray import translate_rocr_mask
+
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command line, and return its exit code."""
     arguments = sys.argv[1:] if arguments is None else arguments
+    translate_rocr_mask()
     # These two subcommands have their own parsers, because their command lines contain the user's command line.
     if arguments and arguments[0] == "run":
         from raylaunch.torchrun.run_command import main as run

@@ -10,6 +10,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from raylaunch.core.system.env import CUDA, HIP, NO_GPU_MASKS, ROCR
 from raylaunch.job_cluster.job import Endpoint
 
 #: The ports of default endpoints. They lie below Linux's ephemeral ports, and below torch's 29400 and 29500.
@@ -18,7 +19,6 @@ _PORTS = range(20000, 29000)
 _PORTS_BETWEEN_STEPS = 997
 _BYTES_PER_MEGABYTE = 1 << 20
 GPU_DEVICE_FILES = "/dev/nvidia[0-9]*"
-_GPU_MASKS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 
 
 @dataclass(frozen=True)
@@ -106,10 +106,16 @@ def count_gpus(environ: Mapping[str, str]) -> int:
     return len(glob.glob(GPU_DEVICE_FILES)) if masked_gpus is None else masked_gpus
 
 
+def tasks_share_gpus(environ: Mapping[str, str]) -> bool:
+    """Return whether this launcher has all GPUs of the step on its node, which any other task there then has too."""
+    has_all_gpus = 0 < count_gpus(environ) == _number(environ, "SLURM_GPUS_ON_NODE")
+    return has_all_gpus and "SLURM_GPUS_PER_TASK" not in environ
+
+
 def _count_masked_gpus(environ: Mapping[str, str]) -> int | None:
     """Return the number of GPUs in the launcher's GPU mask, or None if there is no mask."""
-    masks = [environ[name] for name in _GPU_MASKS if name in environ]
-    return len([device for device in masks[0].split(",") if device]) if masks else None
+    masks = [environ[name] for name in (CUDA, HIP, ROCR) if name in environ]
+    return len([device for device in masks[0].split(",") if device not in NO_GPU_MASKS]) if masks else None
 
 
 def _number(environ: Mapping[str, str], name: str) -> int | None:

@@ -262,7 +262,8 @@ class LocalCluster:
         _check_count("gpus", gpus, minimum=0)
 
         real_gpu_count = len(glob.glob("/dev/nvidia[0-9]*"))
-        if gpus > real_gpu_count:
+        hides_real_gpus = gpus == 0 and real_gpu_count > 0
+        if gpus > real_gpu_count or hides_real_gpus:
             options["env_vars"] = {FAKE_GPUS: "1", **options.get("env_vars", {})}
         with (
             own_ray.starting(),

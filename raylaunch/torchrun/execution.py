@@ -22,12 +22,13 @@ from typing import Any
 from raylaunch.core.driver import discovery
 from raylaunch.core.driver.console_logging import announce
 from raylaunch.core.driver.signals import debounce, with_forwarded_signal
+from raylaunch.core.system.env import CUDA, JOB_DIRECTORY, NO_GPU_MASKS
 from raylaunch.errors import ConfigError, signal_name
 from raylaunch.job_cluster import slurm
 from raylaunch.options import Options
 from raylaunch.plugins import PLUGINS
 from raylaunch.result import RunResult
-from raylaunch.torchrun.plan import Plan, explicit_size, size_for
+from raylaunch.torchrun.plan import Plan, Size, most_gpus, size_for
 
 #: The time at which this launcher started, in seconds on the host's monotonic clock.
 _LAUNCHER_STARTED_AT = time.monotonic()
@@ -110,6 +111,7 @@ def launch(
         FollowerExit: Another launcher with the same run id has executed the run.
     """
     from raylaunch import ray_private
+    from raylaunch.core.driver.placement import total_resources
 
     announce(run_id)
     for note in plan.notes:
@@ -122,13 +124,11 @@ def launch(
     ):
         reinstall_handlers()
 
-        size = explicit_size(plan.size_request)
-        if size is None:
-            from raylaunch.core.driver.placement import total_resources
-
-            size = size_for(plan.size_request, list(total_resources().values()))
-        if size.note:
-            log(size.note)
+        nodes = list(total_resources().values())
+        size = size_for(plan.size_request, nodes)
+        if plan.size_request.use_gpu is None:
+            owns_cluster = JOB_DIRECTORY in os.environ or ray_private.has_private_ray()
+            plan = with_unreserved_gpus(plan, size, node_gpus=most_gpus(nodes), owns_cluster=owns_cluster, log=log)
         options = plan.options_for(size)
 
         def run() -> RunResult:
@@ -143,6 +143,29 @@ def launch(
 
         identity = plan.command.launch_identity
         return run_or_follow(run, run_id, identity=identity, started_at=_LAUNCHER_STARTED_AT, log=log)
+
+
+def with_unreserved_gpus(
+    plan: Plan, size: Size, *, node_gpus: int, owns_cluster: bool, log: Callable[[str], None]
+) -> Plan:
+    """Decide about the GPUs that no worker reserves, for a user who has given no option about GPUs.
+
+    Under torchrun, a rank sees all GPUs of its node, and may use several, as with `device_map="auto"`. The same holds
+    in a cluster that exists only for this job. In a shared cluster, those GPUs belong to other runs.
+    """
+    if size.use_gpu and owns_cluster:
+        return replace(plan, command=replace(plan.command, visible_gpus=node_gpus))
+
+    present_gpus = max(node_gpus, slurm.count_gpus(os.environ))
+    reserved_gpus = size.per_node if size.use_gpu else 0
+    if reserved_gpus is not None and reserved_gpus < present_gpus:
+        log(
+            f"the workers see only {reserved_gpus} of a node's {present_gpus} GPUs, of which Ray manages {node_gpus}."
+            f" {'--use-gpu' if size.use_gpu else '--no-use-gpu'} confirms this. For N GPUs per worker, use"
+            " --resources-per-worker=GPU=N --virtual-local-rank"
+        )
+    wants_cpus = plan.size_request.per_node == "cpu" or os.environ.get(CUDA) in NO_GPU_MASKS
+    return replace(plan, command=replace(plan.command, refuses_gpu_nodes=not size.use_gpu and not wants_cpus))
 
 
 def has_cluster(plan: Plan) -> bool:

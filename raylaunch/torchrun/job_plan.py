@@ -90,6 +90,10 @@ def job_for_run(args: argparse.Namespace, plan: Plan, environ: Mapping[str, str]
     if job.endpoint is None and (needs_other_nodes or not slurm.is_compute_node(environ)):
         return None
 
+    # As under torchrun, a node may have several launchers if each has its own GPUs, such as the runs of a sweep.
+    if plan.size_request.use_gpu is not False and slurm.tasks_share_gpus(environ):
+        _require_one_launcher_per_node(environ)
+
     if isinstance(per_node, int):
         workers = per_node
     elif counts_nodes:  # The node runs one worker for each GPU, if it has GPUs.
@@ -128,19 +132,24 @@ def job_for_cluster(args: argparse.Namespace, environ: Mapping[str, str], cwd: s
         max_nodes=maximum,
     )
 
-    step = slurm.current_step(environ)
-    if step is not None and step.tasks > step.nodes:
-        raise ConfigError(
-            f"srun has started {step.tasks} launchers on {step.nodes} nodes, but each node needs exactly one launcher."
-            " Add --ntasks-per-node=1, and request the node's CPUs with --cpus-per-task"
-        )
+    _require_one_launcher_per_node(environ)
     has_more_nodes = slurm.is_compute_node(environ) and environ.get("SLURM_JOB_NUM_NODES", "1") != "1"
     if job.endpoint is None and maximum != 1 and (has_more_nodes or (minimum or 1) > 1):
         raise ConfigError(
             "the launchers of the other nodes can't find this launcher. Start the command with srun, or start it on"
             " each node with the same --rdzv-endpoint=HOST:PORT. For a cluster of this node alone, add --nnodes=1"
         )
-    return job
+    # Without --cpus-per-task, Slurm allocates one CPU, but the program's workers reserve one CPU for each GPU.
+    return replace(job, min_cpus=slurm.count_gpus(environ))
+
+
+def _require_one_launcher_per_node(environ: Mapping[str, str]) -> None:
+    step = slurm.current_step(environ)
+    if step is not None and step.tasks > step.nodes:
+        raise ConfigError(
+            f"srun has started {step.tasks} launchers on {step.nodes} nodes, but each node needs exactly one launcher."
+            " Use --ntasks-per-node=1, and request the node's CPUs with --cpus-per-task"
+        )
 
 
 def _job(
@@ -187,6 +196,7 @@ def _job(
                 f"--nnodes={args.nnodes} needs {min_nodes} launchers, but srun has started {step.tasks}. Request more"
                 " nodes, or give launchers from other steps the same --rdzv-endpoint=HOST:PORT"
             )
+        _require_one_launcher_per_node(environ)
         endpoint = step.endpoint
         may_lead = environ["SLURMD_NODENAME"] == endpoint.host
     else:

@@ -67,7 +67,7 @@ class LaunchConfig(torch_api.LaunchConfig):  # type: ignore[misc] # torch's type
             config = LaunchConfig(min_nodes=2, max_nodes=4, nproc_per_node=8, use_gpu=True)
 
     Attributes:
-        use_gpu: Whether to reserve a GPU for each worker. With None, GPUs are used if a node has enough of them.
+        use_gpu: Whether to reserve a GPU for each worker. With None, GPUs are used if the cluster has any.
         resources_per_worker: The Ray resources to reserve for each worker. The default is one CPU, plus one GPU if GPUs
             are used.
         label_selector: The Ray labels that a node must have to be used.

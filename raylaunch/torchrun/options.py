@@ -329,7 +329,7 @@ RAY = (
     ),
     Option(
         ("--use-gpu",),
-        help="reserve one GPU for each worker. By default, GPUs are used if a node has enough of them",
+        help="reserve one GPU for each worker. By default, GPUs are used if the cluster has any",
         parse=None,
     ),
     Option(

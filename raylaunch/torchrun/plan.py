@@ -56,15 +56,6 @@ class Size:
     #: The number of workers on each node. None lets Ray distribute the workers freely.
     per_node: int | None
     use_gpu: bool
-    #: A message that explains a surprising result to the user. It is usually empty.
-    note: str = ""
-
-
-def explicit_size(request: SizeRequest) -> Size | None:
-    """Return the size if the request specifies it completely, or None if it depends on the cluster."""
-    if isinstance(request.per_node, str) or request.use_gpu is None:
-        return None
-    return Size(request.per_node, request.use_gpu)
 
 
 def size_for(request: SizeRequest, nodes: Sequence[Mapping[str, float]]) -> Size:
@@ -75,30 +66,31 @@ def size_for(request: SizeRequest, nodes: Sequence[Mapping[str, float]]) -> Size
         nodes: The total Ray resources of each node in the cluster.
 
     Raises:
-        ConfigError: The number of workers is to be derived from the devices, but no node can fit a single worker.
+        ConfigError: The cluster has GPUs, but too few. Or the number of workers is to be derived from the devices, but
+            no node can fit a single worker.
     """
+    per_node = request.per_node
     use_gpu = request.use_gpu
-    note = ""
-    if request.per_node == "gpu":
-        use_gpu = True
-    elif request.per_node == "cpu":
-        use_gpu = bool(use_gpu)
-
     if use_gpu is None:
-        worker_count = request.per_node if isinstance(request.per_node, int) else 1
-        required_gpus = worker_count * request.resources.get("GPU", 1.0)
-        max_gpus = max((node.get("GPU", 0.0) for node in nodes), default=0.0)
-        use_gpu = max_gpus >= required_gpus
-        if max_gpus and not use_gpu:
-            note = (
-                f"no node has {required_gpus:g} GPUs (the most is {max_gpus:g}), so the workers get none;"
-                " with --use-gpu they wait for such a node"
+        gpus = most_gpus(nodes)
+        use_gpu = per_node == "gpu" or (gpus > 0 and per_node != "cpu")
+        if isinstance(per_node, int) and 0 < gpus < per_node:
+            can_share_evenly = per_node / gpus in (2, 4, 8)
+            sharing_advice = f" To share the GPUs, use --resources-per-worker=GPU={gpus / per_node}."
+            raise ConfigError(
+                f"{per_node} workers per node need {per_node} GPUs, but no node has more than {gpus}. Request more"
+                f" GPUs, or use --nproc-per-node={gpus}. To train on CPUs, use --no-use-gpu (use_gpu=False in a"
+                f" LaunchConfig).{sharing_advice if can_share_evenly else ''} If a larger node will join the cluster,"
+                " use --use-gpu to wait for that node"
             )
 
-    per_node = request.per_node
     if isinstance(per_node, str):
         per_node = _max_workers_per_node(request, nodes, use_gpu=use_gpu)
-    return Size(per_node=per_node, use_gpu=use_gpu, note=note)
+    return Size(per_node=per_node, use_gpu=use_gpu)
+
+
+def most_gpus(nodes: Sequence[Mapping[str, float]]) -> int:
+    return int(max((node.get("GPU", 0) for node in nodes), default=0))
 
 
 def _max_workers_per_node(request: SizeRequest, nodes: Sequence[Mapping[str, float]], *, use_gpu: bool) -> int:
@@ -252,7 +244,10 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str, *, for_
         )
     world_sizes = values.parse_world_sizes("--world-sizes", args.world_sizes)
     bounds, per_node = _bounds_and_workers_per_node(args, world_sizes, notes)
-    use_gpu = _apply_device_keyword(per_node, use_gpu)
+    if per_node == "gpu" and use_gpu is False:
+        raise ConfigError(
+            "--nproc-per-node=gpu starts a worker for each GPU, and can't be used together with --no-use-gpu"
+        )
     request = SizeRequest(per_node=per_node, use_gpu=use_gpu, resources=resources, min_nodes=bounds[0])
 
     logs = _log_settings(args, environ)
@@ -402,19 +397,6 @@ def _parse_nproc_per_node(text: str) -> int | str:
     if number < 1:
         raise ConfigError(f"--nproc-per-node={text}: must be at least 1")
     return number
-
-
-def _apply_device_keyword(per_node: int | str | None, use_gpu: bool | None) -> bool | None:
-    """Return `use_gpu`, adjusted for --nproc-per-node=gpu (which implies GPUs) or cpu (which defaults to no GPUs)."""
-    if per_node == "gpu" and use_gpu is False:
-        raise ConfigError(
-            "--nproc-per-node=gpu starts a worker for each GPU, and can't be used together with --no-use-gpu"
-        )
-    if per_node == "gpu":
-        return True
-    if per_node == "cpu" and use_gpu is None:
-        return False
-    return use_gpu
 
 
 def _parse_spares(text: str) -> int | str:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import pytest
-from command_lines import said
+from command_lines import CommandLine, said
 from simulated_gpus import gpu_in_use
 
 import raylaunch
@@ -69,6 +72,19 @@ def test_a_script_recovers_on_its_own_gpus(script, nodes):
     assert run.exit_code() == 0, run.stderr
     assert "SIGKILL" in run.stderr
     assert (said(run, "gpu-0"), said(run, "gpu-1")) == nodes["two"].gpus
+
+
+def test_a_script_is_refused_if_ray_hides_the_gpus_of_its_node(nodes, tmp_path):
+    environ = {**nodes["two"].env, "RAY_OVERRIDE_RESOURCES": '{"GPU": 0}'}
+    run = CommandLine(None, tmp_path, ["--standalone", "--no-python", "echo", "trains"], **environ)
+    assert run.exit_code() != 0
+    assert "--num-gpus" in run.stderr, run.stderr
+    assert "trains" not in run.stdout
+
+
+def test_the_uuids_of_gpus_are_found(nodes):
+    code = "from raylaunch.ray_private import gpu_uuids; assert gpu_uuids()['1'].startswith('GPU-aaaa00fe')"
+    subprocess.run([sys.executable, "-c", code], env=nodes["two"].env, check=True)
 
 
 def test_a_script_imports_a_module_that_starts_cuda_itself(script, nodes):

@@ -32,6 +32,7 @@ FIRST_TASK = {
     "SLURM_STEP_NUM_TASKS": "4",
 }
 OTHER_TASK = {**FIRST_TASK, "SLURMD_NODENAME": "big1"}
+TWO_TASKS_PER_NODE = {**FIRST_TASK, "SLURM_STEP_NUM_TASKS": "8", "SLURM_GPUS_ON_NODE": "2"}
 
 
 def run_job(options, environ=None):
@@ -119,6 +120,9 @@ def test_cluster_waits_for_all_tasks_unless_it_has_a_minimum():
         (run_job, "--nnodes=5", FIRST_TASK, "Request more nodes"),
         (run_job, "--nnodes=2 --rdzv-endpoint=h1:99999", {}, "HOST:PORT"),
         (run_job, "--rdzv-endpoint=gpu07:29400", OTHER_TASK, "--nnodes=4"),
+        (run_job, "--nproc-per-node=2", TWO_TASKS_PER_NODE, "--ntasks-per-node=1"),
+        (run_job, "--nnodes=4 --no-use-gpu", TWO_TASKS_PER_NODE, "--ntasks-per-node=1"),
+        (run_job, f"--nnodes=4 --rdzv-endpoint={OTHER_HOST}", TWO_TASKS_PER_NODE, "--ntasks-per-node=1"),
         (cluster_job, "", BATCH_SCRIPT, "with srun"),
         (cluster_job, "--nnodes=2", {}, "--rdzv-endpoint"),
         (cluster_job, "", {**FIRST_TASK, "SLURM_STEP_NUM_TASKS": "32"}, "--ntasks-per-node=1"),
@@ -149,6 +153,11 @@ def test_the_allocation(variables, expected):
 def test_there_is_a_cpu_for_each_gpu_even_if_slurm_does_not_allocate_gpus():
     environ = {**FIRST_TASK, "SLURM_CPUS_ON_NODE": "2", "CUDA_VISIBLE_DEVICES": "0,1,2,3"}
     assert run_job("--nnodes=4 --nproc-per-node=gpu", environ).min_cpus == 4
+
+
+@pytest.mark.parametrize("own_gpus", [{"CUDA_VISIBLE_DEVICES": "1"}, {"SLURM_GPUS_PER_TASK": "2"}])
+def test_the_runs_of_a_sweep_can_share_a_node(own_gpus):
+    assert run_job("--standalone", {**TWO_TASKS_PER_NODE, **own_gpus}).endpoint is None
 
 
 def test_a_number_of_workers_needs_no_particular_number_of_nodes():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import stat
 import subprocess
 import uuid
 from pathlib import Path
@@ -13,6 +14,7 @@ from several_hosts import Hosts
 
 NODES = (1, 2)
 LOGIN = 3
+NVIDIA_MAJOR_NUMBER = 195
 #: With the freezer of cgroups v1, `proctrack/cgroup` works without systemd.
 FREEZER = Path("/sys/fs/cgroup/freezer")
 
@@ -37,7 +39,10 @@ PreemptMode=REQUEUE
 SchedulerParameters=sched_interval=1,batch_sched_delay=0
 SlurmdParameters=config_overrides
 MailProg=/bin/true
-NodeName=h[1-2] CPUs=8 RealMemory=16000
+SlurmdTimeout=20
+ReturnToService=2
+GresTypes=gpu
+NodeName=h[1-2] CPUs=8 RealMemory=16000 Gres=gpu:4
 PartitionName=normal Nodes=ALL Default=YES State=UP PriorityTier=1
 PartitionName=urgent Nodes=ALL State=UP PriorityTier=2
 """
@@ -60,19 +65,26 @@ class Slurm:
         (folder / "cgroup/freezer").mkdir(parents=True)
         (folder / "slurm.conf").write_text(CONFIGURATION.format(folder=folder, tracker=self._tracker))
         (folder / "cgroup.conf").write_text(f"CgroupPlugin=cgroup/v1\nCgroupMountpoint={folder}/cgroup\n")
+        (folder / "gres.conf").write_text(f"Name=gpu File={folder}/nvidia[0-3]\n")
+        for index in range(4):
+            os.mknod(folder / f"nvidia{index}", stat.S_IFCHR, os.makedev(NVIDIA_MAJOR_NUMBER, index))
         subprocess.run(["mungekey", "--create", f"--keyfile={folder}/munge.key"], check=True)
 
-        munge_files = ("--pid-file=/tmp/munge.pid", "--log-file=/tmp/munge.log", "--seed-file=/tmp/munge.seed")
         for host in (LOGIN, *NODES):
             self.hosts.add_default_route(host)
             if self._tracker == "cgroup":
                 own_freezer = self._freezer / f"h{host}"
                 own_freezer.mkdir(parents=True)
                 self.run("mount", "--bind", own_freezer, folder / "cgroup/freezer", host=host)
-            munge_options = (f"--key-file={folder}/munge.key", "--socket=/tmp/munge.socket", *munge_files)
-            self.run("munged", "--force", *munge_options, host=host)
-            self.run("slurmctld" if host == LOGIN else "slurmd", host=host)
+            self.start_daemons(host)
         self.run("srun", "--quiet", "--nodes=2", "true")
+
+    def start_daemons(self, host: int) -> None:
+        """Start a host's daemons, as after a boot."""
+        munge_files = ("--pid-file=/tmp/munge.pid", "--log-file=/tmp/munge.log", "--seed-file=/tmp/munge.seed")
+        munge_options = (f"--key-file={self.folder}/munge.key", "--socket=/tmp/munge.socket", *munge_files)
+        self.run("munged", "--force", *munge_options, host=host)
+        self.run("slurmctld" if host == LOGIN else "slurmd", host=host)
 
     def stop(self) -> None:
         """End all processes, and remove the cgroups."""
@@ -89,12 +101,12 @@ class Slurm:
         """Run a subcommand. Jobs inherit RAY_AUTH_MODE=disabled from `Hosts`, unlike a user's shell."""
         return self.run("env", "--unset=RAY_AUTH_MODE", "raylaunch", *arguments, host=host)
 
-    def submit(self, script: str, *options: str) -> Job:
-        """Submit a job's script, for two nodes with two CPUs each."""
+    def submit(self, script: str, *options: str, cpus: int | None = 2) -> Job:
+        """Submit a job's script, for two nodes."""
         path = self.folder / f"{uuid.uuid4().hex[:8]}.sh"
         path.write_text(script)
         output = path.with_suffix(".out")
-        size = ("--nodes=2", "--ntasks-per-node=1", "--cpus-per-task=2")
+        size = ("--nodes=2", "--ntasks-per-node=1", *([f"--cpus-per-task={cpus}"] if cpus else []))
         job_id = self.run("sbatch", "--parsable", *size, f"--chdir={self.folder}", f"--output={output}", *options, path)
         return Job(self, job_id.strip(), output)
 

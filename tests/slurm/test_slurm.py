@@ -37,6 +37,10 @@ def slurm(request, tmp_path):
         slurm.stop()
 
 
+def example_with(program: str) -> str:
+    return re.sub(r"examples/on_a_cluster\.py --.*", program, EXAMPLE.read_text())
+
+
 def wait_for_more_steps(job: Job, progress: Progress) -> None:
     target = progress.last_step() + 3
     job.wait_for(lambda: progress.last_step() >= target, f"step {target}")
@@ -50,8 +54,7 @@ def assert_nodes_are_clean(slurm: Slurm) -> None:
 @pytest.mark.parametrize("slurm", ["cgroup", "linuxproc"], indirect=True)
 def test_the_example_loses_no_step_however_slurm_ends_it(slurm):
     progress = Progress(slurm.folder / "training")
-    script = re.sub(r"examples/on_a_cluster\.py --.*", f"{PROGRAM} {progress.folder} 2 2", EXAMPLE.read_text())
-    job = slurm.submit(script)
+    job = slurm.submit(example_with(f"{PROGRAM} {progress.folder} 2 2"))
 
     def assert_is_requeued_with_current_step(restarts: int) -> None:
         def is_pending_again() -> bool:
@@ -152,13 +155,64 @@ def test_a_job_fails_quickly_if_ray_cannot_start(slurm):
     assert_nodes_are_clean(slurm)
 
 
-def test_an_elastic_job_continues_when_ray_dies_on_another_node(slurm):
+def test_the_example_continues_after_the_loss_of_either_node(slurm):
     progress = Progress(slurm.folder / "training")
-    job = slurm.submit(f"#!/bin/bash\nsrun raylaunch cluster -- python {PROGRAM} {progress.folder} 1 2\n")
+    job = slurm.submit(example_with(f"{PROGRAM} {progress.folder} 1 2"))
     job.wait_for(lambda: any(len(step.hosts) == 2 for step in progress.steps()), "a step on both nodes")
+    slurm.run("scancel", "--signal=USR1", job.id)
+    job.wait_for(progress.saved_step, "a checkpoint")
+
+    # The job's script dies with the first node, so only Slurm can requeue the job.
+    slurm.hosts.kill(1)
+    job.wait_for(lambda: job.field("Restarts") == "1", "the requeue")
+    saved_step = progress.saved_step()
+    old_steps = len(progress.steps())
+    slurm.start_daemons(1)
+    job.wait_for(lambda: any(len(step.hosts) == 2 for step in progress.steps()[old_steps:]), "a step of the new job")
+    assert progress.steps()[old_steps].number == saved_step + 1
 
     kill_raylet = "import psutil; [p.kill() for p in psutil.process_iter(['name']) if p.info['name'] == 'raylet']"
+    old_output = len(job.output())
     slurm.run(sys.executable, "-c", kill_raylet, host=2)
-    job.wait_for(lambda: "Ray has ended" in job.output(), "the error of the second launcher")
+    job.wait_for(lambda: "Ray has ended" in job.output()[old_output:], "the error of the second launcher")
     job.wait_for(lambda: progress.steps()[-1].hosts == ("h1",), "a step on the first node alone")
     wait_for_more_steps(job, progress)
+
+
+#: The parts of AMD's Python module with which Ray 2.60 detects four GPUs.
+AMDSMI = """
+class AmdSmiInitFlags: INIT_AMD_GPUS = 2
+class AmdSmiMemoryType: pass
+class AmdSmiLibraryException(Exception): pass
+def amdsmi_init(flags): pass
+def amdsmi_shut_down(): pass
+def amdsmi_get_processor_handles(): return [0, 1, 2, 3]
+def amdsmi_get_gpu_id(handle): return 0x7408
+"""
+USES_GPUS = """#!/bin/bash
+export RAYLAUNCH_FAKE_GPUS=1
+srun raylaunch cluster -- python -c '
+import os, raylaunch
+def gpu():
+    return int(os.environ["CUDA_VISIBLE_DEVICES"].split(",")[int(os.environ["LOCAL_RANK"])])
+print("workers use", list(raylaunch.run(gpu, num_workers=4, use_gpu=True, backend="gloo", spares=0)))'
+
+srun --nodes=1 --ntasks=1 env --unset=CUDA_VISIBLE_DEVICES PYTHONPATH=amd \\
+    raylaunch run --no-python sh -c 'echo "one rank sees $CUDA_VISIBLE_DEVICES within ${ROCR_VISIBLE_DEVICES-all}"'
+
+srun --overcommit --ntasks=4 --ntasks-per-node=2 raylaunch run --nproc-per-node=2 --no-python true
+"""
+
+
+def test_a_job_uses_its_part_of_the_gpus_with_one_cpu_per_node(slurm):
+    (slurm.folder / "amd").mkdir()
+    (slurm.folder / "amd/amdsmi.py").write_text(AMDSMI)
+    neighbour = slurm.submit("#!/bin/sh\nsleep infinity\n", "--gpus-per-node=1")
+    neighbour.wait_for(lambda: neighbour.field("JobState") == "RUNNING", "the allocation of GPU 0")
+
+    job = slurm.submit(USES_GPUS, "--gpus-per-node=2", cpus=None)
+    assert job.wait_for_end() == ("FAILED", "2:0"), job.output()
+    assert "workers use [1, 2, 1, 2]" in job.output(), job.output()
+    assert "one rank sees 1,2 within all" in job.output(), job.output()
+    assert "--ntasks-per-node=1" in job.output()
+    assert "has no effect" not in job.output()

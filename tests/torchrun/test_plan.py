@@ -14,7 +14,7 @@ from raylaunch.core.protocol.rank_command import Entry, RankCommand, Streams
 from raylaunch.errors import ConfigError
 from raylaunch.torchrun.options import WITHOUT_EFFECT
 from raylaunch.torchrun.parser import parse
-from raylaunch.torchrun.plan import Plan, Size, explicit_size, plan
+from raylaunch.torchrun.plan import Plan, Size, plan, size_for
 
 
 def planned(line: str, *, launch_style: bool = False, cwd: str = "/home/me", **environ: str) -> Plan:
@@ -23,8 +23,7 @@ def planned(line: str, *, launch_style: bool = False, cwd: str = "/home/me", **e
 
 def spec(line: str):
     asked = planned(line)
-    size = explicit_size(asked.size_request)
-    assert size is not None
+    size = size_for(asked.size_request, nodes=[])
     return asked.options_for(size).spec(asked.run_id or "random")
 
 
@@ -112,13 +111,6 @@ def test_gpus_are_reserved_when_they_are_asked_for():
     assert spec("--use-gpu --nproc-per-node=4 train.py").bundle_resources == {"CPU": 4, "GPU": 4}
     assert spec("--resources-per-worker CPU=2,GPU=0.5 train.py").bundle_resources == {"CPU": 2, "GPU": 0.5}
     assert planned("train.py").size_request.use_gpu is None  # as the cluster has them
-    assert planned("--nproc-per-node=gpu train.py").size_request.use_gpu is True
-    assert planned("--nproc-per-node=cpu train.py").size_request.use_gpu is False
-
-
-def test_the_cluster_is_asked_only_if_needed():
-    assert explicit_size(planned("--nproc-per-node=2 --no-use-gpu train.py").size_request) == Size(2, use_gpu=False)
-    assert explicit_size(planned("--nproc-per-node=auto train.py").size_request) is None
 
 
 @pytest.mark.parametrize(("per_node", "cpus"), [("gpu", 8), ("auto", 8), ("cpu", 2), ("3", 3)])

@@ -55,6 +55,10 @@ class RankCommand:
     #: How to bind each rank to the CPUs near its GPU. The value is one of torch's affinity modes (node, socket,
     #: exclusive, core-complex), or empty for no binding.
     numa_binding: str = ""
+    #: How many of a node's GPUs the ranks see, even if the run has reserved fewer.
+    visible_gpus: int = 0
+    #: Whether the ranks use CPUs only because Ray has reported no GPUs. A node that does have GPUs then ends the run.
+    refuses_gpu_nodes: bool = False
     #: The encoded `LaunchIdentity` of the launcher, if other launchers may follow the run. See `torchrun/attach.py`.
     launch_identity: bytes = field(default=b"", repr=False)
     #: Whether each node that has a launcher runs that launcher's command instead. See `NODE_COMMAND_FILE`.

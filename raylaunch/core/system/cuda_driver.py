@@ -17,6 +17,7 @@ from collections.abc import Mapping
 LIBRARY = "libcuda.so.1"
 #: The code that driver functions return on success.
 CUDA_SUCCESS = 0
+CUDA_ERROR_NO_DEVICE = 100
 #: Timeout for `cuInit` in a new process, in seconds. The value isn't based on a measurement. It is generous, because
 #: the first call is slow on a node without NVIDIA's persistence daemon.
 PROBE_TIMEOUT = 60.0
@@ -24,6 +25,8 @@ PROBE_TIMEOUT = 60.0
 TIMED_OUT = -1
 
 _PROBE_SCRIPT = f"import ctypes; print(ctypes.CDLL({LIBRARY!r}).cuInit(0))"
+#: torch's ROCm build brings its own runtime library, so only torch can tell whether AMD's GPUs are usable.
+_TORCH_SCRIPT = f"import torch; print({CUDA_SUCCESS} if torch.cuda.is_available() else {CUDA_ERROR_NO_DEVICE})"
 _DEFAULT_REMEDY = "look at `nvidia-smi` and `dmesg` there; reset the GPUs, or restart the node"
 #: The name and the remedy for each common error code of `cuInit`. The codes are defined in cuda.h.
 _ERRORS = {
@@ -50,11 +53,22 @@ def probe(environ: Mapping[str, str]) -> int:
 
     A call that hangs returns `TIMED_OUT`. An inconclusive probe, such as one without the driver library, is a success.
     """
-    command_line = [sys.executable, "-I", "-S", "-c", _PROBE_SCRIPT]
+    return _run_probe(["-I", "-S", "-c", _PROBE_SCRIPT], environ, inconclusive=CUDA_SUCCESS)
+
+
+def search_gpus(environ: Mapping[str, str]) -> int:
+    """Return `CUDA_SUCCESS` only if a new process can use a GPU. Device files also exist for the GPUs of other jobs."""
+    has_amd_driver = os.access("/dev/kfd", os.W_OK)
+    arguments = ["-c", _TORCH_SCRIPT] if has_amd_driver else ["-I", "-S", "-c", _PROBE_SCRIPT]
+    return _run_probe(arguments, environ, inconclusive=CUDA_ERROR_NO_DEVICE)
+
+
+def _run_probe(arguments: list[str], environ: Mapping[str, str], *, inconclusive: int) -> int:
+    command_line = [sys.executable, *arguments]
     try:
         process = subprocess.Popen(command_line, env=dict(environ), stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
     except OSError:
-        return CUDA_SUCCESS
+        return inconclusive
 
     try:
         output, _ = process.communicate(timeout=PROBE_TIMEOUT)
@@ -65,7 +79,7 @@ def probe(environ: Mapping[str, str]) -> int:
             process.communicate(timeout=1.0)
         return TIMED_OUT
     except ValueError:
-        return CUDA_SUCCESS
+        return inconclusive
 
 
 def device_count() -> int:

@@ -8,8 +8,9 @@ from collections.abc import Mapping
 
 from raylaunch.core.driver.hooks import Driver, DriverHooks, RunHooks
 from raylaunch.core.protocol.events import WorkerStarted
-from raylaunch.core.system.env import violated_mask
+from raylaunch.core.system.env import CUDA, HIP, ROCR, device_order, violated_mask
 from raylaunch.errors import short_id
+from raylaunch.ray_private import gpu_uuids
 
 logger = logging.getLogger("raylaunch")
 
@@ -32,8 +33,10 @@ class MaskChecker:
         if self._is_disabled or is_remote_node_with_mask:
             return
 
-        mask = violated_mask(self._environ, worker.devices)
-        if mask:
+        # Slurm sets ROCm's masks for NVIDIA's GPUs too, with indices even if CUDA's mask has UUIDs.
+        names = (CUDA,) if CUDA in self._environ else (HIP, ROCR)
+        mask = violated_mask(self._environ, worker.devices, names=names)
+        if mask and not self._mask_has_other_names_for(worker):
             self._is_disabled = True
             logger.warning(
                 "%s has no effect on this run: Ray chooses the GPUs, and has chosen GPU %s on node %s. To use only some"
@@ -43,6 +46,12 @@ class MaskChecker:
                 ",".join(worker.devices),
                 short_id(worker.node),
             )
+
+    def _mask_has_other_names_for(self, worker: WorkerStarted) -> bool:
+        """Return whether the mask lists the worker's GPUs after all. A GPU's name is an index or a UUID's prefix."""
+        uuids = gpu_uuids() if worker.node == self._driver_node else {}
+        allowed_prefixes = tuple(uuids.get(device, device) for device in device_order(self._environ) if device)
+        return bool(uuids) and all(uuids.get(device, device).startswith(allowed_prefixes) for device in worker.devices)
 
 
 def hooks() -> DriverHooks:

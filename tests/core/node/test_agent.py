@@ -54,6 +54,8 @@ def test_a_spare_may_die_before_its_promotion(agent, caplog):
     async def story() -> None:
         agent._background, agent._function, agent._failed_ranks = Background(), None, {}
         agent._deaths = NoDeaths()
+        agent._config.command = SimpleNamespace(visible_gpus=0)
+        agent._initial_env = {}
         agent._workers = {7: SimpleNamespace(join=join)}
         promote = Promote(
             workers=(6, 7), first=Assignment(1, 0, 0, 0, 2, 2, 1, "", 0, 0), own_devices=((), ()), predecessors=((), ())

@@ -20,6 +20,9 @@ from raylaunch.plugins.gpu_mask_warning.driver import MaskChecker
         pytest.param({CUDA: "6,7"}, "other", ("0", "1"), 0, id="each node has its own"),
         pytest.param({CUDA: "6", "RAY_RAYLET_PID": "71"}, "head", (), 0, id="set by Ray"),
         pytest.param({CUDA: ""}, "head", (), 0, id="the driver avoids GPUs"),
+        pytest.param({CUDA: "0,1", ROCR: "4,5"}, "head", ("0", "1"), 0, id="Slurm also sets ROCm's mask"),
+        pytest.param({CUDA: "GPU-b2,GPU-a"}, "head", (), 0, id="the UUIDs of the same GPUs"),
+        pytest.param({CUDA: "GPU-b2,GPU-c3"}, "head", (), 1, id="the UUID of another GPU"),
         pytest.param({}, "head", (), 0, id="no mask"),
     ],
 )
@@ -28,6 +31,7 @@ def test_an_ignored_mask_of_the_driver_is_reported_once(monkeypatch, environ, no
     monkeypatch.setattr(
         "raylaunch.plugins.gpu_mask_warning.driver.logger.warning", lambda *message: logged.append(message)
     )
+    monkeypatch.setattr("raylaunch.plugins.gpu_mask_warning.driver.gpu_uuids", lambda: {"0": "GPU-a1", "1": "GPU-b2"})
     checker = MaskChecker(environ, "head")
     for worker in (1, 2):
         checker.check(
