@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from harness import LONGEST, cli
+from harness import cli
 from simulated_gpus import gpu_in_use
 
 import raylaunch
@@ -22,7 +22,7 @@ def broken(nodes):
 
 def test_the_doctor_names_the_error(cluster, nodes, broken):
     doctor = cli(cluster, "doctor", "--json")
-    output, _ = doctor.communicate(timeout=LONGEST)
+    output, _ = doctor.communicate()  # The doctor has its own time limit.
     assert doctor.returncode == 1
     checks = {check["name"]: check for check in map(json.loads, output.splitlines())}
     assert checks["CUDA"]["ok"] is False
