@@ -5,12 +5,16 @@ nodes can't reach. The address that Ray uses for the node is known to work, so r
 interface with that address. This variable is the only setting that also applies to process groups that the user's
 program creates.
 
+On a GPU cluster, Ray's address often belongs to a slow management network, and NCCL_SOCKET_IFNAME names the fast
+network. State's mirrors travel by gloo, so gloo follows that variable if the variable excludes Ray's interface.
+
 One difficulty remains: gloo always takes the first address of an interface, which may not be the address that Ray uses.
 """
 
 from __future__ import annotations
 
 import ipaddress
+import os
 import socket
 
 import psutil
@@ -34,6 +38,11 @@ def gloo_interface(host: str, *, nodes: int) -> str:
     if name is None:
         return ""  # The TCPStore can't listen on this address either, and its error will explain the problem.
 
+    # A value such as "^docker" also allows interfaces that lead nowhere, whereas Ray's interface is known to work.
+    nccl_names = _nccl_interfaces(nodes=nodes)
+    if nccl_names and name not in nccl_names:
+        return nccl_names[0]
+
     first_address = next(candidate for interface, candidate in host_addresses if interface == name)
     # If both addresses are in the same subnet, a node that can reach Ray's address can also reach gloo's address.
     if nodes == 1 or address in first_address.network:
@@ -54,6 +63,33 @@ def gloo_interface(host: str, *, nodes: int) -> str:
         f" or map the name to {address} in its /etc/hosts; or set GLOO_SOCKET_IFNAME={name} if all nodes reach"
         f" {first_ip}"
     )
+
+
+def _nccl_interfaces(*, nodes: int) -> list[str]:
+    """Return the interfaces that NCCL_SOCKET_IFNAME allows and that gloo can use, in the kernel's order, as NCCL does.
+
+    The variable is a list of prefixes. A leading "^" inverts the list, and a following "=" requires exact names.
+    """
+    value = os.environ.get("NCCL_SOCKET_IFNAME", "")
+    # NCCL reads the text after a colon as a port.
+    patterns = tuple(entry.partition(":")[0] for entry in value.lstrip("^=").split(",") if entry)
+    first_addresses: dict[str, InterfaceAddress] = {}
+    for name, address in addresses():
+        is_listed = name in patterns if value.startswith(("=", "^=")) else name.startswith(patterns)
+        if is_listed != value.startswith("^") and _is_running(name):
+            first_addresses.setdefault(name, address)
+    return [
+        name
+        for name, address in first_addresses.items()
+        if not address.is_link_local and (nodes == 1 or not address.is_loopback)
+    ]
+
+
+def _is_running(name: str) -> bool:
+    try:
+        return bool(psutil.net_if_stats()[name.partition(":")[0]].isup)
+    except (OSError, KeyError):  # A sandbox may refuse psutil's ioctl, or the interface has just been removed.
+        return False
 
 
 def addresses() -> list[tuple[str, InterfaceAddress]]:
