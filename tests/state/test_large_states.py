@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import resource
+import shutil
 import threading
 
 import pytest
@@ -20,6 +22,8 @@ from torch.distributed.tensor import Shard, distribute_tensor
 from trainings import train
 
 import raylaunch
+from raylaunch.core.protocol.commands import Notify
+from raylaunch.core.protocol.control_page import write_notice
 from raylaunch.core.rank.progress import wait_until
 from raylaunch.core.system.linux import free_memory, open_memory_file
 from raylaunch.plugins.snapshots.agent import SnapshotHolder
@@ -101,6 +105,32 @@ def test_neither_steps_nor_checkpoints_wait_for_a_mirror(cluster, tmp_path):
 
     assert cluster.run("ab", run) == [9, 9]
     assert {1, 5, 9} <= set(steps_in(path))
+
+
+@pytest.mark.parametrize("ending", ["completion", "pause", "stop", "resize", "outage"])
+def test_a_final_checkpoint_needs_no_mirror(cluster, tmp_path, ending):
+    path = tmp_path / "run"
+
+    def run():
+        mirrors = []
+        memory.SnapshotStore.mirror = lambda store: mirrors.append(store)
+        state = raylaunch.State({"weight": torch.zeros(1)}, path=path, overhead=0)
+        with contextlib.suppress(raylaunch.PlannedExit, raylaunch.CheckpointError), state:
+            for step in state.steps(5):
+                if ending == "pause":
+                    state.pause()
+                elif ending in ("stop", "resize") and dist.get_rank() == 1:
+                    notice = Notify(
+                        workers=(), generation=1, number=1, reason="", leaves=True, stops_run=ending == "stop"
+                    )
+                    write_notice(raylaunch.get_context().rank_file, notice)
+                elif ending == "outage" and step == 0 and dist.get_rank() == 0:
+                    shutil.rmtree(path, ignore_errors=True)
+                    path.touch()
+        return len(mirrors)
+
+    assert cluster.run("ab", run) == ([1, 1] if ending in ("resize", "outage") else [0, 0])
+    assert ending == "outage" or steps_in(path)
 
 
 @pytest.mark.parametrize(("elements", "file_count"), [(1, 1), (2_500_000, 2)])

@@ -40,6 +40,7 @@ def test_ranks_have_time_to_save():
     story.wait(100)
     notice = story.new(c.Notify)[-1]
     assert notice.leaves
+    assert not notice.stops_run
     assert notice.seconds == pytest.approx(120.0 - BATCH_SECONDS)
     assert (story.generation, story.killed()) == (1, set())
     leave(story)

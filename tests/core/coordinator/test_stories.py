@@ -1320,6 +1320,7 @@ def test_ranks_that_join_during_a_stop_can_save():
     for rank in range(2):
         story.send(e.WorkerJoined, story.rank(rank), 1)
     assert [command.workers for command in story.new(c.Notify)] == [(story.rank(0),), (story.rank(0), story.rank(1))]
+    assert all(command.stops_run for command in story.all(c.Notify))
     assert not story.new(c.StopWorkers)
 
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from raylaunch.core.coordinator import root_cause
 from raylaunch.core.coordinator.cluster_state import BUSY_STATES, Worker, WorkerState
-from raylaunch.core.coordinator.state import CoordinatorState
+from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.commands import Level, Notify, StopWorkers
 
 #: How long the remaining ranks may take to exit after the first rank has exited. All ranks have saved by then.
@@ -38,6 +38,7 @@ def send_notice(state: CoordinatorState, reason: str, *, then_exit: bool, second
                 number=state.next_notice_number(),
                 reason=reason,
                 leaves=then_exit,
+                stops_run=state.phase is Phase.STOPPING,
                 seconds=seconds,
             )
         )
