@@ -27,6 +27,7 @@ from raylaunch.core.protocol.agent_socket import (
     DROP_SNAPSHOTS,
     IS_CURRENT,
     KEEP_SNAPSHOT,
+    PEAK_EXCEEDS,
     SHOW_MESSAGE,
     SHOW_MESSAGE_ONCE,
     SNAPSHOTS,
@@ -86,7 +87,7 @@ class Requests(socketserver.StreamRequestHandler):
                 node.cluster.messages.append(value["text"])
             elif kind == STATE_USED:
                 node.cluster.events.append(StateUsed(**{**value, "action": StateAction(value["action"])}))
-            answers = {IS_CURRENT: not node.cluster.fenced}
+            answers = {IS_CURRENT: not node.cluster.fenced, PEAK_EXCEEDS: False}
             answer = node.snapshots.keep(*value) if kind == KEEP_SNAPSHOT else answers.get(kind, True)
         self.wfile.write(b"yes\n" if answer else b"no\n")
 

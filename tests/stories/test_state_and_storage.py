@@ -135,3 +135,35 @@ def test_slow_storage_does_not_look_like_a_hang(one_node, start, bucket, monkeyp
     assert list(run.result()) == [3, 3]
     assert not run.events("RankIdle")
     assert bucket.steps() == [3]
+
+
+#: The job has 1 GB left. Its first phase reads a large mapped file, and its second phase builds a large tensor.
+WITH_PEAKS = """
+import time, torch, raylaunch
+from raylaunch.state.snapshots import memory
+
+memory.free_memory = lambda: (10**9, 7 * 10**9)
+links = raylaunch.get_context().rank_file.parent / memory.SNAPSHOTS
+with open(OUT / "weights", "wb") as file:
+    file.truncate(5 * 10**8)
+
+def takes_snapshots(load):
+    weights = load()
+    weights.max()
+    time.sleep(0.5)  # This stands for the copy to the GPU.
+    del weights
+    earlier_parts = set(links.glob("*"))
+    list(raylaunch.State({"weight": torch.ones(10**6)}).steps(2))
+    return set(links.glob("*")) > earlier_parts
+
+say("mapped", takes_snapshots(lambda: torch.from_file(str(OUT / "weights"), size=5 * 10**8, dtype=torch.uint8)))
+say("built", takes_snapshots(lambda: torch.ones(5 * 10**8, dtype=torch.uint8)))
+"""
+
+
+def test_snapshots_leave_room_for_the_peak_of_the_set_up(one_node, command):
+    run = command("LOGS train.py", WITH_PEAKS)
+    assert run.exit_code() == 0, run.stderr
+    assert said(run, "mapped")
+    assert not said(run, "built")
+    assert "set-up" in run.stderr

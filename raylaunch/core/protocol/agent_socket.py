@@ -29,6 +29,8 @@ STATE_USED = "state_used"
 KEEP_SNAPSHOT = "keep_snapshot"
 #: Asks the agent to close the memfds of the named snapshots.
 DROP_SNAPSHOTS = "drop_snapshots"
+#: Asks whether the node's ranks would need more than the given number of bytes to return to their peak of memory.
+PEAK_EXCEEDS = "peak_exceeds"
 
 
 @contextlib.contextmanager

@@ -36,13 +36,13 @@ import itertools
 import json
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import torch
 
 from raylaunch.context import Context
-from raylaunch.core.protocol.agent_socket import DROP_SNAPSHOTS, KEEP_SNAPSHOT, SNAPSHOTS, ask_agent
+from raylaunch.core.protocol.agent_socket import DROP_SNAPSHOTS, KEEP_SNAPSHOT, PEAK_EXCEEDS, SNAPSHOTS, ask_agent
 from raylaunch.core.system.linux import free_memory, open_memory_file
 from raylaunch.state.candidates import (
     SHARD_PART,
@@ -287,7 +287,10 @@ class SnapshotStore:
         key = (self._write_buffer, role)
         if key not in self._parts or len(self._parts[key].bytes) < size:
             self._parts.pop(key, None)
-            require_memory(size * len(self._ranks_on_node))  # The node's other ranks are allocating at the same time.
+            require_memory(
+                size * len(self._ranks_on_node),  # The node's other ranks are allocating at the same time.
+                set_up_exceeds=lambda free_bytes: self._ask_agent(PEAK_EXCEEDS, free_bytes),
+            )
             try:
                 with open(open_memory_file("raylaunch-snapshot"), "r+b") as file:
                     file.truncate(size + SLACK_BYTES)
@@ -412,19 +415,26 @@ class SnapshotStore:
                     yield path.name, SnapshotPart.open(path)
 
 
-def require_memory(size: int) -> None:
+def require_memory(size: int, *, set_up_exceeds: Callable[[float], bool] = lambda _: False) -> None:
     """Raise `NoMemoryError` if allocating `size` bytes would leave less than a tenth of the node's memory free.
 
-    Allocations of up to `SLACK_BYTES` are always allowed.
+    Allocations of up to `SLACK_BYTES` are always allowed. Memory that outlives the rank must also leave room for the
+    next set-up. `set_up_exceeds` returns whether that set-up needs more than a given number of additional bytes.
     """
     available, total = free_memory()
-    while size > available - total / 10 and size > SLACK_BYTES:
+    while size > SLACK_BYTES:
+        spare_bytes = available - total / 10 - size
+        if spare_bytes >= 0 and not set_up_exceeds(spare_bytes):
+            return
         # The agent frees old parts in the background, so wait for as long as the free memory is growing.
         time.sleep(RELEASE_SECONDS)
         previously_available = available
         available, total = free_memory()
         if available <= previously_available + SLACK_BYTES:
-            raise NoMemoryError(f"a copy needs {size / 1e9:.2f} GB on a node that has {available / 1e9:.2f} GB left")
+            detail = ", which the program's set-up needs again after a restart" if spare_bytes >= 0 else ""
+            raise NoMemoryError(
+                f"a copy needs {size / 1e9:.2f} GB on a node that has {available / 1e9:.2f} GB left{detail}"
+            )
 
 
 def _writer_generation(part_name: str) -> int:
