@@ -13,6 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from test_entries_on_ranks import whole
+from test_loops_on_ranks import become_a_rank
 from test_state import error_of, first_step, steps_in
 from torch import nn
 from torch.distributed.checkpoint import FileSystemReader
@@ -112,6 +113,7 @@ def test_a_final_checkpoint_needs_no_mirror(cluster, tmp_path, ending):
     path = tmp_path / "run"
 
     def run():
+        become_a_rank()
         mirrors = []
         memory.SnapshotStore.mirror = lambda store: mirrors.append(store)
         state = raylaunch.State({"weight": torch.zeros(1)}, path=path, overhead=0)
@@ -130,7 +132,7 @@ def test_a_final_checkpoint_needs_no_mirror(cluster, tmp_path, ending):
         return len(mirrors)
 
     assert cluster.run("ab", run) == ([1, 1] if ending in ("resize", "outage") else [0, 0])
-    assert ending == "outage" or steps_in(path)
+    assert ending == "outage" or (steps_in(path)[-1] == 5) == (ending == "completion")
 
 
 @pytest.mark.parametrize(("elements", "file_count"), [(1, 1), (2_500_000, 2)])

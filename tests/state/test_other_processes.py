@@ -26,7 +26,8 @@ from raylaunch.state.snapshots import parts
 )
 def test_a_frozen_rank_that_wakes_alters_no_snapshot_and_commits_nothing(cluster, tmp_path, owner, method):
     def add(amount, total):
-        Saver.free_snapshots = lambda *_: None  # The test inspects the snapshots after the end of the training.
+        # The test inspects the snapshots after the end of the training, so take a last snapshot instead of freeing any.
+        Saver.free_snapshots = lambda saver, position: saver.save_now(position.step, position, must_succeed=True)
         with raylaunch.State({"sum": torch.zeros(1)}, path=tmp_path / "run", overhead=1.0, keep=1) as state:
             for _ in state.steps(total):
                 state["sum"] += amount

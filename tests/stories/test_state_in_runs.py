@@ -86,7 +86,7 @@ def test_a_script_resumes_from_memory_and_saves_when_it_is_stopped(one_node, com
 
     status = decode(RunStatus, json.loads(cli(one_node, "status", "--json").communicate()[0])[-1])
     saved = status.saved
-    assert (status.step, saved.snapshot_step, saved.checkpoint_step, saved.steps_at_risk) == (last, last, last, 0)
+    assert (status.step, saved.checkpoint_step, saved.steps_at_risk) == (last, last, 0)
     assert 0 < saved.overhead < 1
     assert status.costs.repeated_steps in (10 - step, 11 - step), "rank 0 may have finished step 10"
     assert f"checkpoint of step {last}" in format_details(status, time.time())
