@@ -134,6 +134,7 @@ def ended_clusters() -> list[FoundCluster]:
 def connected(address: str) -> Iterator[None]:
     """Connect to a cluster for the duration of the block. Raises `ConfigError` if it doesn't answer."""
     auth_mode = os.environ.get("RAY_AUTH_MODE")
+    token = os.environ.get("RAY_AUTH_TOKEN")
     try:
         try:
             check_listener(address)
@@ -153,8 +154,7 @@ def connected(address: str) -> Iterator[None]:
             finally:
                 ray.shutdown()
     finally:
-        if os.environ.get("RAY_AUTH_MODE") != auth_mode:  # The next cluster may not use tokens.
-            ray_private.set_auth_mode(auth_mode)
+        ray_private.set_credentials(mode=auth_mode, token=token)  # The next cluster may have another token, or none.
 
 
 def _is_alive(pid: int) -> bool:

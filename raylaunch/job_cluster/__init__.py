@@ -15,6 +15,7 @@ Read the modules in this order:
 - `launcher.py` chooses the launcher's role. `head.py` and `follower.py` implement the two roles.
 - `ray_node.py` starts the launcher's Ray node under a *keeper* (`keeper.py`), a process that shields Ray from signals
   and kills Ray when the launcher exits.
-- `board.py` is the channel between the head and the followers. `identity.py` compares their commands.
+- `handshake.py` lets a follower verify the head, and find the cluster.
+- `board.py` is then the channel between the head and the followers. `identity.py` compares their commands.
 - `journal_copy.py` keeps the journals after the job.
 """

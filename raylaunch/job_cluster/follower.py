@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
+import secrets
 import socket
 import time
 from collections import deque
@@ -16,24 +18,30 @@ from collections.abc import Callable
 from raylaunch import ray_private
 from raylaunch.core.system import auth_token
 from raylaunch.errors import ConfigError, signal_name
-from raylaunch.job_cluster.board import Board, JobRecord, is_listening
+from raylaunch.job_cluster.board import Board, JobRecord, is_listening, use_job_token
+from raylaunch.job_cluster.handshake import Invitation, request_invitation
 from raylaunch.job_cluster.identity import LaunchIdentity
-from raylaunch.job_cluster.job import Endpoint, Job, NodeEndedError
+from raylaunch.job_cluster.job import Endpoint, Job
 from raylaunch.job_cluster.ray_node import RayNode, ray_node
 from raylaunch.job_cluster.waiting import StoppedBeforeStart, Wait
 
 #: The interval at which a follower reads the board during the job, in seconds.
 POLL_INTERVAL = 0.5
+#: How long a follower tries to connect to the address in the head's invitation, in seconds.
+CONNECT_TIMEOUT = 10.0
+#: How long the head may be silent, in seconds. After 60 s, Ray 2.60 would end the processes that are connected to it.
+HEAD_TIMEOUT = 50.0
 
 
 def follow(job: Job, signals: deque[int], log: Callable[[str], None]) -> int:
     """Join the job's cluster, and return the job's exit code when the job has ended. `take_part` lists the errors."""
     endpoint = job.endpoint
     assert endpoint is not None, "a job without an endpoint has only a head"
-    board, record = _wait_for_head(job, endpoint, Wait(signals, log))
+    board = _open_board(_wait_for_head(job, endpoint, Wait(signals, log)))
+    record = board.read_job()
     check_same_job(job, record, log)
 
-    options = [f"--address={endpoint}"]
+    options = [f"--address={board.address}"]
     if job.local_address is not None:
         options.append(f"--node-ip-address={job.local_address}")
 
@@ -47,41 +55,39 @@ def follow(job: Job, signals: deque[int], log: Callable[[str], None]) -> int:
             raise
 
         if exit_code is None:
-            exit_code = _wait_for_end(job, endpoint, board, node, signals=signals, log=log)
-        if is_listening(endpoint):
+            exit_code = _wait_for_end(job, board, node, signals=signals, log=log)
+        if is_listening(board.address):
             with contextlib.suppress(ConnectionError):
                 board.remove_follower()
     return exit_code
 
 
-def _wait_for_head(job: Job, endpoint: Endpoint, wait: Wait) -> tuple[Board, JobRecord]:
-    """Wait until a head describes an active job at the endpoint."""
+def _wait_for_head(job: Job, endpoint: Endpoint, wait: Wait) -> Invitation:
+    challenge = secrets.token_hex(16).encode()
     while wait.seconds < job.join_seconds:
-        is_reachable = is_listening(endpoint)
-        problem = "its host can't be reached" if is_reachable is None else "no job is active there"
-        if is_reachable:
-            auth_token.require_token()
-            ray_private.set_auth_mode("token")
+        # The late port comes first, because torch's store would log a warning about each request.
+        for port in (endpoint.late_port, endpoint.port):
             try:
-                board = Board(endpoint)
-                record = board.read_job()
-            except PermissionError as error:
-                message = f"the cluster at {endpoint} rejects the token of {socket.gethostname()}"
-                raise ConfigError(
-                    f"{message}. {auth_token.ADVICE}. If another user's job has this port, choose another port"
-                ) from error
-            except ConnectionError:
-                problem = "the program that listens there doesn't answer as Ray does"
-            else:
-                # A record with an exit code belongs to the previous job, whose head is about to exit.
-                if record is not None and record.exit_code is None:
-                    return board, record
+                return request_invitation(endpoint, challenge, port=port)
+            except (OSError, UnicodeError) as error:
+                problem = str(error)
         wait.pause(f"the job's head at {endpoint}: {problem}")
 
     raise ConnectionError(
         f"the job's head hasn't started at {endpoint} within {job.join_seconds:.0f} s. Start the same command on"
         f" {endpoint.host}, and look at its output. If this machine is {endpoint.host}, add --rdzv-conf=is_host=1"
     )
+
+
+def _open_board(invitation: Invitation) -> Board:
+    if not is_listening(Endpoint.parse(invitation.cluster_address), timeout=CONNECT_TIMEOUT):
+        raise ConnectionError(
+            f"the job's head has started Ray at {invitation.cluster_address}, which {socket.gethostname()} can't reach."
+            " Give the head an address that all nodes can reach with --local-addr, and open all ports between the nodes"
+        )
+    secret = auth_token.read_secret()
+    use_job_token(secret, invitation.job_nonce)
+    return Board(invitation, secret)
 
 
 def check_same_job(job: Job, record: JobRecord, log: Callable[[str], None]) -> None:
@@ -120,50 +126,57 @@ def _start_node(board: Board, node: RayNode, wait: Wait) -> int | None:
     """Wait until the node has started. If the job ends first, return the job's exit code."""
     while not node.cluster_address():
         record = board.read_job()
-        if record is not None and record.exit_code is not None:
+        if record.exit_code is not None:
             return record.exit_code
         wait.pause_for_start(node)
     board.write_follower(is_ready=True)
     return None
 
 
-def _wait_for_end(
-    job: Job, endpoint: Endpoint, board: Board, node: RayNode, *, signals: deque[int], log: Callable[[str], None]
-) -> int:
+def _wait_for_end(job: Job, board: Board, node: RayNode, *, signals: deque[int], log: Callable[[str], None]) -> int:
     """Wait until the job has ended, or until this node has left after a stop signal. Return the exit code."""
     drain_deadline = math.inf
+    silence_deadline = math.inf
     while True:
+        asked_at = time.monotonic()
         try:
             record = board.read_job()
+            silence_deadline = math.inf
         except ConnectionError:
             record = None
+            if silence_deadline == math.inf:
+                silence_deadline = asked_at + HEAD_TIMEOUT
+                log(f"the job's head at {job.endpoint} doesn't answer")
         if record is not None and record.exit_code is not None:
             return record.exit_code
 
-        # If the head's host is only unreachable, the cut may heal. The raylet decides how long to wait for that.
-        is_head_gone = record is None and is_listening(endpoint) is False
+        # If the head's host is only unreachable, the cut may heal while this node is alive.
+        is_head_gone = record is None and (
+            is_listening(board.address) is False or time.monotonic() > silence_deadline or not node.is_alive()
+        )
         if signals:
             if drain_deadline == math.inf:
                 drain_deadline = time.monotonic() + job.stop_seconds
                 log(f"{signal_name(signals[0])}; {socket.gethostname()} leaves the job when its ranks have saved")
-                _drain(job, endpoint, node, log)
+                _drain(job, board.address, node, log)
             is_job_stopping = record is not None and record.is_stopping
             is_drained = not node.is_alive() or time.monotonic() > drain_deadline
             is_signal_repeated = len(signals) > 1
             if is_head_gone or is_signal_repeated or (is_drained and not is_job_stopping):
                 return 128 + signals[0]
         elif is_head_gone:
-            raise NodeEndedError(f"the job's head at {endpoint} has ended without an exit code; was it killed?")
+            log(f"error: the job's head at {job.endpoint} was killed or is unreachable. Start the job again")
+            return os.EX_TEMPFAIL
         elif not node.is_alive():
             with contextlib.suppress(ConnectionError):
                 board.remove_follower()
-            raise node.failure("has ended before the job" if record else f"has lost contact with {endpoint}")
+            raise node.failure("has ended before the job")
         time.sleep(POLL_INTERVAL)
 
 
-def _drain(job: Job, endpoint: Endpoint, node: RayNode, log: Callable[[str], None]) -> None:
+def _drain(job: Job, cluster_address: Endpoint, node: RayNode, log: Callable[[str], None]) -> None:
     """Tell Ray that the node will leave. The raylet exits as soon as the run has released the node."""
     try:
-        ray_private.drain_node(str(endpoint), node.node_id(), job.stop_seconds)
+        ray_private.drain_node(str(cluster_address), node.node_id(), job.stop_seconds)
     except Exception as error:  # The node still stays until the deadline.
         log(f"the run can't be told that {socket.gethostname()} is leaving: {error}")

@@ -3,7 +3,7 @@
 The head takes these steps:
 
 1. It starts Ray's head node, and describes the job on the board.
-2. It waits for the nodes of the followers.
+2. It invites the followers, and waits for their nodes.
 3. It runs the program as a child process, and forwards signals to that program.
 4. It writes the program's exit code to the board, and waits briefly until the followers have read that code.
 """
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import secrets
 import signal
 import socket
 import time
@@ -21,15 +22,15 @@ from dataclasses import replace
 
 import psutil
 
-from raylaunch import ray_private
 from raylaunch.core.driver.placement import NODE_GROUP_LABEL
-from raylaunch.core.system.auth_token import provide_token
+from raylaunch.core.system import auth_token, own_ray
 from raylaunch.core.system.env import JOB_DIRECTORY
 from raylaunch.errors import ConfigError
-from raylaunch.job_cluster.board import Board, FollowerRecord, JobRecord, is_listening
+from raylaunch.job_cluster.board import Board, FollowerRecord, JobRecord, use_job_token
+from raylaunch.job_cluster.handshake import HandshakeServer, Invitation
 from raylaunch.job_cluster.job import Endpoint, Job
 from raylaunch.job_cluster.journal_copy import copying_journals
-from raylaunch.job_cluster.ray_node import RayNode, free_port, head_options, ray_node
+from raylaunch.job_cluster.ray_node import RayNode, ray_node
 from raylaunch.job_cluster.waiting import POLL_INTERVAL, StoppedBeforeStart, Wait
 
 #: Once the minimum has arrived, the head waits this many seconds for the nodes that are known to be on their way.
@@ -42,32 +43,33 @@ DEPARTURE_TIMEOUT = 5.0
 
 def lead(job: Job, signals: deque[int], log: Callable[[str], None]) -> int:
     """Start the job's cluster, run the program, and return the program's exit code. `take_part` lists the errors."""
-    provide_token(has_followers=job.endpoint is not None)
-    ray_private.set_auth_mode("token")
+    if auth_token.is_disabled():
+        log("warning: with RAY_AUTH_MODE=disabled, anyone who can reach the job's nodes can run code in the job")
+    auth_token.provide_token(has_followers=job.endpoint is not None)
+    secret = auth_token.read_secret()
+    job_nonce = secrets.token_hex(16)
+    use_job_token(secret, job_nonce)
 
-    endpoint = job.endpoint or Endpoint(host="localhost", port=free_port())
-    _wait_for_free_port(endpoint, Wait(signals, log))
-    address = job.local_address or endpoint.local_network_address()
-    options = head_options(endpoint.port, address)
-    if job.min_nodes is None:
-        # A run gives up after a short time on a cluster that is too small, unless this label promises more nodes.
-        options.append(f"--labels={NODE_GROUP_LABEL}=job")
+    server = HandshakeServer(secret, log)
+    if job.endpoint is not None:
+        _listen_at_endpoint(server, job.endpoint, Wait(signals, log))
 
-    with ray_node(job, options, log) as node:
-        # The GCS listens some seconds before `ray start` finishes. The followers start their nodes in the meantime.
+    with contextlib.closing(server), ray_node(job, _ray_options(job), log) as node:
+        # The followers must wait too, because their `ray start` gives up if the head's raylet is late (Ray 2.60).
         start = Wait(signals, log)
-        own_endpoint = replace(endpoint, host=address or "localhost")
-        while not is_listening(own_endpoint):
+        while not node.cluster_address():
             start.pause_for_start(node)
-        board = Board(own_endpoint)
+        invitation = Invitation(cluster_address=node.cluster_address(), job_nonce=job_nonce)
+        board = Board(invitation, secret)
         record = JobRecord.of(job, node.directory)
         board.write_job(record)
+        server.invitation = invitation
 
         exit_code = 1
         try:
-            while not node.cluster_address():
-                start.pause_for_start(node)
-            _wait_for_followers(job, board, Wait(signals, log), log)
+            _wait_for_followers(job, board, server, Wait(signals, log), log)
+            if job.endpoint is not None and job.has_store_at_endpoint:
+                _move_to_late_port(server, job.endpoint, log)
             with copying_journals(node.directory, log):
                 exit_code = _run_program(
                     job, node, signals, announce_stop=lambda: board.write_job(replace(record, is_stopping=True))
@@ -76,16 +78,27 @@ def lead(job: Job, signals: deque[int], log: Callable[[str], None]) -> int:
             exit_code = stop.exit_code
             raise
         finally:
+            server.close()  # The followers of the next job must wait for their own head.
             if node.is_alive():
                 _announce_end(board, replace(record, exit_code=exit_code))
     return exit_code
 
 
-def _wait_for_free_port(endpoint: Endpoint, wait: Wait) -> None:
-    """Raise `ConfigError` if the endpoint's port stays in use. `ray start` would report only a timeout (Ray 2.60)."""
+def _ray_options(job: Job) -> list[str]:
+    options = ["--head", "--port=0", *own_ray.HEAD_FLAGS]
+    if address := job.local_address or (job.endpoint and job.endpoint.local_network_address()):
+        options.append(f"--node-ip-address={address}")
+    if job.min_nodes is None:
+        # A run gives up after a short time on a cluster that is too small, unless this label promises more nodes.
+        options.append(f"--labels={NODE_GROUP_LABEL}=job")
+    return options
+
+
+def _listen_at_endpoint(server: HandshakeServer, endpoint: Endpoint, wait: Wait) -> None:
+    """Start the server, or raise `ConfigError` if the endpoint's port stays in use."""
     while True:
         try:
-            socket.create_server(("", endpoint.port)).close()
+            server.listen(endpoint, port=endpoint.port)
         except OSError as error:
             if wait.seconds > PORT_TIMEOUT:
                 raise ConfigError(
@@ -97,7 +110,16 @@ def _wait_for_free_port(endpoint: Endpoint, wait: Wait) -> None:
             return
 
 
-def _wait_for_followers(job: Job, board: Board, wait: Wait, log: Callable[[str], None]) -> None:
+def _move_to_late_port(server: HandshakeServer, endpoint: Endpoint, log: Callable[[str], None]) -> None:
+    try:
+        server.listen(endpoint, port=endpoint.late_port)
+    except OSError:
+        log(f"no further node can join, because port {endpoint.late_port} is in use. To avoid this, change {endpoint}")
+
+
+def _wait_for_followers(
+    job: Job, board: Board, server: HandshakeServer, wait: Wait, log: Callable[[str], None]
+) -> None:
     """Wait until the program can start. Raises `ConnectionError` if too few nodes arrive."""
     minimum = job.min_nodes or 1
     minimum_reached_at = None
@@ -105,7 +127,7 @@ def _wait_for_followers(job: Job, board: Board, wait: Wait, log: Callable[[str],
         followers = board.read_followers()
         ready = 1 + sum(follower.is_ready for follower in followers)
         failed = sum(follower.has_failed for follower in followers)
-        coming = max(1 + len(followers), job.expected_nodes or 0) - failed
+        coming = max(1 + len(server.challenges), job.expected_nodes or 0) - failed
         wanted = max(minimum, min(coming, job.max_nodes or coming))
         if ready >= wanted:
             return
@@ -120,8 +142,9 @@ def _wait_for_followers(job: Job, board: Board, wait: Wait, log: Callable[[str],
         elif is_hopeless or wait.seconds > job.join_seconds:
             raise ConnectionError(
                 f"the job needs {minimum} nodes, but has only {ready} after {wait.seconds:.0f} s ({nodes}). Start the"
-                f" same command on each node, and check that the nodes can reach {job.endpoint}. The output of the"
-                " other launchers may show the reason"
+                f" same command on each node, and check that the nodes can reach {job.endpoint} and the head's address"
+                f" {board.address.host}, which --local-addr selects. The output of the other launchers may show"
+                " the reason"
             )
         wait.pause(f"{wanted - ready} of {wanted} nodes to join at {job.endpoint} ({nodes})")
 

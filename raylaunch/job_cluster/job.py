@@ -15,11 +15,13 @@ from raylaunch.job_cluster.identity import LaunchIdentity
 
 #: The port of an endpoint that names only a host, as for torch's c10d rendezvous.
 DEFAULT_PORT = 29400
+#: Linux never assigns these ports by default. Their number is prime, so that round ports get different late ports.
+_LATE_PORTS = range(61000, 65507)
 
 
 @dataclass(frozen=True)
 class Endpoint:
-    """The address at which the launchers of a job meet. The head's Ray listens on the port."""
+    """The address at which the launchers of a job meet."""
 
     host: str
     port: int
@@ -35,6 +37,11 @@ class Endpoint:
     def __str__(self) -> str:
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{host}:{self.port}"
+
+    @property
+    def late_port(self) -> int:
+        """The port at which the head listens once the program runs, because torch's store may then need `port`."""
+        return _LATE_PORTS[self.port % len(_LATE_PORTS)]
 
     def is_this_host(self) -> bool:
         # In Kubernetes, a Pod's own name may not resolve until the Pod is ready.
@@ -106,6 +113,8 @@ class Job:
     rank_command: RankCommand | None = None
     #: Whether the launchers' arguments may differ. With --num-workers they may not, because a node may get no ranks.
     allows_own_arguments: bool = False
+    #: Whether the user has named the endpoint, so that a script may expect torch's store there, as under torchrun.
+    has_store_at_endpoint: bool = False
 
     @property
     def has_all_nodes(self) -> bool:
@@ -114,4 +123,4 @@ class Job:
 
 
 class NodeEndedError(ConnectionError):
-    """The launcher's Ray node or the job's head has ended after a successful start."""
+    """The launcher's Ray node has ended after a successful start."""

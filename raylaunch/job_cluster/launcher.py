@@ -16,6 +16,13 @@ from raylaunch.job_cluster.job import Job, NodeEndedError
 from raylaunch.job_cluster.waiting import POLL_INTERVAL, StoppedBeforeStart, record_signals
 
 SCANCEL_TIMEOUT = 5.0
+#: The environment variables of the launcher, its node and its program. A value that the user has set takes precedence.
+_VARIABLES = {
+    # gRPC's own resolver waits for the name server even if /etc/hosts has the name (Ray 2.60).
+    "GRPC_DNS_RESOLVER": "native",
+    # Ray 2.60 would refuse a node with Python 3.11.2 if the head has Python 3.11.7.
+    "RAY_DEFAULT_PYTHON_VERSION_MATCH_LEVEL": "minor",
+}
 
 
 def take_part(job: Job, log: Callable[[str], None]) -> int:
@@ -30,6 +37,9 @@ def take_part(job: Job, log: Callable[[str], None]) -> int:
         # The signal that stops a job may also have ended the terminal, or the `tee` behind the launcher.
         with contextlib.suppress(OSError):
             log(text)
+
+    for name, value in _VARIABLES.items():
+        os.environ.setdefault(name, value)
 
     with record_signals(job.stop_signals) as signals, _claim_endpoint(job) as is_head:
         # These modules import Ray, which takes a second. The signal handlers must be installed first.

@@ -111,6 +111,7 @@ def job_for_run(args: argparse.Namespace, plan: Plan, environ: Mapping[str, str]
         stop_signals=plan.signals,
         rank_command=plan.command,
         allows_own_arguments=counts_nodes,
+        has_store_at_endpoint=_named_endpoint(args, in_step=job.expected_nodes is not None) is not None,
     )
 
 
@@ -265,7 +266,7 @@ def plan_for_head(plan: Plan, job: Job) -> Plan:
     # As under torchrun, each node has the command and the environment of its own launcher.
     plan = replace(plan, command=replace(plan.command, is_per_node=True))
     copy_env = tuple(pattern for pattern in plan.options.copy_env if pattern != "*")
-    is_port_taken = job.endpoint is not None and job.endpoint.port == plan.command.master_port
+    master_port = job.endpoint.port if job.endpoint and job.has_store_at_endpoint else plan.command.master_port
     timeouts = plan.options.timeouts or Timeouts()
     if job.has_all_nodes and timeouts.placement is None:
         timeouts = replace(timeouts, placement=SLURM_PLACEMENT_SECONDS)
@@ -274,5 +275,5 @@ def plan_for_head(plan: Plan, job: Job) -> Plan:
         address=os.environ["RAY_ADDRESS"],
         standalone=False,
         options=replace(plan.options, copy_env=copy_env, timeouts=timeouts),
-        command=replace(plan.command, master_port=0) if is_port_taken else plan.command,
+        command=replace(plan.command, master_port=master_port),
     )

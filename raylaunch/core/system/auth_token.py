@@ -2,11 +2,15 @@
 
 Ray 2.60 reads the token from RAY_AUTH_TOKEN, from the file named by RAY_AUTH_TOKEN_PATH, or from ~/.ray/auth_token, in
 this order (https://docs.ray.io/en/latest/ray-security/token-auth.html).
+
+A job's launchers never give that lasting token to Ray. They use it as the *secret* from which they derive the job's
+token, and with which they sign their messages (ADR 53).
 """
 
 from __future__ import annotations
 
 import contextlib
+import hmac
 import os
 import secrets
 import stat
@@ -18,10 +22,15 @@ from raylaunch.errors import ConfigError
 
 ADVICE = (
     "All nodes need the same token. Without a shared home directory, copy ~/.ray/auth_token from the head to the other"
-    " nodes, or set RAY_AUTH_TOKEN to the same secret on all nodes"
+    " nodes, or set RAY_AUTH_TOKEN to the same secret on all nodes, such as the output of `openssl rand -hex 32`. In a"
+    " network that you trust, you can set RAY_AUTH_MODE=disabled on all nodes instead"
 )
 #: How long a follower waits for a token file that the head has just created on a network file system, in seconds.
 FILE_TIMEOUT = 3.0
+
+
+def is_disabled() -> bool:
+    return os.environ.get("RAY_AUTH_MODE", "").lower() == "disabled"
 
 
 def provide_token(*, has_followers: bool) -> None:
@@ -30,7 +39,7 @@ def provide_token(*, has_followers: bool) -> None:
     Raises:
         ConfigError: The job has followers, and the token's file can't be created.
     """
-    if os.environ.get("RAY_AUTH_TOKEN", "").strip():
+    if is_disabled() or os.environ.get("RAY_AUTH_TOKEN", "").strip():
         return
 
     path = _token_path()
@@ -50,21 +59,44 @@ def provide_token(*, has_followers: bool) -> None:
         os.environ["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
 
 
-def require_token() -> None:
-    """Raise `ConfigError` unless a follower has a token. A follower never creates a token."""
-    if os.environ.get("RAY_AUTH_TOKEN", "").strip():
-        return
+def read_secret() -> str:
+    """Return the user's lasting token, or "" if tokens are disabled.
+
+    Without a readable token, the result is random. The handshake then fails, and both of its sides give advice.
+    """
+    if is_disabled():
+        return ""
+    if secret := os.environ.get("RAY_AUTH_TOKEN", "").strip():
+        return secret
 
     path = _token_path()
     deadline = time.monotonic() + FILE_TIMEOUT
-    while not os.path.exists(path):
-        if time.monotonic() > deadline:
-            raise ConfigError(f"the job's cluster requires a token, and this node has no {path}. {ADVICE}")
+    while not os.path.exists(path) and time.monotonic() < deadline:
         time.sleep(0.2)
         # NFS remembers that a name is missing until the name's directory is read again.
         for directory in (path.parent.parent, path.parent):
             with contextlib.suppress(OSError):
                 os.listdir(directory)
+    with contextlib.suppress(OSError):
+        secret = path.read_text().strip()
+    return secret or secrets.token_hex(32)
+
+
+def derive(secret: str, *, purpose: str) -> str:
+    """Return a key that reveals neither the secret nor the key for any other purpose."""
+    return hmac.new(secret.encode(), f"raylaunch {purpose}".encode(), "sha256").hexdigest()
+
+
+def sign(message: bytes, secret: str, *, purpose: str) -> bytes:
+    """Return the message, preceded by a signature that is valid only for this purpose."""
+    signature = hmac.new(derive(secret, purpose=purpose).encode(), message, "sha256").hexdigest()
+    return signature.encode() + b" " + message
+
+
+def verify(signed_message: bytes, secret: str, *, purpose: str) -> bytes | None:
+    """Return the message in a result of `sign`, or None if the signature is wrong."""
+    _, _, message = signed_message.partition(b" ")
+    return message if hmac.compare_digest(signed_message, sign(message, secret, purpose=purpose)) else None
 
 
 def _token_path() -> Path:
