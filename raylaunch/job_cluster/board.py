@@ -23,7 +23,7 @@ from raylaunch.job_cluster.handshake import Invitation
 from raylaunch.job_cluster.job import Endpoint, Job
 
 #: How long a request is repeated while the GCS accepts connections but doesn't answer, in seconds.
-STALL_TIMEOUT = 25.0
+STALL_TIMEOUT = 15.0
 _NAMESPACE = b"raylaunch-job"
 _JOB_KEY = b"job"
 _FOLLOWER_PREFIX = b"follower/"

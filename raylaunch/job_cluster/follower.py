@@ -29,8 +29,8 @@ from raylaunch.job_cluster.waiting import StoppedBeforeStart, Wait
 POLL_INTERVAL = 0.5
 #: How long a follower tries to connect to the address in the head's invitation, in seconds.
 CONNECT_TIMEOUT = 10.0
-#: How long the head may be silent, in seconds. After 60 s, Ray 2.60 would end the processes that are connected to it.
-HEAD_TIMEOUT = 50.0
+#: How long requests to the head may fail, in seconds. After 60 s, Ray 2.60 gives up on the head's GCS.
+HEAD_TIMEOUT = 45.0
 
 
 def follow(job: Job, signals: deque[int], log: Callable[[str], None]) -> int:
@@ -138,14 +138,13 @@ def _wait_for_end(job: Job, board: Board, node: RayNode, *, signals: deque[int],
     drain_deadline = math.inf
     silence_deadline = math.inf
     while True:
-        asked_at = time.monotonic()
         try:
             record = board.read_job()
             silence_deadline = math.inf
         except ConnectionError:
             record = None
             if silence_deadline == math.inf:
-                silence_deadline = asked_at + HEAD_TIMEOUT
+                silence_deadline = time.monotonic() + HEAD_TIMEOUT
                 log(f"the job's head at {job.endpoint} doesn't answer")
         if record is not None and record.exit_code is not None:
             return record.exit_code

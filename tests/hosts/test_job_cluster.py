@@ -17,12 +17,24 @@ restart, threads = os.environ["TORCHELASTIC_RESTART_COUNT"], os.environ["OMP_NUM
 print("restart %s: %s in %s with %s threads" % (restart, sys.argv[2], os.getcwd(), threads))
 runpy.run_path({PROGRAM!r}, run_name="__main__")
 """
+#: Reports success on the board, with everything that a listener at Ray's port could receive from a follower.
+FORGE_SUCCESS = """
+import os, pathlib, sys, time
+from raylaunch import ray_private
+assert pathlib.Path("~/.ray/auth_token").expanduser().read_text() not in str(os.environ)
+store = ray_private.ClusterStore(os.environ["RAY_ADDRESS"], b"raylaunch-job")
+record = store.get(b"job")
+store.put(b"job", record.replace(b'"exit_code": null', b'"exit_code": 0'))
+assert store.get(b"job") != record
+pathlib.Path(sys.argv[1]).touch()
+time.sleep(1000)
+"""
 
 
 def start(hosts: Hosts, host: int, *arguments: str, cwd: str = ".", **environment: str) -> subprocess.Popen[str]:
     """Start a launcher, which writes its pid to /tmp/launcher. The hosts share a home directory."""
     command = ["sh", "-c", f'cd {cwd}; echo $$ >/tmp/launcher; exec raylaunch "$@"', "sh", *arguments]
-    return hosts.start(host, command, **{"HOME": str(hosts.shared), **environment})
+    return hosts.start(host, command, **{"HOME": str(hosts.shared), "RAY_AUTH_MODE": "token", **environment})
 
 
 def signal_launcher(hosts: Hosts, host: int, number: signal.Signals) -> None:
@@ -60,6 +72,10 @@ def test_nodes_come_and_go_in_any_order(hosts, tmp_path):
 
     late = start(machines, 3, *line)
     wait_for_ranks_on(progress, head, "h2", "h1", "h3")
+
+    # As under torchrun, a script finds torch's store at the endpoint.
+    machines.run(3, ["python", "-c", "import torch; torch.distributed.TCPStore('h2', 29400).num_keys()"])
+    assert not any("ray.util.client" in process for process in machines.ray_processes(2))
 
     # SIGTERM drains a node without a lost step, even if the signal has ended the reader of the launcher's output.
     early.stdout.close()
@@ -106,17 +122,24 @@ def test_a_follower_fails_with_a_killed_head_and_the_next_job_succeeds(hosts, tm
     machines = hosts(2)
     line = ("cluster", "--nnodes=2", "--rdzv-endpoint=h1:29400", "--")
     started = tmp_path / "started"
-    head, follower = (start(machines, host, *line, "sh", "-c", f"touch {started}; sleep 1000") for host in (1, 2))
+    head, follower = (start(machines, host, *line, "python", "-c", FORGE_SUCCESS, str(started)) for host in (1, 2))
     eventually(started.exists, "the program's start", 180)
+    assert any("doesn't answer" in message for message in follower.stdout), "the follower has accepted a forged record"
 
     signal_launcher(machines, 1, signal.SIGKILL)
     finish(head)
     code, output = finish(follower)
-    assert code != 0, output
+    assert code == 75, output
     assert "h1:29400" in output
     assert not machines.ray_processes(2)
 
-    launchers = [start(machines, host, *line, "true") for host in (1, 2)]
+    # The next job has neither a shared home nor tokens, and its GCS stalls while the head waits for the follower.
+    machines.run(1, ["sh", "-c", "rm -r /tmp/raylaunch.*"])
+    launchers = [start(machines, 1, *line, "true", HOME="/tmp", RAY_AUTH_MODE="disabled")]
+    machines.run(1, ["sh", "-c", "until [ -e /tmp/raylaunch.*/ray/ray_current_cluster ]; do sleep 0.1; done"])
+    launchers.append(start(machines, 2, *line, "true", HOME="/tmp", RAY_AUTH_MODE="disabled"))
+    machines.run(1, ["sh", "-c", "pid=$(pidof gcs_server); kill -STOP $pid; sleep 5; kill -CONT $pid"])
     codes, outputs = zip(*map(finish, launchers), strict=True)
     assert codes == (0, 0), outputs
+    assert "".join(outputs).count("RAY_AUTH_MODE") == 1
     assert not any(machines.ray_processes(host) for host in (1, 2))

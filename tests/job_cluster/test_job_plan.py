@@ -194,8 +194,8 @@ def test_the_token_is_private_and_is_never_replaced(tmp_path, monkeypatch):
     monkeypatch.delenv("RAY_AUTH_TOKEN_PATH", raising=False)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(auth_token, "FILE_TIMEOUT", 0.0)
-    with pytest.raises(ConfigError, match="RAY_AUTH_TOKEN"):
-        auth_token.require_token()
+    monkeypatch.delenv("RAY_AUTH_MODE", raising=False)
+    assert auth_token.read_secret() != auth_token.read_secret(), "a missing secret can be guessed"
 
     auth_token.provide_token(has_followers=True)
     path = tmp_path / ".ray/auth_token"

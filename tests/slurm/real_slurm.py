@@ -95,11 +95,12 @@ class Slurm:
 
     def run(self, *command: object, host: int = LOGIN) -> str:
         """Run a command that must succeed, and return its output."""
-        return self.hosts.run(host, [str(word) for word in command], **self._environment)
+        # `Hosts` disables tokens, unlike a user's shell.
+        return self.hosts.run(host, ["env", "--unset=RAY_AUTH_MODE", *map(str, command)], **self._environment)
 
     def raylaunch(self, *arguments: str, host: int) -> str:
-        """Run a subcommand. Jobs inherit RAY_AUTH_MODE=disabled from `Hosts`, unlike a user's shell."""
-        return self.run("env", "--unset=RAY_AUTH_MODE", "raylaunch", *arguments, host=host)
+        """Run a subcommand."""
+        return self.run("raylaunch", *arguments, host=host)
 
     def submit(self, script: str, *options: str, cpus: int | None = 2) -> Job:
         """Submit a job's script, for two nodes."""

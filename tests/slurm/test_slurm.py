@@ -122,7 +122,8 @@ def test_torchruns_line_trains_once_beside_another_job(slurm):
     assert resources["memory"] + resources["object_store_memory"] == pytest.approx(2 * 2000 * 2**20, rel=0.01)
 
     # Another user can neither connect nor read the token.
-    connect = "import ray; ray._raylet.GcsClient(address='h1:29400').internal_kv_keys(b'', timeout=10)"
+    address = re.findall(r"--gcs-address=(\S+)", " ".join(slurm.hosts.ray_processes(2)))[0]
+    connect = f"import ray; ray._raylet.GcsClient(address='{address}').internal_kv_keys(b'', timeout=10)"
     stranger = slurm.hosts.start(2, [*AS_NOBODY, sys.executable, "-c", connect], HOME="/nonexistent")
     assert "AuthenticationError" in stranger.communicate(timeout=120)[0]
     assert (slurm.folder / ".ray/auth_token").stat().st_mode & 0o077 == 0

@@ -86,12 +86,17 @@ def test_if_ray_cannot_start_a_remedy_is_named(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize(("mode", "wanted"), [("token", True), ("disabled", False)])
-def test_a_cluster_that_wants_a_token_is_recognised(mode, wanted):
+def test_a_cluster_that_wants_a_token_is_recognised(mode, wanted, monkeypatch):
     """`ray start` chooses this by itself if the user has a token, and only tells Ray's own processes."""
+    monkeypatch.delenv("RAY_AUTH_MODE", raising=False)
+    calls = []
+    monkeypatch.setattr(connection.ray_private, "use_own_token", lambda: calls.append(True))
     raylet = ["--raylet_socket_name=/nowhere", "--gcs-address=10.0.0.1:1", "--head"]
     program = [sys.executable, "-c", "print(flush=True); input()", *raylet]
     with subprocess.Popen(program, env={"RAY_AUTH_MODE": mode}, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as fake:
         fake.stdout.readline()
-        assert connection._requires_token("head:1") is wanted
-        assert not connection._requires_token("head:11")
+        connection._adopt_credentials("head:11")
+        assert not calls
+        connection._adopt_credentials("head:1")
+        assert bool(calls) is wanted
         fake.communicate(b"\n")

@@ -173,6 +173,10 @@ def test_the_address_file_chooses_among_the_users_clusters(fake_cluster, rays_fo
 
 
 @needs_root
-def test_another_user_cannot_switch_on_tokens(fake_cluster):
+def test_another_user_cannot_switch_on_tokens(fake_cluster, monkeypatch):
+    monkeypatch.delenv("RAY_AUTH_MODE", raising=False)
+    calls = []
+    monkeypatch.setattr(connection.ray_private, "use_own_token", lambda: calls.append(True))
     cluster = fake_cluster(as_user(real=OTHER_USER, effective=OTHER_USER), RAY_AUTH_MODE="token")
-    assert not connection._requires_token(cluster.address)
+    connection._adopt_credentials(cluster.address)
+    assert not calls
