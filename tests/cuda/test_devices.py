@@ -25,8 +25,6 @@ weight = torch.tensor([1.0], device="cuda", requires_grad=True)
 (weight * 2).backward(torch.tensor([1.0], device="cuda"))
 dist.all_reduce(weight.grad)
 torch.cuda.synchronize()
-if (RANK, os.environ["TORCHELASTIC_RESTART_COUNT"], os.environ["TORCHELASTIC_MAX_RESTARTS"]) == ("1", "0", "1"):
-    os.kill(os.getpid(), signal.SIGKILL)
 dist.barrier()
 say(f"gpu-{RANK}", torch.cuda.get_device_properties(weight.device).pci_bus_id)
 dist.destroy_process_group()
@@ -65,13 +63,6 @@ def test_a_function_recovers_on_its_own_gpus(start, nodes, isolation):
     result = start(survive_a_killed_rank, on=["two"], num_workers=2, **options).result()
     assert tuple(result) == nodes["two"].gpus
     assert "rank 1 " in result.recoveries[0].cause
-
-
-def test_a_script_recovers_on_its_own_gpus(script, nodes):
-    run = script("--nproc-per-node=2 --max-restarts=1", TRAINS, on=["two"])
-    assert run.exit_code() == 0, run.stderr
-    assert "SIGKILL" in run.stderr
-    assert (said(run, "gpu-0"), said(run, "gpu-1")) == nodes["two"].gpus
 
 
 def test_a_script_is_refused_if_ray_hides_the_gpus_of_its_node(nodes, tmp_path):

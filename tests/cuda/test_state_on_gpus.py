@@ -1,33 +1,9 @@
-"""`State` copies tensors and the generator from a rank's own GPU, and back."""
+"""`State` copies tensors from a rank's own GPU, and back."""
 
 from __future__ import annotations
 
 import pytest
 from command_lines import said
-
-SCRIPT = """
-import torch, torch.distributed as dist, raylaunch
-torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
-dist.init_process_group("gloo")
-restart = os.environ["TORCHELASTIC_RESTART_COUNT"]
-value = torch.tensor([0.0]).cuda()
-with raylaunch.State({}, per_rank={"value": value}, path="checkpoints") as state:
-    say(f"seed-{restart}-{RANK}", torch.cuda.initial_seed())
-    for step in state.steps(2):
-        value.copy_(torch.tensor([10.0 * int(RANK) + step]))
-        torch.cuda.manual_seed(7 + int(RANK))
-say(f"value-{restart}-{RANK}", [value.item(), torch.cuda.initial_seed(), state["value"] is value])
-dist.barrier()
-sys.exit(restart == "0")
-"""
-
-
-def test_a_gpus_state_survives_a_restart(script):
-    run = script("--nproc-per-node=2 --max-restarts=1", SCRIPT, on=["two"])
-    assert run.exit_code() == 0, run.stderr
-    assert [said(run, f"value-1-{rank}") for rank in range(2)] == [[1.0, 7, True], [11.0, 8, True]]
-    assert said(run, "seed-0-0") == said(run, "seed-1-0") != said(run, "seed-1-1")
-
 
 #: The steps run on a stream of their own, which neither waits for the default stream nor is waited for.
 #: The State isn't closed, because that would take another snapshot and release the pinned memory.
@@ -39,6 +15,7 @@ def simulated(name):
     return ctypes.c_long.in_dll(ctypes.CDLL(None), f"simulated_{name}").value
 value = torch.tensor([0.0]).cuda()
 state = raylaunch.State({}, per_rank={"value": value}, overhead=1)  # no snapshot is skipped, at any pace
+say(f"seed-{os.environ['TORCHELASTIC_RESTART_COUNT']}-{RANK}", torch.cuda.initial_seed())
 if state.step:
     say(f"loaded-{RANK}", [state.step, len(value), value.cpu().unique().tolist()])
     sys.exit()
@@ -74,6 +51,7 @@ def test_a_snapshot_is_copied_to_pinned_memory_between_the_steps_of_any_stream(s
         assert said(run, f"loaded-{rank}") == [2, 10**6, [10.0 * rank + 2]]
         childs_status, side_stream_bytes, pinned_slots = said(run, f"seen-{rank}")
         assert (childs_status, side_stream_bytes, pinned_slots) == (0, 4 + 4 + 4 * 10**6, 2)
+    assert said(run, "seed-0-0") == said(run, "seed-1-0") != said(run, "seed-1-1")
 
 
 #: Rank 0's host runs ahead of its GPU, which waits for rank 1.

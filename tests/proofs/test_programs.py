@@ -34,9 +34,7 @@ def cases(libraries, quick: set[str]) -> list:
     return [pytest.param(*case, id=id_, marks=[pytest.mark.quick] * (id_ in quick)) for id_, case in named.items()]
 
 
-@pytest.mark.parametrize(
-    ("library", "form"), cases(LIBRARIES, {"accelerate-function", "lightning-script", "deepspeed-function"})
-)
+@pytest.mark.parametrize(("library", "form"), cases(LIBRARIES, {"accelerate-function", "deepspeed-function"}))
 def test_a_killed_worker_costs_steps_since_the_checkpoint(program, tmp_path, library, form):
     module, broken_off = LIBRARIES[library]
     if broken_off:
@@ -99,7 +97,7 @@ def test_accelerate_trains_alone_without_raylaunchs_variables(one_node, start):
     assert run.result(PATIENCE_SECONDS).values == (1, 1)
 
 
-@pytest.mark.parametrize(("library", "form"), cases(["dcp", "fsdp2"], {"fsdp2-function"}))
+@pytest.mark.parametrize(("library", "form"), cases(["dcp", "fsdp2"], quick=set()))
 def test_a_checkpoint_of_two_ranks_loads_anywhere(program, tmp_path, library, form):
     (tmp_path / "unfinished").mkdir()  # a checkpoint that was broken off
     name = f"with_{library}"
