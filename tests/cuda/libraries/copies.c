@@ -32,7 +32,8 @@ typedef struct Range {
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 static Work *pending;  // the oldest first
 static long enqueued;
-static Range *ranges;
+static Range *ranges;       // from cudaHostRegister
+static Range *allocations;  // from cudaHostAlloc
 
 static void enqueue(void *stream, Work work) {
     Work **end = &pending;
@@ -57,8 +58,7 @@ static void run(Mark until) {
     }
 }
 
-static Range **find_range(const char *pointer) {
-    Range **link = &ranges;
+static Range **find_range(Range **link, const char *pointer) {
     while (*link != NULL && !((*link)->begin <= pointer && pointer < (*link)->begin + (*link)->size)) link = &(*link)->next;
     return link;
 }
@@ -90,7 +90,7 @@ void copy_all(void) {
 
 cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t size, enum cudaMemcpyKind kind, cudaStream_t stream) {
     pthread_mutex_lock(&lock);
-    bool registered = *find_range(to) != NULL;
+    bool registered = *find_range(&ranges, to) != NULL;
     if (registered && stream != NULL) simulated_side_stream_bytes += size;
     enqueue(stream, (Work){.to = to, .from = from, .size = size});
     if (!registered && kind != cudaMemcpyDeviceToDevice) run((Mark){stream, enqueued});
@@ -125,7 +125,7 @@ cudaError_t cudaGetLastError(void) {
 cudaError_t cudaHostRegister(void *pointer, size_t size, unsigned flags) {
     cudaError_t error = use_context() ?: injected_error("cudaHostRegister");
     pthread_mutex_lock(&lock);
-    if (!error && *find_range(pointer) != NULL) error = cudaErrorHostMemoryAlreadyRegistered;
+    if (!error && *find_range(&ranges, pointer) != NULL) error = cudaErrorHostMemoryAlreadyRegistered;
     if (!error) {
         Range *range = malloc(sizeof *range);
         *range = (Range){pointer, size, ranges};
@@ -141,11 +141,42 @@ cudaError_t cudaHostUnregister(void *pointer) {
     if (use_context()) abort();
     copy_all();
     pthread_mutex_lock(&lock);
-    Range **link = find_range(pointer), *range = *link;
+    Range **link = find_range(&ranges, pointer), *range = *link;
     if (range == NULL || msync(range->begin, range->size, MS_ASYNC)) abort();
     *link = range->next;
     free(range);
     simulated_registered_ranges--;
     pthread_mutex_unlock(&lock);
+    return cudaSuccess;
+}
+
+// -- memory that is allocated as pinned ------------------------------------------------------------------------------
+
+cudaError_t cudaHostAlloc(void **pointer, size_t size, unsigned flags) {
+    cudaError_t error = cudaMalloc(pointer, size);
+    if (error) return error;
+    pthread_mutex_lock(&lock);
+    Range *range = malloc(sizeof *range);
+    *range = (Range){*pointer, size, allocations};
+    allocations = range;
+    pthread_mutex_unlock(&lock);
+    return cudaSuccess;
+}
+
+cudaError_t cudaFreeHost(void *pointer) {
+    pthread_mutex_lock(&lock);
+    Range **link = find_range(&allocations, pointer), *range = *link;
+    if (range != NULL) *link = range->next;
+    free(range);
+    pthread_mutex_unlock(&lock);
+    return cudaFree(pointer);
+}
+
+// With find_unused_parameters, DDP asserts that its buffer is pinned.
+cudaError_t cudaPointerGetAttributes(struct cudaPointerAttributes *attributes, const void *pointer) {
+    pthread_mutex_lock(&lock);
+    bool is_pinned = *find_range(&allocations, pointer) != NULL;
+    pthread_mutex_unlock(&lock);
+    *attributes = (struct cudaPointerAttributes){.type = is_pinned ? cudaMemoryTypeHost : cudaMemoryTypeUnregistered};
     return cudaSuccess;
 }

@@ -100,14 +100,6 @@ cudaError_t cudaFree(void *pointer) {
     return use_context();
 }
 
-cudaError_t cudaHostAlloc(void **pointer, size_t size, unsigned flags) { return cudaMalloc(pointer, size); }
-cudaError_t cudaFreeHost(void *pointer) { return cudaFree(pointer); }
-
-cudaError_t cudaPointerGetAttributes(struct cudaPointerAttributes *attributes, const void *pointer) {
-    *attributes = (struct cudaPointerAttributes){.type = cudaMemoryTypeUnregistered};
-    return cudaSuccess;
-}
-
 // -- streams ---------------------------------------------------------------------------------------------------------
 
 cudaError_t cudaDeviceGetStreamPriorityRange(int *lowest, int *highest) {
