@@ -144,7 +144,7 @@ def train(path):
         pytest.param(DDP, "torch._dynamo", id="ddp"),
         pytest.param(FSDP2, "torch._dynamo,torch.distributed.fsdp", id="fsdp2"),
         pytest.param(TRAINER, "transformers.trainer", id="trainer"),
-        pytest.param(LIGHTNING, "torch._dynamo,lightning", id="lightning"),
+        pytest.param(LIGHTNING, "torch._dynamo", id="lightning"),
     ],
 )
 def test_a_killed_rank_changes_no_weight(script, nodes, text, preload):
@@ -162,4 +162,4 @@ def test_a_killed_rank_changes_no_weight(script, nodes, text, preload):
         assert said(run, f"weights-{rank}") == said(run, "undisturbed")
         assert said(run, f"gpus-{rank}") == [nodes["two"].gpus[rank]]
     assert said(run, "restarted-at") - said(run, "killed-at") < SHUTDOWN_TIMEOUT / 2
-    assert len(output.splitlines()) < 100, output
+    assert len(output.splitlines()) < 200, output  # For a blocked survivor, torch prints 15 lines each second.
