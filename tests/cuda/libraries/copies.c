@@ -83,12 +83,14 @@ void copy_until(Mark mark) {
 }
 
 void copy_all(void) {
+    finish_collective();
     pthread_mutex_lock(&lock);
     while (pending != NULL) run(pending->at);
     pthread_mutex_unlock(&lock);
 }
 
 cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t size, enum cudaMemcpyKind kind, cudaStream_t stream) {
+    finish_collective();
     pthread_mutex_lock(&lock);
     bool registered = *find_range(&ranges, to) != NULL;
     if (registered && stream != NULL) simulated_side_stream_bytes += size;
@@ -99,12 +101,14 @@ cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t size, enum cudaMe
 }
 
 cudaError_t cudaMemcpy(void *to, const void *from, size_t size, enum cudaMemcpyKind kind) {
+    finish_collective();
     copy_until(end_of(NULL));
     memmove(to, from, size);
     return use_context();
 }
 
 cudaError_t cudaMemsetAsync(void *to, int value, size_t size, cudaStream_t stream) {
+    finish_collective();
     copy_until(end_of(stream));
     memset(to, value, size);
     return cudaSuccess;

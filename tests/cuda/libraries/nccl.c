@@ -1,10 +1,12 @@
 // The calls of NCCL that torch makes.
 //
 // Creating or splitting a communicator blocks until all its ranks have done so. A collective is complete when all ranks
-// have enqueued as many collectives, which they count in a shared file. On GPUs that compute, a collective blocks until
-// then, and moves its data through files. On asynchronous GPUs, it returns at once and moves no data.
+// have enqueued as many collectives, which they count in a shared file. The call returns at once. On GPUs that compute,
+// the data moves through files, and the next kernel, copy or collective waits for the result. On asynchronous GPUs,
+// no data moves.
 #include <fcntl.h>
 #include <nccl.h>
+#include <pthread.h>
 #include <stdatomic.h>
 #include <stdint.h>
 #include <string.h>
@@ -163,23 +165,6 @@ static int open_input(ncclComm_t comm, int rank, long collective) {
     return open(path, O_RDWR | O_CREAT, 0600);
 }
 
-// Enqueues a collective. Returns whether the inputs of all ranks can now be read.
-static bool exchange(ncclComm_t comm, const void *in, size_t size) {
-    Position end = {comm, comm->shared->collectives[comm->rank] + 1};
-    if (gpus_compute()) {
-        copy_all();
-        int file = open_input(comm, comm->rank, end.collectives);
-        if (write(file, in, size) != size) abort();
-        close(file);
-    }
-    simulated_collectives++;
-    comm->shared->collectives[comm->rank]++;
-    position = end;
-    if (!gpus_compute()) return false;
-    while (!is_reached(end)) usleep(POLL_MICROSECONDS);
-    return !comm->aborted;
-}
-
 static void read_input(ncclComm_t comm, int rank, void *out, size_t size, size_t offset) {
     int file = open_input(comm, rank, comm->shared->collectives[comm->rank]);
     if (pread(file, out, size, offset) != size) abort();
@@ -231,38 +216,87 @@ static ncclResult_t reduce(ncclComm_t comm, void *out, size_t count, int part, n
     return error;
 }
 
+typedef struct {
+    enum { REDUCE, GATHER, BROADCAST } kind;
+    ncclComm_t comm;
+    void *out;
+    size_t count;
+    ncclDataType_t type;
+    ncclRedOp_t op;
+    int part, root;
+} Collective;
+
+static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
+static Collective pending;  // Its `comm` is NULL if all results have been written.
+
+static void write_result(Collective call) {
+    size_t size = call.count * SIZES[call.type];
+    if (call.kind == REDUCE) {
+        if (reduce(call.comm, call.out, call.count, call.part, call.type, call.op)) abort();
+    } else if (call.kind == BROADCAST) {
+        read_input(call.comm, call.root, call.out, size, 0);
+    } else {
+        for (int rank = 0; rank < call.comm->size; rank++) read_input(call.comm, rank, call.out + rank * size, size, 0);
+    }
+}
+
+static void finish_pending(void) {
+    if (pending.comm == NULL) return;
+    while (!is_reached(position)) usleep(POLL_MICROSECONDS);
+    if (!pending.comm->aborted) write_result(pending);
+    pending.comm = NULL;
+}
+
+void finish_collective(void) {
+    pthread_mutex_lock(&lock);
+    finish_pending();
+    pthread_mutex_unlock(&lock);
+}
+
+// Doesn't wait for the peers, because torch's flight recorder counts a collective only after this call has returned.
+static ncclResult_t enqueue(const void *in, size_t count, Collective call) {
+    atomic_long *enqueued = &call.comm->shared->collectives[call.comm->rank];
+    if (gpus_compute()) copy_all();
+    pthread_mutex_lock(&lock);
+    if (gpus_compute()) {
+        finish_pending();
+        size_t size = count * SIZES[call.type];
+        int file = open_input(call.comm, call.comm->rank, *enqueued + 1);
+        if (write(file, in, size) != size) abort();
+        close(file);
+        pending = call;
+    }
+    simulated_collectives++;
+    position = (Position){call.comm, ++*enqueued};
+    pthread_mutex_unlock(&lock);
+    return ncclSuccess;
+}
+
 ncclResult_t ncclGroupStart(void) { return ncclSuccess; }
 ncclResult_t ncclGroupEnd(void) { return ncclSuccess; }
 
 ncclResult_t ncclAllReduce(
     const void *in, void *out, size_t count, ncclDataType_t type, ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream
 ) {
-    if (!exchange(comm, in, count * SIZES[type])) return ncclSuccess;
-    return reduce(comm, out, count, 0, type, op);
+    return enqueue(in, count, (Collective){REDUCE, comm, out, count, type, op});
 }
 
 ncclResult_t ncclReduceScatter(
     const void *in, void *out, size_t count, ncclDataType_t type, ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream
 ) {
-    if (!exchange(comm, in, count * SIZES[type] * comm->size)) return ncclSuccess;
-    return reduce(comm, out, count, comm->rank, type, op);
+    return enqueue(in, count * comm->size, (Collective){REDUCE, comm, out, count, type, op, .part = comm->rank});
 }
 
 ncclResult_t ncclAllGather(
     const void *in, void *out, size_t count, ncclDataType_t type, ncclComm_t comm, cudaStream_t stream
 ) {
-    size_t size = count * SIZES[type];
-    if (!exchange(comm, in, size)) return ncclSuccess;
-    for (int rank = 0; rank < comm->size; rank++) read_input(comm, rank, (char *)out + rank * size, size, 0);
-    return ncclSuccess;
+    return enqueue(in, count, (Collective){GATHER, comm, out, count, type});
 }
 
 ncclResult_t ncclBroadcast(
     const void *in, void *out, size_t count, ncclDataType_t type, int root, ncclComm_t comm, cudaStream_t stream
 ) {
-    size_t size = count * SIZES[type];
-    if (exchange(comm, in, root == comm->rank ? size : 0)) read_input(comm, root, out, size, 0);
-    return ncclSuccess;
+    return enqueue(in, root == comm->rank ? count : 0, (Collective){BROADCAST, comm, out, count, type, .root = root});
 }
 
 ncclResult_t ncclBcast(void *data, size_t count, ncclDataType_t type, int root, ncclComm_t comm, cudaStream_t stream) {

@@ -23,6 +23,7 @@ int use_context(void) {
 
 // Waits at 100 % CPU, as CUDA does by default.
 static cudaError_t spin_until(Position position) {
+    if (!is_reached(position)) finish_collective();  // On GPUs that compute, this sleeps instead.
     while (!is_reached(position)) {
     }
     return cudaSuccess;

@@ -5,7 +5,7 @@
 //   libpreload.so       runtime.c, nccl.c,  replaces the calls of libcudart and libnccl by LD_PRELOAD
 //                       copies.c
 //
-// By default, the GPUs compute: simulated_kernels.py replaces torch's kernels, and the host waits for each operation.
+// By default, the GPUs compute: simulated_kernels.py replaces torch's kernels, and the host waits for each kernel.
 // A test can make them asynchronous instead. The host then runs ahead, but kernels and collectives compute nothing.
 //
 // The real libcudart can't run on driver.c, because it needs undocumented tables (cuGetExportTable).
@@ -71,3 +71,6 @@ typedef struct {
 // nccl.c: the position after everything that this process has enqueued, and whether the GPU has reached a position.
 Position current_position(void);
 bool is_reached(Position position);
+
+// nccl.c: on GPUs that compute, waits for the last collective, and writes its result.
+void finish_collective(void);
