@@ -123,6 +123,12 @@ class SmallTensor:
         self.is_on_cpu = tensor.is_cpu
 
 
+class GpuTensor(NamedTuple):
+    """Marks a GPU's tensor that State loads into host memory. The integration for Lightning moves the tensor back."""
+
+    tensor: torch.Tensor
+
+
 @dataclass(frozen=True, kw_only=True)
 class DataOrder(_Record):
     """The arguments that determine the samples of each global batch. They are equal on all ranks."""

@@ -106,6 +106,12 @@ class PeerGroup:
         (result,) = self.maximum([condition])
         return bool(result)
 
+    def is_true_on_rank_0(self, condition: bool) -> bool:
+        flag = torch.tensor([condition], dtype=torch.uint8, device="cpu")
+        if self.size > 1:
+            dist.broadcast(flag, src=0, group=self.group)
+        return bool(flag)
+
     def barrier(self) -> None:
         self.maximum([0])
 

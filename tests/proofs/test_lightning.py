@@ -76,6 +76,37 @@ def test_a_complete_training_continues_only_with_a_larger_limit(trainings, tmp_p
 
 
 @quick
+def test_a_larger_max_steps_continues_within_the_epoch(trainings, tmp_path):
+    expected = trainings.train("Model", tmp_path / "plain", options=None, max_steps=7)
+    first = trainings.train("Model", tmp_path, options={}, max_steps=2)
+    assert trainings.train("Model", tmp_path, options={}, max_steps=2) == first
+    assert trainings.train("Model", tmp_path, options={}, max_steps=7) == expected
+    assert samples(trainings, tmp_path) == samples(trainings, tmp_path / "plain")
+
+
+@quick
+@pytest.mark.parametrize("hook", ["on_train_start", "on_train_epoch_start"])
+@pytest.mark.parametrize(("finished_epochs", "falls_back"), [(0, False), (1, False), (0, True)])
+def test_a_stop_before_the_first_batch_skips_nothing(
+    trainings, tmp_path, monkeypatch, *, hook, finished_epochs, falls_back
+):
+    from lightning.pytorch.callbacks import LambdaCallback
+
+    def stop(trainer, _):
+        trainer.should_stop = True
+
+    if falls_back:
+        monkeypatch.setattr("raylaunch.integrations.lightning.support.trainer_fallback_reason", lambda _: "of the test")
+    expected = trainings.train("Model", tmp_path / "plain", options=None)
+    if finished_epochs:
+        trainings.train("Model", tmp_path, options={}, max_epochs=finished_epochs)
+    assert resumed_steps(trainings, "Model", tmp_path, callbacks=[LambdaCallback(**{hook: stop})]) == []
+    outcome = trainings.train("Model", tmp_path, options={})
+    assert samples(trainings, tmp_path) == samples(trainings, tmp_path / "plain")
+    assert outcome["weights"] == expected["weights"]
+
+
+@quick
 def test_early_stopping_is_final_but_a_limit_on_time_is_not(trainings, tmp_path):
     trainings.train("StopsEarly", tmp_path / "stopped", options={})
     assert resumed_steps(trainings, "StopsEarly", tmp_path / "stopped", max_epochs=20) == []

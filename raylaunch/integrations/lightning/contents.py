@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import collections
 import copy
+import functools
 import sys
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
@@ -21,7 +22,7 @@ import torch
 from raylaunch.integrations.lightning.support import CHECKPOINT_ATTRIBUTES, is_instance_by_name
 from raylaunch.integrations.metrics import find_metrics, save_metrics
 from raylaunch.state.entries.objects import as_scheduler, make_name_unwrapper
-from raylaunch.state.format import SmallTensor
+from raylaunch.state.format import GpuTensor, SmallTensor
 from raylaunch.state.tensors import local_shard
 
 #: Tensors up to this size, such as scores, are converted to plain values, which every rank saves for itself. State
@@ -68,17 +69,26 @@ def _map_values(value: Any, convert: Callable[[Any], Any]) -> Any:
 
 def _pack(value: Any) -> Any:
     is_small = type(value) is torch.Tensor and value.layout is torch.strided and value.nbytes <= _SMALL_TENSOR_BYTES
-    return SmallTensor(value) if is_small else value
+    if is_small:
+        return SmallTensor(value)
+    return GpuTensor(value) if torch.is_tensor(value) and value.is_cuda else value
 
 
 def _unpacked_copy(value: Any, device: torch.device) -> Any:
-    """Return a copy of a value, converting a `SmallTensor` back to a tensor."""
+    """Return a copy of a value, and undo `_pack`. A tensor that was saved from a GPU is copied to `device`."""
+    if isinstance(value, GpuTensor):
+        return value.tensor.detach().to(device, copy=True)
     if isinstance(value, SmallTensor):
         tensor = torch.tensor(value.values, dtype=value.dtype, device="cpu" if value.is_on_cpu else device)
         return tensor.reshape(value.shape)
     if as_scheduler(value) is not None:  # A copy of a nested scheduler would change only a copy of the optimizer.
         return value
     return value.detach().clone() if isinstance(value, torch.Tensor) else copy.deepcopy(value)
+
+
+def _on_host(value: Any) -> Any:
+    unpacked = value.tensor if isinstance(value, GpuTensor) else value
+    return unpacked.cpu() if torch.is_tensor(unpacked) else unpacked
 
 
 # -- the extras ------------------------------------------------------------------------------------------------------
@@ -174,7 +184,7 @@ def share_items_of_rank_0(trainer: Any, checkpoint: dict[str, Any]) -> None:
     strategy = trainer.strategy
     for key in strategy.broadcast(list(checkpoint)):
         if not strategy.reduce_boolean_decision(key in checkpoint, all=True):
-            item = _map_values(checkpoint.get(key), lambda value: value.cpu() if torch.is_tensor(value) else value)
+            item = _map_values(checkpoint.get(key), _on_host)
             checkpoint.setdefault(key, strategy.broadcast(item))
 
 
@@ -187,8 +197,18 @@ def load_extras(trainer: Any, saved: dict[str, Any], *, callbacks_without_dirpat
         callbacks_without_dirpath: The `ModelCheckpoint` callbacks that the user created without a `dirpath`.
     """
     module = trainer.lightning_module
-    extras = _map_values(saved, lambda value: _unpacked_copy(value, trainer.strategy.root_device))
-    checkpoint = {**_recomputed_items(trainer), **extras["checkpoint"]}
+    unpack = functools.partial(_unpacked_copy, device=trainer.strategy.root_device)
+    unpack_on_host = functools.partial(_unpacked_copy, device=torch.device("cpu"))
+    extras = {key: _map_values(item, unpack) for key, item in saved.items() if key != "checkpoint"}
+
+    # A hook may keep the tensors that it receives, so they must be on their original device. `WeightAveraging` only
+    # copies from its two sets of weights, which therefore need no GPU memory (Lightning 2.6).
+    is_averaging = any(is_instance_by_name(callback, "WeightAveraging") for callback in trainer.callbacks)
+    host_keys = ("state_dict", "current_model_state") if is_averaging else ()
+    checkpoint = _recomputed_items(trainer) | {
+        key: _map_values(item, unpack_on_host if key in host_keys else unpack)
+        for key, item in saved["checkpoint"].items()
+    }
     weights = module.state_dict()
     checkpoint["state_dict"] = {
         name: weights.get(name) if value is None else value for name, value in checkpoint["state_dict"].items()

@@ -109,7 +109,7 @@ class PendingResume:
         is_stopped = progress.has_stopped_early or is_restart_of(progress.stopped_in_run)
         # Each rank has its own clock, so rank 0 decides.
         self._should_stop = trainer.strategy.broadcast(is_stopped or support.is_out_of_time(trainer))
-        if not self._should_stop:
+        if not self._should_stop and not support.has_reached_max_steps(trainer, step=progress.global_step):
             progress = replace(progress, **progress.unfinished_epoch)
         self.progress = progress
         self._is_same_size = progress.position["ranks"] == size_adapter.world_size

@@ -128,9 +128,14 @@ def has_stopped_early(trainer: Any) -> bool:
     return False
 
 
+def has_reached_max_steps(trainer: Any, *, step: int) -> bool:
+    return bool(0 <= trainer.max_steps <= step)  # The value -1 means that there is no limit.
+
+
 def has_stopped_in_epoch(trainer: Any) -> bool:
-    """Return whether a stop that isn't final has cut the last epoch short."""
-    if not trainer.should_stop or has_stopped_early(trainer) or missing_attributes(trainer, *UNDOCUMENTED_NAMES):
+    """Return whether `max_steps`, or a stop that isn't final, has cut the last epoch short."""
+    is_stopped = trainer.should_stop or has_reached_max_steps(trainer, step=trainer.global_step)
+    if not is_stopped or has_stopped_early(trainer) or missing_attributes(trainer, *UNDOCUMENTED_NAMES):
         return False
     batches = trainer.fit_loop.epoch_loop.batch_progress
     if math.isinf(trainer.num_training_batches):

@@ -11,7 +11,7 @@ import zlib
 from raylaunch.errors import StateError
 from raylaunch.state.entries.capture import EntryTraversal, rank_key
 from raylaunch.state.peers import PeerGroup
-from raylaunch.state.tensors import digest
+from raylaunch.state.tensors import digest_all
 
 #: Replaces the digest of a tensor that all ranks must have. The `Saver` compares the values of trained tensors.
 _REQUIRED = -1
@@ -34,12 +34,15 @@ def find_differing_keys(
             chunks[key] = chunk
 
     idle_keys = traversal.idle_parameter_keys()
+    trained_keys = {key for key, chunk in chunks.items() if chunk.must_be_finite and key not in idle_keys}
+    untrained_digests = digest_all(
+        {key: chunk.tensor for key, chunk in chunks.items() if key not in trained_keys and not chunk.leaf.sharding}
+    )
     digests = set()
     for key, chunk in chunks.items():
-        is_trained = chunk.must_be_finite and key not in idle_keys
         checksum = _REQUIRED
-        if not is_trained and not chunk.leaf.sharding:  # A tensor and its transpose have the same digest.
-            checksum = zlib.crc32(repr(chunk.leaf.strides).encode(), digest(chunk.tensor))
+        if key in untrained_digests:  # A tensor and its transpose have the same digest.
+            checksum = zlib.crc32(repr(chunk.leaf.strides).encode(), untrained_digests[key])
         digests.add((key, chunk.leaf.shape, str(chunk.leaf.dtype), checksum))
 
     # Usually all tensors are equal, which a single all-reduce can show.

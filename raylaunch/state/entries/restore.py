@@ -25,7 +25,7 @@ from raylaunch.errors import StateError
 from raylaunch.state import tree
 from raylaunch.state.entries import objects
 from raylaunch.state.entries.capture import EntryTraversal, is_array
-from raylaunch.state.format import Leaf, Property, SavedContainer, SavedObject, SavedValue, Structure
+from raylaunch.state.format import GpuTensor, Leaf, Property, SavedContainer, SavedObject, SavedValue, Structure
 from raylaunch.state.tensors import TensorDescriber, digest, is_sharded, local_shard, memory_key
 
 
@@ -36,7 +36,7 @@ class Restoration:
         structure: The saved tree.
         initial: The traversal of the program's entries from when the State was created.
         describer: The describer that the traversal used, which has recorded the program's device meshes.
-        late_leaves: The tensors of the entries that the program will add later. They get targets too.
+        late_leaves: The tensors of the entries that the program will add later. They get targets in host memory.
         may_shard: Whether new tensors may be DTensors.
         keys_by_memory: The attribute of the restoration of the earlier entries, if this restoration adds an entry.
 
@@ -72,6 +72,8 @@ class Restoration:
         # The following collections are indexed by the `id` of a node.
         self._leaves: dict[int, Leaf] = {}
         self._prepared_ids: set[int] = set()
+        #: The leaves whose new targets are in host memory, so that the GPU needn't hold their values twice.
+        self._host_ids = {id(leaf) for leaf in late_leaves}
         #: The live object of each node, once that object has been chosen or created.
         self._restored_objects: dict[int, Any] = {}
         #: The live parameter to pass to `torch.empty_like` to allocate optimizer state (see `_find_templates`).
@@ -101,6 +103,8 @@ class Restoration:
             if isinstance(node, SavedContainer):
                 for _, child in tree.children(node):
                     self._prepare(child)
+                    if node.cls is GpuTensor:
+                        self._host_ids.add(id(child))
 
     def _prepare_object(self, node: SavedObject) -> None:
         live_object = self._initial_traversal.stateful.get(node.key)
@@ -224,7 +228,9 @@ class Restoration:
             if id(leaf) in self._templates:
                 self.targets[leaf.key] = torch.empty_like(self._templates[id(leaf)].detach(), dtype=leaf.dtype)
             else:
-                self.targets[leaf.key] = self._describer.allocate(leaf, may_shard=may_shard)
+                self.targets[leaf.key] = self._describer.allocate(
+                    leaf, may_shard=may_shard, on_host=id(leaf) in self._host_ids
+                )
 
     def _can_load_in_place(self, leaf: Leaf, live_tensor: Any) -> bool:
         """Return whether a saved tensor can be read directly into the live tensor."""

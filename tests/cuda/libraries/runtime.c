@@ -114,12 +114,16 @@ cudaError_t cudaStreamCreateWithPriority(cudaStream_t *stream, unsigned flags, i
     return use_context();
 }
 
+long simulated_synchronizations;
+
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
+    simulated_synchronizations++;
     copy_until(end_of(stream));
     return spin_until(current_position());
 }
 
 cudaError_t cudaDeviceSynchronize(void) {
+    simulated_synchronizations++;
     copy_all();
     return spin_until(current_position());
 }
@@ -177,6 +181,7 @@ cudaError_t cudaEventQuery(cudaEvent_t event) {
 }
 
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
+    simulated_synchronizations++;
     copy_until(event->copies);
     return spin_until(event->recorded);
 }
