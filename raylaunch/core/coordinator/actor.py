@@ -33,7 +33,7 @@ from ray.util.placement_group import placement_group_table, remove_placement_gro
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch.core.coordinator.cluster_state import WorkerState
-from raylaunch.core.coordinator.liveness import HeartbeatMonitor, Reachability, SilentWorker, UnreachableNode
+from raylaunch.core.coordinator.liveness import HeartbeatMonitor, Reachability
 from raylaunch.core.coordinator.machine import Coordinator, Decision
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.events import Event
@@ -83,14 +83,6 @@ def actor_name(run_id: str) -> str:
 def group_name(run_id: str, group: int, *, minimum: bool) -> str:
     kind = "minimum" if minimum else "growth"
     return f"raylaunch:{run_id}:{kind}:{group}"
-
-
-@dataclass(frozen=True)
-class Silence:
-    """The workers that have missed heartbeats, and the nodes that are unreachable."""
-
-    workers: list[SilentWorker]
-    nodes: list[UnreachableNode]
 
 
 @dataclass(frozen=True)
@@ -230,7 +222,7 @@ class CoordinatorActor:
         """Never return. The call fails when this actor exits, which tells the caller that the run is over."""
         await asyncio.Event().wait()
 
-    async def next_silent(self) -> Silence:
+    async def next_silent(self) -> list[Event]:
         """Long-poll for workers that have missed heartbeats, and for unreachable nodes.
 
         A worker is reported twice: after `timeouts.lease` and after `timeouts.unresponsive`. Nodes are probed if their
@@ -252,7 +244,7 @@ class CoordinatorActor:
             unreachable_nodes = await loop.run_in_executor(None, self._reachability.check, last_seen, suspect_nodes)
 
             if silent_workers or unreachable_nodes:
-                return Silence(workers=silent_workers, nodes=unreachable_nodes)
+                return [*silent_workers, *unreachable_nodes]
 
     def _watch_driver(self, pid: int) -> None:
         """Start a thread that removes the run's placement groups and kills this actor when the driver dies.

@@ -21,9 +21,9 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from typing import NamedTuple
 
 from raylaunch.core.coordinator.cluster_state import Worker, WorkerState
+from raylaunch.core.protocol.events import HeartbeatMissed, NodeUnreachable
 from raylaunch.options import Timeouts
 
 #: The heartbeat interval is this many seconds times the number of nodes, within the bounds that
@@ -34,22 +34,6 @@ SECONDS_PER_NODE = 0.0075
 MIN_INTERVAL = 1.0
 #: Workers in these states send no heartbeats.
 _WITHOUT_HEARTBEATS = frozenset({WorkerState.STARTING, WorkerState.DYING})
-
-
-class SilentWorker(NamedTuple):
-    """A worker that has sent no heartbeat for `seconds`."""
-
-    worker: int
-    seconds: float
-
-
-class UnreachableNode(NamedTuple):
-    """A node to which connections have failed for `seconds`."""
-
-    node: str
-    seconds: float
-    #: Whether the host refuses the connection, which means that the raylet has exited.
-    refused: bool
 
 
 class HeartbeatMonitor:
@@ -78,7 +62,7 @@ class HeartbeatMonitor:
         preferred_interval = max(0.5, self.interval(nodes) / 2)
         return min(preferred_interval, self._shortest_timeout / 4)
 
-    def poll_silent_workers(self, workers: Mapping[int, Worker], now: float) -> list[SilentWorker]:
+    def poll_silent_workers(self, workers: Mapping[int, Worker], now: float) -> list[HeartbeatMissed]:
         """Return the workers whose silence has newly exceeded `timeouts.lease` or `timeouts.unresponsive`."""
         # If this process was suspended, for example by `docker pause`, the workers may have been suspended too.
         was_suspended = now - self._polled_at > self._shortest_timeout / 2
@@ -101,7 +85,7 @@ class HeartbeatMonitor:
             exceeded_count = sum(1 for threshold in self._thresholds if seconds >= threshold)
             if exceeded_count > self._reported_thresholds.get(worker_id, 0):
                 self._reported_thresholds[worker_id] = exceeded_count
-                silent_workers.append(SilentWorker(worker_id, seconds))
+                silent_workers.append(HeartbeatMissed(worker=worker_id, silent=seconds))
         return silent_workers
 
     def last_seen_by_node(self, workers: Mapping[int, Worker]) -> dict[str, float]:
@@ -175,7 +159,7 @@ class Reachability:
         #: When a node first failed to accept a connection, in seconds of the monotonic clock.
         self._failed_at: dict[str, float] = {}
 
-    def check(self, nodes: Collection[str], suspects: Collection[str]) -> list[UnreachableNode]:
+    def check(self, nodes: Collection[str], suspects: Collection[str]) -> list[NodeUnreachable]:
         """Probe the suspect nodes, and return those that are unreachable.
 
         This also makes a first connection to any of `nodes` that is new. It blocks for at most twice `CONNECT_TIMEOUT`.
@@ -192,7 +176,7 @@ class Reachability:
 
         now = time.monotonic()
         return [
-            UnreachableNode(node=node, seconds=now - failed_at, refused=error_by_node[node] == errno.ECONNREFUSED)
+            NodeUnreachable(node=node, seconds=now - failed_at, refused=error_by_node[node] == errno.ECONNREFUSED)
             for node, failed_at in self._failed_at.items()
         ]
 

@@ -24,7 +24,7 @@ class Monitor(HeartbeatMonitor):
             self.looked_at += 2
             assert super().poll_silent_workers(workers, self.looked_at) == []
         self.looked_at = now
-        return super().poll_silent_workers(workers, now)
+        return [(event.worker, event.silent) for event in super().poll_silent_workers(workers, now)]
 
 
 def test_silence_is_reported_at_lease_and_limit():

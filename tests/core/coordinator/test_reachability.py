@@ -20,10 +20,10 @@ def test_only_a_reachable_node_can_be_lost(monkeypatch, host: str):
         nodes = Reachability()
         assert nodes.check(["a", "b"], ["a", "b"]) == []
         assert nodes.check(["a", "b"], []) == []
-    ((node, seconds, refused),) = nodes.check(["a", "b"], ["a", "b"])
-    assert (node, refused) == ("a", True)
-    ((_, later, _),) = nodes.check([], ["a"])
-    assert later > seconds >= 0
+    (first,) = nodes.check(["a", "b"], ["a", "b"])
+    assert (first.node, first.refused) == ("a", True)
+    (later,) = nodes.check([], ["a"])
+    assert later.seconds > first.seconds >= 0
 
 
 def test_a_node_unreachable_at_first_is_known_later(monkeypatch):
@@ -34,5 +34,5 @@ def test_a_node_unreachable_at_first_is_known_later(monkeypatch):
         assert nodes.check(["a"], []) == []
         raylet.listen()
         assert nodes.check(["a"], []) == []
-    ((node, *_),) = nodes.check(["a"], ["a"])
-    assert node == "a"
+    (event,) = nodes.check(["a"], ["a"])
+    assert event.node == "a"
