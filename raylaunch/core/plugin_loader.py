@@ -24,3 +24,7 @@ def plugin_modules(plugins: Sequence[str], process: ProcessName) -> list[ModuleT
     """Import and return each plugin's module for the given process. Plugins without such a module are skipped."""
     names = [f"raylaunch.plugins.{plugin}.{process}" for plugin in plugins]
     return [importlib.import_module(name) for name in names if importlib.util.find_spec(name) is not None]
+
+
+def do_nothing(*_arguments: object) -> None:
+    """Ignore a call. This is the default of hooks that only notify a plugin."""

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar, cast
 
-from raylaunch.core.plugin_loader import plugin_modules
+from raylaunch.core.plugin_loader import do_nothing, plugin_modules
 from raylaunch.core.protocol.events import Event
 
 #: Stands for `CoordinatorState`, which can't be imported here because `state.py` imports this module.
@@ -31,13 +31,13 @@ class CoordinatorHooks(Generic[StateT]):
     #: The handlers for the events that the plugin defines. The journal uses the keys to decode these events.
     handlers: Mapping[type[Event], Handler[StateT]] = field(default_factory=dict)
     #: Called just before spares are promoted, while `state.generation` is still the previous generation.
-    before_generation: Callable[[StateT], None] | None = None
+    before_generation: Callable[[StateT], None] = do_nothing
     #: Called when all ranks of a generation have joined, and the phase has become `RUNNING`.
-    generation_formed: Callable[[StateT], None] | None = None
+    generation_formed: Callable[[StateT], None] = do_nothing
     #: Called when a rank of the live generation has returned.
-    rank_returned: Callable[[StateT], None] | None = None
+    rank_returned: Callable[[StateT], None] = do_nothing
     #: Called when the program has reported a new highest step, with the generation that has reached this step.
-    new_highest_step: Callable[[StateT, int], None] | None = None
+    new_highest_step: Callable[[StateT, int], None] = do_nothing
     #: Returns the status that the driver publishes. The second argument is the offset that converts event times to
     #: seconds since the epoch. Only one plugin may define this hook.
     run_status: Callable[[StateT, float], object] | None = None

@@ -146,14 +146,10 @@ class FunctionRank(WorkerProcess):
             The names of the `Assignment` fields on which the imports depend (see `WorkerReady.pinned`), or an `Ending`
             if the imports have made this process unfit to become a rank.
         """
-        pinned_fields: set[str] = set()
         for plugin in self._hooks:
             if plugin.import_early is not None:
-                outcome = plugin.import_early(record)
-                if isinstance(outcome, Ending):
-                    return outcome
-                pinned_fields.update(outcome)
-        return tuple(sorted(pinned_fields))
+                return plugin.import_early(record)
+        return ()
 
     def _join(
         self, rank: RankSettings, pickled: IO[bytes], references: Sequence[Any] = (), buffers: Sequence[Any] = ()
@@ -181,8 +177,7 @@ class FunctionRank(WorkerProcess):
         enter_context(replace(context_from_environment(os.environ), _shards=self._shards))
         seeds.seed_rank()
         for plugin in self._hooks:
-            if plugin.before_function_loads is not None:
-                plugin.before_function_loads(config.directory)
+            plugin.before_function_loads(config.directory)
 
         try:
             call, self._no_retry = load(pickled, references, buffers)

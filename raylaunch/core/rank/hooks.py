@@ -16,7 +16,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from raylaunch.core.plugin_loader import plugin_modules
+from raylaunch.core.plugin_loader import do_nothing, plugin_modules
 from raylaunch.errors import Ending
 
 #: Returns a rank's shard, given the name of the dataset and the rank.
@@ -29,15 +29,15 @@ class RankHooks:
 
     #: Called with the path of the worker's exit record when the process begins to publish its progress. For a function,
     #: this happens before the promotion. For a script, it happens just before the script starts.
-    progress_published: Callable[[Path], None] | None = None
+    progress_published: Callable[[Path], None] = do_nothing
     #: Called in a spare that will run a function, with the path of a file that lists the imports of a running rank.
-    #: Returns the reply for the agent: see `FunctionRank.import_early`.
+    #: Returns the reply for the agent: see `FunctionRank.import_early`. At most one plugin has this hook.
     import_early: Callable[[Path], tuple[str, ...] | Ending] | None = None
     #: Called with `CommandBatch.shards` when an actor becomes a rank of a run that has datasets. Returns the function
     #: behind `Context.dataset_shard`. At most one plugin has this hook.
     open_shards: Callable[[Any], ShardGetter] | None = None
     #: Called with the agent's directory during the promotion, just before train_fn is unpickled.
-    before_function_loads: Callable[[str], None] | None = None
+    before_function_loads: Callable[[str], None] = do_nothing
 
 
 @functools.cache

@@ -127,8 +127,7 @@ def publish_progress(exit_record: Path, hooks: Sequence[RankHooks]) -> None:
     counting begins when the program imports it.
     """
     for plugin in hooks:
-        if plugin.progress_published is not None:
-            plugin.progress_published(exit_record)
+        plugin.progress_published(exit_record)
 
     path = control_page_path(exit_record)
     # Create the StepLoop now, so that it records this process as the rank, and not a child that is forked later.
