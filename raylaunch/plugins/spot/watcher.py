@@ -7,11 +7,11 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 
 import ray
 
 from raylaunch import ray_private
+from raylaunch.core.protocol.messages import UserMessage
 from raylaunch.plugins.spot.metadata import MetadataService
 
 #: The pause between two polls, and between two attempts to drain, in seconds. Azure recommends one poll per second.
@@ -19,14 +19,6 @@ POLL_INTERVAL = 1.0
 #: The user is warned when this many consecutive polls have failed, because a busy service may refuse a single request.
 #: The value is chosen, not measured.
 FAILURES_BEFORE_WARNING = 3
-
-
-@dataclass(frozen=True, kw_only=True)
-class SpotWarning:
-    """A watcher's warning for the user. The driver shows only the first warning on each topic."""
-
-    topic: str
-    text: str
 
 
 class Watcher:
@@ -38,7 +30,7 @@ class Watcher:
         warn: Receives the warnings, on the watcher's thread.
     """
 
-    def __init__(self, cloud: str, *, drain: Callable[[float], None], warn: Callable[[SpotWarning], object]) -> None:
+    def __init__(self, cloud: str, *, drain: Callable[[float], None], warn: Callable[[UserMessage], object]) -> None:
         self._service = MetadataService(cloud)
         self._drain = drain
         self._warn = warn
@@ -97,17 +89,17 @@ class Watcher:
             " names the right cloud, and that Ray's processes may reach this address. raylaunch keeps polling, and"
             " won't repeat this warning for other nodes"
         )
-        self._warn(SpotWarning(topic="service", text=text))
+        self._warn(UserMessage(topic="spot service", text=text))
 
     def _warn_about_drain(self, error: Exception) -> None:
         text = (
             f"{socket.gethostname()} is about to be preempted, but the request to drain its node has failed"
             f" ({error!r}). raylaunch keeps trying. To request a checkpoint now, send SIGUSR1 to the driver"
         )
-        self._warn(SpotWarning(topic="drain", text=text))
+        self._warn(UserMessage(topic="spot drain", text=text))
 
 
-def watcher_of_own_node(cloud: str, *, warn: Callable[[SpotWarning], object]) -> Watcher:
+def watcher_of_own_node(cloud: str, *, warn: Callable[[UserMessage], object]) -> Watcher:
     context = ray.get_runtime_context()
     drain = functools.partial(ray_private.drain_node, context.gcs_address, context.get_node_id())
     return Watcher(cloud, drain=drain, warn=warn)

@@ -6,7 +6,6 @@ user's keystrokes are left for the shell or a pager. If several ranks are waitin
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import logging
 import os
@@ -20,7 +19,7 @@ from typing import Any
 
 import ray
 
-from raylaunch.core.driver.hooks import Driver, RunHooks, Workers
+from raylaunch.core.driver.hooks import Driver, RunHooks
 from raylaunch.core.protocol.rank_command import Streams
 from raylaunch.plugins.scripts.terminals.messages import EOF, TERMINAL_STREAMS, Keys, Prompt, Resize, TerminalStreams
 
@@ -203,43 +202,30 @@ def _read_keys() -> bytes:
     return keys
 
 
-class TerminalRelay:
-    """Relays messages from the `LauncherTerminal`'s thread to the agents, through the driver's event loop."""
-
-    def __init__(self, streams: TerminalStreams, workers: Workers) -> None:
-        self.terminal = LauncherTerminal(streams, self._relay)
-        self._workers = workers
-        self._loop: asyncio.AbstractEventLoop
-
-    async def start(self) -> None:
-        self._loop = asyncio.get_running_loop()
-        self.terminal.start()
-
-    def begin_generation(self, _workers: Sequence[int], _nodes: list[str]) -> None:
-        """Forget the old prompts, and send the terminal's size to the shown nodes before their workers are promoted."""
-        self.terminal.begin_generation()
-        if size := self.terminal.size():
-            for node in self._workers.shown_nodes():
-                self._workers.send(node, [size])
-
-    def _relay(self, command: Keys | Resize) -> None:
-        """Send `Keys` to the rank's node, or `Resize` to all nodes whose output is shown. This is thread-safe."""
-
-        def send() -> None:
-            if not ray.is_initialized():
-                return
-            for node in self._workers.shown_nodes():
-                if isinstance(command, Resize) or node == self._workers.node_of(command.worker):
-                    self._workers.send(node, [command])
-
-        self._loop.call_soon_threadsafe(send)
-
-
 def relay_terminal(driver: Driver) -> RunHooks:
-    relay = TerminalRelay(driver.config.plugin_settings[TERMINAL_STREAMS], driver.workers)
+    """Return the hooks that connect the launcher's terminal to the agents."""
+    workers = driver.workers
+
+    def send(command: Keys | Resize) -> None:
+        """Send `Keys` to the rank's node, or `Resize` to all nodes whose output is shown."""
+        if not ray.is_initialized():
+            return
+        for node in workers.shown_nodes():
+            if isinstance(command, Resize) or node == workers.node_of(command.worker):
+                workers.send(node, [command])
+
+    streams = driver.config.plugin_settings[TERMINAL_STREAMS]
+    terminal = LauncherTerminal(streams, send=lambda command: driver.call_soon(send, command))
+
+    def begin_generation(_workers: Sequence[int], _nodes: list[str]) -> None:
+        """Forget the old prompts, and send the terminal's size to the shown nodes before their workers are promoted."""
+        terminal.begin_generation()
+        if size := terminal.size():
+            send(size)
+
     return RunHooks(
-        background=relay.start,
-        messages={Prompt: relay.terminal.record_prompt},
-        before_generation=relay.begin_generation,
-        close=relay.terminal.close,
+        before_run=terminal.start,
+        messages={Prompt: terminal.record_prompt},
+        before_generation=begin_generation,
+        close=terminal.close,
     )
