@@ -324,8 +324,6 @@ class BorrowedBundles:
             await asyncio.sleep(POLL_INTERVAL)
 
     async def _bundle_nodes(self) -> tuple[str, ...]:
-        if not ray.is_initialized():  # Ray 2.60 would reinitialize itself after a shutdown.
-            raise ConnectionError("the connection to Ray is closed")
         return await asyncio.get_running_loop().run_in_executor(None, placement.nodes_of, self._group)
 
 

@@ -153,7 +153,7 @@ def node_condition(user_condition: str | None, only_nodes: Sequence[str], avoid_
 
 def nodes_of(group: PlacementGroup) -> tuple[str, ...]:
     """Return the node id of each bundle in a placement group, or `NO_NODE` for a bundle that isn't placed."""
-    nodes = placement_group_table(group)["bundles_to_node_id"]
+    nodes = ask_ray(placement_group_table, group)["bundles_to_node_id"]
     return tuple(nodes[index] for index in sorted(nodes))
 
 

@@ -26,6 +26,7 @@ from raylaunch.core.protocol.commands import Assignment, Process, StartWorker
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.worker_calls import unsendable_result_ending
 from raylaunch.core.rank.worker_actor import WorkerActor
+from raylaunch.core.system.background import mark_exception_retrieved
 from raylaunch.core.system.env import startup_env
 from raylaunch.errors import Ending, EndKind
 from raylaunch.options import RunSpec
@@ -172,14 +173,8 @@ class ActorWorker(NodeWorker):
                 raise
 
         reply = asyncio.get_running_loop().create_task(wait())
-        reply.add_done_callback(_mark_exception_retrieved)
+        reply.add_done_callback(mark_exception_retrieved)
         return reply
-
-
-def _mark_exception_retrieved(future: asyncio.Future[Any]) -> None:
-    """Keep asyncio from logging the exception of a future that nobody awaits."""
-    if not future.cancelled():
-        future.exception()
 
 
 def actor_name(run_id: str, command: StartWorker) -> str:

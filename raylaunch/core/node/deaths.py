@@ -101,7 +101,6 @@ class DeathMonitor:
         self._on_lost = on_lost
         self._on_exiting = on_exiting
         self._handles: dict[int, ProcessHandle] = {}
-        self._processes: dict[int, Process] = {}
         #: The watched workers for which `on_lost` hasn't been called yet.
         self._unreported: set[int] = set()
         #: The workers that were still running when `kill` sent them SIGKILL.
@@ -118,14 +117,13 @@ class DeathMonitor:
 
     def exit_record(self, worker: int) -> Path | None:
         """Return the path of a worker's exit record, or None if the worker has no running process."""
-        process = self._processes.get(worker)
-        return None if process is None else exit_record_path(self._directory, process)
+        handle = self._handles.get(worker)
+        return None if handle is None else exit_record_path(self._directory, handle.process)
 
     def watch(self, worker: int, process: Process) -> None:
         """Watch a worker's process. Raises OSError if the agent is out of file descriptors."""
         handle = ProcessHandle(process)
         self._handles[worker] = handle
-        self._processes[worker] = process
         self._unreported.add(worker)
         if handle.has_pidfd:
             asyncio.get_running_loop().add_reader(handle.fileno(), self._on_exit, worker)
@@ -145,7 +143,7 @@ class DeathMonitor:
             if handle is None or worker in self._killed:
                 continue
             if handle.exiting():
-                self._background.start(self._report_exiting(worker, self._processes[worker], handle.exit_status()))
+                self._background.start(self._report_exiting(worker, handle.process, handle.exit_status()))
             else:
                 self._killed.add(worker)
                 handle.kill(signal.SIGKILL)
@@ -154,7 +152,7 @@ class DeathMonitor:
         """Kill a worker, and write `reason` to its exit record, so that it is reported as the cause."""
         if worker in self._handles:
             with contextlib.suppress(OSError):  # A full disk must not prevent the kill.
-                write_exit_record(self._directory, self._processes[worker], reason)
+                write_exit_record(self._directory, self._handles[worker].process, reason)
             self._handles[worker].kill()
 
     def kill_all_with_reason(self, reason: str) -> None:
@@ -165,7 +163,7 @@ class DeathMonitor:
 
     async def kill_workers_and_wait(self, seconds: float) -> list[int]:
         """Kill all workers, and return the pids that are still alive after `seconds`."""
-        return await self._kill_and_wait(list(self._processes.values()), seconds)
+        return await self._kill_and_wait([handle.process for handle in self._handles.values()], seconds)
 
     async def kill_descendants_and_wait(self, seconds: float) -> list[int]:
         """Kill all processes that the workers have started, and return the pids that are alive after `seconds`."""
@@ -186,7 +184,9 @@ class DeathMonitor:
         running_workers = [
             worker for worker in workers if worker in self._handles and not self._handles[worker].exiting()
         ]
-        asked_workers = [worker for worker in running_workers if request_exit(self._directory, self._processes[worker])]
+        asked_workers = [
+            worker for worker in running_workers if request_exit(self._directory, self._handles[worker].process)
+        ]
         await self._wait_for_exits(asked_workers)
 
     async def _wait_for_exits(self, workers: list[int]) -> None:
@@ -200,7 +200,7 @@ class DeathMonitor:
     def _on_exit(self, worker: int) -> None:
         """Stop watching a process that has exited, and schedule its report and its cleanup."""
         handle = self._handles.pop(worker)
-        process = self._processes.pop(worker)
+        process = handle.process
         self._exit_occurred.set()
         loop = asyncio.get_running_loop()
         if handle.has_pidfd:

@@ -33,6 +33,7 @@ from raylaunch.core.system.linux import (
     STATE,
     open_files,
     open_pidfd,
+    own_process,
     reaped_status,
     send_signal,
     start_time,
@@ -59,7 +60,7 @@ EXIT_POLL_INTERVAL = 0.005
 POLL_INTERVAL = 1.0
 
 
-class ProcessHandle:
+class ProcessHandle(contextlib.AbstractContextManager["ProcessHandle"]):
     """A pidfd-based handle with which to wait for a process, signal it, and read its exit status.
 
     The handle never refers to another process that reuses the pid. It may be created for a process that no longer
@@ -67,7 +68,7 @@ class ProcessHandle:
     """
 
     def __init__(self, process: Process) -> None:
-        self._process = process
+        self.process = process
         self._fd = _NO_PIDFD
         try:
             fd = open_pidfd(process.pid)
@@ -100,11 +101,11 @@ class ProcessHandle:
         Exiting takes time. A large process closes its sockets, which its peers notice, up to 0.2 s before its exit is
         complete (measured on a busy host with Linux 6.18). Freeing GPU memory or pinned memory may take seconds.
         """
-        fields = stat_fields(self._process.pid)
+        fields = stat_fields(self.process.pid)
         if not self.alive() or not fields or int(fields[FLAGS]) & _PF_EXITING:
             return True
         with contextlib.suppress(OSError, StopIteration):
-            lines = Path(f"/proc/{self._process.pid}/status").read_text().splitlines()
+            lines = Path(f"/proc/{self.process.pid}/status").read_text().splitlines()
             pending_masks = [int(line.split()[1], 16) for line in lines if line.startswith(("SigPnd", "ShdPnd"))]
             return any(mask & _SIGKILL_BIT for mask in pending_masks)
         return True
@@ -132,8 +133,8 @@ class ProcessHandle:
             return None
 
         has_exited = not self.alive()
-        fields = stat_fields(self._process.pid)
-        if fields and int(fields[STARTED]) == self._process.started:
+        fields = stat_fields(self.process.pid)
+        if fields and int(fields[STARTED]) == self.process.started:
             status = int(fields[EXIT_CODE])
             if status == 0 and not has_exited:  # Linux may not have set the field yet.
                 return None
@@ -144,9 +145,6 @@ class ProcessHandle:
         if self.has_pidfd:
             os.close(self._fd)
             self._fd = _NO_PIDFD
-
-    def __enter__(self) -> ProcessHandle:  # noqa: PYI034 - typing.Self came with Python 3.11
-        return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -297,6 +295,5 @@ def recorded_workers(directory: str) -> list[Process]:
 
 def register_process(directory: str) -> None:
     """Create an empty exit record, so that `recorded_workers` finds this process."""
-    process = Process(os.getpid(), start_time(os.getpid()) or 0)
     shared_folders.make_folder(directory)
-    exit_record_path(directory, process).touch(0o600)
+    exit_record_path(directory, own_process()).touch(0o600)

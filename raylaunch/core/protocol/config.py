@@ -39,8 +39,9 @@ class WorkerConfig:
     copied_env: dict[str, str]
     #: Further copied variables, which only apply to workers that run on the driver's node as the driver's user.
     home_env: dict[str, str]
-    #: The driver's node id and user id.
-    home: tuple[str, int]
+    driver_node: str
+    #: The user id of the driver. Ray may run as a different user.
+    driver_user: int
     #: The variables from the user's `env` option.
     env: dict[str, str]
     #: The modules that a worker imports before it becomes ready.
@@ -64,15 +65,6 @@ class WorkerConfig:
     directory: str = ""
     host: str = ""
     raylet: Process = Process(0, 0)  # noqa: RUF009 - it is frozen
-
-    @property
-    def driver_node(self) -> str:
-        return self.home[0]
-
-    @property
-    def driver_user(self) -> int:
-        """The user id of the driver. Ray may run as a different user."""
-        return self.home[1]
 
     @property
     def calls_function(self) -> bool:

@@ -126,11 +126,7 @@ class ExitRecord:
 
 def read_exit_record(directory: str, process: Process) -> Ending | None:
     """Return the `Ending` that a process has recorded, or None in the common case that it has recorded none."""
-    try:
-        with exit_record_path(directory, process).open("rb") as file:
-            text = file.read(_MAX_READ_BYTES).decode(errors="replace")
-    except OSError:
-        return None
+    text = _read_text(directory, process)
 
     crash = re.search(r"Fatal Python error: (.*)", text)
     if crash and crash[1] in _SIGNALS_BY_DESCRIPTION:
@@ -152,20 +148,14 @@ def read_exit_record(directory: str, process: Process) -> Ending | None:
 
 def recorded_stderr(directory: str, process: Process) -> str:
     """Return the path that `ExitRecord.record_stderr` has recorded, or "" if there is none."""
-    try:
-        text = exit_record_path(directory, process).read_text(errors="replace")
-    except OSError:
-        return ""
+    text = _read_text(directory, process)
     match = re.search(r"raylaunch: stderr (.*)", text)
     return match[1] if match else ""
 
 
 def recorded_sessions(directory: str, worker: Process) -> list[Process]:
     """Return the leaders of the Unix sessions that a worker's exit record lists."""
-    try:
-        text = exit_record_path(directory, worker).read_text(errors="replace")
-    except OSError:
-        return []
+    text = _read_text(directory, worker)
     matches = re.findall(r"raylaunch: session (\d+) (\d+)", text)
     return [Process(pid=int(pid), started=int(started)) for pid, started in matches]
 
@@ -197,6 +187,15 @@ def remove_exit_record(directory: str, process: Process) -> None:
     path = exit_record_path(directory, process)
     path.unlink(missing_ok=True)
     _fifo_path(path).unlink(missing_ok=True)
+
+
+def _read_text(directory: str, process: Process) -> str:
+    """Return the text of an exit record, which is empty if the record can't be read."""
+    try:
+        with exit_record_path(directory, process).open("rb") as file:
+            return file.read(_MAX_READ_BYTES).decode(errors="replace")
+    except OSError:
+        return ""
 
 
 def _fifo_path(exit_record: Path) -> Path:

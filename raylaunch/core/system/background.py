@@ -35,3 +35,9 @@ class Background:
         self._tasks.discard(task)
         if not task.cancelled() and task.exception() is not None:
             logger.error("a background task of raylaunch failed; please report this bug", exc_info=task.exception())
+
+
+def mark_exception_retrieved(future: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging the exception of a future that nobody awaits."""
+    if not future.cancelled():
+        future.exception()

@@ -159,7 +159,7 @@ def is_own_folder(path: StrPath) -> bool:
     return False
 
 
-class _PathResolver:
+class _PathResolver(contextlib.AbstractContextManager["_PathResolver"]):
     """Resolves a path one component at a time, as Linux does, but refuses to follow planted links.
 
     The "current directory" is the directory that the resolver has reached. Use the resolver as a context manager, which
@@ -177,9 +177,6 @@ class _PathResolver:
         #: Whether another user may have planted the current directory.
         self._directory_may_be_planted = False
         self._links_followed = 0
-
-    def __enter__(self) -> _PathResolver:  # noqa: PYI034 - Self needs Python 3.11
-        return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         os.close(self.directory_fd)

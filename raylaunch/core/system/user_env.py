@@ -83,9 +83,6 @@ def copied_env(environ: Mapping[str, str], patterns: Sequence[str]) -> dict[str,
 
     The pattern `*` skips variables that describe the driver's host, such as PATH. See `machine_env`.
     """
-    if isinstance(patterns, str) or not all(isinstance(pattern, str) for pattern in patterns):
-        raise ConfigError(f"copy_env={patterns!r}: must be a sequence of patterns, as ('WANDB_*', 'MY_FLAG')")
-
     explicit_patterns = [pattern for pattern in patterns if pattern != "*"]
     variables = {}
     for name, value in environ.items():

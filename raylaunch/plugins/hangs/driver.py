@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import threading
 from pathlib import Path
 
 from raylaunch.core.driver.hooks import Driver, DriverHooks, RunHooks
+from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.paths import log_root, rank_folder
 from raylaunch.plugins.hangs.commands import KeepStacks
@@ -18,31 +20,24 @@ logger = logging.getLogger("raylaunch")
 WRITE_TIMEOUT = 1.0
 
 
-class StackWriter:
-    """Writes stacks to the run's log directory. An empty `log_dir` selects Ray's session directory."""
+def _write_stacks(config: WorkerConfig, command: KeepStacks) -> None:
+    """Write the ranks' stacks next to their logs.
 
-    def __init__(self, log_dir: str, run_id: str) -> None:
-        self._log_dir = log_dir
-        self._run_id = run_id
+    The file system may be hanging too, so a separate thread writes the file, and this function waits only briefly.
+    """
+    rank_0_directory = rank_folder(config.log_dir or log_root(), config.spec.run_id, command.generation, 0)
+    path = Path(rank_0_directory).with_name("stacks.txt")
 
-    def write_stacks(self, command: KeepStacks) -> None:
-        """Write the ranks' stacks next to their logs.
+    def write() -> None:
+        with contextlib.suppress(OSError):
+            shared_folders.make_log_folder(path.parent.parent)
+            shared_folders.make_folder(path.parent, mode=0o777)
+            shared_folders.write_text(path, command.text)
+            logger.warning("rank stacks saved to %s", path)
 
-        The file system may be hanging too, so a separate thread writes the file, and this method waits only briefly.
-        """
-        rank_0_directory = rank_folder(self._log_dir or log_root(), self._run_id, command.generation, 0)
-        path = Path(rank_0_directory).with_name("stacks.txt")
-
-        def write() -> None:
-            with contextlib.suppress(OSError):
-                shared_folders.make_log_folder(path.parent.parent)
-                shared_folders.make_folder(path.parent, mode=0o777)
-                shared_folders.write_text(path, command.text)
-                logger.warning("rank stacks saved to %s", path)
-
-        thread = threading.Thread(target=write, name="raylaunch-stacks", daemon=True)
-        thread.start()
-        thread.join(WRITE_TIMEOUT)
+    thread = threading.Thread(target=write, name="raylaunch-stacks", daemon=True)
+    thread.start()
+    thread.join(WRITE_TIMEOUT)
 
 
 def hooks() -> DriverHooks:
@@ -50,5 +45,4 @@ def hooks() -> DriverHooks:
 
 
 def _run_hooks(driver: Driver) -> RunHooks:
-    writer = StackWriter(driver.config.log_dir, driver.config.spec.run_id)
-    return RunHooks(commands={KeepStacks: writer.write_stacks})
+    return RunHooks(commands={KeepStacks: functools.partial(_write_stacks, driver.config)})

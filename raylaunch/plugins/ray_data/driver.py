@@ -36,20 +36,6 @@ LINGER_SECONDS = 2.0
 STOP_TIMEOUT = 3.0
 
 
-def put_datasets(datasets: Mapping[str, Any] | None) -> Any:
-    """Put the datasets into Ray's object store and return the `ObjectRef`, or None if there are no datasets.
-
-    Raises:
-        ConfigError: A dataset or one of its transformations can't be pickled.
-    """
-    if not datasets:
-        return None
-    try:
-        return ray.put({plain(name): dataset for name, dataset in datasets.items()})
-    except (TypeError, pickle.PicklingError) as error:
-        raise ConfigError(f"datasets: can't be pickled, with the functions that transform them: {error}") from error
-
-
 class Splitter:
     """The actor that owns one generation's shards."""
 
@@ -84,8 +70,17 @@ class SplitterManager:
         self._closed = asyncio.Event()
 
     def store(self, datasets: Mapping[str, Any] | None) -> None:
-        """Keep the datasets in Ray's object store until the run finishes. This runs in the user's thread."""
-        self._datasets = put_datasets(datasets)
+        """Keep the datasets in Ray's object store until the run finishes. This runs in the user's thread.
+
+        Raises:
+            ConfigError: A dataset or one of its transformations can't be pickled.
+        """
+        if not datasets:
+            return
+        try:
+            self._datasets = ray.put({plain(name): dataset for name, dataset in datasets.items()})
+        except (TypeError, pickle.PicklingError) as error:
+            raise ConfigError(f"datasets: can't be pickled, with the functions that transform them: {error}") from error
 
     def split(self, workers: Sequence[int], nodes: list[str]) -> None:
         """Start the splitter for a new generation, whose workers and nodes are given in rank order."""

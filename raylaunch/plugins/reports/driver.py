@@ -7,8 +7,6 @@ never delays the handling of a failure.
 
 from __future__ import annotations
 
-import contextlib
-import json
 import logging
 import threading
 from collections.abc import Callable
@@ -18,7 +16,7 @@ from typing import Any
 from raylaunch.core.driver.caller import raise_if_cancelled
 from raylaunch.core.driver.hooks import Driver, DriverHooks, RunHooks
 from raylaunch.plugins.reports.driver_curves import CurveRecorder
-from raylaunch.plugins.reports.messages import MAX_WAITING, MAX_WAITING_BYTES, Backlog, ReportBatch
+from raylaunch.plugins.reports.messages import MAX_WAITING, MAX_WAITING_BYTES, Backlog, ReportBatch, decode_report
 from raylaunch.result import Report
 
 logger = logging.getLogger("raylaunch")
@@ -73,7 +71,7 @@ class ReportQueue:
                     continue
                 with self._lock:
                     line = self._backlog.pop()
-                report = _decode(line)
+                report = decode_report(line)
                 if report is not None:
                     self._callback(report)
         finally:
@@ -84,15 +82,7 @@ def last_report(batch: ReportBatch) -> Report | None:
     """Return the last report in a batch, for the run's status."""
     if not batch.lines:
         return None
-    return _decode(batch.lines[-1], parse_constant=str)  # The status is strict JSON, so NaN must become a string.
-
-
-def _decode(line: bytes, parse_constant: Callable[[str], Any] = float) -> Report | None:
-    """Parse a report, or return None if the line is truncated. `parse_constant` is passed to `json.loads`."""
-    with contextlib.suppress(ValueError):
-        rank, generation, step, metrics = json.loads(line, parse_constant=parse_constant)
-        return Report(metrics=metrics, rank=rank, generation=generation, step=step)
-    return None
+    return decode_report(batch.lines[-1], parse_constant=str)  # The status is strict JSON, so NaN must become a string.
 
 
 def hooks() -> DriverHooks:

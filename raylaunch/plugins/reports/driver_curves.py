@@ -5,7 +5,6 @@ This module runs in the driver. `raylaunch report` reads the file to draw its ch
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import threading
@@ -14,8 +13,7 @@ import time
 from raylaunch.core.coordinator.journal import CLOSE_TIMEOUT, Header
 from raylaunch.core.system import shared_folders
 from raylaunch.plugins.reports.curves import Summary, encode_summary, summary_path
-from raylaunch.plugins.reports.messages import Backlog, ReportBatch
-from raylaunch.result import Report
+from raylaunch.plugins.reports.messages import Backlog, ReportBatch, decode_report
 
 logger = logging.getLogger("raylaunch")
 
@@ -45,7 +43,6 @@ class CurveRecorder:
         #: Guards the attributes below.
         self._lock = threading.Lock()
         self._backlog = Backlog()
-        self._has_dropped = False
         self._is_closing = False
         #: One event for each waiting `flush` call. The thread sets the event after it has saved the queued reports.
         self._flushes: list[threading.Event] = []
@@ -55,7 +52,7 @@ class CurveRecorder:
         with self._lock:
             overflowed = self._backlog.extend(batch.lines)
             if overflowed or batch.dropped:
-                self._has_dropped = True
+                self._summary.lacks_reports = True
         if self._thread.ident is None:
             self._thread.start()
 
@@ -87,18 +84,18 @@ class CurveRecorder:
             self._wakeup.clear()
             with self._lock:
                 backlog = self._backlog
-                has_dropped = self._has_dropped
                 flushes = self._flushes
                 is_closing = self._is_closing
                 self._backlog = Backlog()
-                self._has_dropped = False
                 self._flushes = []
 
             cpu_time_before = time.thread_time()
             if backlog:
                 has_changed = True
             while backlog:
-                self._add(backlog.pop(), has_dropped=has_dropped)
+                report = decode_report(backlog.pop())
+                if report is not None:
+                    self._summary.add(report)
             busy_seconds = time.thread_time() - cpu_time_before
             pause = max(POLL_INTERVAL, busy_seconds / MAX_BUSY_SHARE - busy_seconds)
 
@@ -109,16 +106,6 @@ class CurveRecorder:
                 next_save = time.monotonic() + SAVE_INTERVAL
             for flush_done in flushes:
                 flush_done.set()
-
-    def _add(self, line: bytes, *, has_dropped: bool) -> None:
-        try:
-            rank, generation, step, metrics = json.loads(line)
-        except (ValueError, RecursionError):
-            # A full disk has cut the line short, or the metrics are nested too deeply.
-            return
-        self._summary.add(Report(metrics=metrics, rank=rank, generation=generation, step=step))
-        if has_dropped:
-            self._summary.lacks_reports = True
 
     def _save(self) -> None:
         """Replace the file atomically, because `raylaunch report` may read it at any time."""

@@ -6,9 +6,14 @@ only the driver parses them.
 
 from __future__ import annotations
 
+import contextlib
+import json
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any
+
+from raylaunch.result import Report
 
 #: The file to which a node's ranks append their reports. It is in the directory that RAYLAUNCH_AGENT names.
 REPORTS_FILE = "reports.jsonl"
@@ -53,3 +58,14 @@ class Backlog:
         line = self._lines.popleft()
         self._bytes -= len(line)
         return line
+
+
+def decode_report(line: bytes, parse_constant: Callable[[str], Any] = float) -> Report | None:
+    """Parse a report, or return None if a full disk has truncated the line, or if the metrics are nested too deeply.
+
+    `parse_constant` is passed to `json.loads`.
+    """
+    with contextlib.suppress(ValueError, RecursionError):
+        rank, generation, step, metrics = json.loads(line, parse_constant=parse_constant)
+        return Report(metrics=metrics, rank=rank, generation=generation, step=step)
+    return None

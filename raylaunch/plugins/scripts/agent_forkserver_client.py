@@ -21,6 +21,7 @@ from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.rank_command import Entry
 from raylaunch.core.system import shared_folders
+from raylaunch.core.system.background import mark_exception_retrieved
 from raylaunch.errors import Ending, EndKind
 from raylaunch.plugins.scripts.agent_forkserver import WORKER_FORKSERVER, ExitStatus, ForkserverError, PreloadMode
 from raylaunch.plugins.scripts.agent_numa import choose_cpu_binding
@@ -105,7 +106,7 @@ class ForkserverClient:
     def next_reply(self) -> asyncio.Future[Any]:
         """Return a future for one more reply. The futures receive the replies in the order of their creation."""
         reply: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        reply.add_done_callback(_retrieve_exception)
+        reply.add_done_callback(mark_exception_retrieved)
         if self._writer is None or self.closed or self.exit_status.done():
             reply.set_exception(WorkerGoneError())
         else:
@@ -147,12 +148,6 @@ class ForkserverClient:
             future.set_exception(reply)
         else:
             future.set_result(reply)
-
-
-def _retrieve_exception(future: asyncio.Future[Any]) -> None:
-    """Mark a future's exception as retrieved, so that asyncio doesn't log it if the caller has stopped waiting."""
-    if not future.cancelled():
-        future.exception()
 
 
 async def _connect(directory: str, forkserver: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

@@ -89,7 +89,7 @@ class StarvationMonitor:
         self._has_bundles = has_bundles
         self._quiet_until = 0.0
 
-    def record_step(self) -> None:
+    def record_step(self, _event: FirstStep | StepReached) -> None:
         """Pause the polling, because the ranks have just completed a step."""
         self._quiet_until = time.monotonic() + QUIET_SECONDS
 
@@ -189,12 +189,9 @@ def _run_hooks(driver: Driver) -> RunHooks:
     def check_datasets() -> None:
         warn_if_no_cpu_remains(driver.config.spec, driver.options.datasets or {}, driver.caller_cpus)
 
-    def record_step(_: FirstStep | StepReached) -> None:
-        monitor.record_step()
-
     return RunHooks(
         before_run=check_datasets,
         # Forked ranks can't use Ray, so they never wait for Ray tasks.
         background=monitor.poll if driver.config.actors else None,
-        messages={FirstStep: record_step, StepReached: record_step},
+        messages={FirstStep: monitor.record_step, StepReached: monitor.record_step},
     )

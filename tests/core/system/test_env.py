@@ -149,8 +149,6 @@ def test_variables_of_other_launchers_are_never_copied():
     names += "OMPI_COMM_WORLD_RANK RAY_ADDRESS CUDA_VISIBLE_DEVICES HIP_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES "
     names += "NVIDIA_VISIBLE_DEVICES"
     assert copied_env(dict.fromkeys(names.split(), "1"), ("*",)) == {}
-    with pytest.raises(ConfigError, match=r"copy_env='WANDB_\*':.*sequence"):
-        copied_env({}, "WANDB_*")
 
 
 def test_a_users_variable_may_begin_like_a_launchers():
