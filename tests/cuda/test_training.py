@@ -76,7 +76,12 @@ def train(path):
             take_steps(state.steps(STEPS))
     return model
 """
-DDP = "from torch.nn.parallel import DistributedDataParallel as parallelize" + LOOP
+#: This survivor blocks inside its call to NCCL, whereas Lightning's survivor blocks in the next operation.
+DDP = f"""
+from torch.nn.parallel import DistributedDataParallel as parallelize
+os.environ["CUDA_LAUNCH_BLOCKING"] = "1"
+signal.signal(signal.SIGTERM, lambda *_: None)
+{LOOP}"""
 FSDP2 = "from torch.distributed.fsdp import fully_shard as parallelize" + LOOP
 
 TRAINER = """

@@ -37,7 +37,7 @@ from raylaunch.core.rank.hooks import RankHooks
 from raylaunch.core.rank.progress import wait_until
 from raylaunch.core.system.linux import high_descriptor, short_path
 from raylaunch.plugins.hangs.messages import ANSWER_TIMEOUT, STACKS_SIGNAL, Inspection
-from raylaunch.plugins.hangs.rank_flight_recorder import FlightRecorder, longest_timeout
+from raylaunch.plugins.hangs.rank_flight_recorder import FlightRecorder, is_enqueuing_collective, longest_timeout
 
 #: Matches the file names of installed packages, the standard library, raylaunch and generated code.
 _LIBRARY_FILE = re.compile(rf"/(site|dist)-packages/|/lib/python3|^{re.escape(str(Path(__file__).parents[2]))}/|^<")
@@ -80,7 +80,7 @@ def start_inspector(path: Path) -> None:
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
         # A `threading.Thread` would block programs that join every thread in `threading.enumerate()`.
-        _thread.start_new_thread(_serve, (listener, inspection_lock))
+        _thread.start_new_thread(_serve, (listener, path, inspection_lock))
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
@@ -97,7 +97,7 @@ def _stop(path: Path, pid: int, inspection_lock: threading.Lock) -> None:
         inspection_lock.acquire(timeout=ANSWER_TIMEOUT)
 
 
-def _serve(listener: socket.socket, inspection_lock: threading.Lock) -> None:
+def _serve(listener: socket.socket, path: Path, inspection_lock: threading.Lock) -> None:
     """Answer requests until the program closes the listener's file descriptor."""
     recorder = FlightRecorder()
     inode = _inode(listener)
@@ -117,7 +117,8 @@ def _serve(listener: socket.socket, inspection_lock: threading.Lock) -> None:
             # Clients send no data, so a connection becomes readable only when the client closes it.
             client_has_left = _is_readable(connection, timeout_ms=0)
             if not client_has_left:
-                answer = json.dumps(asdict(_inspect(recorder)))
+                # When the generation ends, the agent removes this path, and uses a link (`agent_survivors.py`).
+                answer = json.dumps(asdict(_inspect(recorder, is_survivor=not path.exists())))
                 connection.sendall(f"{answer}\n".encode(), socket.MSG_NOSIGNAL)
     listener.detach()
 
@@ -135,7 +136,7 @@ def _is_readable(sock: socket.socket, timeout_ms: int | None) -> bool:
     return bool(poll.poll(timeout_ms))
 
 
-def _inspect(recorder: FlightRecorder) -> Inspection:
+def _inspect(recorder: FlightRecorder, *, is_survivor: bool) -> Inspection:
     record = recorder.read()
     main_thread_id = threading.main_thread().ident or 0
     with _gc_paused():
@@ -158,6 +159,7 @@ def _inspect(recorder: FlightRecorder) -> Inspection:
     # The stack and the current exception fill these gaps.
     is_in_c10d = bool(main_frames) and main_frames[0].module == "torch.distributed.distributed_c10d"
     is_communicating = bool(record.collectives) or is_in_c10d
+    has_collective = is_communicating or (is_survivor and is_enqueuing_collective())
     is_exiting = not threading.main_thread().is_alive() or _has_collateral_error(current_error)
     recorder_is_on = bool(record.counters)
 
@@ -171,7 +173,7 @@ def _inspect(recorder: FlightRecorder) -> Inspection:
         timeout=longest_timeout(),
         in_training_code=any(frame.module.startswith(_TRAINING_MODULES) for frame in main_frames),
         waits_on_purpose=any(_waits_on_purpose(frame) for frame in main_frames),
-        waits_for_peers=is_in_c10d or (is_communicating and not _is_in_sigterm_handler(main_frames)),
+        waits_for_peers=is_in_c10d or (has_collective and not _is_in_sigterm_handler(main_frames)),
         absent=recorder_is_on and not is_communicating and not is_exiting,
     )
 

@@ -10,6 +10,7 @@ expensive to read. This module reads the entries only while the counters stand s
 
 from __future__ import annotations
 
+import contextlib
 import json
 import time
 import zlib
@@ -66,6 +67,20 @@ class FlightRecorder:
         if self._record is None:
             self._record = _parse_dumps(torch_private.dump_flight_recorders(entries=True))
         return self._record
+
+
+def is_enqueuing_collective() -> bool:
+    """Return whether a thread is inside a call to NCCL, which blocks while it connects, or with CUDA_LAUNCH_BLOCKING.
+
+    torch 2.14 records the entry before the call, but updates the counters only afterwards. This function is expensive.
+    """
+    with contextlib.suppress(Exception):  # The recorder's private API may have changed.
+        for dump in torch_private.dump_flight_recorders(entries=True):
+            for entry in dump.get("entries", ())[-1:]:
+                last_enqueued = int(dump["pg_status"][str(entry["pg_id"])]["last_enqueued_collective"])
+                if not entry["retired"] and entry["collective_seq_id"] != last_enqueued:
+                    return True
+    return False
 
 
 def longest_timeout() -> float | None:

@@ -253,7 +253,7 @@ void finish_collective(void) {
     pthread_mutex_unlock(&lock);
 }
 
-// Doesn't wait for the peers, because torch's flight recorder counts a collective only after this call has returned.
+// As on a real GPU, the call waits for the peers only with CUDA_LAUNCH_BLOCKING.
 static ncclResult_t enqueue(const void *in, size_t count, Collective call) {
     atomic_long *enqueued = &call.comm->shared->collectives[call.comm->rank];
     if (gpus_compute()) copy_all();
@@ -268,6 +268,7 @@ static ncclResult_t enqueue(const void *in, size_t count, Collective call) {
     }
     simulated_collectives++;
     position = (Position){call.comm, ++*enqueued};
+    if (getenv("CUDA_LAUNCH_BLOCKING")) finish_pending();
     pthread_mutex_unlock(&lock);
     return ncclSuccess;
 }
