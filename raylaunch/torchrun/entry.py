@@ -68,6 +68,12 @@ def command_from_args(args: argparse.Namespace, environ: Mapping[str, str], cwd:
         program = interpreter
         entry = Entry.PROGRAM
 
+    if args.resume_trainer and entry is Entry.PROGRAM:
+        raise ConfigError(
+            f"--resume-trainer can't reach the Trainer in {program}, which runs as a separate executable. Name a Python"
+            " script or module, without --no-python and PYTHON_EXEC. Or leave out --resume-trainer, and call"
+            " raylaunch.integrations.transformers.train in the program"
+        )
     if "\0" in program or not program:
         raise ConfigError(f"{program!r} is not the name of a program")
     return RankCommand(
@@ -76,6 +82,7 @@ def command_from_args(args: argparse.Namespace, environ: Mapping[str, str], cwd:
         script_args,
         cwd=cwd,
         fresh_interpreter=args.no_preload,
+        resume_trainer=args.resume_trainer,
         role=args.role,
         master_port=_master_port(args),
         numa_binding=args.numa_binding or "",

@@ -417,6 +417,12 @@ RAY = (
         metavar="NAMES",
     ),
     Option(
+        ("--resume-trainer",),
+        help="save and resume the Trainer of Hugging Face Transformers automatically, without a change to the script",
+        default=False,
+        parse=None,
+    ),
+    Option(
         ("--spares",),
         help="number of processes to start in advance on each node, for fast restarts. The default, 'auto', starts"
         " one spare for each rank",

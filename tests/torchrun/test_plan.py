@@ -341,6 +341,7 @@ def test_torchrun_ignores_the_masters_port_then_too(line):
         ("--spares=some t.py", "--spares=some: ... whole number"),
         ("--spares=-1 t.py", "--spares=-1: ... whole number"),
         ("--preload=torch --no-preload t.py", "--preload ... --no-preload"),
+        ("--resume-trainer --no-python t.sh", "--resume-trainer ... --no-python"),
         ("--preload=torch,2x t.py", "'2x' ... module"),
     ],
 )

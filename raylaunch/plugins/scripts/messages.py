@@ -41,6 +41,7 @@ class ForkRequest:
     stdin: str = os.devnull
     #: The plugins whose hooks the rank of a script calls. A `WorkerProcess` finds the plugins in its configuration.
     plugins: tuple[str, ...] = ()
+    resume_trainer: bool = False
 
 
 @dataclass(frozen=True)

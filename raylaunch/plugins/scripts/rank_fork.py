@@ -42,6 +42,7 @@ from raylaunch.core.rank.hooks import load_rank_hooks
 from raylaunch.core.rank.import_hooks import when_imported
 from raylaunch.core.rank.progress import after_each_step
 from raylaunch.core.system.linux import high_descriptor, open_memory_file, own_process, set_title
+from raylaunch.integrations.resume_trainer import TRAINER_MODULE, patch_trainer
 from raylaunch.plugins.early_imports.forkserver import ScriptHead, script_directory, shadowed_modules
 from raylaunch.plugins.early_imports.rank import EarlyImports
 from raylaunch.plugins.early_imports.rank_advice import send_advice
@@ -157,6 +158,8 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
         rank_setup.publish_progress(Path(request.exit_record), load_rank_hooks(request.plugins))
         seeds.seed_rank()
         _set_import_path(request)
+        if request.resume_trainer:
+            when_imported(TRAINER_MODULE, patch_trainer)
         _record_imports(request, early_imports)
         _RUNNERS[request.entry](request.target, main)
     except SystemExit:
