@@ -11,7 +11,7 @@ The *journal* lists every event. Replaying the journal through the coordinator r
     doctor.py, node_probe.py            check whether a cluster is ready for runs
     doctor_training.py                  trains and kills a rank, as the last of these checks
 
-`raylaunch run` and `raylaunch cluster` are implemented in `raylaunch/torchrun/`.
+`raylaunch run`, `raylaunch wrap` and `raylaunch cluster` are implemented in `raylaunch/torchrun/`.
 """
 
 from __future__ import annotations
@@ -25,8 +25,13 @@ from raylaunch.core.system.own_ray import translate_rocr_mask
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command line, and return its exit code."""
     arguments = sys.argv[1:] if arguments is None else arguments
+    # These subcommands have their own parsers, because their command lines contain the user's command line.
+    if arguments and arguments[0] == "wrap":
+        from raylaunch.torchrun.wrap.command import main as wrap
+
+        return wrap(arguments[1:])
+
     translate_rocr_mask()
-    # These two subcommands have their own parsers, because their command lines contain the user's command line.
     if arguments and arguments[0] == "run":
         from raylaunch.torchrun.run_command import main as run
 

@@ -35,6 +35,7 @@ def run_subcommand(arguments: Sequence[str]) -> int:
     parser.add_argument("--version", action="version", version=f"raylaunch {raylaunch.__version__}")
     commands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND", dest="command")
     commands.add_parser("run", help="run a program as the ranks of one process group: torchrun's options, on Ray")
+    commands.add_parser("wrap", help="run a tool such as `accelerate launch`, with raylaunch in torchrun's place")
     commands.add_parser("cluster", help="run a program in a Ray cluster that lasts for one job, as under Slurm")
     for add_subcommand in (
         _add_status,

@@ -21,6 +21,7 @@ The other modules serve these stages:
     logs_specs.py           translates torch's `LogsSpecs`
     attach.py               lets several launchers with the same run id share one run
     event_records.py        reports the outcome through `torch.distributed.elastic.events`
+    wrap/                   puts `raylaunch run` in the place of the torchrun that another tool calls
 
 The Python API needs torch, but `raylaunch run` doesn't. The names of the API are therefore imported on first use.
 """

@@ -24,13 +24,13 @@ def main(arguments: Sequence[str]) -> int:
     args = parse_cluster_command(arguments)
     try:
         job = job_for_cluster(args, os.environ, checked_working_directory())
-        _check_program_exists(job.command[0])
+        check_program_exists(job.command[0])
         return take_part(job, log)
     except (ConfigError, ConnectionError) as error:
         log(f"error: {error}")
         return exit_code(error)
 
 
-def _check_program_exists(program: str) -> None:
+def check_program_exists(program: str) -> None:
     if shutil.which(program) is None:
         raise ConfigError(f"there is no program {program} that can be executed. For a script, use `python {program}`")

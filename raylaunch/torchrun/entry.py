@@ -9,6 +9,8 @@ import argparse
 import os
 import re
 import reprlib
+import shlex
+import shutil
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -26,6 +28,14 @@ Entrypoint = Callable[..., Any] | str | None
 LOCAL_RANK_PLACEHOLDER = "${local_rank}"
 #: Extensions of the files that the Python interpreter can run.
 PYTHON_EXTENSIONS = (".py", ".pyw", ".pyc", ".pyz", ".zip")
+#: The executables that start their ranks through torchrun.
+LAUNCHERS = ("torchrun", "accelerate", "trl", "llamafactory-cli", "axolotl", "tune", "fabric")
+#: The beginnings of the commands that start their own ranks.
+_LAUNCH_COMMAND = re.compile(
+    r"(torchrun|accelerate[ -]launch|deepspeed|fabric run|trl (sft|dpo|grpo|kto|reward|rloo)"
+    r"|llamafactory-cli train|axolotl train|tune run"
+    r"|python[\d.]* (-u )?-m (torch\.distributed\.(run|launch)|accelerate\.commands\.launch))( |$)"
+)
 
 
 def command_from_args(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> RankCommand:
@@ -46,6 +56,8 @@ def command_from_args(args: argparse.Namespace, environ: Mapping[str, str], cwd:
         raise ConfigError("When using the '--no-python' flag, you must also set the '--use-env' flag.")
     if args.no_python and args.module and not args.run_path:
         raise ConfigError("Don't use both the '--no-python' flag and the '--module' flag at the same time.")
+
+    _refuse_other_command(args, environ, cwd)
 
     if args.run_path:
         entry = Entry.RUN_PATH
@@ -87,6 +99,24 @@ def command_from_args(args: argparse.Namespace, environ: Mapping[str, str], cwd:
         master_port=_master_port(args),
         numa_binding=args.numa_binding or "",
     )
+
+
+def _refuse_other_command(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> None:
+    """Raise `ConfigError` if the program is itself a launcher, or is an installed command instead of a script."""
+    program = args.training_script
+    interpreter = ["python", "-m"] if args.module else []
+    words = [*interpreter, program, *args.training_script_args]
+    launcher = _LAUNCH_COMMAND.match(" ".join([os.path.basename(words[0]), *words[1:]]))
+    if launcher:
+        advice = f"raylaunch wrap -- {shlex.join(words)}"
+        if launcher[1] == "deepspeed":  # DeepSpeed's launcher doesn't call torchrun.
+            advice = f"raylaunch run --nproc-per-node=gpu SCRIPT '--local_rank={LOCAL_RANK_PLACEHOLDER}'"
+        raise ConfigError(f"`{launcher[1]}` is a launcher, so each rank would start its own training. Use `{advice}`")
+
+    expects_script = not (args.module or args.no_python or hasattr(args, "use_env"))
+    may_be_script = _is_python(program, cwd) or os.path.exists(os.path.join(cwd, program))
+    if expects_script and not may_be_script and shutil.which(program, path=environ.get("PATH")):
+        raise ConfigError(f"{program} is an installed command, not a script. To run it on every rank, add --no-python")
 
 
 def _master_port(args: argparse.Namespace) -> int:

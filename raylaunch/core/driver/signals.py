@@ -106,7 +106,7 @@ def handle_preemption_signal(announce: Callable[[], None]) -> Iterator[None]:
     previous_handler = signal.getsignal(signal.SIGUSR1)
     can_install_handler = is_main_thread and previous_handler in (signal.SIG_DFL, signal.SIG_IGN)
     if can_install_handler:
-        signal.signal(signal.SIGUSR1, lambda *_: announce())
+        signal.signal(signal.SIGUSR1, debounce(lambda *_: announce()))
     try:
         yield
     finally:
