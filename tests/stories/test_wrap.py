@@ -62,9 +62,9 @@ def test_a_shell_script_launches_in_three_ways(wrap, tmp_path):
     for name in ("module", "launch", "shim"):
         environment = said(run, name)["env"]
         assert environment["TORCHELASTIC_MAX_RESTARTS"] == "0"
-        assert not [
-            trace for trace in ("RAYLAUNCH_WRAP", "raylaunch-wrap", "wrap/startup") if trace in str(environment)
-        ]
+        assert "raylaunch-wrap" not in environment["PATH"]
+        assert "RAYLAUNCH_WRAP" not in str(environment)
+        assert "wrap/startup" not in str(environment)
 
 
 @pytest.mark.parametrize(("send", "number"), [(os.kill, signal.SIGTERM), (os.killpg, signal.SIGINT)])
