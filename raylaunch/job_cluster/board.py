@@ -63,6 +63,8 @@ class FollowerRecord:
     is_ready: bool = False
     #: Whether the follower's node has failed to start.
     has_failed: bool = False
+    #: The value of --node-rank, once the node is ready.
+    node_rank: int | None = None
 
 
 class Board:
@@ -92,8 +94,10 @@ class Board:
             raise ConnectionError(f"the program at {self.address} isn't the job's head")
         return JobRecord(**json.loads(data))
 
-    def write_follower(self, *, is_ready: bool = False, has_failed: bool = False) -> None:
-        record = FollowerRecord(host=socket.gethostname(), is_ready=is_ready, has_failed=has_failed)
+    def write_follower(self, *, is_ready: bool = False, has_failed: bool = False, node_rank: int | None = None) -> None:
+        record = FollowerRecord(
+            host=socket.gethostname(), is_ready=is_ready, has_failed=has_failed, node_rank=node_rank
+        )
         self._retry(self._store.put, self._own_key, json.dumps(asdict(record)).encode())
 
     def remove_follower(self) -> None:

@@ -48,7 +48,7 @@ def follow(job: Job, signals: deque[int], log: Callable[[str], None]) -> int:
     board.write_follower()
     with ray_node(job, options, log, head_directory=record.directory) as node:
         try:
-            exit_code = _start_node(board, node, Wait(signals, log))
+            exit_code = _start_node(job, board, node, Wait(signals, log))
         except (ConnectionError, StoppedBeforeStart):
             with contextlib.suppress(ConnectionError):
                 board.write_follower(has_failed=True)
@@ -122,14 +122,14 @@ def check_same_job(job: Job, record: JobRecord, log: Callable[[str], None]) -> N
         log(warning)
 
 
-def _start_node(board: Board, node: RayNode, wait: Wait) -> int | None:
+def _start_node(job: Job, board: Board, node: RayNode, wait: Wait) -> int | None:
     """Wait until the node has started. If the job ends first, return the job's exit code."""
     while not node.cluster_address():
         record = board.read_job()
         if record.exit_code is not None:
             return record.exit_code
         wait.pause_for_start(node)
-    board.write_follower(is_ready=True)
+    board.write_follower(is_ready=True, node_rank=job.node_rank)
     return None
 
 

@@ -125,6 +125,7 @@ def _wait_for_followers(
     minimum_reached_at = None
     while True:
         followers = board.read_followers()
+        check_node_ranks(followers)
         ready = 1 + sum(follower.is_ready for follower in followers)
         failed = sum(follower.has_failed for follower in followers)
         coming = max(1 + len(server.challenges), job.expected_nodes or 0) - failed
@@ -147,6 +148,20 @@ def _wait_for_followers(
                 " the reason"
             )
         wait.pause(f"{wanted - ready} of {wanted} nodes to join at {job.endpoint} ({nodes})")
+
+
+def check_node_ranks(followers: Sequence[FollowerRecord]) -> None:
+    """Raise `ConfigError` if two hosts have the same --node-rank, and may therefore read the same part of the data.
+
+    One host may appear twice, because a killed launcher leaves its record behind.
+    """
+    hosts: dict[int, str] = {}
+    for follower in followers:
+        if follower.node_rank and hosts.setdefault(follower.node_rank, follower.host) != follower.host:
+            raise ConfigError(
+                f"{hosts[follower.node_rank]} and {follower.host} both have --node-rank={follower.node_rank}. Give"
+                " each node its own number, from 0 upwards"
+            )
 
 
 def _describe_nodes(followers: Sequence[FollowerRecord]) -> str:

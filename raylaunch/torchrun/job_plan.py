@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from raylaunch.core.driver import discovery
+from raylaunch.core.system.env import JOB_DIRECTORY
 from raylaunch.errors import ConfigError
 from raylaunch.job_cluster import slurm
 from raylaunch.job_cluster.identity import LaunchIdentity
@@ -39,7 +40,7 @@ SLURM_PLACEMENT_SECONDS = 90.0
 
 
 def choose_cluster(args: argparse.Namespace, plan: Plan, log: Callable[[str], None]) -> Plan:
-    """Return a plan that ignores this host's Ray cluster if the user has named an endpoint, but not that cluster.
+    """Return a plan that ignores a Ray cluster that was only found, if the launchers meet at an endpoint or by srun.
 
     A platform such as SkyPilot runs its own Ray on each machine, in which each launcher would execute the whole job.
 
@@ -49,6 +50,10 @@ def choose_cluster(args: argparse.Namespace, plan: Plan, log: Callable[[str], No
     setting, address = discovery.requested_address(plan.address)
     if plan.standalone or address == "local":
         return plan
+
+    step = slurm.current_step(os.environ)
+    # The program of `raylaunch cluster` inherits the step's variables, but runs only once.
+    spans_step = step is not None and step.nodes > 1 and plan.bounds[1] > 1 and JOB_DIRECTORY not in os.environ
     if address and plan.run_id is None and plan.bounds[1] > 1:
         problem = (
             f"{setting}={address} selects an existing cluster, in which each launcher starts a whole run. If every node"
@@ -56,12 +61,12 @@ def choose_cluster(args: argparse.Namespace, plan: Plan, log: Callable[[str], No
         )
         if args.node_rank:
             raise ConfigError(f"--node-rank={args.node_rank}: {problem}")
-        if args.rdzv_endpoint:
+        if args.rdzv_endpoint or spans_step:
             log(problem)
     elif not address and (found_address := discovery.cluster_to_join(below=os.environ.get("RAY_TMPDIR"))):
         endpoint = _named_endpoint(args, in_step=False)
-        if endpoint is not None and endpoint.port != 0:
-            log(f"the command names an endpoint, so the Ray at {found_address} isn't used; --address=auto selects it")
+        if spans_step or (endpoint is not None and endpoint.port != 0):
+            log(f"the job forms its own cluster, so the Ray at {found_address} isn't used; --address=auto selects it")
             return replace(plan, address="local")
     return plan
 
@@ -78,6 +83,14 @@ def job_for_run(args: argparse.Namespace, plan: Plan, environ: Mapping[str, str]
     minimum, maximum = plan.bounds
     per_node = plan.size_request.per_node
     counts_nodes = per_node is not None
+    # For a single node without a port, torchrun 2.13 implies --standalone, which ignores --node-rank.
+    is_standalone = plan.standalone or (maximum == 1 and not args.master_port and not args.rdzv_endpoint)
+    if counts_nodes and not is_standalone and (_static_node_rank(args) or 0) >= maximum:
+        raise ConfigError(
+            f"--node-rank={args.node_rank} is too high for --nnodes={args.nnodes}. Number the nodes from 0, and give"
+            " all launchers the number of nodes with --nnodes. For independent runs, add --standalone"
+        )
+
     job = _job(
         args,
         environ,

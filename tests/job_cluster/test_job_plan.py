@@ -10,11 +10,13 @@ import sys
 
 import pytest
 
+from raylaunch.core.driver import discovery
 from raylaunch.core.system import auth_token
 from raylaunch.errors import ConfigError
 from raylaunch.job_cluster import slurm
-from raylaunch.job_cluster.board import JobRecord
+from raylaunch.job_cluster.board import FollowerRecord, JobRecord
 from raylaunch.job_cluster.follower import check_same_job
+from raylaunch.job_cluster.head import check_node_ranks
 from raylaunch.job_cluster.job import Endpoint
 from raylaunch.job_cluster.slurm import Allocation
 from raylaunch.torchrun.job_plan import choose_cluster, job_for_cluster, job_for_run, plan_for_head
@@ -96,6 +98,29 @@ def test_a_further_node_does_not_silently_repeat_the_run_on_an_existing_cluster(
     assert not messages("--node-rank=1", "--rdzv-id=a")
 
 
+@pytest.mark.parametrize(
+    ("option", "environ", "forms_cluster"),
+    [("--nnodes=1:4", OTHER_TASK, True), ("--nnodes=1", OTHER_TASK, False), ("--nnodes=4", BATCH_SCRIPT, False)],
+)
+def test_the_tasks_of_a_step_do_not_each_start_a_run_in_a_found_cluster(option, environ, forms_cluster, monkeypatch):
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    monkeypatch.setattr(discovery, "cluster_to_join", lambda below: "platform:6379")
+    for name, value in environ.items():
+        monkeypatch.setenv(name, value)
+
+    args = parse([option, "train.py"])
+    chosen_plan = choose_cluster(args, plan(args, environ, "/"), log=print)
+    assert (chosen_plan.address == "local") == forms_cluster
+
+
+def test_two_hosts_cannot_have_the_same_node_rank():
+    restarted = FollowerRecord(host="h2", node_rank=1)
+    followers = [restarted, restarted, FollowerRecord(host="h3"), FollowerRecord(host="h4")]
+    check_node_ranks(followers)
+    with pytest.raises(ConfigError, match="h2 and h5"):
+        check_node_ranks([*followers, FollowerRecord(host="h5", node_rank=1)])
+
+
 def test_neighbouring_jobs_and_steps_have_different_ports():
     steps = [
         {**FIRST_TASK, "SLURM_JOB_ID": str(job), "SLURM_STEP_ID": str(step)} for job in range(500) for step in (0, 1)
@@ -123,6 +148,8 @@ def test_cluster_waits_for_all_tasks_unless_it_has_a_minimum():
         (run_job, "--nproc-per-node=2", TWO_TASKS_PER_NODE, "--ntasks-per-node=1"),
         (run_job, "--nnodes=4 --no-use-gpu", TWO_TASKS_PER_NODE, "--ntasks-per-node=1"),
         (run_job, f"--nnodes=4 --rdzv-endpoint={OTHER_HOST}", TWO_TASKS_PER_NODE, "--ntasks-per-node=1"),
+        (run_job, "--nnodes=2 --node-rank=2", {}, "from 0"),
+        (run_job, f"--master-addr={OTHER_HOST} --master-port=1234 --node-rank=1", {}, "--nnodes"),
         (cluster_job, "", BATCH_SCRIPT, "with srun"),
         (cluster_job, "--nnodes=2", {}, "--rdzv-endpoint"),
         (cluster_job, "", {**FIRST_TASK, "SLURM_STEP_NUM_TASKS": "32"}, "--ntasks-per-node=1"),

@@ -54,7 +54,8 @@ class StoreProcess(WorkerProcess):
                 self._open_store_with_retries(command.master_port)
             except (OSError, RuntimeError) as error:
                 problem = f"can't open a store at port {command.master_port}: {error}"
-                return unhealthy_node_ending(config.host, f"{problem}; leave --master-port out to use a free port")
+                advice = "leave --master-port out to use a free port, or choose another port if launchers meet there"
+                return unhealthy_node_ending(config.host, f"{problem}; {advice}")
 
         try:
             files = self._set_up(rank)
