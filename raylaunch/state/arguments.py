@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from raylaunch.errors import StateUsageError
 from raylaunch.state.messages import MISTAKES
+from raylaunch.state.tree import belongs_to
 
 #: The `DataLoader` arguments that would invalidate the saved position in the data, each with advice for the user.
 _REFUSED_LOADER_OPTIONS = {
@@ -21,7 +22,7 @@ _REFUSED_LOADER_OPTIONS = {
 
 
 def check_arguments(
-    entries: Any, *, path: Any, per_rank: Any, skip_frozen: Any, save_every: Any, overhead: Any
+    entries: Any, *, path: Any, per_rank: Any, skip_frozen: Any, save_every: Any, overhead: Any, hyperparameters: Any
 ) -> None:
     check_entry_names("entries", entries)
     check_entry_names("per_rank", per_rank)
@@ -30,8 +31,7 @@ def check_arguments(
         raise StateUsageError(f"{min(duplicate_names)!r} is in both entries and per_rank")
 
     is_list = isinstance(skip_frozen, list | tuple | set | frozenset)
-    prefixes = tuple(f"{name}." for name in entries)
-    if not is_list or not all(isinstance(name, str) and f"{name}.".startswith(prefixes) for name in skip_frozen):
+    if not is_list or not all(isinstance(name, str) and belongs_to(name, entries) for name in skip_frozen):
         raise StateUsageError(f"skip_frozen={skip_frozen!r}: must be a list of names of entries, such as ['model']")
 
     check_path(path)
@@ -39,11 +39,8 @@ def check_arguments(
         raise StateUsageError(f"save_every={save_every!r}: must be a number of seconds, or None for the default")
     if not (isinstance(overhead, int | float) and 0 <= overhead <= 1):
         raise StateUsageError(f"overhead={overhead!r}: must be a share of the training time, from 0 to 1")
-
-
-def check_hyperparameters(choice: Any) -> None:
-    if choice not in (None, "saved", "program"):
-        raise StateUsageError(f"hyperparameters={choice!r}: must be 'saved', 'program' or None")
+    if hyperparameters not in (None, "saved", "program"):
+        raise StateUsageError(f"hyperparameters={hyperparameters!r}: must be 'saved', 'program' or None")
 
 
 def check_ignore_warnings(names: Any) -> None:

@@ -94,19 +94,21 @@ def _node_ranks_with_all_parts(labels: Collection[PartLabel]) -> set[int]:
     return {node_rank for (node_rank, part_count), indices in present_indices.items() if len(indices) == part_count}
 
 
+def _complete_snapshots(labels: Collection[PartLabel]) -> dict[SnapshotId, list[PartLabel]]:
+    labels_by_snapshot: dict[SnapshotId, list[PartLabel]] = defaultdict(list)
+    for label in labels:
+        labels_by_snapshot[label.snapshot].append(label)
+    return {snapshot: parts for snapshot, parts in labels_by_snapshot.items() if is_complete(parts)}
+
+
 def candidates(labels: Collection[PartLabel], checkpoints: Collection[CheckpointId]) -> list[SnapshotId | CheckpointId]:
     """Return the complete snapshots and the checkpoints, in the order in which to try loading them.
 
     The newest candidate comes first. A snapshot is preferred to a checkpoint of the same step.
     """
-    labels_by_snapshot: dict[SnapshotId, list[PartLabel]] = defaultdict(list)
-    for label in labels:
-        labels_by_snapshot[label.snapshot].append(label)
-    complete_snapshots = [snapshot for snapshot in labels_by_snapshot if is_complete(labels_by_snapshot[snapshot])]
-
     remaining_checkpoints = sorted(checkpoints)
     order: list[SnapshotId | CheckpointId] = []
-    for snapshot in sorted(complete_snapshots, reverse=True):
+    for snapshot in sorted(_complete_snapshots(labels), reverse=True):
         while remaining_checkpoints and remaining_checkpoints[-1].step > snapshot.step:
             order.append(remaining_checkpoints.pop())
         order.append(snapshot)
@@ -130,15 +132,10 @@ def snapshots_to_keep(labels: Collection[PartLabel], loaded: SnapshotId | None) 
     if loaded is None:
         return set()
 
-    labels_by_snapshot: dict[SnapshotId, list[PartLabel]] = defaultdict(list)
-    for label in labels:
-        if label.snapshot <= loaded:
-            labels_by_snapshot[label.snapshot].append(label)
+    labels_by_snapshot = _complete_snapshots([label for label in labels if label.snapshot <= loaded])
 
     kept_by_generation: dict[int, SnapshotId] = {}
     for snapshot in sorted(labels_by_snapshot, reverse=True):
-        if not is_complete(labels_by_snapshot[snapshot]):
-            continue
         copies = Counter(label for label in labels_by_snapshot[snapshot] if label.node_rank == RANK_PART)
         is_mirrored = min(copies.values()) > 1
         if is_mirrored:

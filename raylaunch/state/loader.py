@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import itertools
 from collections.abc import Iterator
 from typing import Any
 
@@ -103,18 +104,5 @@ class Loader:
                 during an epoch, or if the sampler's order isn't repeatable or differs between the ranks.
         """
         self._loop.reraise_planned_exit()
-        return _EndlessBatches(self._source, self._loop)
-
-
-class _EndlessBatches:
-    """The iterator of `Loader.endless`. Unlike a generator, it remains usable after it has raised an exception."""
-
-    def __init__(self, source: BatchSource, loop: TrainingLoop) -> None:
-        self._source = source
-        self._loop = loop
-
-    def __iter__(self) -> _EndlessBatches:
-        return self
-
-    def __next__(self) -> Any:
-        return self._loop.next_batch(self._source)
+        # Unlike a generator, this iterator remains usable after it has raised an exception.
+        return map(self._loop.next_batch, itertools.repeat(self._source))

@@ -32,12 +32,10 @@ def snapshot_interval(duration: float, *, age: float, overhead: float) -> float:
     """Return the training time until the next snapshot.
 
     `overhead` is the maximum ratio of blocked time to training time. The value 1 requests a snapshot at every step, so
-    that the number of lost steps doesn't depend on the machine's speed. The value 0 disables snapshots.
+    that the number of lost steps doesn't depend on the machine's speed.
     """
     if overhead == 1:
         return 0.0
-    if overhead == 0:
-        return math.inf
     return max(duration / overhead, paced_interval(duration, age=age))
 
 

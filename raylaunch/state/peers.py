@@ -102,6 +102,12 @@ class PeerGroup:
         """All-gather an optional text, such as an error message, and return the non-empty texts in rank order."""
         return [rank_text for rank_text in self.gather(text) if rank_text]
 
+    def raise_on_all_ranks(self, error_class: type[Exception], problem: str | None) -> None:
+        """If any rank passes a problem, raise an error with the first such problem on all ranks."""
+        problems = self.gather_texts(problem)
+        if problems:
+            raise error_class(problems[0])
+
     def is_true_on_any_rank(self, condition: bool) -> bool:
         (result,) = self.maximum([condition])
         return bool(result)

@@ -116,12 +116,8 @@ def read_on_all_ranks(read: Callable[[], T], candidate: SnapshotId | CheckpointI
         else:  # The checksums were right, so the cause lies elsewhere, such as in a module that can't be imported.
             outage = f"rank {peers.rank} can't load the checkpoint {candidate.name}: {error!r}"
 
-    outages = peers.gather_texts(outage)
-    if outages:
-        raise CheckpointError(outages[0])
-    damages = peers.gather_texts(damage)
-    if damages:
-        raise UnreadableError(damages[0])
+    peers.raise_on_all_ranks(CheckpointError, outage)
+    peers.raise_on_all_ranks(UnreadableError, damage)
     return result
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
 import resource
 import shutil
@@ -289,11 +288,11 @@ def test_a_large_shuffle_is_a_new_permutation_in_each_epoch_and_starts_anywhere(
     order = DataOrder(
         length=length, global_batch_size=1, batches_per_step=1, shuffle=True, seed=0, is_large_shuffle=True
     )
-    epochs = torch.cat(list(itertools.islice(index_blocks(order, 0), 4))).view(2, length)
+    epochs = torch.stack([torch.cat(list(index_blocks(order, epoch=epoch, offset=0))) for epoch in range(2)])
     assert epochs.sort().values.eq(torch.arange(length)).all()
     series = torch.stack([torch.arange(length), epochs[0], epochs[0].roll(1), epochs[1]])
     assert (torch.corrcoef(series) - torch.eye(4)).abs().max() < 0.03
-    assert next(index_blocks(order, length + 19_000)).equal(epochs[1, 19_000:])
+    assert next(index_blocks(order, epoch=1, offset=19_000)).equal(epochs[1, 19_000:])
 
 
 @pytest.mark.parametrize("shuffle", [True, False])

@@ -7,7 +7,6 @@ data set is therefore computed block by block. Both orders are part of the check
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Iterator
 
@@ -23,22 +22,19 @@ BLOCK_SIZE = 1 << 14
 FEISTEL_ROUNDS = 4
 
 
-def index_blocks(order: DataOrder, position: int) -> Iterator[torch.Tensor]:
-    """Yield the indices of the samples in blocks of any size, from `position` samples after the start of epoch 0."""
-    first_epoch, offset = divmod(position, order.length)
-    for epoch in itertools.count(first_epoch):
-        generator = torch.Generator().manual_seed(order.seed + epoch)  # `DistributedSampler` does the same.
-        blocks = (
-            torch.arange(start, min(start + BLOCK_SIZE, order.length), device="cpu")
-            for start in range(offset, order.length, BLOCK_SIZE)
-        )
-        if order.is_large_shuffle:
-            yield from map(FeistelPermutation(order.length, generator).apply, blocks)
-        elif order.shuffle:
-            yield torch.randperm(order.length, generator=generator, device="cpu")[offset:]
-        else:
-            yield from blocks
-        offset = 0
+def index_blocks(order: DataOrder, *, epoch: int, offset: int) -> Iterator[torch.Tensor]:
+    """Yield the indices of an epoch's samples in blocks, without the first `offset` samples."""
+    generator = torch.Generator().manual_seed(order.seed + epoch)  # `DistributedSampler` does the same.
+    blocks = (
+        torch.arange(start, min(start + BLOCK_SIZE, order.length), device="cpu")
+        for start in range(offset, order.length, BLOCK_SIZE)
+    )
+    if order.is_large_shuffle:
+        yield from map(FeistelPermutation(order.length, generator).apply, blocks)
+    elif order.shuffle:
+        yield from torch.randperm(order.length, generator=generator, device="cpu")[offset:].split(BLOCK_SIZE)
+    else:
+        yield from blocks
 
 
 class FeistelPermutation:

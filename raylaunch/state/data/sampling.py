@@ -32,7 +32,8 @@ class EpochOrder:
         self._buffer: list[Any] = []
         if sampler is None:
             self._buffer_offset = position.items
-            self._blocks = _permutation_blocks(position)
+            blocks = index_blocks(position.order, epoch=position.epoch, offset=position.items)
+            self._blocks: Iterator[list[Any]] = (block.tolist() for block in blocks)
         else:
             self._buffer_offset = 0
             self._blocks = _sampler_blocks(sampler, position.order, position.epoch)
@@ -67,16 +68,6 @@ def sampler_length(sampler: Any, *, order: DataOrder, epoch: int) -> int | None:
             return len(sampler)
         except (TypeError, NotImplementedError, OverflowError):
             return None
-
-
-def _permutation_blocks(position: LoaderPosition) -> Iterator[list[Any]]:
-    length = position.order.length
-    blocks = index_blocks(position.order, position.epoch * length + position.items)
-    remaining = length - position.items
-    while remaining > 0:
-        for block in next(blocks).split(BLOCK_SIZE):
-            remaining -= len(block)
-            yield block.tolist()
 
 
 def _sampler_blocks(sampler: Any, order: DataOrder, epoch: int) -> Iterator[list[Any]]:

@@ -33,6 +33,8 @@ class OmissionCheck:
 
     def __init__(self, entries: list[dict[str, Any]], *, messages: Messages, finds_schedulers: bool) -> None:
         self.is_enabled = True
+        #: Whether any optimizer has stepped in the current step.
+        self.optimizer_has_stepped = False
         #: Whether an optimizer has updated the entries in the current step.
         self.has_updated_entries = False
         self._entries = entries
@@ -49,10 +51,12 @@ class OmissionCheck:
     def finish_step(self) -> None:
         self._step += 1
         self._schedulers = None
+        self.optimizer_has_stepped = False
         self.has_updated_entries = False
 
     def after_optimizer_step(self, optimizer: Optimizer) -> None:
         """Warn if the optimizer or one of its schedulers isn't saved."""
+        self.optimizer_has_stepped = True
         if not self.is_enabled:
             self.has_updated_entries = True
             return

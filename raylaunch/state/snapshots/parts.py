@@ -105,11 +105,8 @@ class SnapshotPart:
     @classmethod
     def open(cls, path: Path) -> SnapshotPart:
         """Map a part that the agent holds open. Raise `OSError` if the part is no longer accessible."""
-        descriptor = os.open(path, os.O_RDWR)
-        try:
-            return cls(descriptor)
-        finally:
-            os.close(descriptor)
+        with path.open("r+b") as file:
+            return cls(file.fileno())
 
     @classmethod
     def take_over(cls, descriptor: int) -> SnapshotPart:
