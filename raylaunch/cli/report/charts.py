@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from raylaunch.cli.report.history import FailureRecord, GenerationRecord, History
 from raylaunch.errors import EndKind
 from raylaunch.plugins.reports.curves import Curve, Point, Summary
+from raylaunch.text import plural
 
 #: Marks of the same kind that are nearer to each other than this percentage of the width are merged.
 MIN_MARK_DISTANCE = 2.5
@@ -347,8 +348,7 @@ def _describe_change(before: GenerationRecord, after: GenerationRecord | None) -
     if after is None or not after.formed or after.world_size == before.world_size:
         return "planned restart"
     verb = "grew" if after.world_size > before.world_size else "shrank"
-    noun = "rank" if after.world_size == 1 else "ranks"
-    return f"{verb} to {after.world_size} {noun}"
+    return f"{verb} to {plural(after.world_size, 'rank')}"
 
 
 def _locate_interruptions(interruptions: Sequence[Interruption], curve: Curve) -> list[tuple[Interruption, int]]:

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from raylaunch.core.coordinator import journal
+from raylaunch.core.coordinator.cluster_state import Node
 from raylaunch.core.coordinator.generation import Shortage
 from raylaunch.core.coordinator.machine import Coordinator, Decision
 from raylaunch.core.coordinator.root_cause import Incident
@@ -94,16 +95,6 @@ class Exclusion:
 
 
 @dataclass
-class NodeRecord:
-    """A node that the run has used."""
-
-    id: str
-    host: str
-    lost: bool
-    drained: bool
-
-
-@dataclass
 class RunRecord:
     """The settings, the duration and the outcome of the run."""
 
@@ -135,6 +126,8 @@ class History:
         self.generations: list[GenerationRecord] = []
         self.failures: list[FailureRecord] = []
         self.exclusions: list[Exclusion] = []
+        #: The host names, by node id.
+        self.hosts: dict[str, str] = {}
         #: A sample of the reported steps, as pairs of a time and a step.
         self.curve: list[tuple[float, int]] = []
         #: The metrics from `Context.report`.
@@ -148,10 +141,9 @@ class History:
         #: Adding this offset converts the time of an event to seconds since the epoch.
         self._clock_offset = header.time - header.clock
         self._coordinator = Coordinator()
-        self._hosts: dict[str, str] = {}
         self._stage: Stage | None = None
         self._open_incidents: dict[int, Incident] = {}
-        self._excluded: set[str] = set()
+        self._open_exclusions: dict[str, Exclusion] = {}
         #: Maps the number of each failed generation to the recoveries from that failure.
         self._recoveries: dict[int, list[Recovery]] = {}
 
@@ -171,10 +163,9 @@ class History:
             failure.recoveries = self._recoveries.pop(failure.generation, ())
 
     @property
-    def nodes(self) -> list[NodeRecord]:
+    def nodes(self) -> list[Node]:
         """All nodes that the run has used, in the order of their first use."""
-        nodes = self._coordinator.cluster.nodes.values()
-        return [NodeRecord(record.id, self._hosts.get(record.id, ""), record.lost, record.draining) for record in nodes]
+        return list(self._coordinator.cluster.nodes.values())
 
     @property
     def spent(self) -> dict[Stage, float]:
@@ -210,7 +201,7 @@ class History:
             self.began = now - event.ray_start_seconds
             self.run = RunRecord(event.spec, self.began, now)
         elif isinstance(event, WorkerStarted):
-            self._hosts[event.node] = event.host
+            self.hosts[event.node] = event.host
         elif isinstance(event, StepReached):
             self._add_steps(event)
         self._update_generation(decision, "" if exit_request is None else exit_request.reason)
@@ -289,14 +280,11 @@ class History:
 
     def _watch_exclusions(self) -> None:
         cluster = self._coordinator.cluster
-        if cluster.unhealthy_nodes == self._excluded:
-            return
-        self._excluded = set(cluster.unhealthy_nodes)
-        active = {record.node: record for record in self.exclusions if record.ended is None}
-        for node in cluster.unhealthy_nodes - active.keys():
-            self.exclusions.append(Exclusion(node, self.ended, cluster.nodes[node].unhealthy_reason or ""))
-        for node in active.keys() - cluster.unhealthy_nodes:
-            active[node].ended = self.ended
+        for node in cluster.unhealthy_nodes - self._open_exclusions.keys():
+            self._open_exclusions[node] = Exclusion(node, self.ended, cluster.nodes[node].unhealthy_reason or "")
+            self.exclusions.append(self._open_exclusions[node])
+        for node in self._open_exclusions.keys() - cluster.unhealthy_nodes:
+            self._open_exclusions.pop(node).ended = self.ended
 
     def _end_run(self) -> None:
         """Take the costs from the coordinator, and split each generation's time into set-up and training."""

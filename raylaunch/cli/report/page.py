@@ -20,7 +20,7 @@ from typing import Any
 import jinja2
 
 from raylaunch.cli.report import charts
-from raylaunch.cli.report.history import FailureRecord, GenerationRecord, History, NodeRecord, RunRecord, Stage
+from raylaunch.cli.report.history import FailureRecord, GenerationRecord, History, RunRecord, Stage
 from raylaunch.cli.report.timeline import Timeline
 from raylaunch.core.protocol.commands import Outcome
 from raylaunch.core.protocol.costs import Costs, Recovery, Saved, describe_parts
@@ -194,7 +194,7 @@ def _failure_rows(history: History) -> list[Row]:
         {
             "cause": (_describe_cause(group[-1]), group),
             "rank": _summarize_names([_describe_rank(record) for record in group]),
-            "node": _summarize_names([_node_name_by_id(history, record.cause.node) for record in group]),
+            "node": _summarize_names([_node_name(history, record.cause.node) for record in group]),
             **_cost_cells([recovery for record in group for recovery in record.recoveries]),
         }
         for group in sorted(groups.values(), key=lambda group: -len(group))
@@ -237,15 +237,9 @@ def _summarize_names(names: list[str]) -> str:
     return ", ".join(different) if len(different) < 4 else f"{len(different)} different"
 
 
-def _node_name_by_id(history: History, node: str) -> str:
-    for record in history.nodes:
-        if record.id == node:
-            return _node_name(record)
-    return short_id(node)
-
-
-def _node_name(node: NodeRecord) -> str:
-    return f"{short_id(node.id)} ({node.host})" if node.host else short_id(node.id)
+def _node_name(history: History, node: str) -> str:
+    host = history.hosts.get(node)
+    return f"{short_id(node)} ({host})" if host else short_id(node)
 
 
 def _last_failure(history: History, ask_cluster: bool) -> tuple[str, str, list[tuple[str, str]]]:
@@ -319,12 +313,12 @@ def _node_rows(history: History) -> list[Row]:
         notes = []
         if node.lost:
             notes.append("lost")
-        if node.drained:
+        if node.draining:
             notes.append("drained")
         if exclusions:
             notes.append(f"excluded for {duration(seconds)}: {exclusions[-1].reason}")
         if failures or notes:
-            rows.append({"node": _node_name(node), "failures": str(failures), "notes": "; ".join(notes)})
+            rows.append({"node": _node_name(history, node.id), "failures": str(failures), "notes": "; ".join(notes)})
     return sorted(rows, key=lambda row: -int(row["failures"]))
 
 

@@ -58,7 +58,7 @@ class Bar:
     def describe(self) -> str:
         """Return the bar's tooltip."""
         if self.first is not self.last:
-            return f"generations {self.first.number} to {self.last.number}: {_ranks(self.world_size)}"
+            return f"generations {self.first.number} to {self.last.number}: {plural(self.world_size, 'rank')}"
         record = self.first
         if self.stage is Stage.SETUP:
             return f"generation {record.number}: {self.stage.value} for {duration(record.spent[self.stage])}"
@@ -66,7 +66,7 @@ class Bar:
             return f"before generation {record.number}: {self.stage.value} for {duration(record.spent[self.stage])}"
         steps = f", up to step {record.step:,}" if record.step >= 0 else ""
         training_time = duration(record.ended - record.training_began)
-        return f"generation {record.number}: {_ranks(record.world_size)} for {training_time}{steps}"
+        return f"generation {record.number}: {plural(record.world_size, 'rank')} for {training_time}{steps}"
 
 
 class Mark(NamedTuple):
@@ -107,10 +107,6 @@ class Timeline:
     def height_of(self, bar: Bar) -> int:
         """Return a bar's height, which shows the world size while the ranks train."""
         return round(BARS_HEIGHT * bar.world_size / self.max_ranks) if bar.stage is Stage.TRAINING else BARS_HEIGHT
-
-
-def _ranks(count: int) -> str:
-    return plural(count, "rank")
 
 
 def _bars(generation: GenerationRecord, x: Callable[[float], float]) -> Iterator[Bar]:
