@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 _MINUTE = 60
 _HOUR = 60 * _MINUTE
 _DAY = 24 * _HOUR
@@ -17,6 +19,14 @@ def plural(count: int, singular_noun: str, plural_noun: str | None = None) -> st
     if plural_noun is None:
         plural_noun = f"{singular_noun}s"
     return f"{count} {plural_noun}"
+
+
+def spelling_hint(name: object, valid_names: Sequence[str], *, plural_noun: str, cutoff: float = 0.5) -> str:
+    """Suggest a valid name whose similarity to an unknown name is at least `cutoff`, or else list the valid names."""
+    import difflib  # The late import keeps `import raylaunch` fast.
+
+    matches = difflib.get_close_matches(str(name), valid_names, n=1, cutoff=cutoff)
+    return f"did you mean {matches[0]!r}?" if matches else f"the {plural_noun} are {', '.join(valid_names)}"
 
 
 def duration(seconds: float) -> str:

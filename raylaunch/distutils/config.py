@@ -5,7 +5,6 @@ The argument is a mapping or an arbitrary object. Its keys or attributes must be
 
 from __future__ import annotations
 
-import difflib
 import math
 import os
 from collections.abc import Callable, Mapping
@@ -13,6 +12,7 @@ from dataclasses import MISSING, dataclass, fields
 from typing import Any
 
 from raylaunch.errors import ConfigError
+from raylaunch.text import spelling_hint
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,8 +84,7 @@ def parse_config(user_config: Any) -> Config:
 def _check_field_names(values: Mapping[str, Any]) -> None:
     for name in values:
         if name not in _FIELD_NAMES:
-            suggestions = difflib.get_close_matches(str(name), _FIELD_NAMES, n=1, cutoff=0.6)
-            hint = f"did you mean {suggestions[0]!r}?" if suggestions else f"the fields are {', '.join(_FIELD_NAMES)}"
+            hint = spelling_hint(name, _FIELD_NAMES, plural_noun="fields", cutoff=0.6)
             raise ConfigError(f"config field {name!r}: there is no such field; {hint}")
 
     missing_names = [name for name in _REQUIRED_FIELDS if name not in values]

@@ -5,9 +5,7 @@ This mode is for debugging. The function finds the same environment as in a real
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from raylaunch.context import Context, enter_context, get_context
@@ -15,6 +13,7 @@ from raylaunch.core.protocol.commands import Assignment
 from raylaunch.core.rank import process_group
 from raylaunch.core.system.env import rank_env
 from raylaunch.core.system.linux import usable_cpus
+from raylaunch.core.system.temporary_env import environment
 from raylaunch.elastic.call import activate_launcher
 from raylaunch.elastic.device_strings import DeviceRequest, NodeDevices, resolve
 from raylaunch.elastic.rank_info import RankInfo
@@ -45,7 +44,13 @@ def resolve_local_device(devices: DeviceRequest) -> NodeDevices:
 
 
 def run_eagerly(
-    launcher: RankInfo, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    launcher: RankInfo,
+    function: Callable[..., Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    *,
+    backend: str | None,
+    device: str,
 ) -> Any:
     """Call the function in this process, and return its result. Its exceptions propagate unchanged.
 
@@ -53,16 +58,17 @@ def run_eagerly(
     process group already exists, that process group is used, and isn't destroyed afterwards.
     """
     store, port = process_group.open_store(HOST)
-    device = str(launcher.assigned_device)
     context = Context(run_id=RUN_ID, device=device, master_addr=HOST, master_port=port)
+    previous_context = get_context()
+    enter_context(context)
     try:
-        with _use_context(context), _rank_environment(context, launcher), activate_launcher(launcher):
+        with environment(_rank_environment(context, launcher)), activate_launcher(launcher):
             owns_process_group = not process_group.is_joined()
             _set_device(device)
-            if owns_process_group and launcher.dist_backend is not None:
+            if owns_process_group and backend is not None:
                 import torch.distributed as dist
 
-                dist.init_process_group(launcher.dist_backend, init_method="env://")
+                dist.init_process_group(backend, init_method="env://")
                 process_group.bind_device(device)
             try:
                 return function(*args, **kwargs)
@@ -70,12 +76,12 @@ def run_eagerly(
                 if owns_process_group:
                     process_group.leave()
     finally:
+        enter_context(previous_context)
         # Close the store's port now, even if a traceback keeps this frame alive.
         del store
 
 
-@contextmanager
-def _rank_environment(context: Context, launcher: RankInfo) -> Iterator[None]:
+def _rank_environment(context: Context, launcher: RankInfo) -> dict[str, str]:
     assignment = Assignment(
         generation=0,
         rank=0,
@@ -103,26 +109,7 @@ def _rank_environment(context: Context, launcher: RankInfo) -> Iterator[None]:
     del variables["CUDA_VISIBLE_DEVICES"]  # Leave the visible GPUs alone, because this process may already use them.
     del variables["TORCHELASTIC_ERROR_FILE"]
 
-    previous_values = {name: os.environ.get(name) for name in variables}
-    os.environ.update(variables)
-    try:
-        yield
-    finally:
-        for name, value in previous_values.items():
-            if value is None:
-                os.environ.pop(name, None)
-            else:
-                os.environ[name] = value
-
-
-@contextmanager
-def _use_context(context: Context) -> Iterator[None]:
-    previous_context = get_context()
-    enter_context(context)
-    try:
-        yield
-    finally:
-        enter_context(previous_context)
+    return variables
 
 
 def _set_device(device: str) -> None:

@@ -79,9 +79,7 @@ class ElasticLauncher(RankInfo):
             lines = launcher(train, launcher)  # Calls train(launcher) on every rank.
     """
 
-    _params: Params
     _frozen: bool
-    _node_devices: NodeDevices | None
     _launch_lock: threading.Lock
 
     def __init__(
@@ -134,9 +132,7 @@ class ElasticLauncher(RankInfo):
 
     def clone(self) -> ElasticLauncher:
         """Return an unfrozen copy of this launcher."""
-        launcher = ElasticLauncher()
-        launcher._initialize(replace(self._params), frozen=False)
-        return launcher
+        return ElasticLauncher(**vars(self._params))
 
     def update_params(self, params: Mapping[str, Any] | None = None, /, **more: Any) -> ElasticLauncher:
         """Set parameters from a mapping or from keyword arguments, and return the launcher.
@@ -220,19 +216,18 @@ class ElasticLauncher(RankInfo):
                 self._prepare_devices()
                 from raylaunch.elastic.eager import run_eagerly
 
-                return [run_eagerly(self, entrypoint, args, kwargs)]
+                device = str(self.assigned_device)
+                return [run_eagerly(self, entrypoint, args, kwargs, backend=self.dist_backend, device=device)]
 
             # Announce the run first, because resolving the devices may have to wait for a connection to Ray.
             run_id = announce_run(self._params)
             self._prepare_devices()
-            return launch(self, run_id, entrypoint, args, kwargs)
+            return launch(self, run_id, entrypoint, args, kwargs, backend=self.dist_backend)
         finally:
             self._launch_lock.release()
 
     def _prepare_devices(self) -> None:
-        """Resolve the devices for a launch, and raise `ConfigError` if the backend can't use them."""
         object.__setattr__(self, "_node_devices", self._resolve_devices())
-        self._resolve_backend()
 
     def between_steps(self, step: int, total: int | None = None, *, save: Callable[[], Any] | None = None) -> bool:
         """Return whether training should continue. Every rank must call this method before each step.
@@ -257,11 +252,6 @@ class ElasticLauncher(RankInfo):
     # -- properties --------------------------------------------------------------------------------------------------
 
     @property
-    def config(self) -> Params:
-        """The parameters as the user set them, with values such as 'auto' unresolved."""
-        return self._params
-
-    @property
     def eager_mode(self) -> bool:
         """Whether a launch runs only in this process."""
         return self._params.eager_mode
@@ -273,22 +263,17 @@ class ElasticLauncher(RankInfo):
 
         node_devices = self._node_devices or self._resolve_devices()
         is_in_rank = bool(get_context().run_id)
-        if is_in_rank and node_devices.kind == "cuda":
-            # A rank sees only the run's GPUs, which CUDA numbers from 0.
-            names = tuple(
-                f"cuda:{local_rank // node_devices.ranks_per_device}" for local_rank in range(node_devices.per_node)
-            )
-        else:
-            names = node_devices.names
-        return [torch.device(name) for name in names]
+        if is_in_rank:  # A rank sees only the run's GPUs, which CUDA numbers from 0.
+            node_devices = replace(node_devices, indices=None)
+        return [torch.device(name) for name in node_devices.names]
 
     @property
     def dist_backend(self) -> str | None:
-        """The backend of the process group, with 'auto' resolved to 'nccl' or 'gloo'."""
-        return self._resolve_backend()
+        """The backend of the process group, with 'auto' resolved to 'nccl' or 'gloo'.
 
-    def _resolve_backend(self) -> str | None:
-        """Return the backend to use, or raise `ConfigError` if the requested backend can't use the devices."""
+        Raises:
+            ConfigError: The requested backend can't use the devices.
+        """
         backend = self._params.dist_backend
         node_devices = self._node_devices or self._resolve_devices()
         if backend == "auto":

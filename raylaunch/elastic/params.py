@@ -6,7 +6,6 @@ needs a cluster.
 
 from __future__ import annotations
 
-import difflib
 import os
 import re
 from collections.abc import Mapping
@@ -16,11 +15,21 @@ from typing import Any
 from raylaunch.core.protocol.rank_command import PerLocalRank
 from raylaunch.elastic.device_strings import parse_devices
 from raylaunch.errors import ConfigError
-from raylaunch.options import BACKENDS, Options, check_max_restarts
+from raylaunch.options import (
+    BACKENDS,
+    Check,
+    Options,
+    check_boolean,
+    check_max_restarts,
+    is_int,
+    must,
+    option,
+    optional,
+)
+from raylaunch.text import spelling_hint
 from raylaunch.torchrun import values
 from raylaunch.torchrun.rendezvous_options import check_backend, parse_conf, parse_timeouts
 
-ON_INTERRUPT_CHOICES = ("stop", "save_then_stop")
 OMP_NUM_THREADS = "OMP_NUM_THREADS"
 
 #: The torchrun parameters that are accepted but ignored, each with the reason that the warning gives.
@@ -52,11 +61,43 @@ LAUNCHER_CONTROLLED_OPTIONS = (
 UNSUPPORTED_OPTIONS = ("datasets", "on_report")
 #: The names that `run_options` accepts.
 RUN_OPTIONS = tuple(
-    option.name for option in fields(Options) if option.name not in LAUNCHER_CONTROLLED_OPTIONS + UNSUPPORTED_OPTIONS
+    item.name for item in fields(Options) if item.name not in LAUNCHER_CONTROLLED_OPTIONS + UNSUPPORTED_OPTIONS
 )
 #: Hints for users who pass such an option directly to the launcher. This is an easy mistake, because the advice in
 #: raylaunch's messages is written for `raylaunch.run`, which does accept these options directly.
 RUN_OPTION_HINTS = {name: f"pass it as run_options={{{name!r}: ...}}" for name in RUN_OPTIONS}
+
+
+def _integer_between(minimum: int, maximum: int = 2**31) -> Check:
+    return must(
+        f"be a whole number from {minimum} to {maximum}", lambda value: is_int(value) and minimum <= value <= maximum
+    )
+
+
+def _one_of(*choices: str | None) -> Check:
+    return must(f"be one of {', '.join(map(repr, choices))}", lambda value: value in choices)
+
+
+def _check_seconds(name: str, value: Any) -> None:
+    if not isinstance(value, (int, float)) or isinstance(value, bool):
+        raise ConfigError(f"{name}={value!r}: must be a number of seconds")
+    values.parse_seconds(name, str(value))
+
+
+def _check_run_options(name: str, options: Any) -> None:
+    if not isinstance(options, Mapping):
+        # Show only the type, because the value may contain secrets.
+        kind = type(options).__name__
+        raise ConfigError(f"{name}: must map arguments of raylaunch.run to values, but is a {kind}")
+    for key in options:
+        if key not in RUN_OPTIONS:
+            hint = spelling_hint(key, RUN_OPTIONS, plural_noun="options")
+            raise ConfigError(f"{name}[{key!r}]: there is no such option; {hint}")
+
+
+_check_string = must("be a string", lambda value: isinstance(value, str))
+_check_name = must("be a name", lambda value: isinstance(value, str) and value and "\0" not in value)
+_check_path = must("be a path", lambda value: isinstance(value, (str, os.PathLike)))
 
 
 @dataclass(frozen=True)
@@ -64,28 +105,28 @@ class Params:
     """The parameters of an `ElasticLauncher`, whose docstring describes them."""
 
     devices: str = "auto"
-    dist_backend: str | None = "auto"
+    dist_backend: str | None = option(default="auto", check=_one_of("auto", *BACKENDS, None))
     nnodes: str | int = "1:1"
-    rdzv_id: str = "none"
-    rdzv_endpoint: str = ""
-    rdzv_backend: str = "static"
-    rdzv_configs: str = ""
-    standalone: bool = False
-    role: str = "default"
-    node_rank: int = 0
-    master_addr: str = "127.0.0.1"
-    master_port: int | None = None
-    max_restarts: int = 0
-    monitor_interval: float | None = None
-    start_method: str = "spawn"
+    rdzv_id: str = option(default="none", check=_check_string)
+    rdzv_endpoint: str = option(default="", check=_check_string)
+    rdzv_backend: str = option(default="static", check=_check_string)
+    rdzv_configs: str = option(default="", check=_check_string)
+    standalone: bool = option(default=False, check=check_boolean)
+    role: str = option(default="default", check=_check_name)
+    node_rank: int = option(default=0, check=_integer_between(0))
+    master_addr: str = option(default="127.0.0.1", check=_check_string)
+    master_port: int | None = option(default=None, check=optional(_integer_between(0, 65535)))
+    max_restarts: int = option(default=0, check=check_max_restarts)
+    monitor_interval: float | None = option(default=None, check=optional(_check_seconds))
+    start_method: str = option(default="spawn", check=_check_string)
     redirects: str = "0"
     tee: str = "0"
-    log_dir: str | None = None
-    omp_num_threads: int | None = None
-    on_interrupt: str = "stop"
-    save_timeout: float = 60.0
-    eager_mode: bool = False
-    run_options: Mapping[str, Any] = field(default_factory=dict)
+    log_dir: str | None = option(default=None, check=optional(_check_path))
+    omp_num_threads: int | None = option(default=None, check=optional(_integer_between(1)))
+    on_interrupt: str = option(default="stop", check=_one_of("stop", "save_then_stop"))
+    save_timeout: float = option(default=60.0, check=_check_seconds)
+    eager_mode: bool = option(default=False, check=check_boolean)
+    run_options: Mapping[str, Any] = field(default_factory=dict, metadata={"check": _check_run_options})
 
     def __post_init__(self) -> None:
         """Copy `run_options`, so that later changes to the caller's mapping have no effect here."""
@@ -94,35 +135,19 @@ class Params:
 
     def check(self) -> None:
         """Raise `ConfigError` if a parameter is invalid, as far as that can be determined without a cluster."""
+        for parameter in fields(self):
+            if "check" in parameter.metadata:
+                parameter.metadata["check"](parameter.name, getattr(self, parameter.name))
+        check_backend(self.rdzv_backend)
+
+        # The parsers check the remaining parameters.
         parse_devices(self.devices)
-        backend = self.dist_backend
-        if backend is not None and backend != "auto" and backend not in BACKENDS:
-            raise ConfigError(f"dist_backend={backend!r}: must be 'auto', {', '.join(map(repr, BACKENDS))}, or None")
+        self.parse_timeouts()
+        self.parse_streams("redirects")
+        self.parse_streams("tee")
         _, max_nodes = self.node_range
         if max_nodes > 1 and self.standalone:
             raise ConfigError(f"nnodes={self.nnodes!r}: standalone=True means one node")
-
-        for name in ("rdzv_id", "rdzv_endpoint", "rdzv_backend", "rdzv_configs", "role", "master_addr", "start_method"):
-            if not isinstance(getattr(self, name), str):
-                raise ConfigError(f"{name}={getattr(self, name)!r}: must be a string")
-        if not self.role or "\0" in self.role:
-            raise ConfigError(f"role={self.role!r}: must be a name")
-        check_backend(self.rdzv_backend)
-        self.parse_timeouts()
-
-        for name in ("standalone", "eager_mode"):
-            if not isinstance(getattr(self, name), bool):
-                raise ConfigError(f"{name}={getattr(self, name)!r}: must be True or False")
-        check_max_restarts("max_restarts", self.max_restarts)
-        self._check_numbers()
-        self._check_log_dir()
-        self.parse_streams("redirects")
-        self.parse_streams("tee")
-        if self.on_interrupt not in ON_INTERRUPT_CHOICES:
-            raise ConfigError(
-                f"on_interrupt={self.on_interrupt!r}: must be one of {', '.join(map(repr, ON_INTERRUPT_CHOICES))}"
-            )
-        self._check_run_options()
 
     @property
     def node_range(self) -> tuple[int, int]:
@@ -169,54 +194,10 @@ class Params:
             f" although {OMP_NUM_THREADS}={driver_threads} in this process"
         )
 
-    def _check_numbers(self) -> None:
-        _check_integer("node_rank", self.node_rank, minimum=0)
-        if self.master_port is not None:
-            _check_integer("master_port", self.master_port, minimum=0, maximum=65535)
-        if self.omp_num_threads is not None:
-            _check_integer("omp_num_threads", self.omp_num_threads, minimum=1)
-        if self.monitor_interval is not None:
-            _check_seconds("monitor_interval", self.monitor_interval)
-        _check_seconds("save_timeout", self.save_timeout)
-
-    def _check_log_dir(self) -> None:
-        if self.log_dir is not None and not isinstance(self.log_dir, (str, os.PathLike)):
-            raise ConfigError(f"log_dir={self.log_dir!r}: must be a path")
-
-    def _check_run_options(self) -> None:
-        if not isinstance(self.run_options, Mapping):
-            # Show only the type, because the value may contain secrets.
-            kind = type(self.run_options).__name__
-            raise ConfigError(f"run_options: must map arguments of raylaunch.run to values, but is a {kind}")
-        for name in self.run_options:
-            if name not in RUN_OPTIONS:
-                close_matches = difflib.get_close_matches(str(name), RUN_OPTIONS, n=1, cutoff=0.5)
-                hint = (
-                    f"did you mean {close_matches[0]!r}?"
-                    if close_matches
-                    else f"the options are {', '.join(RUN_OPTIONS)}"
-                )
-                raise ConfigError(f"run_options[{name!r}]: there is no such option; {hint}")
-
 
 PARAMETER_NAMES = tuple(parameter.name for parameter in fields(Params))
 
 
-def _check_integer(name: str, value: Any, *, minimum: int, maximum: int = 2**31) -> None:
-    is_integer = isinstance(value, int) and not isinstance(value, bool)
-    if not is_integer or not minimum <= value <= maximum:
-        raise ConfigError(f"{name}={value!r}: must be a whole number from {minimum} to {maximum}")
-
-
-def _check_seconds(name: str, value: Any) -> None:
-    if not isinstance(value, (int, float)) or isinstance(value, bool):
-        raise ConfigError(f"{name}={value!r}: must be a number of seconds")
-    values.parse_seconds(name, str(value))
-
-
 def unknown_parameter_message(name: str) -> str:
-    close_matches = difflib.get_close_matches(str(name), PARAMETER_NAMES, n=1, cutoff=0.5)
-    hint = (
-        f"did you mean {close_matches[0]!r}?" if close_matches else f"the parameters are {', '.join(PARAMETER_NAMES)}"
-    )
+    hint = spelling_hint(name, PARAMETER_NAMES, plural_noun="parameters")
     return f"{name}: there is no such parameter; {RUN_OPTION_HINTS.get(name, hint)}"

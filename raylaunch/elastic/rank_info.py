@@ -6,15 +6,12 @@ The names follow torchrun's environment variables, and the values come from the 
 from __future__ import annotations
 
 import numbers
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raylaunch.context import get_context
 from raylaunch.elastic.device_strings import NodeDevices
 from raylaunch.elastic.params import Params
 from raylaunch.errors import ConfigError
-
-if TYPE_CHECKING:
-    import torch
 
 
 class RankInfo:
@@ -26,23 +23,14 @@ class RankInfo:
     The package's other modules refer to a launcher by this class, which avoids an import cycle.
     """
 
+    _params: Params
     #: The devices of the latest launch, or None before the first launch.
     _node_devices: NodeDevices | None
 
     @property
     def config(self) -> Params:
-        """The parameters as the user set them."""
-        raise NotImplementedError
-
-    @property
-    def dist_backend(self) -> str | None:
-        """The process group's backend."""
-        raise NotImplementedError
-
-    @property
-    def assigned_device(self) -> torch.device:
-        """This process's device."""
-        raise NotImplementedError
+        """The parameters as the user set them, with values such as 'auto' unresolved."""
+        return self._params
 
     @property
     def rank(self) -> int:

@@ -34,10 +34,12 @@ from raylaunch.core.coordinator.actor import NAMESPACE, Member, Status, actor_na
 from raylaunch.core.driver.loop import abandon_all_runs
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.exit_record import exit_record_path
+from raylaunch.core.rank.progress import wait_until
 from raylaunch.core.system import own_ray
 from raylaunch.core.system.env import FAKE_GPUS
 from raylaunch.core.system.linux import open_files, open_pidfd
 from raylaunch.core.system.paths import log_root
+from raylaunch.core.system.temporary_env import environment, set_environment
 from raylaunch.errors import ConfigError
 from raylaunch.testing import cluster_reaper
 from raylaunch.testing.background_run import BackgroundRun
@@ -333,12 +335,7 @@ class LocalCluster:
         if self._is_shut_down or self._nodes_changed or any(_has_raylet_exited(node) for node in self.nodes):
             return False
 
-        deadline = time.monotonic() + RELEASE_TIMEOUT
-        while self._is_in_use():
-            if time.monotonic() > deadline:
-                return False
-            time.sleep(0.05)
-        return True
+        return wait_until(lambda: not self._is_in_use(), RELEASE_TIMEOUT)
 
     def shutdown(self) -> None:
         """Disconnect, and kill the cluster together with every process that was started in it."""
@@ -513,7 +510,7 @@ class ClusterKeeper:
         return cluster.as_new()
 
 
-# -- keeping Ray 2.60 from changing this process's signal handler and environment --------------------------------------
+# -- keeping Ray 2.60 from changing this process's signal handler ------------------------------------------------------
 
 
 @contextlib.contextmanager
@@ -530,23 +527,3 @@ def sigterm_untouched() -> Iterator[None]:
     finally:
         if previous_handler is not None and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, previous_handler)
-
-
-@contextlib.contextmanager
-def environment(variables: dict[str, str | None]) -> Iterator[None]:
-    """Set environment variables for the duration of the `with` block. A value of None removes the variable."""
-    previous_values = {name: os.environ.get(name) for name in variables}
-    set_environment(variables)
-    try:
-        yield
-    finally:
-        set_environment(previous_values)
-
-
-def set_environment(variables: dict[str, str | None]) -> None:
-    """Set environment variables of this process. A value of None removes the variable."""
-    for name, value in variables.items():
-        if value is None:
-            os.environ.pop(name, None)
-        else:
-            os.environ[name] = value

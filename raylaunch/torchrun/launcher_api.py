@@ -172,7 +172,10 @@ def launch_agent(
     config.run_id = run_id  # torch also writes a generated id back to the configuration.
 
     try:
-        with _serve_health_checks(health_check_server):
+        with contextlib.ExitStack() as cleanup:
+            if health_check_server is not None:
+                health_check_server.start()
+                cleanup.callback(health_check_server.stop)
             try:
                 result = launch(
                     plan,
@@ -356,18 +359,6 @@ def _ray_connection(config: Any, options: Options) -> Iterator[None]:
     # A cluster that is merely found on this host may be a platform's own Ray.
     connect(options, may_search=not expects_other_hosts, before_start=refuse_to_train_alone)
     yield
-
-
-@contextlib.contextmanager
-def _serve_health_checks(server: Any) -> Iterator[None]:
-    if server is None:
-        yield
-        return
-    server.start()
-    try:
-        yield
-    finally:
-        server.stop()
 
 
 def _signal_exception(number: int) -> SignalException:

@@ -6,7 +6,6 @@ effect. The other settings are accepted so that existing command lines keep work
 
 from __future__ import annotations
 
-import difflib
 import hashlib
 import re
 from collections.abc import Mapping
@@ -14,6 +13,7 @@ from typing import Any
 
 from raylaunch.errors import ConfigError
 from raylaunch.options import RUN_ID
+from raylaunch.text import spelling_hint
 from raylaunch.torchrun import values
 
 #: The accepted values of --rdzv-backend. They are equivalent, because the coordinator always performs the rendezvous.
@@ -71,8 +71,7 @@ def parse_conf(text: str) -> dict[str, str]:
             raise ConfigError(f"--rdzv-conf={text}: the option '{key}' must have a value specified")
         valid_keys = (*TIMEOUT_FIELDS, *IGNORED_KEYS)
         if key not in valid_keys:
-            suggestions = difflib.get_close_matches(key, valid_keys, n=1)
-            hint = f"did you mean {suggestions[0]!r}?" if suggestions else f"the options are {', '.join(valid_keys)}"
+            hint = spelling_hint(key, valid_keys, plural_noun="options", cutoff=0.6)
             raise ConfigError(f"--rdzv-conf={text}: there is no option {key!r}; {hint}")
         conf[key] = value
     return conf

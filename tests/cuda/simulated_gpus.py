@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raylaunch.core.system.env import FAKE_GPUS
+from raylaunch.core.system.temporary_env import environment
 from raylaunch.testing import LocalCluster
-from raylaunch.testing.cluster import environment
 
 SOURCES = Path(__file__).with_name("libraries")
 #: The headers of CUDA and NCCL, from the packages that torch's CUDA build installs.

@@ -74,7 +74,7 @@ def test_unknown_parameters_are_refused_with_a_suggestion():
     ("given", "words"),
     [
         ({"devices": "cuda:"}, "devices='cuda:': ... index ... missing"),
-        ({"dist_backend": "nxcl"}, "dist_backend='nxcl': must be 'auto'"),
+        ({"dist_backend": "nxcl"}, "dist_backend='nxcl': ... 'auto'"),
         ({"nnodes": "4:2"}, "nnodes='4:2': must be 0 < MIN <= MAX"),
         ({"nnodes": "0"}, "nnodes='0': must be 0 < MIN <= MAX"),
         ({"nnodes": "1:2:3"}, "nnodes='1:2:3': ... MIN:MAX"),

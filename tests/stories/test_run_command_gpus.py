@@ -11,7 +11,7 @@ import pytest
 from command_lines import SEES, said
 
 import raylaunch
-from raylaunch.testing.cluster import environment
+from raylaunch.core.system.temporary_env import environment
 
 MASK = "GPU-f1,GPU-0a"
 
