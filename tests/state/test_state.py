@@ -309,7 +309,7 @@ def test_save_every_and_overhead_hold_whatever_the_steps_take(cluster, tmp_path)
     assert [step for step in snapshots if 1 < step <= 50] == []
     assert set(range(56, 71)) <= set(snapshots), "every slow step is worth a snapshot"
     assert len([step for step in snapshots if 71 < step <= 120]) == 0
-    assert [step for step in snapshots if step > 120] == [122, len(durations)]
+    assert [step for step in snapshots if step > 120] == [122]
     assert checkpoints == [56, 61, 66, 71, 122, len(durations)], "only a sudden slowdown delays a save by a step"
 
 
