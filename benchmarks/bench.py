@@ -2,7 +2,7 @@
 
 `make bench` runs it. README.md in this folder explains the method.
 
-python -m benchmarks.bench [--rounds 4] [--only kill,node] [--peers raylaunch,torchrun] [--quick] [--write]
+python -m benchmarks.bench [--rounds 5] [--only kill,node] [--peers raylaunch,torchrun] [--quick] [--write]
 python -m benchmarks.bench --table SAMPLES [--write]
 """
 
@@ -19,7 +19,7 @@ from dataclasses import replace
 from benchmarks.experiment import ROOT
 from benchmarks.report import ROWS, report, write_pages
 from benchmarks.scenarios import PEERS, SCENARIOS, Scenario
-from benchmarks.table import Sample, read
+from benchmarks.table import MEDIAN_SAMPLES, Sample, read
 
 #: The scenarios of `--quick`, unless `--only` is given. The others take minutes.
 QUICK = ("import", "ddp", "kill")
@@ -37,7 +37,10 @@ def main() -> None:
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.bench", description=__doc__.partition("\n")[0])
     parser.add_argument(
-        "--rounds", type=int, default=4, help="number of experiments for each peer and scenario (default: 4)"
+        "--rounds",
+        type=int,
+        default=MEDIAN_SAMPLES,
+        help="number of experiments for each peer and scenario (default: 5)",
     )
     parser.add_argument(
         "--quick", action="store_true", help="one round with one kill, to check that the benchmark works"
@@ -50,6 +53,8 @@ def arguments() -> argparse.Namespace:
         "--write", action="store_true", help="replace the READMEs' tables that this run has samples for"
     )
     parser.add_argument("--table", metavar="SAMPLES", help="print the table of an earlier run, without measuring")
+    parser.add_argument("--minutes", type=float, default=0, help="stop after this time, with the finished experiments")
+    parser.add_argument("--resume", metavar="SAMPLES", help="take an earlier run's samples, and measure only the rest")
     options = parser.parse_args()
     options.only = options.only or (QUICK if options.quick else tuple(SCENARIOS))
     return options
@@ -76,13 +81,26 @@ def measure(options: argparse.Namespace) -> str:
     print(f"samples and outputs: {folder}")
     scenarios = runnable(options.only)
     started = time.monotonic()
-    with open(path, "w", encoding="ascii") as file:
-        for number in range(1, 1 + (1 if options.quick else options.rounds)):
-            for name in scenarios:
-                for peer in turns(SCENARIOS[name], options.peers, number):
-                    for sample in experiment(name, peer, number, folder, options):
-                        file.write(sample.line() + "\n")
-                        file.flush()
+    earlier = read(options.resume) if options.resume else []
+    finished = {(sample.what, sample.peer, sample.round) for sample in earlier}
+    pending = [
+        (name, peer, number)
+        for number in range(1, 1 + (1 if options.quick else options.rounds))
+        for name in scenarios
+        for peer in turns(SCENARIOS[name], options.peers, number)
+        if (SCENARIOS[name].what[0], peer, number) not in finished
+    ]
+
+    signal.signal(signal.SIGALRM, signal.default_int_handler)  # The time limit acts like Ctrl-C.
+    signal.alarm(round(60 * options.minutes))
+    with open(path, "w", buffering=1, encoding="ascii") as file:
+        file.writelines(sample.line() + "\n" for sample in earlier)
+        try:
+            for name, peer, number in pending:
+                file.writelines(sample.line() + "\n" for sample in experiment(name, peer, number, folder, options))
+        except KeyboardInterrupt:
+            print(f"stopped early; to measure the rest, repeat the command with --resume {path}")
+    signal.alarm(0)
     print(f"{time.monotonic() - started:.0f} s in all")
     return path
 
@@ -97,8 +115,6 @@ def runnable(chosen: Sequence[str]) -> list[str]:
 
 def turns(scenario: Scenario, chosen: Sequence[str], number: int) -> list[str]:
     """Return the order of the peers in a round. Each round begins with another peer, to avoid effects of the order."""
-    if number > scenario.rounds:
-        return []
     peers = [peer for peer in scenario.peers if peer in chosen]
     first = (number - 1) % len(peers) if peers else 0
     return peers[first:] + peers[:first]

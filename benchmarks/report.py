@@ -8,7 +8,8 @@ import time
 from collections.abc import Sequence
 from importlib import metadata
 
-from benchmarks.peers import LATER_STEPS, OVERHEAD
+from benchmarks import overview, readme
+from benchmarks.peers import LATER_STEPS
 from benchmarks.scenarios import (
     ALL,
     COLD,
@@ -26,21 +27,31 @@ from benchmarks.scenarios import (
     SCRIPTED,
     STANDALONE,
     TORCHRUN,
-    TRAINING_SECONDS,
     UNSHARED,
+    WITHOUT_CLUSTER,
 )
-from benchmarks.table import OURS, Goal, Row, Sample, failures, median, read_between, table, write_between
+from benchmarks.table import OURS, Goal, Row, Sample, failures, table, write_between
 
 #: The packages whose versions a table states, if they are installed.
 PACKAGES = ("raylaunch", "torch", "ray", "transformers", "lightning", "deepspeed")
 
 COMPILED = "plain DDP with `torch.compile`"
-GIGABYTE = "FSDP2 with 1 GB of state"
-#: The lines of the two tables in the project's README: their titles by scenario.
-PROGRAM_LINES = {name: title for name, (title, _) in PROGRAMS.items()} | {"ddp-compiled": COMPILED}
-STATE_LINES = {f"{name}-state": PROGRAMS[name][0] for name in FRAMEWORKS} | {"state-1gb": GIGABYTE}
-NOT_MEASURED = "not measured"
 
+OVERVIEW_ROWS = tuple(
+    Row(
+        f"{name}-{quantity}", f"{program.title}: {title}", unit, WITHOUT_CLUSTER, goals={}, digits=digits, factor=factor
+    )
+    for name, program in overview.PROGRAMS.items()
+    for quantity, title, unit, digits, factor in (
+        ("launch", "launch -> training begins", "s", 1, 1.0),
+        ("step", "a training step", "ms", 1, 1e3),
+        ("memory", "memory (PSS) of all processes", "MB", 0, 1e-6),
+        ("spare", "private memory of a spare fork after its imports", "MB", 0, 1e-6),
+        ("restored", "SIGKILL of a rank -> the state is restored", "s", 2, 1.0),
+        ("next", "SIGKILL of a rank -> the next step has ended", "s", 2, 1.0),
+        ("repeated", "repeated", "steps", 0, 1.0),
+    )
+)
 PROGRAM_ROWS = tuple(
     row
     for name, (title, share) in PROGRAMS.items()
@@ -75,18 +86,8 @@ COMPILED_ROWS = (
     Row("ddp-compiled-later", f"{COMPILED}: the {LATER_STEPS} steps after that", "s", SCRIPTED, goals={}),
     Row("ddp-compiled-start", f"{COMPILED}: launch -> first step", "s", SCRIPTED, goals={}),
 )
-GIGABYTE_ROWS = (
-    Row("state-1gb", f"{GIGABYTE}: SIGKILL of a rank -> the step count is back", "s", SCRIPTED, goals={}),
-    Row("state-1gb-steps", f"{GIGABYTE}: repeated", "steps", SCRIPTED, goals={}, digits=1),
-)
 LAUNCH_ROWS = (
     Row("launch", "a function, on a running cluster: launch -> first step", "s", (OURS, COLD, TORCHRUN), {}),
-    *(
-        Row(
-            f"{name}-standalone", f"{title}, with `--standalone`: launch -> first step", "s", (STANDALONE, TORCHRUN), {}
-        )
-        for name, (title, _) in PROGRAMS.items()
-    ),
 )
 CORE_PEERS = (STANDALONE, MANY_CORES, TORCHRUN)
 #: A launch must not cost more on many cores. The margin allows for noise.
@@ -170,7 +171,7 @@ LAUNCHER_ROWS = (
     ),
     Row(
         "spare",
-        "private memory of a spare",
+        "private memory of a spare that needs only `import torch`",
         "MB",
         (OURS, PROCESS),
         {PROCESS: (Goal(40),)},
@@ -226,6 +227,7 @@ STATE_ROWS = (
 )
 #: The tables of benchmarks/README.md, by the name in their markers.
 TABLES = {
+    "overview": OVERVIEW_ROWS,
     "programs": PROGRAM_ROWS,
     "compiled": COMPILED_ROWS,
     "frameworks": FRAMEWORK_ROWS,
@@ -233,25 +235,19 @@ TABLES = {
     "cores": CORE_ROWS,
     "hosts": HOST_ROWS,
     "state": STATE_ROWS,
-    "gigabyte": GIGABYTE_ROWS,
     "launchers": LAUNCHER_ROWS,
 }
 ROWS = tuple(row for rows in TABLES.values() for row in rows)
 
 
 def write_pages(root: str, samples: Sequence[Sample]) -> None:
-    """Replace the tables of benchmarks/README.md and the lines of the project's README for which there are samples."""
+    """Replace the tables of benchmarks/README.md and the project's README for which there are samples."""
     for name, rows in TABLES.items():
         if measured := _samples_of(rows, samples):
             write_between(os.path.join(root, "benchmarks", "README.md"), name, report(measured))
 
-    readme = os.path.join(root, "README.md")
-    if _samples_of(PROGRAM_ROWS + COMPILED_ROWS, samples):
-        published = read_between(readme, "programs")
-        write_between(readme, "programs", summary(samples, published=published))
-    if _samples_of(FRAMEWORK_ROWS + GIGABYTE_ROWS, samples):
-        published = read_between(readme, "frameworks")
-        write_between(readme, "frameworks", summary_of_frameworks(samples, published=published))
+    if _samples_of(OVERVIEW_ROWS, samples):
+        readme.write(root, samples)
 
 
 def report(samples: Sequence[Sample]) -> str:
@@ -265,64 +261,6 @@ def report(samples: Sequence[Sample]) -> str:
     text = f"{time.strftime('%Y-%m-%d')}; {where}; {versions}; rounds: {rounds}.\n\n{table(ROWS, samples)}"
     failed = failures(samples)
     return f"{text}\nWhat failed:\n\n{failed}" if failed else text
-
-
-def summary(samples: Sequence[Sample], *, published: str) -> str:
-    """Return the table of the project's README: one line of medians for each program."""
-    lines = [
-        "Seconds from `kill -9` of a rank to the next optimizer step, and from the launch to the first one. The",
-        f"scripts are unmodified, with two ranks and tiny models on {os.cpu_count()} cores. The kill comes after",
-        f"{TRAINING_SECONDS:g} s of training.",
-        "",
-        "| | after a kill: `raylaunch run` | `torchrun` | launch: `raylaunch run` | `torchrun` |",
-        "|---|---|---|---|---|",
-    ]
-    for name, title in PROGRAM_LINES.items():
-        cells = [_cell(samples, f"{name}-{event}", peer) for event in ("kill", "start") for peer in SCRIPTED]
-        lines.append(_line(title, cells, published=published))
-    lines += [
-        "",
-        f"These are medians of `python -m benchmarks.bench --only {','.join(PROGRAM_LINES)}`, on a running Ray",
-        "cluster. torchrun has `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`, without which its restarts can fail with gloo.",
-    ]
-    return "\n".join(lines) + "\n"
-
-
-def summary_of_frameworks(samples: Sequence[Sample], *, published: str) -> str:
-    """Return the table of the project's README that shows State: one line of medians for each program."""
-    lines = [
-        "Seconds from `kill -9` of a rank until the step count is back, and the steps that were repeated. Under",
-        "raylaunch, the programs use [State](docs/how-to/frameworks.md). Under torchrun, they save their own",
-        f"checkpoints as often as the same budget allows, {OVERHEAD * 100:g} % of the time.",
-        "",
-        "| | seconds: `raylaunch run` | `torchrun` | repeated steps: `raylaunch run` | `torchrun` |",
-        "|---|---|---|---|---|",
-    ]
-    for name, title in STATE_LINES.items():
-        cells = [_cell(samples, what, peer) for what in (name, f"{name}-steps") for peer in SCRIPTED]
-        lines.append(_line(title, cells, published=published))
-    scenarios = ",".join(STATE_LINES)
-    lines += ["", f"These are medians of `python -m benchmarks.bench --only {scenarios}`."]
-    return "\n".join(lines) + "\n"
-
-
-def _line(title: str, cells: Sequence[str], *, published: str) -> str:
-    """Return a line of a table. If this run has measured none of its cells, keep the line of the published table."""
-    start = f"| {title} | "
-    if all(cell == NOT_MEASURED for cell in cells):
-        for line in published.splitlines():
-            if line.startswith(start):
-                return line
-    return f"{start}{' | '.join(cells)} |"
-
-
-def _cell(samples: Sequence[Sample], what: str, peer: str) -> str:
-    attempts = [sample.value for sample in samples if (sample.what, sample.peer) == (what, peer)]
-    values = [value for value in attempts if value is not None]
-    if not values:
-        return "failed" if attempts else NOT_MEASURED
-    failed = len(attempts) - len(values)
-    return f"{median(values):.1f}" + (f" ({failed} of {len(attempts)} failed)" if failed else "")
 
 
 def _samples_of(rows: Sequence[Row], samples: Sequence[Sample]) -> list[Sample]:

@@ -19,6 +19,7 @@ from typing import Any
 
 import psutil
 
+from benchmarks import overview
 from benchmarks.experiment import ROOT, Experiment, Failed, NoEnd, Note, kill, tree
 from benchmarks.peers import Order, on_two_hosts
 from benchmarks.peers.with_torchrun import SHORT_WAITS
@@ -117,6 +118,23 @@ PEERS = {
 }
 
 
+def launch_train_and_kill(peer: Peer, number: int, folder: str, *, name: str) -> Iterator[Sample]:
+    """Run the experiment of `benchmarks.overview`. A failure counts against every quantity that is still missing."""
+    program = overview.PROGRAMS[name]
+    is_ours = peer.name.startswith(OURS)
+    options = {"state": is_ours, "arguments": program.arguments, "parallel": "fsdp2", "layers": GIGABYTE_LAYERS}
+    order = Order(folder, _script(program.script), workers=(overview.RANKS, overview.RANKS), options=options)
+    missing = [quantity for quantity in overview.QUANTITIES if is_ours or quantity != "spare"]
+    with Experiment(peer.module, order, peer.environ) as experiment:
+        try:
+            for quantity, value in overview.measure(experiment, program, number=number, is_ours=is_ours):
+                missing.remove(quantity)
+                yield Sample(f"{name}-{quantity}", peer.name, number, value)
+        except Failed as failed:
+            for quantity in missing:
+                yield Sample(f"{name}-{quantity}", peer.name, number, None, str(failed))
+
+
 def train_and_kill(peer: Peer, number: int, folder: str, *, program: str, compiled: bool = False) -> Iterator[Sample]:
     """Start a script of `programs/`, and kill a rank whenever it has trained for `TRAINING_SECONDS`."""
     script = _script(program)
@@ -198,20 +216,13 @@ def lose_work(
     task: str = "transformer",
     parallel: str = "ddp",
     nodes: int = 1,
-    layers: int | None = None,
-    moment: float | None = None,
 ) -> Iterator[Sample]:
-    """Train, and kill a rank or the second node. Measure until the step count is back where it was.
-
-    `layers` replaces the transformer's default size. `moment`, from 0 to 1, places the kills within the interval
-    between two saves. By default, each round draws its own moment.
-    """
-    options = {**peer.options, "parallel": parallel, "layers": layers, "state": peer.name.startswith(OURS)}
+    """Train, and kill a rank or the second node. Measure until the step count is back where it was."""
+    options = {**peer.options, "parallel": parallel, "state": peer.name.startswith(OURS)}
     workers = (PROGRAM_RANKS // nodes, PROGRAM_RANKS)
     order = Order(folder, task, workers, nodes, RESTARTS_PER_KILL * peer.kills, options)
     kills = peer.kills if nodes == 1 else 1
-    if moment is None:
-        moment = random.Random(number).random()
+    moment = random.Random(number).random()
     with Experiment(peer.module, order, peer.environ) as experiment:
         try:
             group = experiment.wait_for_group("the start of training", PROGRAM_RANKS, START_SECONDS)
@@ -478,7 +489,7 @@ def spare_memory(experiment: Experiment) -> Iterator[float]:
 
 @dataclass(frozen=True)
 class Scenario:
-    """A measurement and its peers. `rounds`: the largest number of rounds. `what`: the table rows that it fills.
+    """A measurement and its peers. `what`: the table rows that it fills.
 
     `kills`: the number of kills in an experiment, if that must be the same for all peers.
     """
@@ -486,7 +497,6 @@ class Scenario:
     run: Callable[[Peer, int, str], Iterator[Sample]]
     peers: tuple[str, ...]
     what: tuple[str, ...]
-    rounds: int = 1_000_000
     kills: int = 0
     needs_root: bool = False
 
@@ -495,13 +505,21 @@ ALL = tuple(peer for peer in PEERS if peer not in (COMMAND, STANDALONE, MANY_COR
 LAUNCHED = (OURS, PROCESS, TORCHRUN)
 SCRIPTED = (COMMAND, UNSHARED)
 SAVING = (OURS, UNSHARED, RAY_TRAIN)
+WITHOUT_CLUSTER = (STANDALONE, UNSHARED)
 SCENARIOS = {
+    **{
+        name: Scenario(
+            partial(launch_train_and_kill, name=name),
+            peers=WITHOUT_CLUSTER,
+            what=tuple(f"{name}-{quantity}" for quantity in overview.QUANTITIES),
+        )
+        for name in overview.PROGRAMS
+    },
     **{
         name: Scenario(
             partial(train_and_kill, program=name),
             SCRIPTED,
             (f"{name}-start", f"{name}-kill", f"{name}-later"),
-            rounds=2,
         )
         for name in PROGRAMS
     },
@@ -510,7 +528,6 @@ SCENARIOS = {
             partial(lose_work, what=f"{name}-state", task=_script(f"{name}_state")),
             SCRIPTED,
             (f"{name}-state", f"{name}-state-steps"),
-            rounds=2,
             kills=2,
         )
         for name in FRAMEWORKS
@@ -519,33 +536,10 @@ SCENARIOS = {
         partial(train_and_kill, program="ddp", compiled=True),
         peers=SCRIPTED,
         what=("ddp-compiled-start", "ddp-compiled-kill", "ddp-compiled-later"),
-        rounds=2,
-    ),
-    "state-1gb": Scenario(
-        # An experiment has only one kill, so a random moment would decide the result.
-        partial(
-            lose_work,
-            what="state-1gb",
-            task=_script("fsdp2_state"),
-            parallel="fsdp2",
-            layers=GIGABYTE_LAYERS,
-            moment=0.5,
-        ),
-        peers=SCRIPTED,
-        what=("state-1gb", "state-1gb-steps"),
-        rounds=2,
     ),
     "launch": Scenario(partial(launch, what="launch", task="ddp"), (OURS, COLD, TORCHRUN), ("launch",)),
-    **{
-        f"{name}-standalone": Scenario(
-            partial(launch, what=f"{name}-standalone", task=_script(name)),
-            (STANDALONE, TORCHRUN),
-            (f"{name}-standalone",),
-        )
-        for name in PROGRAMS
-    },
     "cores": Scenario(
-        launch_costs, (STANDALONE, MANY_CORES, TORCHRUN), ("cores-cpu", "cores-processes", "cores-memory"), rounds=2
+        launch_costs, (STANDALONE, MANY_CORES, TORCHRUN), ("cores-cpu", "cores-processes", "cores-memory")
     ),
     "import": Scenario(import_it, (OURS,), ("import",)),
     "kill": Scenario(start_and_kill, ALL, ("start", "kill", "memory", "spare")),
@@ -553,15 +547,14 @@ SCENARIOS = {
     "again": Scenario(kill_again, (OURS, PROCESS, UNSHARED), ("again",)),
     "eight": Scenario(start_eight, LAUNCHED, ("eight",)),
     "grow": Scenario(grow, (OURS, PROCESS), ("grow",)),
-    "true": Scenario(end_at_once, (COMMAND, TORCHRUN), ("true",), rounds=2),
-    "node": Scenario(lose_node, (OURS, TORCHRUN, UNSHARED, RAY_TRAIN), ("node",), rounds=2),
+    "true": Scenario(end_at_once, (COMMAND, TORCHRUN), ("true",)),
+    "node": Scenario(lose_node, (OURS, TORCHRUN, UNSHARED, RAY_TRAIN), ("node",)),
     "hosts": Scenario(lose_host, (*HOST_LAUNCHERS, RAY_START), ("hosts-start", "hosts-loss"), needs_root=True),
     **{
         f"state-{name}": Scenario(
             partial(lose_work, what=f"state-{name}", parallel=name),
             SAVING,
             (f"state-{name}", f"state-{name}-steps"),
-            rounds=2,
             kills=2,
         )
         for name in PARALLEL
@@ -570,11 +563,10 @@ SCENARIOS = {
         partial(lose_work, what="state-node", parallel="fsdp2", nodes=2),
         (OURS,),
         ("state-node", "state-node-steps"),
-        rounds=2,
     ),
     **{
         f"state-{name}-costs": Scenario(
-            partial(saving_costs, parallel=name), (OURS,), (f"state-{name}-blocked", f"state-{name}-overhead"), rounds=2
+            partial(saving_costs, parallel=name), (OURS,), (f"state-{name}-blocked", f"state-{name}-overhead")
         )
         for name in PARALLEL
     },

@@ -9,7 +9,9 @@ from dataclasses import asdict, dataclass
 
 #: The peer whose median is the basis for comparisons.
 OURS = "raylaunch"
-HEADER = ("what", "launcher", "done", "median", "middle half", "worst", "to raylaunch", "expected")
+#: A table shows a median only of at least this many values. It lists fewer values one by one.
+MEDIAN_SAMPLES = 5
+HEADER = ("what", "launcher", "done", "median", "range", "worst", "to raylaunch", "expected")
 
 
 @dataclass(frozen=True)
@@ -92,11 +94,12 @@ def _cells(row: Row, peer: str, samples: list[Sample], medians: dict[str, float]
     goals = "; ".join(_goal(row, peer, goal, medians) for goal in row.goals.get(peer, ()))
     if not values:
         return [done, "never", "", "", "", goals]
-    low, high = quartiles(values)
+    has_enough_values = len(values) >= MEDIAN_SAMPLES
+    middle = shown(medians[peer]) if has_enough_values else f"too few: {', '.join(map(shown, sorted(values)))}"
     ours = medians.get(OURS)
     ratio = "" if peer == OURS or not ours else f"{medians[peer] / ours:.2f}"
     worst = min(values) if row.more_is_better else max(values)
-    return [done, shown(medians[peer]), f"{shown(low)} - {shown(high)}", shown(worst), ratio, goals]
+    return [done, middle, f"{shown(min(values))} - {shown(max(values))}", shown(worst), ratio, goals]
 
 
 def _goal(row: Row, peer: str, goal: Goal, medians: dict[str, float]) -> str:
@@ -121,12 +124,6 @@ def failures(samples: Iterable[Sample]) -> str:
     return "".join(f"- {what}, {peer}: {why} ({count} x)\n" for (what, peer, why), count in counts.items())
 
 
-def read_between(path: str, name: str) -> str:
-    """Return the text between a page's markers of this name."""
-    _, text, _ = _split_page(path, name)
-    return text
-
-
 def write_between(path: str, name: str, text: str) -> None:
     """Write a text between a page's markers of this name."""
     before, _, after = _split_page(path, name)
@@ -147,14 +144,6 @@ def _split_page(path: str, name: str) -> tuple[str, str, str]:
 
 def median(values: Sequence[float]) -> float:
     return statistics.median(values)
-
-
-def quartiles(values: Sequence[float]) -> tuple[float, float]:
-    """Return the lower and the upper quartile."""
-    if len(values) == 1:
-        return values[0], values[0]
-    low, _, high = statistics.quantiles(values, n=4, method="inclusive")
-    return low, high
 
 
 def _values(samples: Iterable[Sample]) -> list[float]:

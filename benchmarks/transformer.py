@@ -126,14 +126,15 @@ class Checkpoints:
         if self._writing is not None:
             self._writing.result()
 
-    def calibrate(self, steps: Iterator[int]) -> dict[str, Any]:
+    def calibrate(self, steps: Iterator[int], *, repeats: int = REPEATS) -> dict[str, Any]:
         """Train and save a few times. Returns how long a save blocks, and the interval that `OVERHEAD` allows."""
         stepping, blocking, writing = [], [], []
-        for done in itertools.islice(steps, WARM_UPS + REPEATS):
+        for done in itertools.islice(steps, WARM_UPS + repeats):
             stepping.append(_slowest(self._training.step))
             blocking.append(_slowest(partial(self.save, done + 1)))
             writing.append(_slowest(self.wait))
-        step, blocked, written = (statistics.median(some[WARM_UPS:]) for some in (stepping, blocking, writing))
+        # Warm-ups and noise only add time, and would make the checkpoints rarer than the budget allows.
+        step, blocked, written = min(stepping), min(blocking), min(writing)
         interval = math.ceil(max(blocked / OVERHEAD, written) / step)
         return {"steps": interval, "seconds": interval * step, "blocking": blocking[WARM_UPS:]}
 
@@ -148,7 +149,7 @@ class Checkpoints:
 def train(order: Order, note: Callable[[int], None]) -> None:
     """Resume, call `note` with the number of finished steps, and train without end. Each step's end is recorded."""
     folder = Path(order.folder)
-    training = Training(order.options["parallel"], depth=order.options["layers"] or LAYERS)
+    training = Training(order.options["parallel"], depth=order.options.get("layers", LAYERS))
     if order.options["state"]:
         with training.state(folder / "checkpoints", clock=SnapshotClock(order)) as state:
             note(state.step)
@@ -174,10 +175,13 @@ def _saving_steps(checkpoints: Checkpoints, first: int, folder: Path) -> Iterato
     if first:
         interval = json.loads((folder / "interval.json").read_text())
     else:
-        interval = checkpoints.calibrate(steps)
+        interval = checkpoints.calibrate(steps, repeats=1)
         write(str(folder / "interval.json"), interval)
+    # The first group begins its regular saves early, because the benchmark waits for them.
+    next_save = interval["steps"] if first else 1
     for count, step in enumerate(steps):
-        if count and count % interval["steps"] == 0:
+        if count == next_save:
+            next_save += interval["steps"]
             if dist.get_rank() == 0:
                 write(str(folder / "saving.json"), time.monotonic())
             checkpoints.save(step)

@@ -12,7 +12,7 @@ import pytest
 from benchmarks import lost_time
 from benchmarks.experiment import ROOT
 from benchmarks.report import ROWS, write_pages
-from benchmarks.scenarios import COMMAND, SCENARIOS, UNSHARED
+from benchmarks.scenarios import SCENARIOS, STANDALONE, UNSHARED
 from benchmarks.table import Goal, Row, Sample, failures, table
 
 KILL = Row("kill", "a kill", "s", ("raylaunch", "torchrun"), {"raylaunch": (Goal(0.15), Goal(0.5, of="torchrun"))})
@@ -31,9 +31,10 @@ def test_the_documentation_shows_the_simulation_of_the_current_pace() -> None:
 
 
 def test_failures_are_not_part_of_the_median() -> None:
-    ours, theirs = cells(table([KILL], samples("raylaunch", 0.1, 0.2, 0.1) + samples("torchrun", None, 2.0, None)))
-    assert ours[:4] == ["a kill, s", "raylaunch", "3 of 3", "0.10"]
-    assert theirs == ["", "torchrun", "1 of 3", "2.00", "2.00 - 2.00", "2.00", "20.00", ""]
+    measured = samples("raylaunch", 0.1, 0.2, 0.1, None, 0.1, 0.9) + samples("torchrun", None, 2.0, None)
+    ours, theirs = cells(table([KILL], measured))
+    assert ours[:5] == ["a kill, s", "raylaunch", "5 of 6", "0.10", "0.10 - 0.90"]
+    assert theirs == ["", "torchrun", "1 of 3", "too few: 2.00", "2.00 - 2.00", "2.00", "20.00", ""]
     assert ours[7] == "<= 0.15: reached; <= 0.5 x torchrun (0.05): reached"
 
 
@@ -78,25 +79,18 @@ def test_a_run_of_some_scenarios_replaces_only_their_tables(tmp_path: Path) -> N
     write_pages(str(tmp_path), samples("raylaunch", 123.45))
     assert readme.read_text() == Path(ROOT, "README.md").read_text()
 
-    measured = [(COMMAND, 2.0), (COMMAND, None), (UNSHARED, 8.0)]
-    write_pages(str(tmp_path), [Sample("ddp-kill", peer, 1, value) for peer, value in measured])
-    assert "| plain DDP with AdamW | 2.0 (1 of 2 failed) | 8.0 | not measured |" in readme.read_text()
-    assert "(0.25): **missed**" in page.read_text()
+    (tmp_path / "docs").mkdir()
+    partial_run = [
+        *(Sample("readme-ddp-launch", STANDALONE, 1, value) for value in (1.0, 2.0, 3.0, 4.0, 50.0)),
+        Sample("readme-ddp-launch", UNSHARED, 1, 8.0),
+        Sample("readme-1gb-restored", STANDALONE, 1, 2.0),
+        Sample("readme-1gb-restored", STANDALONE, 2, None),
+    ]
+    write_pages(str(tmp_path), partial_run)
+    assert "| 3.0 / 8.0 (1 of 5 runs) | not measured" in readme.read_text()
+    assert "2.0 (1 of 2 failed)" in (tmp_path / "docs/failure-cost.svg").read_text()
+    assert "1.0 - 50.0" in page.read_text()
     assert "123.45" in page.read_text()
-
-
-def test_a_run_of_some_programs_keeps_the_other_lines_of_the_readme(tmp_path: Path) -> None:
-    (tmp_path / "benchmarks").mkdir()
-    for name in ("README.md", "benchmarks/README.md"):
-        shutil.copy(Path(ROOT, name), tmp_path / name)
-    readme = tmp_path / "README.md"
-    before = readme.read_text().splitlines()
-
-    write_pages(str(tmp_path), [Sample(what, COMMAND, 1, 123.4) for what in ("ddp-compiled-kill", "state-1gb")])
-    after = readme.read_text().splitlines()
-    changed = [new for old, new in zip(before, after, strict=True) if new != old and new.startswith("|")]
-    assert len(changed) == 2
-    assert all("| 123.4 |" in line for line in changed)
 
 
 @pytest.mark.heavy

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import subprocess
+import os
 import sys
 import time
 
@@ -19,16 +19,16 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
-def main(folder: str) -> int:
+def main(folder: str) -> None:
     order = Order.load(folder)
     cores = order.options.get("cores")
     launcher = ["-m", "raylaunch"] if cores is None else ["-c", WITH_SIMULATED_CORES.format(cores=cores)]
     line = [sys.executable, *launcher, "run", "--standalone", f"--log-dir={folder}"]
-    line += [f"--nproc-per-node={order.workers[1]}", *order.command]
+    line += [f"--max-restarts={order.restarts}", f"--nproc-per-node={order.workers[1]}", *order.command]
     wait_until_quiet()
     order.tell("called", time.monotonic())
-    return subprocess.call(line)
+    os.execv(sys.executable, line)
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1]))
+    main(sys.argv[1])

@@ -18,6 +18,14 @@ from benchmarks.work import note
 CALIBRATION_STEPS = range(20, 80, 10)
 
 
+def record_step(folder: str, finished_steps: int) -> float:
+    """Record that this rank has finished a step now, and return the time."""
+    now = time.monotonic()
+    with Path(folder, f"steps-{dist.get_rank()}.txt").open("a", encoding="ascii") as file:
+        print(finished_steps, now, file=file)
+    return now
+
+
 class StepRecorder:
     """Writes the files from which `benchmarks.scenarios.lose_work` reads the step counts.
 
@@ -45,9 +53,7 @@ class StepRecorder:
 
     def end_step(self, finished_steps: int) -> bool:
         """Record the end of a step, and return whether the framework is to save a checkpoint now."""
-        now = time.monotonic()
-        with Path(self._order.folder, f"steps-{dist.get_rank()}.txt").open("a", encoding="ascii") as file:
-            print(finished_steps, now, file=file)
+        now = record_step(self._order.folder, finished_steps)
         if self._ended_at is not None:
             durations = self._saving_seconds if self._has_saved else self._plain_seconds
             durations.append(now - self._ended_at)

@@ -9,8 +9,11 @@ import torch
 from torch.distributed import destroy_process_group, init_process_group
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.peers import write
 from benchmarks.programs.first_step import record_first_step
 from benchmarks.programs.model import GPT, load_blocks
+from benchmarks.programs.steps import record_step
+from benchmarks.work import note
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--output_dir", required=True)
@@ -19,8 +22,10 @@ parser.add_argument("--save_steps", type=int, default=50)
 parser.add_argument("--batch_size", type=int, default=8)
 parser.add_argument("--learning_rate", type=float, default=6e-4)
 parser.add_argument("--compile", action="store_true")
+parser.add_argument("--record_steps", action="store_true", help="record the restored step, all steps and all saves")
 args = parser.parse_args()
-record_first_step(args.output_dir)
+if not args.record_steps:
+    record_first_step(args.output_dir)
 
 init_process_group(backend="gloo")
 rank = int(os.environ["RANK"])
@@ -40,6 +45,8 @@ torch.manual_seed(1337 + done + rank)
 ddp_model = DistributedDataParallel(model)
 if args.compile:
     ddp_model = torch.compile(ddp_model)
+if args.record_steps:
+    note(args.output_dir, step=done)
 
 for step in range(done + 1, args.max_steps + 1):
     started = time.time()
@@ -50,7 +57,11 @@ for step in range(done + 1, args.max_steps + 1):
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
     optimizer.step()
     optimizer.zero_grad(set_to_none=True)
+    if args.record_steps:
+        record_step(args.output_dir, step)
     if rank == 0 and step % args.save_steps == 0:
+        if args.record_steps:
+            write(os.path.join(args.output_dir, "saving.json"), time.monotonic())
         print(f"step {step}: loss {loss.item():.4f}, time {(time.time() - started) * 1000:.0f} ms")
         checkpoint = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "step": step}
         torch.save(checkpoint, f"{checkpoint_path}.tmp")
