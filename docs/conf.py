@@ -2,21 +2,17 @@
 
 GitHub shows the same files, so they use ordinary links. This module converts them for Sphinx: the lists of links in
 `index.md` and `decisions.md` become the site's navigation, links out of `docs/` become downloads,
-`reference/commands.md` gets the help texts of all commands, and `reference/status.md` the gauges.
+and `reference/status.md` gets the gauges.
 """
 # ruff: noqa: INP001 - Sphinx runs it
 
 from __future__ import annotations
 
-import contextlib
-import io
-import os
 import re
 from typing import Any
 
 from sphinx.application import Sphinx
 
-from raylaunch import cli
 from raylaunch.plugins.status.driver_metrics import GAUGES
 from raylaunch.version import __version__
 
@@ -60,8 +56,6 @@ def prepare(_app: Sphinx, page: str, source: list[str]) -> None:
     text = source[0]
     if page in ("index", "explanation/decisions"):
         text = re.sub(r"^(#+ (.*)\n)((?:(?!#).*\n)+)", _with_toctree, text, flags=re.MULTILINE)
-    if page == "reference/commands":
-        text += _help_of_all_commands()
     if page == "reference/status":
         text += _table_of_gauges()
     up = "../" * (page.count("/") + 1)
@@ -78,24 +72,9 @@ def _with_toctree(section: re.Match[str]) -> str:
     return f"{section[0]}\n```{{toctree}}\n:hidden:\n:caption: {section[2]}\n\n{entries}\n```\n\n"
 
 
-def _help_of_all_commands() -> str:
-    overview = _help()
-    commands = re.findall(r"^    (\w+) ", overview, flags=re.MULTILINE)
-    texts = {"raylaunch": overview} | {f"raylaunch {command}": _help(command) for command in commands}
-    return "".join(f"\n## `{command}`\n\n```text\n{text}```\n" for command, text in texts.items())
-
-
 def _table_of_gauges() -> str:
     rows = [f"| `ray_{name}` | {about} | {label or ''} |\n" for name, (about, label) in GAUGES.items()]
     return "\n| gauge | value | another label |\n|---|---|---|\n" + "".join(rows)
-
-
-def _help(*command: str) -> str:
-    """Return what `raylaunch COMMAND --help` prints."""
-    os.environ["COLUMNS"] = "100"
-    with contextlib.redirect_stdout(io.StringIO()) as printed, contextlib.suppress(SystemExit):
-        cli.main([*command, "--help"])
-    return printed.getvalue()
 
 
 def mark_up(_app: Sphinx, what: str, _name: str, _object: Any, _options: Any, lines: list[str]) -> None:

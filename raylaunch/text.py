@@ -29,6 +29,11 @@ def spelling_hint(name: object, valid_names: Sequence[str], *, plural_noun: str,
     return f"did you mean {matches[0]!r}?" if matches else f"the {plural_noun} are {', '.join(valid_names)}"
 
 
+def shorten(text: str, limit: int) -> str:
+    """Return at most `limit` characters of a text. A shortened text ends with an ellipsis."""
+    return text if len(text) <= limit else f"{text[: limit - 3]}..."
+
+
 def duration(seconds: float) -> str:
     """Return a duration as text, such as `6 h 12 min` or `0.3 s`."""
     if seconds < 59.5:

@@ -39,7 +39,7 @@ def sentences() -> list[str]:
 def options_of(command: str) -> set[str]:
     """Return the options in a command's help. Fails if there is no such command."""
     with contextlib.redirect_stdout(io.StringIO()) as shown, contextlib.suppress(SystemExit):
-        main([command, "--help"])
+        main([command, "--help-all" if command == "run" else "--help"])
     assert shown.getvalue(), f"there is no command `raylaunch {command}`"
     return set(re.findall(r"--[a-z][a-z-]+", shown.getvalue()))
 

@@ -80,10 +80,10 @@ def test_the_start_page_contains_its_examples() -> None:
         assert f"```python\n{text_of(ROOT / 'examples' / example).rstrip()}\n```" in start
 
 
-def generator() -> ModuleType:
-    """Return docs/make_state_diagram.py as a module."""
-    path = DOCS / "make_state_diagram.py"
-    spec = importlib.util.spec_from_file_location("make_state_diagram", path)
+def generator(name: str) -> ModuleType:
+    """Return a script in docs/ as a module."""
+    path = DOCS / f"{name}.py"
+    spec = importlib.util.spec_from_file_location(name, path)
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
@@ -93,10 +93,15 @@ def generator() -> ModuleType:
 
 def test_the_diagram_matches_the_table() -> None:
     """After a change of the table, run `make diagram`."""
-    drawer = generator()
+    drawer = generator("make_state_diagram")
     text = text_of(drawer.PAGE)
     assert drawer.page_with(drawer.diagram(), text) == text
     assert "rendezvous --> forming" in text
+
+
+def test_the_page_of_commands_matches_the_parsers() -> None:
+    writer = generator("make_commands")
+    assert text_of(writer.PAGE) == writer.page(), "run `python docs/make_commands.py`"
 
 
 def rows(path: Path, heading: str) -> dict[str, list[str]]:

@@ -95,7 +95,7 @@ with LocalCluster(nodes=1, cpus=2) as cluster:
 
     assert "sum 6" in command("run", "--nproc-per-node=2", "--spares=0", "--rdzv-id=script", "script.py")
     assert "sum 6" in command("logs", "script")
-    assert "--use-env" in python("-m", "raylaunch.launch", "--help")
+    assert "--use-env" in python("-m", "raylaunch.launch", "--help-all")
 
     doctor = subprocess.run([sys.executable, "-m", "raylaunch", "doctor"], capture_output=True, text=True, check=False)
     assert "versions" in doctor.stdout, doctor.stderr  # its exit code depends on the machine

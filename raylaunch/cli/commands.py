@@ -10,6 +10,7 @@ import argparse
 import contextlib
 import json
 import os
+import shlex
 import sys
 import time
 from collections.abc import Sequence
@@ -47,6 +48,11 @@ def run_subcommand(arguments: Sequence[str]) -> int:
         _add_doctor,
     ):
         add_subcommand(commands)
+
+    first = arguments[0] if arguments else ""
+    is_launch = first.endswith(".py") or (first.startswith("-") and first not in ("-h", "--help", "--version"))
+    if is_launch:
+        parser.error(f"a command must come first. Did you mean `raylaunch run {shlex.join(arguments)}`?")
     args = parser.parse_args(arguments)
     try:
         code: int = args.handler(args)

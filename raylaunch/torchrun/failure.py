@@ -15,6 +15,7 @@ import signal
 import time
 from typing import Any
 
+from raylaunch.core.driver.console_logging import recent_output
 from raylaunch.core.system import shared_folders
 from raylaunch.errors import (
     UNHEALTHY,
@@ -22,6 +23,7 @@ from raylaunch.errors import (
     EndKind,
     Failure,
     NoProgressError,
+    PlacementTimeout,
     RunFailedError,
     RunPausedError,
     RunStoppedError,
@@ -132,7 +134,16 @@ def needs_table(error: RunFailedError) -> bool:
     # For a problem such as a missing script, the logged message is all that is known.
     ending = error.root_cause.ending
     has_only_message = ending.kind is EndKind.CANNOT_WORK and not ending.traceback
-    return not has_only_message
+    is_traceback_shown = _is_logged_exception(error) and recent_output.has_lines(ending.traceback)
+    return not has_only_message and not is_traceback_shown
+
+
+def _is_logged_exception(error: RunFailedError) -> bool:
+    """Return whether a script's exception has ended the run, and the driver has logged the error's whole message."""
+    if error.root_cause is None or isinstance(error, PlacementTimeout) or not logger.isEnabledFor(logging.WARNING):
+        return False
+    ending = error.root_cause.ending
+    return ending.kind is EndKind.EXITED and bool(ending.error_type and ending.traceback)
 
 
 def failure_table(program: str, error: RunFailedError) -> str:
@@ -141,25 +152,27 @@ def failure_table(program: str, error: RunFailedError) -> str:
     border = "=" * max(60, len(title))
     separator = "-" * 60
 
-    lines = [border, title, error.message]
+    lines = [border, title] if _is_logged_exception(error) else [border, title, error.message]
     root_cause = error.root_cause
     if root_cause is not None:
         lines += [separator, "Root cause:", *_root_cause_lines(error, root_cause)]
         other_failures = [failure for failure in error.failures.values() if failure.rank != root_cause.rank]
         if other_failures:
-            lines += [separator, "Other failures:", *_other_failure_lines(other_failures)]
+            lines += [separator, "Other failures:", *_other_failure_lines(other_failures, root_cause)]
     if error.journal:
         lines += [separator, f"journal: {error.journal}"]
     lines.append(border)
     return printable("\n".join(lines))
 
 
-def _other_failure_lines(failures: list[Failure]) -> list[str]:
+def _other_failure_lines(failures: list[Failure], root_cause: Failure) -> list[str]:
     lines = []
     for failure in failures[:MAX_OTHER_FAILURES]:
         timestamp = f"{_format_time(failure.at)} " if failure.at else ""
         remark = "  <- caused by the root cause" if failure.ending.collateral else ""
-        lines.append(f"  {timestamp}{failure.describe()}, exit code {process_exit_code(failure)}{remark}")
+        is_same_error = failure.ending.traceback and failure.ending.traceback == root_cause.ending.traceback
+        description = f"rank {failure.rank} failed in the same way" if is_same_error else failure.describe()
+        lines.append(f"  {timestamp}{description}, exit code {process_exit_code(failure)}{remark}")
 
     omitted_count = len(failures) - MAX_OTHER_FAILURES
     if omitted_count > 0:
@@ -174,7 +187,6 @@ def _root_cause_lines(error: RunFailedError, failure: Failure) -> list[str]:
     local_rank_suffix = "" if failure.local_rank is None else f" (local_rank: {failure.local_rank})"
     signal_suffix = f" ({signal_name(-code)})" if code < 0 else ""
     rows = {
-        "what": ending.describe(),
         "rank": rank + local_rank_suffix,
         "time": _format_time(failure.at) if failure.at else "",
         "host": failure.host,

@@ -17,6 +17,35 @@ from typing import Any
 from raylaunch.torchrun.options import GROUPS, MEETING, OPTIONS, PROGRAM, RAY, USE_ENV, Option, names_in_torchrun
 from raylaunch.version import __version__
 
+_SHORT_HELP = """\
+usage: {prog} [options] PROGRAM [arguments ...]
+
+Run a training script as torchrun does, and restart it quickly after a failure:
+
+  {prog} --nproc-per-node=8 --max-restarts=3 train.py --epochs=10
+
+common options:
+  --nproc-per-node N|gpu     number of workers on each node
+  --max-restarts N           maximum number of restarts (default: 0)
+  --nnodes N|MIN:MAX         number of nodes, or a range for an elastic run
+  --rdzv-endpoint HOST:PORT  where the nodes meet, without Slurm or a cluster
+  --standalone               use only this machine, even if a Ray cluster exists
+  --resume-trainer           save and resume Transformers' Trainer automatically
+  --log-dir DIR              directory for the journal and the log files
+  -m, --module               run the program as a module, like python -m
+  --help-all                 show all options, and the exit codes
+
+To resume from the script's own newest checkpoint, pass it an argument such as
+'--resume={{latest:out/checkpoint-*}}'. For a tool that calls torchrun itself,
+such as `accelerate launch`, use `raylaunch wrap`.
+"""
+
+
+class _PrintShortHelp(argparse.Action):
+    def __call__(self, parser: argparse.ArgumentParser, *_args: Any, **_kwargs: Any) -> None:
+        print(_SHORT_HELP.format(prog=parser.prog), end="")  # noqa: T201 - the command's output
+        parser.exit()
+
 
 class _UnsupportedOption(argparse.Action):
     """Rejects an option that the installed torchrun has, but raylaunch doesn't support."""
@@ -47,6 +76,7 @@ class _RunParser(argparse.ArgumentParser):
     def __init__(self, *, use_env: bool, prog: str) -> None:
         super().__init__(
             prog=prog,
+            add_help=False,
             usage="%(prog)s [options] PROGRAM [arguments ...]",
             description="Run a program on every rank of a process group in a Ray cluster. The options of torchrun are"
             " accepted, and the environment variable PET_<OPTION> sets the default of an option. To resume after a"
@@ -59,8 +89,12 @@ class _RunParser(argparse.ArgumentParser):
             " SIGINT (Ctrl-C), SIGTERM or SIGHUP, it exits with 130, 143 or 129, respectively. After"
             " state.pause(), it exits with 75.",
         )
+        self.add_argument(
+            "-h", "--help", action=_PrintShortHelp, nargs=0, default=argparse.SUPPRESS, help="show the common options"
+        )
+        full_help = self.add_argument("--help-all", action="help", help="show all options")
         #: The options that the installed torchrun lacks, because they are specific to Ray or come from a newer torch.
-        self._extra_actions: set[argparse.Action] = set()
+        self._extra_actions = {full_help}
         torchrun_names = names_in_torchrun()
         for title, options in GROUPS.items():
             group = self.add_argument_group(title)

@@ -34,7 +34,7 @@ ENDINGS = {
     "sys.exit": (lambda: sys.exit(7), "exited with code 7"),
     "SIGTERM": (lambda: os.kill(os.getpid(), signal.SIGTERM), "killed by SIGTERM"),
     "SIGSEGV": (lambda: ctypes.string_at(0), "killed by SIGSEGV"),
-    "watchdog": (end_like_torchs_watchdog, "killed by SIGABRT (torch's watchdog: CUDA error: none)"),
+    "watchdog": (end_like_torchs_watchdog, "killed by SIGABRT (torch's watchdog: CUDA error: none"),
     "os._exit 0": (lambda: os._exit(0), "exited with code 0"),
     "SIGKILL": (lambda: os.kill(os.getpid(), signal.SIGKILL), "killed by SIGKILL"),
     "exit handler": (lambda: atexit.register(os._exit, 5), "exited with code 5"),

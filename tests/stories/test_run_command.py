@@ -182,17 +182,13 @@ wait_for("never")
     assert "once more" in run.stderr
 
 
-def test_the_console_says_once_why_spares_cannot_import_a_library(one_node, command, tmp_path):
-    libraries = tmp_path / "site-packages"
-    libraries.mkdir()
-    (libraries / "slow_library.py").write_text("import os, time; os.getenv('COMPUTED'); time.sleep(1)")
-    (tmp_path / "computes.py").write_text("""
-import os, sys, torch, torch._dynamo
-os.environ["COMPUTED"] = str(os.getpid())
-sys.path.append("site-packages")
-import slow_library
-torch.optim.SGD([torch.ones(1)]).step()
-""")
-    run = command("--nproc-per-node=2 --log-dir HERE/runs computes.py")
-    assert run.exit_code() == 0, run.stderr
-    assert run.stderr.count("COMPUTED") == 1
+def test_an_exception_on_all_ranks_gives_one_traceback_and_one_summary(one_node, command):
+    script = """
+say(f"up-{RANK}")
+wait_for("up-0")
+wait_for("up-1")
+raise ValueError("wrong shape".upper())
+"""
+    run = command("LOGS --nproc-per-node=2 train.py", script)
+    assert run.exit_code() == 1, run.stderr
+    assert (run.stderr.count("Traceback"), run.stderr.count("WRONG SHAPE")) == (1, 2), run.stderr

@@ -77,6 +77,8 @@ def test_all_runs_are_found_also_after_their_end(standalone, tmp_path):
     assert (tmp_path / "logs" / "b").stat().st_mode & 0o777 == 0o700  # as under torchrun
     eventually(lambda: states() == {"a": "training", "b": "training"}, "both runs train")
     assert states(**elsewhere) == {"a": "training"}
+    assert "Token authentication" not in second.stderr
+    assert "connected to Ray" not in second.stderr
     assert "wait" in command("stacks", "b")
 
     # `timeout` and batch systems signal the whole group. If that ended Ray, the launcher would hang.

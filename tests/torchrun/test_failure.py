@@ -8,6 +8,7 @@ import time
 
 import pytest
 
+from raylaunch.core.driver.console_logging import recent_output
 from raylaunch.errors import (
     ConfigError,
     Ending,
@@ -20,7 +21,7 @@ from raylaunch.errors import (
     RunStoppedError,
 )
 from raylaunch.torchrun.execution import SignalExit
-from raylaunch.torchrun.failure import exit_code, failure_table, propagate_error_file
+from raylaunch.torchrun.failure import exit_code, failure_table, needs_table, propagate_error_file
 
 
 def failed(*failures: Failure, journal: str = "") -> RunFailedError:
@@ -83,6 +84,23 @@ def test_the_table_begins_with_the_root_cause():
     assert re.search(r"time +: \d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3}\n", table)
     assert table.index("Root cause:") < table.index("Other failures:")
     assert re.search(r"rank 0 .*exit code 1 +<- caused", table)
+
+
+def test_the_table_has_the_traceback_only_if_the_console_lacks_it(caplog):
+    caplog.set_level("INFO", "raylaunch")
+    lines = ["Traceback (most recent call last):\n", '  File "a.py", line 1\n', "ValueError: odd shape\n"]
+    ending = {"exit_code": 1, "error_type": "ValueError", "message": lines[-1], "traceback": "".join(lines)}
+    error = failed(*(failure(EndKind.EXITED, rank, **ending) for rank in range(4)))
+    assert needs_table(error)
+    assert failure_table("train.py", error).count("odd shape") == 1
+    for line in lines:
+        recent_output.add("stderr", f"[rank2]: {line}".encode())
+    assert not needs_table(error)
+
+
+@pytest.mark.parametrize("message", ["long " * 100, "two\nlines"], ids=["long", "two lines"])
+def test_a_shortened_reason_ends_with_an_ellipsis(message):
+    assert Ending(EndKind.RAISED, error_type="ValueError", message=message).describe().endswith("...")
 
 
 def test_the_table_names_signals_and_last_lines():

@@ -10,6 +10,7 @@ import sys
 import pytest
 from facts import facts
 
+from raylaunch import cli
 from raylaunch.torchrun import parser
 from raylaunch.torchrun.options import RAY, TORCH_OPTIONS, USE_ENV, names_in_torchrun
 from raylaunch.torchrun.parser import parse
@@ -210,10 +211,26 @@ def test_the_command_line_goes_before_the_variable(monkeypatch):
 
 def test_every_option_has_a_help(capsys):
     with pytest.raises(SystemExit) as left:
-        parse(["--help"])
+        parse(["--help-all"])
     assert left.value.code == 0
     shown = capsys.readouterr().out
     assert [option.name for option in (*TORCH_OPTIONS, *RAY) if option.name not in shown or not option.help] == []
+
+
+def test_the_short_help_fits_a_screen_and_names_existing_options(capsys):
+    with pytest.raises(SystemExit, match="0"):
+        parse(["--help"])
+    shown = capsys.readouterr().out
+    assert len(shown.splitlines()) < 24
+    named = set(re.findall(r" (--[a-z-]+) ", shown))
+    assert named - {option.name for option in (*TORCH_OPTIONS, *RAY)} == {"--help-all"}
+
+
+@pytest.mark.parametrize("line", ["--nproc-per-node=2 train.py", "train.py --lr 1", "-m train"])
+def test_a_forgotten_run_is_suggested(line, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        cli.main(line.split())
+    assert f"`raylaunch run {line}`" in capsys.readouterr().err
 
 
 def test_the_command_starts_without_torch_and_ray():

@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from raylaunch.cli.report.history import FailureRecord, GenerationRecord, History
 from raylaunch.errors import EndKind
 from raylaunch.plugins.reports.curves import Curve, Point, Summary
-from raylaunch.text import plural
+from raylaunch.text import plural, shorten
 
 #: Marks of the same kind that are nearer to each other than this percentage of the width are merged.
 MIN_MARK_DISTANCE = 2.5
@@ -177,7 +177,7 @@ class Chart:
             y=self._scale.y(end.mean) if end is not None and touches_curve else None,
             kind=interruption.kind,
             label=interruption.label,
-            tooltip=f"{self.unit} {position:,}: {interruption.tooltip[:TOOLTIP_LENGTH]}",
+            tooltip=f"{self.unit} {position:,}: {shorten(interruption.tooltip, TOOLTIP_LENGTH)}",
         )
 
 

@@ -28,7 +28,7 @@ from raylaunch.core.system import shared_folders
 from raylaunch.core.system.paths import rank_folder
 from raylaunch.errors import EndKind, short_id
 from raylaunch.plugins.reports.curves import MAX_CURVES, MAX_NAME_LENGTH
-from raylaunch.text import duration
+from raylaunch.text import duration, shorten
 
 #: The placeholders for absent and for unknown values.
 NONE = "-"
@@ -222,7 +222,7 @@ def _mask_numbers(text: str) -> str:
 
 def _describe_cause(failure: FailureRecord) -> str:
     ending = failure.cause.ending
-    return "the node was lost" if ending.kind is EndKind.NODE_LOST else ending.describe()[:TEXT_LENGTH]
+    return "the node was lost" if ending.kind is EndKind.NODE_LOST else shorten(ending.describe(), TEXT_LENGTH)
 
 
 def _describe_rank(failure: FailureRecord) -> str:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from raylaunch.cli.report.history import GenerationRecord, History, Stage
-from raylaunch.text import duration, plural
+from raylaunch.text import duration, plural, shorten
 
 #: Bars narrower than this share of the width, in percent, are merged with their neighbours.
 MIN_BAR_WIDTH = 0.4
@@ -94,7 +94,7 @@ class Timeline:
         generations = history.generations
         self.max_ranks = max([record.world_size for record in generations if record.formed], default=1)
         self.bars = _merge_narrow_bars(bar for record in generations for bar in _bars(record, x))
-        self.failures = _marks((x(record.at), record.text[:TOOLTIP_LENGTH]) for record in history.failures)
+        self.failures = _marks((x(record.at), shorten(record.text, TOOLTIP_LENGTH)) for record in history.failures)
         self.planned = _marks(
             (x(record.ended), f"planned change: {record.planned}") for record in generations if record.planned
         )

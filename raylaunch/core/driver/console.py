@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import os
 import re
@@ -17,7 +18,7 @@ from collections.abc import Callable
 from concurrent import futures
 from typing import IO
 
-from raylaunch.core.driver.console_logging import ERASE, is_terminal
+from raylaunch.core.driver.console_logging import ERASE, is_terminal, recent_output
 from raylaunch.core.node.rank_output import CHUNK, Filter, Merger, Output, Source
 from raylaunch.core.protocol.commands import Assignment
 from raylaunch.core.protocol.rank_command import Logs
@@ -52,7 +53,7 @@ class Console:
         #: The text that `show_status_line` is currently displaying.
         self._status_line = ""
         self._files: dict[str, IO[bytes]] = {}
-        self._mergers = {name: Merger(_stream_writer(name)) for name in _STREAMS}
+        self._mergers = {name: Merger(functools.partial(_write_rank_output, name)) for name in _STREAMS}
         self._traceback_filter = TracebackFilter(_log_collateral_failure)
 
         patterns_by_stream = {"stdout": logs.duplicate_stdout_filters, "stderr": logs.duplicate_stderr_filters}
@@ -121,13 +122,12 @@ class Console:
     def _write_status_line(self, text: str) -> None:
         """Replace the status line by `text`, if stderr is a terminal."""
         if (text or self._status_line) and is_terminal(sys.stderr):
-            write = _stream_writer("stderr")
             if text:
                 for merger in self._mergers.values():
                     merger.end_line()
-                write(f"{ERASE}{text}\r".encode())
+                _write_to_stream("stderr", f"{ERASE}{text}\r".encode())
             else:
-                write(ERASE.encode())
+                _write_to_stream("stderr", ERASE.encode())
         self._status_line = text
 
     def _finish(self) -> None:
@@ -139,7 +139,7 @@ class Console:
         # A progress bar leaves the cursor hidden if its rank is killed.
         for name, hidden in self._cursor_hidden.items():
             if hidden and is_terminal(getattr(sys, name)):
-                _stream_writer(name)(SHOW_CURSOR)
+                _write_to_stream(name, SHOW_CURSOR)
         for file in self._files.values():
             file.close()
 
@@ -168,23 +168,21 @@ def _log_collateral_failure(source: Source, error: str) -> None:
     )
 
 
-def _stream_writer(name: str) -> Callable[[bytes], None]:
-    """Return a function that writes bytes to sys.stdout or sys.stderr.
+def _write_rank_output(name: str, data: bytes) -> None:
+    recent_output.add(name, data)
+    _write_to_stream(name, data)
 
-    The stream is looked up for each write, because notebooks and pytest replace it.
-    """
 
-    def write(data: bytes) -> None:
-        stream = getattr(sys, name)
-        with contextlib.suppress(OSError, ValueError, AttributeError):  # The stream may be closed or None.
-            if hasattr(stream, "buffer"):
-                stream.flush()  # Keep buffered text ahead of the new bytes.
-                stream.buffer.write(data)
-            else:
-                stream.write(data.decode(errors="replace"))
-            stream.flush()
-
-    return write
+def _write_to_stream(name: str, data: bytes) -> None:
+    """Write to sys.stdout or sys.stderr. The stream is looked up each time, because notebooks and pytest replace it."""
+    stream = getattr(sys, name)
+    with contextlib.suppress(OSError, ValueError, AttributeError):  # The stream may be closed or None.
+        if hasattr(stream, "buffer"):
+            stream.flush()  # Keep buffered text ahead of the new bytes.
+            stream.buffer.write(data)
+        else:
+            stream.write(data.decode(errors="replace"))
+        stream.flush()
 
 
 # -- tracebacks that tell nothing new ----------------------------------------------------------------------------------
@@ -196,7 +194,8 @@ _SINGLE_TRACEBACK = rb"(?P=prefix)Traceback \(most recent call last\):\n(?:(?P=p
 #: A traceback, followed by the tracebacks of any chained exceptions. The group `tail` extends to the next empty line,
 #: and may contain the further lines of the message, or unrelated output.
 _CHAINED_TRACEBACK = re.compile(
-    rb"^(?P<prefix>(?:\[rank\d+\]: )?)"
+    rb"(?:^|(?=\[rank))"  # A rank's prefix may continue the line of a progress bar.
+    rb"(?P<prefix>(?:\[rank\d+\]: )?)"
     + _SINGLE_TRACEBACK.replace(b"(?P=prefix)", b"", 1)
     + rb"(?:\n(?P=prefix)(?:During handling of|The above exception was).*\n\n"
     + _SINGLE_TRACEBACK
@@ -206,7 +205,7 @@ _CHAINED_TRACEBACK = re.compile(
 )
 #: An incomplete traceback at the end of the data.
 _INCOMPLETE_TRACEBACK = re.compile(
-    rb"^(\[rank\d+\]: )?Traceback \(most recent call last\):\n((\[rank\d+\]: )? .*\n)*.*\Z", re.MULTILINE
+    rb"(^|\[rank\d+\]: )Traceback \(most recent call last\):\n((\[rank\d+\]: )? .*\n)*.*\Z", re.MULTILINE
 )
 _RANK_PREFIX = re.compile(r"^\[rank\d+\]: ", re.MULTILINE)
 #: The first exception of a traceback: the first line that isn't indented, and the rest of its message.

@@ -9,6 +9,7 @@ import contextlib
 import logging
 import os
 import queue
+import re
 import sys
 import threading
 from typing import Any
@@ -18,7 +19,43 @@ from raylaunch.errors import printable
 #: The escape sequence that erases the rest of a terminal line. It removes the console's status line before a message.
 ERASE = "\x1b[K"
 
+#: How much of the ranks' latest output is remembered for each stream. This is a few screens of text (chosen).
+RECENT_OUTPUT_BYTES = 32_000
+#: A line break at the end of the output. Escape sequences, which may reset the colour, can follow.
+_FINAL_LINE_BREAK = re.compile(rb"\n(\x1b\[[0-9;?]*[mhl])*\Z")
+
 _SETUP_LOCK = threading.Lock()
+
+
+class RecentOutput:
+    """Remembers the end of the ranks' output, so that raylaunch's messages neither continue nor repeat that output."""
+
+    def __init__(self) -> None:
+        self._tails = {"stdout": b"\n", "stderr": b"\n"}
+
+    def add(self, stream: str, data: bytes) -> None:
+        self._tails[stream] = (self._tails[stream] + data)[-RECENT_OUTPUT_BYTES:]
+
+    def has_lines(self, text: str) -> bool:
+        """Return whether the console has recently shown every line of a text, with or without a prefix."""
+        shown = b"".join(self._tails.values()).decode(errors="replace")
+        return all(line in shown for line in text.splitlines())
+
+    def on_new_line(self, message: str) -> str:
+        """Prepend a line break to a message if a line, such as a progress bar, is unfinished. Print the result."""
+        unfinished_streams = [stream for stream, tail in self._tails.items() if not _FINAL_LINE_BREAK.search(tail)]
+        for stream in unfinished_streams:
+            self.add(stream, b"\n")
+        return f"\n{message}" if unfinished_streams else message
+
+
+#: All runs of a process share this object, because they share stdout and stderr.
+recent_output = RecentOutput()
+
+
+class _NewLineFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return recent_output.on_new_line(super().format(record))
 
 
 def _make_printable(record: logging.LogRecord) -> bool:
@@ -92,7 +129,7 @@ def show_messages() -> None:
 
         stderr_handler = logging.StreamHandler()
         erase = ERASE if is_terminal(sys.stderr) else ""
-        stderr_handler.setFormatter(logging.Formatter(f"{erase}raylaunch: %(message)s"))
+        stderr_handler.setFormatter(_NewLineFormatter(f"{erase}raylaunch: %(message)s"))
         handler = BackgroundHandler(stderr_handler)
         # Avoid duplicate messages if the program configures logging later.
         handler.addFilter(lambda _: not logging.getLogger().handlers)

@@ -7,6 +7,7 @@ with one of the keywords below, and the reply is a line that means yes or no. Th
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 from collections.abc import Callable, Iterator
 
@@ -70,3 +71,9 @@ def ask_agent(directory: str, request: str, seconds: float | None) -> bool:
     with contextlib.suppress(OSError), agent_connection(directory, seconds) as ask:
         return ask(request)
     return False
+
+
+def show_message_once(directory: str, text: str) -> None:
+    """Show a message on the driver's console, unless the run has already shown it. This doesn't wait for the agent."""
+    message = {"topic": text, "text": text}
+    ask_agent(directory, f"{SHOW_MESSAGE_ONCE} {json.dumps(message)}", seconds=0)

@@ -84,7 +84,7 @@ class Costs:
     def describe(self) -> str:
         """Return a summary such as `1 recovery cost 9 s (re-forming 1 s, set-up 8 s); goodput 99.2 %`.
 
-        The summary is empty if there is nothing to report.
+        The summary is empty if the run had no recovery and repeated no step.
         """
         parts = []
         if self.recoveries:
@@ -104,7 +104,7 @@ class Costs:
 
         if self.goodput is None and self.recoveries:
             parts.append("repeated steps and goodput unknown")
-        elif self.goodput or self.repeated_steps:  # A run with a single step has no meaningful goodput.
+        elif self.repeated_steps or (self.recoveries and self.goodput):
             percent = 100 * (self.goodput or 0.0)
             parts.append(f"goodput {percent:.1f} %")
         return "; ".join(parts)

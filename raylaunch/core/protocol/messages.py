@@ -9,7 +9,6 @@ numbers. Each side resends its messages until they are acknowledged, and ignores
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, TypeAlias
@@ -39,7 +38,6 @@ class UserMessage:
     text: str
     #: A run shows only the first message on each topic. Messages without a topic are always shown.
     topic: str = ""
-    level: int = logging.WARNING
 
 
 #: An agent reports an `Event` for the coordinator, a `UserMessage`, or any message for a plugin in the driver.

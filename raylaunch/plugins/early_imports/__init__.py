@@ -10,21 +10,18 @@ Importing torch and the libraries built on it takes many seconds. This plugin sa
 
 The program must behave as if it had imported the libraries itself. Therefore the user's own code never runs early, and
 early imports stop at the first library whose import might turn out differently in the rank. This point is called the
-*cutoff*. The rank imports all later libraries itself, and advises the user if that is slow.
+*cutoff*. The rank imports all later libraries itself, and tells the user if imports have slowed a restart.
 
 Some libraries read variables such as LOCAL_RANK during their import. A spare that has imported such a library is
 *pinned*: it can only become a rank with the same values. The coordinator replaces a pinned spare if the values change.
 The coordinator also decides when spares replay a record (`core/coordinator/decisions/spares.py`).
-
-A rank sends its advice to the agent with the request `IMPORT_ADVICE`, over the agent's Unix socket.
 
     forkserver.py         runs the head of a script
     rank.py               replays a record in a spare, and starts the recording in a rank
     rank_record.py        records the imports, and decides where the cutoff is
     rank_effects.py       detects the side effects of an import
     rank_assignments.py   finds assignments to environment variables in the user's source code
-    rank_advice.py        tells the user how to avoid a costly cutoff
-    agent.py              tells a spare where its record is, and forwards the advice to the driver
+    agent.py              tells a spare where its record is
 
 The `rank*.py` modules are loaded before the user's program, so they must not import any third-party library.
 """

@@ -24,7 +24,7 @@ import importlib.util
 import os
 import random
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
@@ -33,19 +33,14 @@ from raylaunch.core.rank.import_hooks import SpecObserver, load_within
 from raylaunch.core.rank.preload import watch_environ
 from raylaunch.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
 from raylaunch.plugins.early_imports.rank import EarlyImports
-from raylaunch.plugins.early_imports.rank_advice import Cutoff
 from raylaunch.plugins.early_imports.rank_assignments import literal_assignments, parse
 from raylaunch.plugins.early_imports.rank_effects import EnvChanges, Owner, changed_parts, owner_of, process_state
 
 _IMPORT_STATEMENTS = (ast.Import, ast.ImportFrom)
-_NO_SCRIPT_CUTOFF = Cutoff(
-    reason="only the leading imports of a script file are shared, not those of a module or an archive",
-    remedy="Name the libraries in --preload, unless the program sets variables for them",
-)
 
 
 class UnshareableError(BaseException):
-    """Forks can't share the current import. The message completes the phrase "an import that ...".
+    """Forks can't share the current import.
 
     This is not a subclass of `Exception`, because the library that is being imported might catch it.
     """
@@ -78,52 +73,27 @@ class ScriptHead:
         #: The random generators that libraries have created without a fixed seed. Each fork must reseed them.
         self.random_generators: set[random.Random] = set()
 
-    def statements(self, max_imports: int, problem: str) -> Iterator[ast.stmt]:
+    def statements(self, max_imports: int) -> Iterator[ast.stmt]:
         """Yield the head's import statements. The caller must `run` each statement before requesting the next.
 
-        The reason why the head ends is stored in `EarlyImports.head_cutoff`.
-
-        Args:
-            max_imports: the maximum number of statements to yield.
-            problem: why the first import beyond `max_imports` can't be shared, for example "starts threads". An earlier
-                forkserver found this problem when it ran that import.
+        The head ends after `max_imports` statements, because an earlier forkserver couldn't share the next import.
         """
-        statements = [] if self._is_module else parse(self._path)
-        if not statements:
-            self._early_imports.head_cutoff = _NO_SCRIPT_CUTOFF
-            return
-        if shadowed := shadowed_modules(self._script_directory):
-            reason = f"{min(shadowed)} in {self._script_directory} hides a module of the same name that raylaunch uses"
-            self._early_imports.head_cutoff = Cutoff(reason, "Rename that file or directory")
+        if self._is_module or shadowed_modules(self._script_directory):
             return
 
         import_count = 0
-        for statement in statements:
+        for statement in parse(self._path):
             if isinstance(statement, _IMPORT_STATEMENTS):
-                if not self._imports_only_libraries(statement):
-                    self._end_before(statement, "imports a module that is not in site-packages")
-                    return
-                if import_count == max_imports:
-                    self._end_before(statement, f"has an import that {problem}", unshareable=_packages_in(statement))
+                if import_count == max_imports or not self._imports_only_libraries(statement):
                     return
                 import_count += 1
                 yield statement
             else:
                 assigned = self._literal_assignments(statement)
                 if assigned is None:
-                    self._end_before(statement, "is not an import")
                     return
                 self._assigned_variables.update(assigned)
             self._statement_dumps.append(ast.dump(statement))
-
-    def _end_before(self, statement: ast.stmt, problem: str, unshareable: Iterable[str] = ()) -> None:
-        """Record that the head ends before `statement`. `problem` completes the phrase "line 7 of train.py ..."."""
-        location = f"line {statement.lineno} of {os.path.basename(self._path)}"
-        self._early_imports.head_cutoff = Cutoff(
-            reason=f"only a script's leading imports are shared, and {location} {problem}",
-            remedy="Import the libraries above that line, unless they depend on it",
-            unshareable=frozenset(unshareable),
-        )
 
     def run(self, statement: ast.stmt) -> None:
         """Run an import statement. Raises `UnshareableError`, or whatever the import raises."""
@@ -142,9 +112,8 @@ class ScriptHead:
         # when it repeats the assignment.
         new_changes = dict(self._early_imports.env_changes.items() - changes_before.items())
         overwritten = self._assigned_variables.keys() & new_changes
-        changed = changed_parts(self._state_before, process_state()) | overwritten
-        if changed:
-            raise UnshareableError(f"changes {min(changed)}")
+        if overwritten or changed_parts(self._state_before, process_state()):
+            raise UnshareableError
 
     def is_outdated(self) -> bool:
         """Return whether the script no longer begins with the statements that have been run."""
@@ -160,7 +129,7 @@ class ScriptHead:
         if not self._use_gpu:
             unknown_variables.discard("CUDA_VISIBLE_DEVICES")  # without GPUs, this variable is empty in all ranks
         if unknown_variables:
-            raise UnshareableError(f"reads {min(unknown_variables)}")
+            raise UnshareableError
 
     def _on_module_found(self, spec: ModuleSpec) -> None:
         """Check the import before each nested module is loaded, and abort it as soon as it proves unshareable."""
@@ -272,4 +241,4 @@ def _is_user_module(spec: ModuleSpec) -> bool:
 
 def _reject_user_code() -> contextlib.AbstractContextManager[None]:
     """Abort the import when one of the user's modules is about to be executed."""
-    raise UnshareableError("runs code from outside of site-packages")
+    raise UnshareableError

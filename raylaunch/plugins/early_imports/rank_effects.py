@@ -5,7 +5,7 @@ such captures:
 
 - `copy_environ` and `diff_environ` cover environment variables.
 - `process_state` and `changed_parts` cover random generators, signal handlers, the working directory and CUDA.
-- `bindings` and `find_patched_name` cover monkey patches.
+- `bindings` and `has_patch` cover monkey patches.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ def apply_env_changes(changes: Mapping[str, str | None], environ: Any = os.envir
 
 
 def process_state() -> dict[str, Any]:
-    """Return the process-wide state that an early import must not change. The keys appear in messages to the user."""
+    """Return the process-wide state that an early import must not change."""
     state: dict[str, Any] = {
         "random": random.getstate(),
         "signal handlers": [signal.getsignal(signum) for signum in range(1, signal.SIGRTMIN)],
@@ -151,13 +151,11 @@ def bindings() -> dict[Binding, int]:
     return object_ids
 
 
-def find_patched_name(before: Mapping[Binding, int], after: Mapping[Binding, int]) -> str | None:
-    """Return a name that was patched between two calls of `bindings`, or None. New attributes don't count."""
+def has_patch(before: Mapping[Binding, int], after: Mapping[Binding, int]) -> bool:
+    """Return whether a name was patched between two calls of `bindings`. New attributes don't count."""
     for binding, object_id in after.items():
-        module, attribute = binding
-        if attribute is None:
-            if before.get(binding) != object_id:
-                return f"sys.modules[{module!r}]"
-        elif binding in before and before[binding] != object_id:
-            return f"{module}.{attribute}"
-    return None
+        _, attribute = binding
+        is_new_attribute = attribute is not None and binding not in before
+        if not is_new_attribute and before.get(binding) != object_id:
+            return True
+    return False

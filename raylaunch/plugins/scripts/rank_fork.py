@@ -34,6 +34,7 @@ from traceback import walk_tb
 from types import TracebackType
 from typing import Any, NoReturn
 
+from raylaunch.core.protocol.agent_socket import show_message_once
 from raylaunch.core.protocol.exit_record import record_session
 from raylaunch.core.protocol.rank_command import Entry
 from raylaunch.core.rank import rank_setup, seeds
@@ -45,7 +46,6 @@ from raylaunch.core.system.linux import high_descriptor, open_memory_file, own_p
 from raylaunch.integrations.resume_trainer import TRAINER_MODULE, patch_trainer
 from raylaunch.plugins.early_imports.forkserver import ScriptHead, script_directory, shadowed_modules
 from raylaunch.plugins.early_imports.rank import EarlyImports
-from raylaunch.plugins.early_imports.rank_advice import send_advice
 from raylaunch.plugins.early_imports.rank_effects import apply_env_changes
 from raylaunch.plugins.scripts.failure_report import write_error_file
 from raylaunch.plugins.scripts.messages import SIZE_BYTES, ForkRequest, ImportRequest, encode_message
@@ -88,7 +88,7 @@ def run_in_fork(connection: socket.socket, early_imports: EarlyImports, head: Sc
 
     is_edited = not request.fresh_interpreter and (head.is_outdated() or early_imports.is_outdated())
     if is_edited:
-        send_advice(os.path.dirname(request.exit_record), topic="edited", text=_EDITED_WARNING)
+        show_message_once(os.path.dirname(request.exit_record), _EDITED_WARNING)
     if request.fresh_interpreter or is_edited:
         _start_interpreter(request, worker_connection)
     _set_multiprocessing_dir(request.cwd)

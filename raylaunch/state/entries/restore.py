@@ -27,6 +27,7 @@ from raylaunch.state.entries import objects
 from raylaunch.state.entries.capture import EntryTraversal, is_array
 from raylaunch.state.format import GpuTensor, Leaf, Property, SavedContainer, SavedObject, SavedValue, Structure
 from raylaunch.state.tensors import TensorDescriber, digest, is_sharded, local_shard, memory_key
+from raylaunch.text import shorten
 
 
 class Restoration:
@@ -423,8 +424,7 @@ def is_same(first: Any, second: Any) -> bool:
 
 
 def short_repr(value: Any) -> str:
-    text = repr(value)
-    return text if len(text) <= 60 else f"{text[:57]}..."
+    return shorten(repr(value), limit=60)
 
 
 def _layout(leaf: Leaf) -> tuple[Any, ...]:

@@ -32,6 +32,7 @@ def test_the_start_of_ray_counts_in_the_time_and_the_goodput():
     costs = story.succeed().costs
     assert costs.seconds == pytest.approx(30 + story.now)
     assert costs.goodput == pytest.approx(100 / (30 + story.now), rel=0.02)
+    assert costs.describe() == ""  # Goodput is shown only after a recovery.
 
 
 def test_a_recovery_lasts_until_the_first_step():

@@ -74,7 +74,6 @@ def test_a_spare_whose_rank_changes_is_replaced(pinned, kept):
     story.start()
     assert story.generation == 2
     assert (promoted(story) == [spare]) == kept
-    assert any("a library reads the rank" in log.text for log in story.all(c.Log)) != kept
 
 
 def test_a_failed_import_is_reported_and_not_repeated():

@@ -30,9 +30,9 @@ def fail_starts(story: Story, node: str, seconds: float, ending: Ending = FULL) 
 def test_only_a_slow_start_is_reported():
     story = Story(2, spares=0)
     story.place(1, "a", "b")
-    story.wait(9)
+    story.wait(59)
     assert not story.all(c.Log)
-    story.wait(2)
+    story.wait(12)
     (told,) = story.all(c.Log)
     assert told.text.startswith("waiting for workers: 0/2 ready on 2 nodes")
 

@@ -97,6 +97,13 @@ def test_the_further_lines_of_a_repeated_message_are_hidden_too():
     assert shown == [traceback + b"advice\n\n", b"other output\n", b"other advice\n\n"]
 
 
+def test_a_repeated_traceback_is_hidden_behind_a_progress_bar():
+    tracebacks = TracebackFilter(lambda source, error: None)
+    first, second = (b"\r 10%" + printed("ValueError: x", who=f"[rank{rank}]: ") for rank in range(2))
+    assert tracebacks.feed(Source(1, 0, "stderr"), first) == first
+    assert tracebacks.feed(Source(1, 1, "stderr"), second) == b"\r 10%"
+
+
 class Terminal(io.StringIO):
     def isatty(self):
         return True
@@ -193,3 +200,21 @@ def test_two_threads_show_each_message_once(monkeypatch):
     for thread in threads:
         thread.join()
     assert len(own.handlers) == 1
+
+
+@pytest.mark.parametrize("stream", ["stdout", "stderr"])
+def test_a_message_does_not_continue_a_progress_bar(monkeypatch, tmp_path, stream):
+    own = logging.getLogger("raylaunch")
+    monkeypatch.setattr(logging.getLogger(), "handlers", [])  # pytest's
+    monkeypatch.setattr(own, "handlers", [])
+    monkeypatch.setattr(own, "setLevel", lambda level: None)
+    monkeypatch.setattr(sys, "stderr", screen := io.StringIO())
+    monkeypatch.setattr(sys, "stdout", screen)
+    console_logging.show_messages()
+    console = Console(Logs(), str(tmp_path))
+    asyncio.run(console.show([(Source(1, 0, stream), b"\r 10%")]))
+    own.warning("one")
+    own.warning("two")
+    console_logging.flush_messages()
+    console.close()
+    assert screen.getvalue() == "\r 10%\nraylaunch: one\nraylaunch: two\n"

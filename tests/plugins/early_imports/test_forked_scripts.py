@@ -26,7 +26,6 @@ from raylaunch.core.protocol.rank_command import Entry, RankCommand
 from raylaunch.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES, rank_env
 from raylaunch.errors import Ending
 from raylaunch.plugins import PLUGINS
-from raylaunch.plugins.early_imports.rank_advice import NOTABLE_SECONDS
 from raylaunch.plugins.early_imports.rank_record import record_path
 from raylaunch.plugins.scripts.agent_forkserver import (
     SCRIPT_FORKSERVER,
@@ -275,39 +274,13 @@ def test_a_script_prints_what_it_prints_in_a_new_interpreter(project, name):
     assert tuple(pinned) == case.pinned
 
 
-#: Makes the import of a library slow enough for a message, but only in a rank.
-SLOW = f"\nimport sys, time\nhasattr(sys.modules['__main__'], '__file__') and time.sleep({NOTABLE_SECONDS + 0.01})"
-#: The cases in which a rank imports `lib` itself, each with the cause that the message must name.
-CAUSES = {
-    "a variable that only a restart sets": "SETTING",
-    "putenv": "putenv",
-    "a library reads the port": "MASTER_PORT",
-    "a library overwrites a variable": "SETTING",
-    "a library imports the user's module": "own",
-    "a library draws random numbers": "random",
-    "a library handles a signal": "signal",
-    "a patched library": "lib_b.VALUE",
-    "a variable in the user's module": "line 1 of train.py",
-    "a file with the name of one of raylaunch's imports": "selectors",
-}
-
-
-@pytest.mark.parametrize("name", CAUSES)
-def test_a_restart_with_slow_imports_names_the_cause(project, name):
-    case = CASES[name]
-    made = project({"train": case.train, "lib": case.lib + SLOW, **case.more})
-    made.fork(1, 2)
-    (message,) = made.advice()
-    assert CAUSES[name] in message
-
-
-@pytest.mark.parametrize(("first", "is_reported"), [("lib", True), ("lib_b", False)])
-def test_an_import_that_forks_cannot_share_is_reported_if_others_follow(project, first, is_reported):
-    second = "lib_b" if first == "lib" else "lib"
-    reads_rank = "import os\nos.getenv('RANK')"
-    made = project({"train": f"import {first}\nimport {second}", "lib": reads_rank + SLOW, "lib_b": SLOW})
-    made.fork(1, 2)
-    assert ["RANK" in message for message in made.advice()] == ([True] if is_reported else [])
+#: Makes the import of a library count as slow, but only in a rank.
+SLOW = """
+import sys
+from raylaunch.plugins.early_imports import rank_record
+if hasattr(sys.modules["__main__"], "__file__"):
+    rank_record.time = type("Clock", (), {"monotonic": lambda now=rank_record.time.monotonic: now() + 60})
+"""
 
 
 def test_variables_from_a_file_stop_early_imports_until_the_launcher_has_them(project):
@@ -317,24 +290,16 @@ def test_variables_from_a_file_stop_early_imports_until_the_launcher_has_them(pr
         "lib": SETTING + SLOW,
     }
     made = project(files)
+    made.fork(1, 1)
+    assert made.advice() == []  # Only a restart is worth a message.
     made.fork(1, 2)
     (message,) = made.advice()
-    assert "SETTING" in message
-    assert "secret" not in message
+    assert "recovery.md#slow-imports" in message
     made.env["SETTING"] = "secret"
     made.fork(0, 1)
     assert made.fork(0, 2)[0] == "secret\n"
     assert "lib" in made.early()
     assert made.advice() == []
-
-
-def test_a_restart_without_a_step_before_it_is_explained(project):
-    made = project({"train": "print()" + SHOW, "lib": SETTING + SLOW})
-    made.fork(0, 1)
-    record_path(made.config.directory, 0, 1).write_bytes(b"")  # without a step, no spare is told to replay the record
-    made.fork(0, 2)
-    (message,) = made.advice()
-    assert "progress(" in message
 
 
 def test_forks_draw_other_numbers_from_a_librarys_generator_unless_it_has_a_seed(project):

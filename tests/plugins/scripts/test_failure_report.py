@@ -66,7 +66,7 @@ def test_a_traceback_is_found_between_other_lines(told):
     ending = told(printed=f"a warning\n{trace}")
     assert (ending.error_type, ending.message) == ("my.Error", "my.Error: no such\n  column")
     assert ending.traceback == trace
-    assert ending.describe() == "exited with code 1 (my.Error: no such)"
+    assert ending.describe() == "exited with code 1 (my.Error: no such ...)"
 
 
 def test_later_tracebacks_of_others_are_ignored(told):
