@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 
-from raylaunch.core.driver.signals import debounce
+from raylaunch.core.driver.signals import debounce, replace_handlers
 from raylaunch.job_cluster.ray_node import START_TIMEOUT, RayNode
 
 POLL_INTERVAL = 0.1
@@ -37,16 +37,8 @@ def record_signals(stop_signals: Sequence[signal.Signals]) -> Iterator[deque[int
     """Yield a queue that receives the stop signals. SIGUSR1 is ignored, unless it is a stop signal."""
     received: deque[int] = deque()
     record = debounce(lambda number, _frame: received.append(number))
-    previous_handlers = {signal.SIGUSR1: signal.signal(signal.SIGUSR1, signal.SIG_IGN)}
-    for number in stop_signals:
-        is_under_nohup = number is signal.SIGHUP and signal.getsignal(number) is signal.SIG_IGN
-        if not is_under_nohup:
-            previous_handlers.setdefault(number, signal.signal(number, record))
-    try:
+    with replace_handlers({signal.SIGUSR1: signal.SIG_IGN, **dict.fromkeys(stop_signals, record)}):
         yield received
-    finally:
-        for number, handler in previous_handlers.items():
-            signal.signal(number, handler)
 
 
 class Wait:

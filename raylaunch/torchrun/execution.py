@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
@@ -21,7 +20,7 @@ from typing import Any
 
 from raylaunch.core.driver import discovery
 from raylaunch.core.driver.console_logging import announce
-from raylaunch.core.driver.signals import debounce, with_forwarded_signal
+from raylaunch.core.driver.signals import debounce, replace_handlers, with_forwarded_signal
 from raylaunch.core.system.env import CUDA, JOB_DIRECTORY, NO_GPU_MASKS
 from raylaunch.errors import ConfigError, signal_name
 from raylaunch.job_cluster import slurm
@@ -60,27 +59,17 @@ def raise_on_signals(
         A function that reinstalls the handlers. Call it after `ray.init`, because Ray 2.60 installs its own SIGTERM
         handler, which aborts the process three seconds after the signal.
     """
-    if threading.current_thread() is not threading.main_thread():
-        yield lambda: None
-        return
 
     @debounce
     def handle(signal_number: int, _frame: FrameType | None) -> None:
         raise with_forwarded_signal(exception_for(signal_number), signal_number)
 
     def install() -> None:
-        for signal_number in previous_handlers:
-            signal.signal(signal_number, handle)
+        undo.enter_context(replace_handlers(dict.fromkeys(signals, handle)))
 
-    previous_handlers = {signal_number: signal.getsignal(signal_number) for signal_number in signals}
-    if previous_handlers.get(signal.SIGHUP) is signal.SIG_IGN:
-        del previous_handlers[signal.SIGHUP]
-    install()
-    try:
+    with contextlib.ExitStack() as undo:
+        install()
         yield install
-    finally:
-        for signal_number, handler in previous_handlers.items():
-            signal.signal(signal_number, signal.SIG_DFL if handler is None else handler)
 
 
 def launch(

@@ -13,7 +13,7 @@ import contextlib
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
 
 #: After a signal has been handled, further signals are ignored for this many seconds.
@@ -55,26 +55,26 @@ def signal_for_ranks(interrupt: BaseException) -> int:
 
 
 @contextlib.contextmanager
-def debounce_stop_signals() -> Iterator[None]:
-    """Debounce the existing handlers of SIGINT and SIGTERM for the duration of the block.
+def replace_handlers(handlers: Mapping[signal.Signals, Handler | signal.Handlers]) -> Iterator[None]:
+    """Install signal handlers for the duration of the block. If SIGHUP is ignored, as under `nohup`, it stays ignored.
 
     This has no effect outside the main thread, because Python only lets the main thread change signal handlers.
     """
-    handlers: dict[signal.Signals, Handler] = {}
-    if threading.current_thread() is threading.main_thread():
-        for number in (signal.SIGINT, signal.SIGTERM):
-            current_handler = signal.getsignal(number)
-            if callable(current_handler):
-                handlers[number] = current_handler
-
-    for number, handler in handlers.items():
-        signal.signal(number, debounce(handler))
-
-    try:
-        yield
-    finally:
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    with contextlib.ExitStack() as undo:
         for number, handler in handlers.items():
-            signal.signal(number, handler)
+            previous_handler = signal.getsignal(number)  # The result is None for a handler that C code has installed.
+            is_under_nohup = number == signal.SIGHUP and previous_handler is signal.SIG_IGN
+            if is_main_thread and not is_under_nohup:
+                undo.callback(signal.signal, number, signal.SIG_DFL if previous_handler is None else previous_handler)
+                signal.signal(number, handler)
+        yield
+
+
+def debounce_stop_signals() -> contextlib.AbstractContextManager[None]:
+    """Debounce the existing handlers of SIGINT and SIGTERM for the duration of the block."""
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    return replace_handlers({number: debounce(handler) for number, handler in handlers.items() if callable(handler)})
 
 
 @contextlib.contextmanager
@@ -82,33 +82,25 @@ def interrupt_deferred() -> Iterator[None]:
     """Postpone the SIGINT handler until the block exits. This also postpones `ray.cancel`, which uses that handler."""
     handler = signal.getsignal(signal.SIGINT)
     frames: list[FrameType | None] = []
-    if threading.current_thread() is not threading.main_thread() or not callable(handler):
+    if not callable(handler):
         yield
         return
 
-    signal.signal(signal.SIGINT, lambda _, frame: frames.append(frame))
     try:
-        yield
+        with replace_handlers({signal.SIGINT: lambda _, frame: frames.append(frame)}):
+            yield
     finally:
-        signal.signal(signal.SIGINT, handler)
         if frames:
             handler(signal.SIGINT, frames[0])
 
 
-@contextlib.contextmanager
-def handle_preemption_signal(announce: Callable[[], None]) -> Iterator[None]:
+def handle_preemption_signal(announce: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
     """Call `announce` on SIGUSR1 for the duration of the block, unless the program handles that signal itself.
 
     Batch systems can send SIGUSR1 shortly before they terminate a job, for example with `sbatch --signal=USR1@120`.
     """
-    is_main_thread = threading.current_thread() is threading.main_thread()
     # The program of a job's cluster starts with the signal ignored, so that an early signal doesn't kill the program.
-    previous_handler = signal.getsignal(signal.SIGUSR1)
-    can_install_handler = is_main_thread and previous_handler in (signal.SIG_DFL, signal.SIG_IGN)
-    if can_install_handler:
-        signal.signal(signal.SIGUSR1, debounce(lambda *_: announce()))
-    try:
-        yield
-    finally:
-        if can_install_handler:
-            signal.signal(signal.SIGUSR1, previous_handler)
+    has_own_handler = signal.getsignal(signal.SIGUSR1) not in (signal.SIG_DFL, signal.SIG_IGN)
+    if has_own_handler:
+        return contextlib.nullcontext()
+    return replace_handlers({signal.SIGUSR1: debounce(lambda *_: announce())})

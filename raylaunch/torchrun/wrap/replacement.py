@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import shlex
 import signal
@@ -11,6 +10,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from raylaunch.core.driver.signals import replace_handlers
 from raylaunch.core.system.own_ray import translate_rocr_mask
 from raylaunch.torchrun.options import DefaultText
 from raylaunch.torchrun.parser import parse
@@ -29,11 +29,7 @@ def run(settings: Mapping[str, Any]) -> None:
     launcher = subprocess.Popen(command)
 
     # A shell script may signal the process that it knows as torchrun.
-    with contextlib.ExitStack() as handlers:
-        with contextlib.suppress(ValueError):  # Only the main thread can install handlers.
-            for number in stop_signals:
-                previous_handler = signal.signal(number, lambda received, _frame: launcher.send_signal(received))
-                handlers.callback(signal.signal, number, previous_handler)
+    with replace_handlers(dict.fromkeys(stop_signals, lambda number, _frame: launcher.send_signal(number))):
         code = wait_for_exit_code(launcher)
 
     if code == 128 + signal.SIGINT:  # After Ctrl-C, bash continues its script unless the signal has killed the child.
