@@ -18,7 +18,7 @@ import ray
 
 from raylaunch import ray_private
 from raylaunch.core.driver import discovery
-from raylaunch.core.driver.connection import check_cluster_access, check_listener
+from raylaunch.core.driver.connection import check_cluster_access
 from raylaunch.core.system.linux import stat_fields
 from raylaunch.core.system.shared_folders import is_own_folder
 from raylaunch.errors import ConfigError
@@ -137,7 +137,6 @@ def connected(address: str) -> Iterator[None]:
     token = os.environ.get("RAY_AUTH_TOKEN")
     try:
         try:
-            check_listener(address)
             with check_cluster_access(address):
                 ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR, namespace=_NAMESPACE)
         except (OSError, ValueError, RuntimeError) as error:  # RuntimeError means a Ray or Python version mismatch.

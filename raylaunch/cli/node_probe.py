@@ -51,9 +51,6 @@ class NodeInfo:
 class NodeProbe:
     """A Ray actor that inspects the node on which it runs."""
 
-    def __init__(self) -> None:
-        self._listener: socket.socket | None = None
-
     def facts(self, ray_gpus: int) -> NodeInfo:
         root = log_root()
         shm = "/dev/shm"  # noqa: S108 - NCCL and DataLoader use it
@@ -75,7 +72,7 @@ class NodeProbe:
         """Listen on a free port, and return the endpoint."""
         host = ray.util.get_node_ip_address()
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._listener = socket.create_server((host, 0), family=family)
+        self._listener = socket.create_server((host, 0), family=family)  # The reference keeps the socket open.
         return host, int(self._listener.getsockname()[1])
 
     def unreachable(self, peers: Mapping[str, tuple[str, int]]) -> list[str]:

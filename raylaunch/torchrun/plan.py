@@ -26,7 +26,7 @@ from raylaunch.errors import ConfigError
 from raylaunch.options import Options, Timeouts, check_max_restarts, count_fitting, describe_resources
 from raylaunch.torchrun import rendezvous_options, values
 from raylaunch.torchrun.entry import command_from_args, with_identity
-from raylaunch.torchrun.options import MEETING, OPTIONS, WITHOUT_EFFECT, DefaultText, comma_separated
+from raylaunch.torchrun.options import MEETING, OPTIONS, WITHOUT_EFFECT, DefaultText
 
 #: The default grace period between SIGTERM and SIGKILL, which is the same as in torch 2.13.
 DEFAULT_SHUTDOWN_SECONDS = 30
@@ -459,8 +459,8 @@ def _log_settings(args: argparse.Namespace, environ: Mapping[str, str]) -> Logs:
         redirects=values.parse_streams("--redirects", args.redirects),
         tee=values.parse_streams("--tee", args.tee),
         local_ranks_filter=values.parse_ranks("--local-ranks-filter", args.local_ranks_filter),
-        duplicate_stdout_filters=_parse_filters(args.duplicate_stdout_filters),
-        duplicate_stderr_filters=_parse_filters(args.duplicate_stderr_filters),
+        duplicate_stdout_filters=tuple(args.duplicate_stdout_filters),
+        duplicate_stderr_filters=tuple(args.duplicate_stderr_filters),
     )
     prefix = args.log_line_prefix_template or environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE")
     if prefix is not None:
@@ -477,7 +477,3 @@ def _resolve_log_dir(text: str | None, cwd: str, notes: list[str]) -> str | None
         notes.append(f"--log-dir={text}: the console needs the log files, so they are in Ray's session log directory")
         return None
     return os.path.join(cwd, text)
-
-
-def _parse_filters(texts: str | Sequence[str]) -> tuple[str, ...]:
-    return tuple(comma_separated(texts) if isinstance(texts, str) else texts)

@@ -122,7 +122,6 @@ def test_an_exceptions_text_cannot_control_the_terminal(rays_folder, capsys, cap
 
 def test_rays_notices_are_not_in_a_commands_output(monkeypatch, capsys):
     """`raylaunch status --json` prints only JSON, also when a node has just died."""
-    monkeypatch.setattr(clusters, "check_listener", lambda address: None)
     monkeypatch.setattr(clusters, "check_cluster_access", lambda address: contextlib.nullcontext())
     monkeypatch.setattr(ray, "init", lambda **options: None)
     monkeypatch.setattr(ray, "shutdown", lambda: None)

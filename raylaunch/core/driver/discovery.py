@@ -150,11 +150,6 @@ def cluster_to_join(*, below: str | None) -> str:
     return candidates[0].address if candidates else ""
 
 
-def ray_temp_directory() -> str:
-    """Return the directory in which Ray creates its session directories by default, usually /tmp/ray."""
-    return os.path.dirname(ray_session_prefix())
-
-
 def job_directory_roots() -> list[str]:
     """Return the directories in which a job's launcher tries to create its node's directory, the preferred one first.
 
@@ -183,7 +178,7 @@ def kept_journals_directory() -> str:
 
 def address_file() -> Path:
     """Return the path of the file in which `ray start` leaves the address of its cluster."""
-    return Path(ray_temp_directory(), "ray_current_cluster")
+    return Path(ray_session_prefix()).with_name("ray_current_cluster")
 
 
 def last_started_address() -> str:

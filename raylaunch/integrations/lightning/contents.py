@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from raylaunch.integrations.lightning.support import CHECKPOINT_ATTRIBUTES, is_instance_by_name
+from raylaunch.integrations.lightning.support import CHECKPOINT_ATTRIBUTES, find_callbacks, is_instance_by_name
 from raylaunch.integrations.metrics import find_metrics, save_metrics
 from raylaunch.state.entries.objects import as_scheduler, make_name_unwrapper
 from raylaunch.state.format import GpuTensor, SmallTensor
@@ -100,10 +100,6 @@ def _stateful_objects(trainer: Any) -> dict[str, Any]:
     return {type(owner).__qualname__: owner for owner in owners}
 
 
-def _checkpoint_callbacks(trainer: Any) -> list[Any]:
-    return [callback for callback in trainer.callbacks if is_instance_by_name(callback, "ModelCheckpoint")]
-
-
 def _recomputed_items(trainer: Any) -> dict[str, Any]:
     """Return the items of a checkpoint that hooks may expect, but that needn't be saved."""
     # The Trainer comes from either `lightning` or `pytorch_lightning`, and the user may have subclassed it.
@@ -173,7 +169,8 @@ def save_extras(trainer: Any) -> dict[str, Any]:
         "metrics": save_metrics(find_metrics(module, owners=trainer.callbacks)),
         # The writers are the `ModelCheckpoint` callbacks.
         "writers": {
-            callback.state_key: _checkpoint_attributes(callback) for callback in _checkpoint_callbacks(trainer)
+            callback.state_key: _checkpoint_attributes(callback)
+            for callback in find_callbacks(trainer, "ModelCheckpoint")
         },
     }
     return dict(_map_values(extras, _pack))
@@ -203,7 +200,7 @@ def load_extras(trainer: Any, saved: dict[str, Any], *, callbacks_without_dirpat
 
     # A hook may keep the tensors that it receives, so they must be on their original device. `WeightAveraging` only
     # copies from its two sets of weights, which therefore need no GPU memory (Lightning 2.6).
-    is_averaging = any(is_instance_by_name(callback, "WeightAveraging") for callback in trainer.callbacks)
+    is_averaging = bool(find_callbacks(trainer, "WeightAveraging"))
     host_keys = ("state_dict", "current_model_state") if is_averaging else ()
     checkpoint = _recomputed_items(trainer) | {
         key: _map_values(item, unpack_on_host if key in host_keys else unpack)
@@ -229,7 +226,7 @@ def load_extras(trainer: Any, saved: dict[str, Any], *, callbacks_without_dirpat
             if callback in callbacks_without_dirpath:
                 callback.dirpath = state.get("dirpath", callback.dirpath)
             callback.load_state_dict(state)
-    for callback in _checkpoint_callbacks(trainer):
+    for callback in find_callbacks(trainer, "ModelCheckpoint"):
         vars(callback).update(extras["writers"].get(callback.state_key, {}))
 
     for config, state in zip(trainer.lr_scheduler_configs, checkpoint.get("lr_schedulers", ()), strict=False):
@@ -241,17 +238,13 @@ def load_extras(trainer: Any, saved: dict[str, Any], *, callbacks_without_dirpat
 # -- the structure ---------------------------------------------------------------------------------------------------
 
 
-def _parameters_by_name(module: torch.nn.Module) -> dict[str, Any]:
-    return dict(module.named_parameters())
-
-
 def save_structure(trainer: Any, *, first_group_counts: list[int]) -> dict[str, Any]:
     """Return which parameters are frozen, the modes of the submodules, and the added parameter groups.
 
     `first_group_counts` contains the number of parameter groups that each optimizer had when training began.
     """
     module = trainer.lightning_module
-    parameters = _parameters_by_name(module)
+    parameters = dict(module.named_parameters())
     names = {id(parameter): name for name, parameter in parameters.items()}
 
     added_groups = []
@@ -278,7 +271,7 @@ def save_structure(trainer: Any, *, first_group_counts: list[int]) -> dict[str, 
 def load_structure(trainer: Any, structure: dict[str, Any]) -> None:
     """Restore the result of `save_structure`. The parameter groups must exist before State loads the optimizers."""
     module = trainer.lightning_module
-    parameters = _parameters_by_name(module)
+    parameters = dict(module.named_parameters())
     for name, parameter in parameters.items():
         parameter.requires_grad_(structure["requires_grad"].get(name, parameter.requires_grad))
     for name, child in module.named_modules():

@@ -18,7 +18,7 @@ from typing import Any
 from fsspec.core import url_to_fs
 
 from raylaunch.integrations.calls import absolute_url
-from raylaunch.integrations.lightning.support import is_instance_by_name, wrap_method
+from raylaunch.integrations.lightning.support import find_callbacks, wrap_method
 
 #: The number of recent checkpoints that are recorded.
 _MAX_RECORDED_FILES = 100
@@ -88,12 +88,9 @@ class CheckpointNames:
         self._steps_by_url = self._trainer.strategy.broadcast(steps or {})
 
         self._stale_urls.update(url for url, step in self._steps_by_url.items() if step > resumed_step)
-        for callback in self._trainer.callbacks:
-            if is_instance_by_name(callback, "ModelCheckpoint"):
-                self._stale_urls.difference_update(absolute_url(path) for path in callback.best_k_models)
-                wrap_method(
-                    undo, callback, "file_exists", functools.partial(_exists_and_is_not_stale, self._stale_urls)
-                )
+        for callback in find_callbacks(self._trainer, "ModelCheckpoint"):
+            self._stale_urls.difference_update(absolute_url(path) for path in callback.best_k_models)
+            wrap_method(undo, callback, "file_exists", functools.partial(_exists_and_is_not_stale, self._stale_urls))
 
 
 def _exists_and_is_not_stale(

@@ -40,10 +40,7 @@ class WorldSizeAdapter:
         """Return the name of a feature in use that prevents adjusting the gradient accumulation, or None."""
         if not self._trainer.lightning_module.automatic_optimization:
             return "manual optimization"
-        if any(
-            support.is_instance_by_name(callback, "GradientAccumulationScheduler")
-            for callback in self._trainer.callbacks
-        ):
+        if support.find_callbacks(self._trainer, "GradientAccumulationScheduler"):
             return "a GradientAccumulationScheduler"
         return None
 

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raylaunch.context import get_context
-from raylaunch.integrations.common import missing_names
+from raylaunch.integrations.common import missing_attributes
 
 #: The Trainer attributes that control which checkpoint Lightning loads. Even the fallback needs these attributes.
 CONNECTOR_NAMES = (
@@ -73,8 +73,8 @@ def is_instance_by_name(value: Any, *class_names: str) -> bool:
     return any(cls.__name__ in class_names for cls in type(value).__mro__)
 
 
-def missing_attributes(trainer: Any, *names: str) -> list[str]:
-    return missing_names(dict.fromkeys(names, trainer))
+def find_callbacks(trainer: Any, *class_names: str) -> list[Any]:
+    return [callback for callback in trainer.callbacks if is_instance_by_name(callback, *class_names)]
 
 
 def trainer_fallback_reason(trainer: Any) -> str | None:
@@ -96,7 +96,7 @@ def trainer_fallback_reason(trainer: Any) -> str | None:
 
 def loop_fallback_reason(trainer: Any, fetcher: Any) -> str | None:
     """Run the checks that need the loader and the optimizers. Return the reason to fall back, or None."""
-    missing = missing_names({VALIDATION_INTERVAL_NAME: trainer, FETCHED_COUNT_NAME: fetcher})
+    missing = missing_attributes(trainer, VALIDATION_INTERVAL_NAME) + missing_attributes(fetcher, FETCHED_COUNT_NAME)
     if BATCH_PROGRESS not in trainer.fit_loop.state_dict():
         missing.append(BATCH_PROGRESS)
     if missing:
@@ -111,9 +111,7 @@ def loop_fallback_reason(trainer: Any, fetcher: Any) -> str | None:
 
 def is_out_of_time(trainer: Any) -> bool:
     """Return whether the training has used up `max_time`, by this rank's clock."""
-    remaining_seconds = [
-        callback.time_remaining() for callback in trainer.callbacks if is_instance_by_name(callback, "Timer")
-    ]
+    remaining_seconds = [callback.time_remaining() for callback in find_callbacks(trainer, "Timer")]
     return any(seconds is not None and seconds <= 0 for seconds in remaining_seconds)
 
 

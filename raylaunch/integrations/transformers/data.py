@@ -160,5 +160,4 @@ class RepeatableSampler:
                 indices = list(self._sampler)
 
         # If the epoch is padded, the extra samples come from its beginning.
-        repeated_indices = itertools.chain.from_iterable(itertools.repeat(indices))
-        yield from itertools.islice(repeated_indices, self._length)
+        yield from itertools.islice(itertools.cycle(indices), self._length)
