@@ -31,6 +31,11 @@ from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast,
 from trl import SFTConfig, SFTTrainer
 """
 SFT = """
+# The simulated GPUs have only the CPU's kernels, and TRL 1.20 has no option to avoid the others.
+from trl.kernels import chunked_logprob
+chunked_logprob._TRITON_AVAILABLE = False
+chunked_logprob._MM_OUT_DTYPE = False
+
 name = sys.argv[1]
 steps = []
 
@@ -67,6 +72,7 @@ def test_a_killed_rank_changes_no_weight(libraries, tmp_path, request):
     (tmp_path / "sft.py").write_text(IMPORTS + PRELUDE + SFT)
     line = ["--config_file", "fsdp2.yaml", "sft.py"]
     environment = {**gpu_environment(libraries, "wrapped", (0, 1)), "HF_HUB_OFFLINE": "1"}
+    environment["TORCH_DISABLE_NATIVE_JIT"] = "1"  # torch 2.14 would use Triton for some operators.
 
     plain = CommandLine(None, tmp_path, [*line, "plain"], module=["accelerate.commands.launch"], **environment)
     request.addfinalizer(plain.process.terminate)
