@@ -79,6 +79,7 @@ def test_a_killed_rank_changes_no_weight(libraries, tmp_path, request):
     assert plain.process.wait() == 0, plain.stderr
 
     options = ["--max-restarts=1", "--resume-trainer", "--address=local", f"--log-dir={tmp_path / 'runs'}"]
+    options.append("--preload=trl.trainer.sft_trainer")  # The simulation prevents the automatic early imports.
     command = [os.path.join(os.path.dirname(sys.executable), "accelerate"), "launch", *line, "wrapped"]
     wrapped = CommandLine(None, tmp_path, [*options, "--", *command], module=["raylaunch", "wrap"], **environment)
     request.addfinalizer(wrapped.end)
