@@ -6,6 +6,7 @@ Without arguments, all rows run. A row is one of these:
 
     oldest      the oldest Python, with the latest patches of the oldest supported torch, Ray and frameworks
     3.12        this Python, with the newest torch, Ray, Transformers and Lightning; `python3.12` must be on PATH
+    tools       Python 3.11 with LLaMA-Factory, and with Transformers 4.57, which such tools still use
     FOLDER      an existing virtual environment that has raylaunch with the extras `test`, `examples` and
                 `frameworks`
 
@@ -46,6 +47,8 @@ class Row:
 
     python: str
     requirements: tuple[str, ...] = LIBRARIES
+    #: Further packages. Their tests are skipped in the other rows.
+    tools: tuple[str, ...] = ()
 
 
 def main() -> int:
@@ -54,6 +57,9 @@ def main() -> int:
     oldest = tuple(f"{name}=={oldest_versions[name]}.*" for name in LIBRARIES)
     rows = {"oldest": Row(python=PYTHONS[0], requirements=oldest)}
     rows |= {python: Row(python=python) for python in PYTHONS}
+    rows["tools"] = Row(
+        python="3.11", requirements=("torch", "ray", "transformers==4.57.*", "lightning"), tools=("llamafactory",)
+    )
     names = sys.argv[1:] or list(rows)
     check_arguments(names, rows)
 
@@ -87,7 +93,7 @@ def install_and_test(row: Row) -> bool:
         installer = ["uv", "pip", "install", "-p", python] if shutil.which("uv") else [python, "-m", "pip", "install"]
         installed, _ = run(f"python{row.python}", "-m", "venv", "--upgrade-deps", folder)
         if installed:
-            installed, _ = run(*installer, "-q", *row.requirements, "-e", ".[test,examples,frameworks]")
+            installed, _ = run(*installer, "-q", *row.requirements, *row.tools, "-e", ".[test,examples,frameworks]")
         if not installed:
             print_row(row.python, *row.requirements, "can't be installed", "")
             return False

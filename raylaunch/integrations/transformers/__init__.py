@@ -12,6 +12,7 @@ Read the modules in this order:
 - data.py keeps the samples of each step the same at any world size.
 - checkpoints.py finds and reads Trainer's own checkpoints.
 - fallback.py resumes from Trainer's checkpoints if State doesn't support the program.
+- old_releases.py adapts the Trainer of releases from Transformers 4.57 on.
 - support.py lists the internals of Transformers, Accelerate and TRL in use, and detects unsupported programs.
 """
 

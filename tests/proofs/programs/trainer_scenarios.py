@@ -25,6 +25,7 @@ from transformers.trainer_callback import ExportableState
 import raylaunch
 from raylaunch.context import step_loop
 from raylaunch.integrations import transformers as integration
+from raylaunch.integrations.resume_trainer import patch_trainer
 from raylaunch.integrations.transformers import support
 from raylaunch.state import pacing
 from raylaunch.state.checkpoints.checksums import BLOCK_BYTES
@@ -149,6 +150,12 @@ class OwnGeneratorLoading(Trainer):
         torch.set_rng_state(torch.load(f"{checkpoint}/rng_state.pth", weights_only=False)["cpu"])
 
 
+class OwnTrain(Trainer):
+    def train(self, *arguments: Any, **keywords: Any) -> Any:
+        self.args.learning_rate /= 2  # The weights reveal a second call.
+        return super().train(*arguments, **keywords)
+
+
 def samples(count: int) -> list[dict[str, list[int]]]:
     """Return sequences whose first token is their number."""
     tokens = torch.randint(64, (count, 5), generator=torch.Generator().manual_seed(count)).tolist()
@@ -211,7 +218,7 @@ def make_trainer(folder: Path, *, kind: str, length: int, dropout: float, argume
         return trainer_class(model, **options, optimizers=(optimizer, scheduler))
     if kind == "model_init":
         return Trainer(model_init=lambda: language_model(dropout), **options)
-    subclasses = {"own_loading": OwnLoading, "own_generator_loading": OwnGeneratorLoading}
+    subclasses = {"own_loading": OwnLoading, "own_generator_loading": OwnGeneratorLoading, "own_train": OwnTrain}
     trainer = subclasses.get(kind, Trainer)(model, **options)
     if kind == "scaler":  # Accelerate creates a scaler only for GPUs.
         trainer.accelerator.scaler = torch.amp.GradScaler("cpu", growth_interval=2)
@@ -324,6 +331,8 @@ def run(
     folder: Path,
     *,
     plain: bool = False,
+    resume_trainer: bool = False,
+    overwrite_output_dir: bool = False,
     kind: str = "",
     length: int = 18,
     dropout: float = 0.1,
@@ -346,6 +355,9 @@ def run(
     folder.mkdir(exist_ok=True)
     options = {"overhead": 1, **(options or {})}
     trainer = make_trainer(folder, kind=kind, length=length, dropout=dropout, arguments=arguments)
+    trainer.args.overwrite_output_dir = overwrite_output_dir  # LLaMA-Factory adds this argument to Transformers 5.
+    if resume_trainer:
+        patch_trainer()
     trainer.remove_callback(PrinterCallback)
     watcher = Failures(folder, failures or [])
     counter = Counter()
