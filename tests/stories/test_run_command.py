@@ -78,7 +78,7 @@ def test_a_module_in_launch_style_is_sized_by_the_cluster(one_node, command, tmp
     """The node has four CPUs, whatever the launcher's machine has. `--address` overrides RAY_ADDRESS."""
     line = (
         "LOGS --address ADDRESS --nproc_per_node=auto --resources-per-worker CPU=2 --no-preload --numa-binding=node"
-        " --node_rank=0 --master_addr=h --rdzv_endpoint=h:1 -m package.train x"
+        " --node_rank=0 --master_addr=h --rdzv_endpoint=h:1 --resume-trainer -m package.train x"
     )
     run = command(line, SEES, name="package/train.py", module=LAUNCH, RAY_ADDRESS="127.0.0.1:1")
     assert run.exit_code() == 0, run.stderr
