@@ -1,7 +1,8 @@
-"""Makes an older `Trainer` behave like that of Transformers 5.20, because tools such as LLaMA-Factory pin old releases.
+"""Adapts the `Trainer` of Transformers before 5.20, because tools such as LLaMA-Factory pin old releases.
 
-Transformers 4.57 differs in two ways that matter to `train`:
+Transformers 4.57 differs in three ways that matter to `train`:
 
+- The loader that skips an epoch's finished batches forgets the epoch's number, and so has the first epoch's order.
 - The sum of the losses since the last log is a local variable instead of the attribute `_tr_loss`. Without that sum,
   the first logged loss after a resume would be too low.
 - The best model is loaded before the summary is logged. The final save would then combine the best weights with the
@@ -14,19 +15,23 @@ from __future__ import annotations
 
 import contextlib
 import functools
+from collections.abc import Iterator
 from typing import Any
 
 import torch
-import transformers
+import transformers.trainer
+from accelerate import skip_first_batches
 
 from raylaunch.integrations.transformers.support import SUMMARY_KEYS, override_attributes
 
 
-def adapt_old_trainer(trainer: Any) -> contextlib.AbstractContextManager[None]:
-    """Return a context manager that adapts the Trainer for one training. A current release needs no adaptation."""
+@contextlib.contextmanager
+def adapt_old_trainer(trainer: Any) -> Iterator[None]:
+    """Adapt the Trainer for one training. A current release needs no adaptation."""
     release = tuple(int(number) for number in transformers.__version__.split(".")[:2])
     if release >= (5, 20):
-        return contextlib.nullcontext()
+        yield
+        return
 
     plain_after_step = trainer._maybe_log_save_evaluate
     plain_load_best_model = trainer._load_best_model
@@ -48,10 +53,21 @@ def adapt_old_trainer(trainer: Any) -> contextlib.AbstractContextManager[None]:
             trainer._load_best_model = plain_load_best_model
             after_summary.close()
 
-    return override_attributes(
-        trainer,
-        _tr_loss=restored_loss,
-        _maybe_log_save_evaluate=after_step,
-        _load_best_model=functools.partial(after_summary.callback, plain_load_best_model),
-        log=log,
-    )
+    with (
+        override_attributes(transformers.trainer, skip_first_batches=_skip_first_batches),
+        override_attributes(
+            trainer,
+            _tr_loss=restored_loss,
+            _maybe_log_save_evaluate=after_step,
+            _load_best_model=functools.partial(after_summary.callback, plain_load_best_model),
+            log=log,
+        ),
+    ):
+        yield
+
+
+def _skip_first_batches(loader: Any, num_batches: int) -> Any:
+    remaining_batches = skip_first_batches(loader, num_batches)
+    if hasattr(loader, "iteration"):  # Accelerate's loaders keep the epoch in this attribute.
+        remaining_batches.iteration = loader.iteration
+    return remaining_batches
