@@ -6,7 +6,7 @@ import logging
 import os
 from collections.abc import Mapping
 
-from raylaunch.core.driver.hooks import Driver, DriverHooks, RunHooks
+from raylaunch.core.driver.hooks import Driver, RunHooks
 from raylaunch.core.protocol.events import WorkerStarted
 from raylaunch.core.system.env import CUDA, HIP, ROCR, device_order, violated_mask
 from raylaunch.errors import short_id
@@ -54,10 +54,6 @@ class MaskChecker:
         return bool(uuids) and all(uuids.get(device, device).startswith(allowed_prefixes) for device in worker.devices)
 
 
-def hooks() -> DriverHooks:
-    return DriverHooks(run_hooks=_run_hooks)
-
-
-def _run_hooks(driver: Driver) -> RunHooks:
+def hooks(driver: Driver) -> RunHooks:
     checker = MaskChecker(os.environ, driver.config.driver_node)
     return RunHooks(messages={WorkerStarted: checker.check})

@@ -8,7 +8,7 @@ import logging
 import threading
 from pathlib import Path
 
-from raylaunch.core.driver.hooks import Driver, DriverHooks, RunHooks
+from raylaunch.core.driver.hooks import Driver, RunHooks
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.paths import log_root, rank_folder
@@ -40,9 +40,5 @@ def _write_stacks(config: WorkerConfig, command: KeepStacks) -> None:
     thread.join(WRITE_TIMEOUT)
 
 
-def hooks() -> DriverHooks:
-    return DriverHooks(run_hooks=_run_hooks)
-
-
-def _run_hooks(driver: Driver) -> RunHooks:
+def hooks(driver: Driver) -> RunHooks:
     return RunHooks(commands={KeepStacks: functools.partial(_write_stacks, driver.config)})

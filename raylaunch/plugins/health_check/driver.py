@@ -8,7 +8,6 @@ from typing import Any
 
 import ray.cloudpickle
 
-from raylaunch.core.driver.hooks import DriverHooks
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.errors import ConfigError
 from raylaunch.options import Options
@@ -30,15 +29,11 @@ def pack_check(check: Any, dumps: Callable[[Any], bytes]) -> Check | None:
         raise ConfigError(f"health_check={check!r}: can't be sent to the nodes: {error}") from error
 
 
-def hooks() -> DriverHooks:
-    return DriverHooks(check_options=_check_options, configure=_configure)
-
-
-def _check_options(options: Options) -> None:
+def check_options(options: Options) -> None:
     """Raise `ConfigError` before the run starts if the health check can't be pickled."""
     pack_check(options.health_check, ray.cloudpickle.dumps)
 
 
-def _configure(config: WorkerConfig, options: Options) -> WorkerConfig:
+def configure(config: WorkerConfig, options: Options) -> WorkerConfig:
     check = pack_check(options.health_check, ray.cloudpickle.dumps)
     return replace(config, plugin_settings={**config.plugin_settings, "health_check": check})

@@ -22,7 +22,7 @@ import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch import ray_private
-from raylaunch.core.driver.hooks import Driver, DriverHooks, RunHooks
+from raylaunch.core.driver.hooks import Driver, RunHooks
 from raylaunch.core.protocol.commands import KillWorkers
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.system.background import Background
@@ -128,11 +128,7 @@ def _splitter_class() -> Any:
     return ray.remote(Splitter)
 
 
-def hooks() -> DriverHooks:
-    return DriverHooks(run_hooks=_run_hooks)
-
-
-def _run_hooks(driver: Driver) -> RunHooks:
+def hooks(driver: Driver) -> RunHooks:
     manager = SplitterManager(driver.config, driver.workers.set_shards)
     return RunHooks(
         before_run=lambda: manager.store(driver.options.datasets),

@@ -14,7 +14,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from raylaunch.core.driver.caller import raise_if_cancelled
-from raylaunch.core.driver.hooks import Driver, DriverHooks, RunHooks
+from raylaunch.core.driver.hooks import Driver, RunHooks
 from raylaunch.plugins.reports.driver_curves import CurveRecorder
 from raylaunch.plugins.reports.messages import MAX_WAITING, MAX_WAITING_BYTES, Backlog, ReportBatch, decode_report
 from raylaunch.result import Report
@@ -85,11 +85,7 @@ def last_report(batch: ReportBatch) -> Report | None:
     return decode_report(batch.lines[-1], parse_constant=str)  # The status is strict JSON, so NaN must become a string.
 
 
-def hooks() -> DriverHooks:
-    return DriverHooks(run_hooks=_run_hooks)
-
-
-def _run_hooks(driver: Driver) -> RunHooks:
+def hooks(driver: Driver) -> RunHooks:
     curves = CurveRecorder(driver.journal.path, driver.journal.header)
     queue = ReportQueue(driver.config.spec.run_id, driver.options.on_report)
 

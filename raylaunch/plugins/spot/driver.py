@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from raylaunch.core.driver.hooks import Driver, DriverHooks, RunHooks
+from raylaunch.core.driver.hooks import Driver, RunHooks
 from raylaunch.plugins.spot.watcher import watcher_of_own_node
 
 
-def hooks() -> DriverHooks:
-    return DriverHooks(run_hooks=_run_hooks)
-
-
-def _run_hooks(driver: Driver) -> RunHooks:
+def hooks(driver: Driver) -> RunHooks:
     cloud = driver.config.spec.spot
     if cloud is None:
         return RunHooks()

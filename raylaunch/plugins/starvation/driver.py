@@ -18,7 +18,7 @@ from ray.util.placement_group import placement_group_table
 
 from raylaunch import ray_private
 from raylaunch.core.driver import placement
-from raylaunch.core.driver.hooks import Driver, DriverHooks, RunHooks
+from raylaunch.core.driver.hooks import Driver, RunHooks
 from raylaunch.core.driver.placement import ask_ray
 from raylaunch.core.protocol.events import FirstStep, StepReached
 from raylaunch.options import RunSpec, count_fitting, describe_resources
@@ -179,11 +179,7 @@ def _unreserved_resources(
     return list(resources_by_node.values())
 
 
-def hooks() -> DriverHooks:
-    return DriverHooks(run_hooks=_run_hooks)
-
-
-def _run_hooks(driver: Driver) -> RunHooks:
+def hooks(driver: Driver) -> RunHooks:
     monitor = StarvationMonitor(driver.config.spec, driver.caller_cpus, driver.workers.has_bundles)
 
     def check_datasets() -> None:
