@@ -32,12 +32,6 @@ def take_part(job: Job, log: Callable[[str], None]) -> int:
         ConfigError: The token is missing or wrong, or the endpoint belongs to another job.
         ConnectionError: Ray has failed to start or has ended, or the other launchers haven't arrived.
     """
-
-    def log_if_possible(text: str) -> None:
-        # The signal that stops a job may also have ended the terminal, or the `tee` behind the launcher.
-        with contextlib.suppress(OSError):
-            log(text)
-
     for name, value in _VARIABLES.items():
         os.environ.setdefault(name, value)
 
@@ -48,9 +42,9 @@ def take_part(job: Job, log: Callable[[str], None]) -> int:
 
         role = lead if is_head else follow
         try:
-            return role(job, signals, log_if_possible)
+            return role(job, signals, log)
         except StoppedBeforeStart as stop:
-            log_if_possible(str(stop))
+            log(str(stop))
             return stop.exit_code
         except NodeEndedError:  # The run decides whether it can continue without this node.
             raise

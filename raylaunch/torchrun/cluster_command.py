@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import shutil
-import sys
 from collections.abc import Sequence
 
-from raylaunch.errors import ConfigError, printable
+from raylaunch.errors import ConfigError
 from raylaunch.job_cluster.launcher import take_part
 from raylaunch.torchrun.failure import exit_code
 from raylaunch.torchrun.job_plan import job_for_cluster
 from raylaunch.torchrun.parser import parse_cluster_command
-from raylaunch.torchrun.run_command import checked_working_directory
+from raylaunch.torchrun.run_command import checked_working_directory, print_message
 
 
 def main(arguments: Sequence[str]) -> int:
     """Execute the arguments that follow `raylaunch cluster`, and return the exit code for the process."""
-
-    def log(text: str) -> None:
-        print(f"raylaunch cluster: {printable(text)}", file=sys.stderr, flush=True)  # noqa: T201 - a message
-
+    log = functools.partial(print_message, "raylaunch cluster")
     args = parse_cluster_command(arguments)
     try:
         job = job_for_cluster(args, os.environ, checked_working_directory())

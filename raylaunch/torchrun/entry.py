@@ -111,7 +111,10 @@ def _refuse_other_command(args: argparse.Namespace, environ: Mapping[str, str], 
         advice = f"raylaunch wrap -- {shlex.join(words)}"
         if launcher[1] == "deepspeed":  # DeepSpeed's launcher doesn't call torchrun.
             advice = f"raylaunch run --nproc-per-node=gpu SCRIPT '--local_rank={LOCAL_RANK_PLACEHOLDER}'"
-        raise ConfigError(f"`{launcher[1]}` is a launcher, so each rank would start its own training. Use `{advice}`")
+        raise ConfigError(
+            f"`{launcher[1]}` is a launcher, so each rank would start its own training. Use `{advice}`, with options"
+            " such as --max-restarts directly after raylaunch's subcommand"
+        )
 
     expects_script = not (args.module or args.no_python or hasattr(args, "use_env"))
     may_be_script = _is_python(program, cwd) or os.path.exists(os.path.join(cwd, program))

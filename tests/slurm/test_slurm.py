@@ -51,10 +51,21 @@ def assert_nodes_are_clean(slurm: Slurm) -> None:
         eventually(lambda node=node: not slurm.hosts.ray_processes(node), f"the end of all processes on h{node}", 10)
 
 
-@pytest.mark.parametrize("slurm", ["cgroup", "linuxproc"], indirect=True)
-def test_the_example_loses_no_step_however_slurm_ends_it(slurm):
+#: SIGTERM kills both bash and tee before the ranks have saved.
+WRAPPED_SCRIPT = """
+torchrun --nnodes=2 --node_rank=$SLURM_NODEID --master_addr=h1 --master_port=29500 "$@" 2>&1 | tee $SLURM_NODEID.log
+"""
+
+
+@pytest.mark.parametrize(("slurm", "command"), [("cgroup", "cluster"), ("linuxproc", "wrap")], indirect=["slurm"])
+def test_the_example_loses_no_step_however_slurm_ends_it(slurm, command):
     progress = Progress(slurm.folder / "training")
-    job = slurm.submit(example_with(f"{PROGRAM} {progress.folder} 2 2"))
+    script = example_with(f"{PROGRAM} {progress.folder} 2 2")
+    if command == "wrap":
+        (slurm.folder / "job.sh").write_text(WRAPPED_SCRIPT)
+        script, replacements = re.subn(r"raylaunch cluster .*\n *python -u", "raylaunch wrap -- bash job.sh", script)
+        assert replacements == 1
+    job = slurm.submit(script)
 
     def assert_is_requeued_with_current_step(restarts: int) -> None:
         def is_pending_again() -> bool:
@@ -74,6 +85,7 @@ def test_the_example_loses_no_step_however_slurm_ends_it(slurm):
     # The example's `--signal=TERM@120` sends this signal, and the job requeues itself.
     slurm.run("scancel", "--signal=TERM", job.id)
     assert_is_requeued_with_current_step(restarts=1)
+    assert set(re.findall(r"Exited with exit code (\d+)", job.output())) == {"143"}, job.output()
 
     # A preemption ends the job as `scontrol requeue` does.
     wait_for_more_steps(job, progress)

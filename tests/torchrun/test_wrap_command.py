@@ -72,6 +72,12 @@ def test_a_bad_command_line_starts_nothing(line):
     assert (result.returncode, result.stdout) == (2, "")
 
 
+def test_a_pipe_does_not_hide_a_killed_run():
+    killed_run = "import os; from raylaunch.torchrun.wrap import environment; environment.register_run(); os._exit(9)"
+    command = ["sh", "-c", '"$0" -c "$1" | cat', sys.executable, killed_run]
+    assert subprocess.run([*WRAP, "--", *command], check=False).returncode == 1
+
+
 def test_another_sitecustomize_still_runs(tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.color = 'red'")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))

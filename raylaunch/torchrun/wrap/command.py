@@ -31,6 +31,7 @@ _UNPROTECTED = """\
 raylaunch wrap: the command hasn't called torchrun so far. A training that starts in another way is unprotected.
   Accelerate with one process: instead of wrap, use `accelerate launch --no_python raylaunch run OPTIONS train.py`
   Accelerate with pdsh: add --deepspeed_multinode_launcher=standard, and start the command on each node
+  TRL with one GPU: add --nproc_per_node 1
   LLaMA-Factory with one GPU: set FORCE_TORCHRUN=1
   A script that sets PYTHONPATH: append :$PYTHONPATH. For other commands, see docs/how-to/migrate.md
 """
@@ -86,8 +87,10 @@ def _supervise(command: Sequence[str], options: Sequence[str], directory: Path, 
             has_warned = True
 
     records = run_records(directory)
-    run_code = int(records[-1].read_text() or 0) if records else 0  # A killed run leaves its record empty.
-    return run_code or wait_for_exit_code(tool)
+    run_code = records[-1].read_text() if records else "0"
+    if not run_code:  # The run was killed, which a pipe or a later line of a shell script may hide.
+        return wait_for_exit_code(tool) or 1
+    return int(run_code) or wait_for_exit_code(tool)
 
 
 def _signal_command(directory: Path, number: int) -> None:
