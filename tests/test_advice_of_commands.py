@@ -82,7 +82,7 @@ def backend_of(parameters: str) -> str | None:
     [
         ("devices='cpu', dist_backend='nccl'", r"use (.*)", "devices='cpu', dist_backend={}"),
         ("devices='cuda:0,0', dist_backend='nccl'", r"use (.*)", "devices='cuda:0,0', dist_backend={}"),
-        ("dist_backend='fast'", r"must be (.*), or None", "dist_backend={}"),
+        ("dist_backend='fast'", r"must be one of (.*), None", "dist_backend={}"),
         ("devices='cuda:1-0'", r"did you mean (.*?)\?", "devices='cuda:{}'"),
         ("devices='tpu'", r"Devices are (.*), alone", "devices={}"),
         ("devices='tpu'", r"as in (.*)", "devices={}"),

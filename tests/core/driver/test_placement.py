@@ -179,7 +179,7 @@ def test_ray_is_asked_once_where_a_group_is(monkeypatch):
         return {"bundles_to_node_id": dict.fromkeys(range(4), "a")}
 
     monkeypatch.setattr(placement, "create_group", lambda *_: SimpleNamespace(ready=ready))
-    monkeypatch.setattr(placement, "placement_group_table", table)
+    monkeypatch.setattr(placement, "ask_ray", lambda _, group: table(group))
     executor = object.__new__(Executor)
     executor._spec, executor._post = make_spec(), events.append
     executor._background, executor._groups, executor._bundle_nodes, executor._worker_nodes = Background(), {}, {}, {}
