@@ -86,10 +86,10 @@ test-left-out: $(PROOFS_READY) examples  ## only what CI leaves out; CONTRIBUTIN
 test-all: test test-stories test-dist test-cuda test-hosts test-slurm proofs-quick test-left-out  ## every test: needs root and gcc
 
 # One file at a time: the test of a lost host measures how long the recovery takes.
-test-hosts: $(READY)  ## tests on several hosts, simulated by network namespaces: needs root, under 6 minutes
+test-hosts: $(READY)  ## tests on several hosts, simulated by network namespaces: needs root, about 6 minutes
 	$(BIN)/pytest -m hosts --durations=10 tests/hosts
 
-test-slurm: $(READY) slurm-packages  ## jobs on a real Slurm with two nodes in network namespaces: needs root, about 5 minutes
+test-slurm: $(READY) slurm-packages  ## jobs on a real Slurm with two nodes in network namespaces: needs root, about 7 minutes
 	$(BIN)/pytest -m hosts --durations=10 tests/slurm
 
 # Only CI sets INSTALL_PACKAGES, because a contributor may not want these daemons installed without being asked.
