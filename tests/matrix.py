@@ -4,7 +4,7 @@
 
 Without arguments, all rows run. A row is one of these:
 
-    oldest      the oldest Python, with the latest patches of the oldest supported torch, Ray and frameworks
+    oldest      the oldest Python, with the latest patches of the oldest supported torch, Ray and Lightning
     3.12        this Python, with the newest torch, Ray, Transformers and Lightning; `python3.12` must be on PATH
     tools       Python 3.11 with LLaMA-Factory, and with Transformers 4.57, which such tools still use
     FOLDER      an existing virtual environment that has raylaunch with the extras `test`, `examples` and
@@ -32,6 +32,9 @@ PROJECT = (ROOT / "pyproject.toml").read_text(encoding="utf-8")
 PYTHONS = re.findall(r'"Programming Language :: Python :: (3\.\d+)"', PROJECT)
 #: The libraries whose releases differ between the rows.
 LIBRARIES = ("torch", "ray", "transformers", "lightning")
+#: Without the first pin, pip prefers the newest Accelerate, and installs a LLaMA-Factory from 2024 that permits it.
+#: LLaMA-Factory's Datasets limits fsspec, and pip doesn't find the matching S3 libraries without the other pins.
+LLAMA_FACTORY = ("llamafactory==0.9.5", "datasets==4.0.0", "s3fs==2025.3.0", "boto3==1.41.5")
 #: A program that prints the first cells of a row.
 VERSIONS = (
     "import platform; from importlib.metadata import version;"
@@ -58,7 +61,7 @@ def main() -> int:
     rows = {"oldest": Row(python=PYTHONS[0], requirements=oldest)}
     rows |= {python: Row(python=python) for python in PYTHONS}
     rows["tools"] = Row(
-        python="3.11", requirements=("torch", "ray", "transformers==4.57.*", "lightning"), tools=("llamafactory",)
+        python="3.11", requirements=("torch", "ray", "transformers==4.57.*", "lightning"), tools=LLAMA_FACTORY
     )
     names = sys.argv[1:] or list(rows)
     check_arguments(names, rows)
