@@ -1,6 +1,6 @@
 """A program in one file whose loaders have workers from multiprocessing's forkserver, the default of Python 3.14.
 
-Usage: FOLDER.
+Usage: FOLDER MODE. MODE is `script` in a rank of `raylaunch run`, or the `isolation` with which `train` is launched.
 The first rank is killed while its loader has a worker. Each rank writes the pids of its descendants into FOLDER.
 """
 
@@ -58,6 +58,10 @@ def train(folder: Path) -> list[int]:
 
 if __name__ == "__main__":
     folder = Path(sys.argv[1])
-    options = {"spares": 0, "max_restarts": 1, "log_dir": folder / "runs"}
-    seen = raylaunch.run(train, args=(folder,), num_workers=1, **options)[0]
+    mode = sys.argv[2]
+    if mode == "script":
+        seen = train(folder)
+    else:
+        options = {"isolation": mode, "spares": 0, "max_restarts": 1, "log_dir": folder / "runs"}
+        seen = raylaunch.run(train, args=(folder,), num_workers=1, **options)[0]
     assert seen == [100, 101, 102, 103, 104, 105], seen

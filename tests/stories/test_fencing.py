@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 from harness import NO_GROUP, actor_pids, coordinator_pid, eventually, runs
-from steps import wait_for_file
+from steps import step_until, wait_for_file
 
 import raylaunch
 from raylaunch import Timeouts
@@ -161,34 +161,48 @@ def test_a_frozen_rank_0_commits_nothing(two_nodes, start, gate, tmp_path):
     two_nodes.forget_node(frozen)
 
 
-def start_children_and_wait(never: Path, pids: Path) -> None:
-    """Start a program and a fork in sessions of their own."""
+def step_with_children(enough: Path, pids: Path) -> tuple[int, int, int]:
+    """Step, with a program and a fork per rank in sessions of their own."""
     program = subprocess.Popen(["sleep", "1000"], start_new_session=True)
     fork = os.fork()
     if not fork:
         os.setsid()
         time.sleep(1000)
+    context = raylaunch.get_context()
     for pid in (os.getpid(), program.pid, fork):
-        (pids / str(pid)).touch()
-    wait_for_file(never)
+        (pids / f"{context.generation}-{context.rank}-{pid}").touch()
+    return step_until(enough)
 
 
-def test_a_killed_raylet_leaves_nothing(two_nodes, start, gate):
-    """Its rank is stopped, so the rank can't notice the end of the raylet.
+def test_two_killed_raylets_are_one_recovery_and_leave_nothing(two_nodes, start, gate):
+    """One of their ranks is stopped, so it can't notice the end of its raylet.
 
-    This story comes last, because it doesn't replace the lost node.
+    This story comes last, because it doesn't replace the lost nodes.
     """
-    head, lost = two_nodes.nodes
+    two_nodes.add_node()
+    lost = two_nodes.nodes[1:]
     pids = gate("pids")
     pids.mkdir()
-    options = {"exclude_nodes": [head.node_id], "max_restarts": 0, **NO_GROUP}
-    run = start(start_children_and_wait, args=(gate("never"), pids), **options)
-    run.running()
-    eventually(lambda: len(list(pids.iterdir())) == 3, "the rank has its children")
-    doomed = [agent_pid(two_nodes, lost.node_id), *(int(file.name) for file in pids.iterdir())]
+    run = start(
+        step_with_children,
+        args=(gate("enough"), pids),
+        num_workers=(1, 3),
+        resources_per_worker={"CPU": 2},
+        timeouts=Timeouts(min_generation_age=0),  # On a busy machine, the run may have to grow to all nodes.
+    )
+    status = run.wait_until(lambda: len((now := run.running()).members) == 3 and now, "a rank on each node")
+    rank_on = {member.node: rank for rank, member in status.members.items()}
+    eventually(lambda: len(list(pids.glob(f"{status.generation}-*"))) == 9, "three ranks have their children")
+    doomed = [agent_pid(two_nodes, node.node_id) for node in lost]
+    for node in lost:
+        files = pids.glob(f"{status.generation}-{rank_on[node.node_id]}-*")
+        doomed += [int(file.name.rpartition("-")[2]) for file in files]
 
-    two_nodes.pause_worker(run, 0)
-    raylet_of(lost).kill()
-    eventually(lambda: not any(runs(pid) for pid in doomed), "nothing is left on the node")
-    two_nodes.forget_node(lost)
-    assert isinstance(run.error(), raylaunch.RunFailedError)
+    two_nodes.pause_worker(run.id, rank_on[lost[0].node_id])
+    signal_all([raylet_of(node) for node in lost], signal.SIGKILL)
+    eventually(lambda: not any(runs(pid) for pid in doomed), "nothing is left on the nodes")
+    for node in lost:
+        two_nodes.forget_node(node)
+    gate("enough").touch()
+    result = run.result()
+    assert (result.world_size, result.restarts) == (1, 1)

@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 import threading
+import zipfile
 
 import psutil
 import pytest
@@ -78,3 +79,20 @@ def test_a_worker_starts_without_a_fork_if_forks_die(one_node, start, tmp_path, 
     monkeypatch.syspath_prepend(tmp_path)
     run = start(lambda: "trained", isolation="process", preload=("dies_in_forks",), backend=None)
     assert list(run.result()) == ["trained"]
+
+
+def test_a_preload_with_threads_is_named(one_node, start, tmp_path, caplog):
+    """The module comes from the run's working_dir."""
+    source = "import threading; thread = threading.Timer(1000, int); thread.daemon = True; thread.start()"
+    with zipfile.ZipFile(tmp_path / "project.zip", "w") as archive:
+        archive.writestr("project/has_thread.py", source)
+
+    def train():
+        import has_thread
+
+        return has_thread.thread.is_alive(), os.path.exists("has_thread.py")
+
+    runtime_env = {"working_dir": (tmp_path / "project.zip").as_uri()}
+    run = start(train, preload=("has_thread",), backend=None, runtime_env=runtime_env, isolation="process")
+    assert list(run.result()) == [(True, True)]
+    assert "has_thread" in caplog.text

@@ -14,10 +14,14 @@ PROGRAM = Path(__file__).with_name("loader_program.py")
 
 
 @pytest.mark.matrix
-def test_a_loader_with_workers_survives_a_restart_and_leaves_no_process(one_node, tmp_path):
+@pytest.mark.parametrize("mode", ["actor", "script"])
+def test_a_loader_with_workers_survives_a_restart_and_leaves_no_process(one_node, tmp_path, mode):
+    launcher = []
+    if mode == "script":
+        launcher = ["-m", "raylaunch", "run", "--max-restarts=1", "--spares=0", f"--log-dir={tmp_path / 'runs'}"]
     environment = {**os.environ, "RAY_ADDRESS": one_node.address}
 
-    line = [sys.executable, PROGRAM, tmp_path]
+    line = [sys.executable, *launcher, PROGRAM, tmp_path, mode]
     subprocess.run(line, env=environment, timeout=3 * LONGEST, check=True)
 
     for restart_count in (0, 1):
