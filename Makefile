@@ -17,11 +17,10 @@ CUDA_READY := $(CUDA_VENV)/.ready
 # After the crash of a test process, pytest-xdist 3.8 would start another process, and then wait forever.
 PARALLEL := -n 2 --dist loadfile --no-loadscope-reorder --max-worker-restart=0 --durations=10
 PYTEST := $(BIN)/pytest $(PARALLEL)
-# pyproject.toml explains the marks.
-FAST_TESTS := spec or not (story or heavy)
-ORDINARY_TESTS := not proof and not hosts
+# Each target runs its tests of the first tier. With NIGHTLY=1, the target also runs its tests with the mark `nightly`.
+TIER := $(if $(NIGHTLY),(nightly or not nightly),not nightly)
 
-.PHONY: help check demo examples test test-stories test-left-out test-all test-hosts test-lost-host test-slurm slurm-packages test-cuda core soak proofs proofs-quick matrix bench bench-quick chaos lint types docs dist test-dist diagram recording clean
+.PHONY: help check demo examples test test-stories test-all test-hosts test-slurm slurm-packages test-cuda core soak proofs matrix bench bench-quick chaos lint types docs dist test-dist diagram recording clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 12
@@ -73,28 +72,22 @@ examples: $(READY)  ## the small examples
 
 check: lint types test  ## what to run before a commit: lint, types and test
 
-test: $(READY)  ## the fast tests, and the stories that show the specification: 5 to 8 minutes on 2 cores
-	$(PYTEST) -m "($(FAST_TESTS)) and not slow and $(ORDINARY_TESTS)"
+test: $(READY)  ## the tests without a cluster, and the stories that show the specification
+	$(PYTEST) -m "(spec or not story) and not proof and $(TIER)"
 
-test-stories: $(READY)  ## the other stories, and the tests that take several seconds: about 35 minutes
-	$(PYTEST) -m "not ($(FAST_TESTS)) and not slow and $(ORDINARY_TESTS)"
+test-stories: $(READY)  ## the other tests on a local cluster: each kind of failure once
+	$(PYTEST) -m "story and not spec and not proof and $(TIER)"
 
-test-left-out: $(PROOFS_READY) examples  ## only what CI leaves out; CONTRIBUTING.md lists it
-	$(PYTEST) -m "slow or (proof and not quick)"
+test-all:  ## both tiers of all tests, and the examples: needs root and gcc, about two hours on 2 cores
+	$(MAKE) --keep-going NIGHTLY=1 test test-stories test-dist test-hosts test-slurm test-cuda demo examples proofs
 	$(BIN)/python -m benchmarks.scale --nodes 10 --json
 
-test-all: test test-stories test-dist test-cuda test-hosts test-lost-host test-slurm proofs-quick test-left-out  ## every test: needs root and gcc
+# One of these tests measures how long a recovery takes, so nothing else may run beside them.
+test-hosts: $(READY)  ## tests on several hosts, simulated by network namespaces: needs root
+	$(BIN)/pytest -m "$(TIER)" --durations=10 tests/hosts
 
-LOST_HOST_TEST := tests/hosts/test_lost_hosts.py
-test-hosts: $(READY)  ## tests on several hosts, simulated by network namespaces: needs root, about 5 minutes
-	$(BIN)/pytest -m hosts --durations=10 tests/hosts --ignore=$(LOST_HOST_TEST)
-
-# This test measures how long a recovery takes, so nothing else may run beside it.
-test-lost-host: $(READY)  ## a simulated host falls silent, returns and dies: needs root, about 2 minutes
-	$(BIN)/pytest -m hosts $(LOST_HOST_TEST)
-
-test-slurm: $(READY) slurm-packages  ## jobs on a real Slurm with two nodes in network namespaces: needs root, about 7 minutes
-	$(BIN)/pytest -m hosts --durations=10 tests/slurm
+test-slurm: $(READY) slurm-packages  ## jobs on a real Slurm with two nodes in network namespaces: needs root
+	$(BIN)/pytest -m "$(TIER)" --durations=10 tests/slurm
 
 # Only CI sets INSTALL_PACKAGES, because a contributor may not want these daemons installed without being asked.
 SLURM_INSTALLATION := apt-get install -qq --no-install-recommends slurmctld slurmd slurm-client munge iproute2
@@ -103,21 +96,18 @@ slurm-packages:
 	elif [ -n "$(INSTALL_PACKAGES)" ]; then apt-get update -qq && DEBIAN_FRONTEND=noninteractive $(SLURM_INSTALLATION); \
 	else echo "Slurm is missing. On Debian or Ubuntu, run: $(SLURM_INSTALLATION)"; exit 1; fi
 
-test-cuda: $(CUDA_READY)  ## torch's CUDA build on simulated GPUs: needs gcc and 6 GB of disk, under 15 minutes
-	$(CUDA_VENV)/bin/pytest $(PARALLEL) tests/cuda
+test-cuda: $(CUDA_READY)  ## torch's CUDA build on simulated GPUs: needs gcc and 6 GB of disk
+	$(CUDA_VENV)/bin/pytest $(PARALLEL) -m "$(TIER)" tests/cuda
 
 core: $(READY)  ## only the coordinator's tests: without Ray and torch, in seconds
-	$(BIN)/pytest -p without_torch tests/_internal/core/coordinator -m "not heavy"
+	$(BIN)/pytest -p without_torch tests/_internal/core/coordinator -m "not nightly"
 
 SCHEDULES ?= 1000000
 soak: $(READY)  ## a million new schedules for the coordinator; SCHEDULES=100000 takes about 10 minutes on 2 cores
 	PYTHONPATH=tests $(BIN)/python -m simulator $(SCHEDULES)
 
-proofs: $(PROOFS_READY)  ## training with Accelerate, Trainer, Lightning, DeepSpeed, DCP, FSDP2, trackers, Ray Data and Tune: over half an hour on 2 cores
-	$(PYTEST) -m proof
-
-proofs-quick: $(PROOFS_READY)  ## the proofs that CI runs: at least one for each library
-	$(PYTEST) -m "proof and quick"
+proofs: $(PROOFS_READY)  ## training with Trainer and Lightning; NIGHTLY=1 adds Accelerate, DeepSpeed, trackers, Ray Data and more
+	$(PYTEST) -m "proof and $(TIER)"
 
 matrix:  ## the demo and some tests on every supported Python, with old and new torch, Ray and frameworks: about an hour, downloads gigabytes
 	$(PYTHON) -m tests.matrix

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import LONGEST, CommandRun, Run, cli, eventually, nothing_is_left
+from harness import LONGEST, CommandRun, Run, cli, eventually, nothing_is_left, saves_spares
 from hypothesis import settings
 from other_runs import hiding_other_runs
 from s3_server import Bucket, S3Server
@@ -42,8 +42,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         fixtures = getattr(item, "fixturenames", ())
         if "clusters" in fixtures or STORIES in item.path.parents:
             item.add_marker(pytest.mark.story)
-        elif "forked_ranks" in fixtures:  # see tests/state/conftest.py
-            item.add_marker(pytest.mark.heavy)
     items.sort(key=_cluster_order)
 
 
@@ -102,11 +100,7 @@ def changing_nodes(clusters: Any) -> Iterator[Any]:
 
 @pytest.fixture
 def start(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[..., Run]]:
-    """Start a run on the module's cluster; afterwards nothing of any run may be left.
-
-    The stories of the specification get the same defaults as users. In other tests, `spares` is 0 unless the test sets
-    it, because each spare costs seconds of CPU time.
-    """
+    """Start a run on the module's cluster; afterwards nothing of any run may be left."""
     yield from _starter(request, tmp_path, Run)
 
 
@@ -122,7 +116,7 @@ def _starter(request: pytest.FixtureRequest, tmp_path: Path, kind: Any) -> Itera
     runs: list[Run] = []
 
     def start(what: Any, **arguments: Any) -> Run:
-        if not request.node.get_closest_marker("spec"):
+        if saves_spares(request):
             arguments.setdefault("spares", 0)
         run: Run = kind(cluster, what, {"log_dir": tmp_path / "runs", **arguments})
         runs.append(run)

@@ -37,6 +37,15 @@ def light_forks(*modules: str) -> dict[str, Any]:
     return {"isolation": "process", "preload": ("torch.distributed", *modules)}
 
 
+def saves_spares(request: Any) -> bool:
+    """Return whether a test's runs have no spares unless the test asks for them.
+
+    The tests of the first tier get the same defaults as users. The nightly variants do without spares, because each
+    spare costs seconds of CPU time.
+    """
+    return request.node.get_closest_marker("nightly") is not None
+
+
 def eventually(condition: Callable[[], Any], what: str, seconds: float = LONGEST) -> Any:
     """Wait until `condition` returns something true, and return it."""
     until = time.monotonic() + seconds

@@ -44,4 +44,4 @@ def test_a_failure_ends_the_run_even_if_it_is_in_the_background(tmp_path, target
     exit_code, outcomes = run_ci(tmp_path, failing_target=target)
     assert exit_code == 1
     assert outcomes[target] == "FAILED"
-    assert "proofs-quick" not in outcomes
+    assert "proofs" not in outcomes

@@ -144,6 +144,7 @@ def check_entrypoint(words: list[str], monkeypatch: pytest.MonkeyPatch) -> argpa
     return chosen
 
 
+@pytest.mark.nightly
 @pytest.mark.proof
 def test_the_sweep_survives_a_killed_rank_and_stops_a_bad_trial(tmp_path: Path) -> None:
     env = os.environ | offline_head(tmp_path)

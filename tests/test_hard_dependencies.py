@@ -42,6 +42,7 @@ def link(distribution: metadata.Distribution, site: Path) -> None:
             (site / path).symlink_to(distribution.locate_file(path))
 
 
+@pytest.mark.nightly
 @pytest.mark.story
 @pytest.mark.matrix
 def test_each_public_module_works(tmp_path):

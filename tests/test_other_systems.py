@@ -40,7 +40,6 @@ def test_a_function_is_refused(program):
     assert "ConfigError: raylaunch runs only on Linux" in error_lines(program)[-1]
 
 
-@pytest.mark.heavy
 def test_elastic_launch_is_refused():
     program = "from raylaunch.torchrun import *; elastic_launch(LaunchConfig(1, 1, 1), print)()"
     lines = error_lines(program, before="import psutil, torch.distributed.launcher.api")

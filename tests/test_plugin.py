@@ -238,6 +238,7 @@ def check():
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.story
 def test_the_outcome_of_a_rank_is_the_outcome_of_its_test(session, tmp_path):
     """The modules aren't on sys.path, because of their folder and the import mode."""
@@ -351,6 +352,7 @@ def test_5_is_killed(cluster):
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.story
 def test_each_test_finds_a_clean_cluster_and_a_killed_session_leaves_nothing(session, address_file, tmp_path):
     """RAY_ADDRESS names a production cluster, and the machine's address file another one.

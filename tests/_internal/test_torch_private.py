@@ -12,7 +12,7 @@ import pytest
 
 from raylaunch._internal import torch_private
 
-pytestmark = [pytest.mark.matrix, pytest.mark.heavy]
+pytestmark = pytest.mark.matrix
 
 PROGRAM = """
 import dataclasses, datetime, json, sys

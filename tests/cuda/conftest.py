@@ -10,7 +10,7 @@ import json
 
 import pytest
 from command_lines import PRELUDE, CommandLine
-from harness import Run, eventually, nothing_is_left
+from harness import Run, eventually, nothing_is_left, saves_spares
 from simulated_gpus import add_gpu_node, build, missing_tool
 
 from raylaunch.testing import LocalCluster
@@ -20,10 +20,17 @@ NODES = {"four": (0, 1, 2, 3), "three": (4, 5, 6), "two": (8, 9)}
 
 
 @pytest.fixture(scope="session")
-def cluster(libraries):
-    """The cluster. Tests use it through `nodes`, `start` and `script`."""
+def _shared_cluster(libraries):
     with LocalCluster(nodes=1, cpus=0, fast_health_checks=False) as cluster:  # spinning ranks delay health checks
         yield cluster
+
+
+@pytest.fixture(scope="module")
+def cluster(_shared_cluster):
+    """The cluster. Tests use it through `nodes`, `start` and `script`."""
+    _shared_cluster.connect()
+    yield _shared_cluster
+    _shared_cluster.disconnect()  # The next module may have a cluster of its own.
 
 
 @pytest.fixture(scope="session")
@@ -40,12 +47,12 @@ def libraries(tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
-def _gpu_nodes(cluster, libraries):
-    return {name: add_gpu_node(cluster, libraries, name, gpus) for name, gpus in NODES.items()}
+def _gpu_nodes(_shared_cluster, libraries):
+    return {name: add_gpu_node(_shared_cluster, libraries, name, gpus) for name, gpus in NODES.items()}
 
 
 @pytest.fixture
-def nodes(_gpu_nodes):
+def nodes(cluster, _gpu_nodes):
     """The `GpuNode`s by name. Afterwards they are repaired."""
     yield _gpu_nodes
     for node in _gpu_nodes.values():
@@ -64,12 +71,17 @@ def asynchronous_gpus(nodes):
 
 
 @pytest.fixture
-def start(cluster, nodes, tmp_path):
-    """Start `raylaunch.run` in the background, on the nodes named in `on`: with GPUs, without spares and restarts."""
+def start(request, cluster, nodes, tmp_path):
+    """Start `raylaunch.run` in the background, on the nodes named in `on`, with GPUs.
+
+    A nightly test's runs have neither spares nor restarts, unless the test asks for them.
+    """
     runs = []
+    defaults = {"use_gpu": True, "log_dir": tmp_path / "runs"}
+    if saves_spares(request):
+        defaults.update(spares=0, max_restarts=0)
 
     def start(train_fn, *, on=("four",), **options):
-        defaults = {"use_gpu": True, "spares": 0, "max_restarts": 0, "log_dir": tmp_path / "runs"}
         runs.append(Run(cluster, train_fn, {**defaults, "label_selector": _selector(on), **options}))
         return runs[-1]
 
@@ -82,13 +94,14 @@ def start(cluster, nodes, tmp_path):
 
 
 @pytest.fixture
-def script(cluster, nodes, tmp_path):
+def script(request, cluster, nodes, tmp_path):
     """Start `raylaunch run OPTIONS train.py` on the nodes named in `on`. The script begins with `PRELUDE`."""
     lines = []
+    spare_options = ["--spares=0"] if saves_spares(request) else []
 
     def start(options, text, *, on=("four",)):
         (tmp_path / "train.py").write_text(PRELUDE + text)
-        line = ["--use-gpu", "--spares=0", f"--log-dir={tmp_path / 'runs'}", *options.split()]
+        line = ["--use-gpu", *spare_options, f"--log-dir={tmp_path / 'runs'}", *options.split()]
         lines.append(
             CommandLine(cluster, tmp_path, [*line, f"--label-selector={json.dumps(_selector(on))}", "train.py"])
         )

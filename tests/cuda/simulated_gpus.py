@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raylaunch._internal.core.system.env import FAKE_GPUS
+from raylaunch._internal.core.system.linux import open_files
 from raylaunch._internal.core.system.temporary_env import environment
 from raylaunch.testing import LocalCluster
 
@@ -100,3 +101,8 @@ def gpu_in_use() -> int:
     import torch
 
     return torch.cuda.get_device_properties(torch.cuda.current_device()).pci_bus_id
+
+
+def has_started_cuda(pid: int) -> bool:
+    """Return whether a process has initialized the driver, without which the process can't have a CUDA context."""
+    return any("simulated-nvidiactl" in path for path in open_files(pid))

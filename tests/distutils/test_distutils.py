@@ -71,6 +71,7 @@ def test_nothing_here_imports_ray(played):
     assert report["modules"] == ["raylaunch.distutils", "torch"]
 
 
+@pytest.mark.nightly
 def test_every_check_holds_in_a_script(one_node, tmp_path):
     run_python("-m", "raylaunch", "run", "--spares=0", "--nproc-per-node=2", str(GANG), str(tmp_path), "torchrun")
     found = reports(tmp_path, "torchrun", 2)
@@ -91,6 +92,7 @@ def in_a_worker() -> dict[str, Any]:
     return report
 
 
+@pytest.mark.nightly
 def test_every_check_holds_in_a_run(one_node, start):
     result = start(in_a_worker, num_workers=2, backend="gloo", **light_forks(__name__)).result()
     assert_all_hold([report.pop("checks") for report in result])

@@ -8,12 +8,6 @@ import pytest
 from several_hosts import Hosts
 
 
-def pytest_collection_modifyitems(items):
-    for item in items:
-        if "hosts" in item.path.parts:
-            item.add_marker("hosts")
-
-
 @pytest.fixture
 def hosts(tmp_path):
     """Make hosts with `hosts(3)`; they are gone after the test."""

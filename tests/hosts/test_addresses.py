@@ -12,6 +12,8 @@ from advice import command_in
 from facts import facts
 from several_hosts import AS_NOBODY, Hosts
 
+pytestmark = pytest.mark.nightly
+
 #: Prints the sum over two nodes, or why there is none.
 TRAIN = """
 import raylaunch

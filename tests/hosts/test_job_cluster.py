@@ -6,9 +6,12 @@ import signal
 import subprocess
 
 import counted_steps
+import pytest
 from counted_steps import Progress
 from harness import eventually
 from several_hosts import Hosts
+
+pytestmark = pytest.mark.nightly
 
 PROGRAM = counted_steps.__file__
 SHOWS_COMMAND = f"""

@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.nightly
+
 PROGRAM = """
 import os, sys
 import psutil

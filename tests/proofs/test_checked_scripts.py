@@ -7,7 +7,7 @@ from test_recipes import assert_resumes_exactly, recipe, run_recipe
 
 from raylaunch.testing import check_resume
 
-pytestmark = pytest.mark.proof
+pytestmark = [pytest.mark.nightly, pytest.mark.proof]
 
 SET_UP = """
 import torch, raylaunch
@@ -56,7 +56,6 @@ trainer.save_model()
 """
 
 
-@pytest.mark.quick
 @pytest.mark.filterwarnings("ignore")
 def test_the_recipe_for_fabric(tmp_path):
     def program(training):

@@ -15,8 +15,7 @@ from raylaunch.errors import StateUsageError
 from raylaunch.integrations import calls
 
 # Lightning warns about each of the small settings that make these trainings fast.
-pytestmark = [pytest.mark.proof, pytest.mark.filterwarnings("ignore")]
-quick = pytest.mark.quick
+pytestmark = [pytest.mark.nightly, pytest.mark.proof, pytest.mark.filterwarnings("ignore")]
 
 
 @pytest.fixture
@@ -54,7 +53,7 @@ def files(folder):
 @pytest.mark.usefixtures("saves_every_step")
 @pytest.mark.parametrize(
     "name",
-    [*(pytest.param(name, marks=quick) for name in ("Usual", "Workers")), "StopsEarly", "Finetuning", "Manual", "Lora"],
+    ["Usual", "Workers", "StopsEarly", "Finetuning", "Manual", "Lora"],
 )
 def test_a_crash_at_every_point_changes_nothing(trainings, tmp_path, caplog, name):
     expected = trainings.train(name, tmp_path / "plain", options=None)
@@ -68,7 +67,6 @@ def test_a_crash_at_every_point_changes_nothing(trainings, tmp_path, caplog, nam
     assert [text for text in messages if "continuing from" not in text and "already complete" not in text] == []
 
 
-@quick
 @pytest.mark.matrix
 def test_a_complete_training_continues_only_with_a_larger_limit(trainings, tmp_path):
     expected = trainings.train("Model", tmp_path / "plain", options=None, max_epochs=3)
@@ -77,7 +75,6 @@ def test_a_complete_training_continues_only_with_a_larger_limit(trainings, tmp_p
     assert trainings.train("Model", tmp_path, options={}, max_epochs=3) == expected
 
 
-@quick
 def test_a_larger_max_steps_continues_within_the_epoch(trainings, tmp_path):
     expected = trainings.train("Model", tmp_path / "plain", options=None, max_steps=7)
     first = trainings.train("Model", tmp_path, options={}, max_steps=2)
@@ -86,7 +83,7 @@ def test_a_larger_max_steps_continues_within_the_epoch(trainings, tmp_path):
     assert samples(trainings, tmp_path) == samples(trainings, tmp_path / "plain")
 
 
-@pytest.mark.parametrize("hook", ["on_train_start", pytest.param("on_train_epoch_start", marks=quick)])
+@pytest.mark.parametrize("hook", ["on_train_start", "on_train_epoch_start"])
 @pytest.mark.parametrize(("finished_epochs", "falls_back"), [(0, False), (1, False), (0, True)])
 def test_a_stop_before_the_first_batch_skips_nothing(
     trainings, tmp_path, monkeypatch, *, hook, finished_epochs, falls_back
@@ -107,7 +104,6 @@ def test_a_stop_before_the_first_batch_skips_nothing(
     assert outcome["weights"] == expected["weights"]
 
 
-@quick
 def test_early_stopping_is_final_but_a_limit_on_time_is_not(trainings, tmp_path):
     trainings.train("StopsEarly", tmp_path / "stopped", options={})
     assert resumed_steps(trainings, "StopsEarly", tmp_path / "stopped", max_epochs=20) == []
@@ -123,7 +119,6 @@ def test_early_stopping_is_final_but_a_limit_on_time_is_not(trainings, tmp_path)
     assert resumed_steps(trainings, "Model", tmp_path, max_time={"hours": 2})[0] == 2
 
 
-@quick
 def test_a_sweep_may_use_one_relative_path_in_several_directories(trainings, tmp_path, monkeypatch):
     snapshots = trainings.Snapshots("state")
     for folder in (tmp_path / "one", tmp_path / "two"):
@@ -132,7 +127,6 @@ def test_a_sweep_may_use_one_relative_path_in_several_directories(trainings, tmp
         assert resumed_steps(trainings, "Model", folder, options=None, callbacks=[snapshots], max_steps=2) == [0, 1]
 
 
-@quick
 def test_the_saved_seed_gives_the_order_at_another_world_size(trainings, tmp_path):
     import torch
 
@@ -153,7 +147,7 @@ def test_the_saved_seed_gives_the_order_at_another_world_size(trainings, tmp_pat
 
 @pytest.mark.parametrize(
     ("batches", "falls_back"),
-    [(2, False), pytest.param(3, False, marks=quick), (5, False), (7, False), pytest.param(5, True, marks=quick)],
+    [(2, False), (3, False), (5, False), (7, False), (5, True)],
 )
 def test_another_stop_ends_only_its_own_run(trainings, tmp_path, monkeypatch, batches, falls_back):
     from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback
@@ -182,7 +176,6 @@ def test_another_stop_ends_only_its_own_run(trainings, tmp_path, monkeypatch, ba
     assert outcome["weights"] == expected["weights"]
 
 
-@quick
 @pytest.mark.parametrize("name", ["Model", "Streaming"])
 def test_the_fallback_continues_an_epoch_that_a_stop_has_cut_short(trainings, tmp_path, monkeypatch, name):
     from lightning.pytorch.callbacks import LambdaCallback
@@ -200,7 +193,7 @@ def test_the_fallback_continues_an_epoch_that_a_stop_has_cut_short(trainings, tm
 
 
 @pytest.mark.usefixtures("saves_every_step")
-@pytest.mark.parametrize("sanity_steps", [0, pytest.param(2, marks=quick)])
+@pytest.mark.parametrize("sanity_steps", [0, 2])
 def test_sparse_validation_keeps_the_best_model(trainings, tmp_path, sanity_steps):
     from lightning.pytorch.callbacks import ModelCheckpoint
 
@@ -215,7 +208,6 @@ def test_sparse_validation_keeps_the_best_model(trainings, tmp_path, sanity_step
     assert trainings.train("Model", tmp_path, options={}, **arguments(tmp_path)) == expected
 
 
-@quick
 @pytest.mark.parametrize("state_step", [None, 2, 8])
 def test_the_newer_of_state_and_ckpt_path_continues_at_the_next_sample(trainings, tmp_path, monkeypatch, state_step):
     from lightning.pytorch.callbacks import ModelCheckpoint
@@ -238,7 +230,6 @@ def test_the_newer_of_state_and_ckpt_path_continues_at_the_next_sample(trainings
     assert resumed_steps(trainings, "Model", tmp_path, **arguments()) == []
 
 
-@quick
 @pytest.mark.usefixtures("saves_every_step")
 @pytest.mark.parametrize("name", ["Model", "Streaming"], ids=["state", "fallback"])
 def test_a_new_run_goes_back_to_ckpt_path_and_then_keeps_its_progress(trainings, tmp_path, name):
@@ -257,7 +248,6 @@ def test_a_new_run_goes_back_to_ckpt_path_and_then_keeps_its_progress(trainings,
     assert resumed_steps(trainings, name, tmp_path, **arguments()) == []
 
 
-@quick
 @pytest.mark.usefixtures("saves_every_step")
 def test_a_changed_batch_size_is_refused_and_a_crash_releases_the_threads(trainings, tmp_path, monkeypatch):
     threads = set(threading.enumerate())
@@ -271,7 +261,6 @@ def test_a_changed_batch_size_is_refused_and_a_crash_releases_the_threads(traini
         trainings.train("Model", tmp_path, options={})
 
 
-@quick
 @pytest.mark.matrix
 @pytest.mark.usefixtures("saves_every_step")
 def test_a_sampler_with_another_seed_keeps_the_saved_order(trainings, tmp_path, monkeypatch):
@@ -289,7 +278,6 @@ def test_a_sampler_with_another_seed_keeps_the_saved_order(trainings, tmp_path, 
     assert trainings.train("Model", tmp_path, options={}) == expected
 
 
-@quick
 @pytest.mark.matrix
 def test_an_iterable_data_set_resumes_from_lightnings_checkpoints_by_itself(trainings, tmp_path, caplog):
     crash(trainings, "Streaming", tmp_path, 5)
@@ -298,7 +286,6 @@ def test_an_iterable_data_set_resumes_from_lightnings_checkpoints_by_itself(trai
     assert resumed_steps(trainings, "Streaming", tmp_path) == []
 
 
-@quick
 @pytest.mark.parametrize("lacks_advance", [False, True])
 def test_a_missing_name_causes_the_fallback(trainings, tmp_path, caplog, monkeypatch, lacks_advance):
     from raylaunch.integrations.lightning import support
@@ -314,7 +301,6 @@ def test_a_missing_name_causes_the_fallback(trainings, tmp_path, caplog, monkeyp
     assert len(files(tmp_path)) == 2
 
 
-@quick
 def test_the_fallback_paces_its_checkpoints(trainings, tmp_path, monkeypatch):
     def saved_steps():
         return sorted(int(path.stem.removeprefix("step-")) for path in tmp_path.glob("state/lightning/step-*"))
@@ -338,7 +324,6 @@ def test_a_stateful_loader_continues_at_the_next_sample_in_the_fallback(training
     assert samples(trainings, tmp_path) == samples(trainings, tmp_path / "plain")
 
 
-@quick
 @pytest.mark.usefixtures("saves_every_step")
 def test_other_calls_of_the_trainer_and_a_second_fit(trainings, tmp_path):
     from lightning.pytorch.tuner import Tuner
@@ -365,7 +350,6 @@ def test_other_calls_of_the_trainer_and_a_second_fit(trainings, tmp_path):
     assert program(tmp_path, options={}) == expected
 
 
-@quick
 def test_a_running_trainer_can_be_pickled_for_spawned_workers(trainings, tmp_path):
     copies = []
 
@@ -379,7 +363,6 @@ def test_a_running_trainer_can_be_pickled_for_spawned_workers(trainings, tmp_pat
     assert copies
 
 
-@quick
 @pytest.mark.usefixtures("saves_every_step")
 def test_the_state_of_a_data_module_is_restored(trainings, tmp_path):
     import lightning
@@ -411,7 +394,6 @@ def test_the_state_of_a_data_module_is_restored(trainings, tmp_path):
     assert train() == 6
 
 
-@quick
 def test_only_the_pretrained_weights_of_a_trained_peft_model_are_left_out(trainings, tmp_path):
     import peft
     import torch
@@ -458,7 +440,6 @@ def test_a_compiled_module_resumes(trainings, tmp_path):
     assert train(tmp_path, options={}) == expected
 
 
-@quick
 def test_the_package_pytorch_lightning_works_too(tmp_path):
     import pytorch_lightning
     from pytorch_lightning.demos.boring_classes import BoringModel
@@ -478,7 +459,6 @@ def test_the_package_pytorch_lightning_works_too(tmp_path):
     assert train() == train()
 
 
-@quick
 @pytest.mark.usefixtures("saves_every_step")
 def test_each_fold_is_a_training_of_its_own(trainings, tmp_path, caplog):
     """The first fold raises, the second finishes, and the third is interrupted. Each fold draws its data."""
@@ -508,7 +488,6 @@ def test_each_fold_is_a_training_of_its_own(trainings, tmp_path, caplog):
     assert "data has changed" in caplog.text
 
 
-@quick
 def test_a_restart_that_skips_a_finished_fold_is_refused(trainings, tmp_path, monkeypatch):
     import lightning
     import torch
@@ -527,14 +506,12 @@ def test_a_restart_that_skips_a_finished_fold_is_refused(trainings, tmp_path, mo
         fit(1.0)
 
 
-@quick
 def test_a_retry_that_a_restart_omits_is_not_taken_for_the_next_fold(tmp_path):
     calls.record_call(tmp_path / "retried", error=OSError(), has_trained=True)
     calls.record_call(tmp_path / "restarted", error=None, has_trained=True)
     assert calls.call_suffix(tmp_path / "retried") != calls.call_suffix(tmp_path / "restarted")
 
 
-@quick
 @pytest.mark.usefixtures("saves_every_step")
 def test_a_finished_schedule_is_extended_only_on_request(trainings, tmp_path):
     def rates(folder, options, *, crash_at=None):
@@ -557,7 +534,6 @@ def test_a_finished_schedule_is_extended_only_on_request(trainings, tmp_path):
     assert extended == pytest.approx({step: expected[step] for step in (3, 4, 5)})
 
 
-@quick
 @pytest.mark.usefixtures("saves_every_step")
 @pytest.mark.parametrize("name", ["Model", "Streaming"], ids=["state", "fallback"])
 def test_a_scheduler_without_a_state(trainings, tmp_path, monkeypatch, name):
@@ -582,7 +558,6 @@ def test_a_scheduler_without_a_state(trainings, tmp_path, monkeypatch, name):
     assert trainings.train(name, tmp_path, options={}, max_epochs=2)["rates"] == [0.02]
 
 
-@quick
 def test_a_rate_that_a_hook_sets_is_no_changed_hyperparameter(trainings, tmp_path, monkeypatch):
     def warm_up(model):
         model.trainer.optimizers[0].param_groups[0]["lr"] = 0.01 * (1 + model.current_epoch)
@@ -593,7 +568,7 @@ def test_a_rate_that_a_hook_sets_is_no_changed_hyperparameter(trainings, tmp_pat
 
 
 @pytest.mark.parametrize("restores_late", [False, True], ids=["like-ddp", "like-deepspeed"])
-@pytest.mark.parametrize("remedy", [pytest.param("saved", marks=quick), "ckpt_path"])
+@pytest.mark.parametrize("remedy", ["saved", "ckpt_path"])
 def test_the_fallback_refuses_other_values_and_the_advice_works(
     trainings, tmp_path, monkeypatch, remedy, restores_late
 ):
@@ -631,7 +606,6 @@ def test_the_fallback_refuses_other_values_and_the_advice_works(
         trainings.train("Streaming", tmp_path, options={"hyperparameters": "program"})
 
 
-@quick
 @pytest.mark.parametrize("falls_back", [False, True])
 def test_checkpoints_leave_room_for_the_program(trainings, tmp_path, monkeypatch, caplog, *, falls_back):
     if falls_back:

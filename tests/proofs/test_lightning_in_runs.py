@@ -21,6 +21,7 @@ def trained_samples(folder):
     return sorted(int(word) for file in folder.glob("samples-*") for word in file.read_text().split())
 
 
+@pytest.mark.nightly
 def test_a_restart_in_the_middle_of_an_epoch_trains_each_sample_once(program, tmp_path):
     run = program(AsScript, "lightning_samples", args=f"{tmp_path} ddp")
     assert run.line.process.wait(PATIENCE_SECONDS) == 0, run.line.stderr
@@ -28,6 +29,7 @@ def test_a_restart_in_the_middle_of_an_epoch_trains_each_sample_once(program, tm
     assert trained_samples(tmp_path) == list(range(40))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("launcher", "strategy"),
     [(["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"], "ddp"), ([], "ddp_spawn")],
@@ -77,7 +79,6 @@ def test_kills_and_a_drain_to_one_rank_leave_the_weights_unchanged(changing_node
         args=(tmp_path,),
         num_workers=(1, 2),
         resources_per_worker={"CPU": 2},
-        max_restarts=2,
         timeouts=Timeouts(min_generation_age=0, last_call=60),
     )
     run.wait_until((tmp_path / "waiting").exists, "the third generation", seconds=PATIENCE_SECONDS)

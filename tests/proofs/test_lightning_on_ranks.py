@@ -15,8 +15,7 @@ import pytest
 import raylaunch
 from raylaunch._internal.core.rank.current import step_loop
 
-pytestmark = pytest.mark.proof
-quick = pytest.mark.quick
+pytestmark = [pytest.mark.nightly, pytest.mark.proof]
 
 
 @pytest.fixture(scope="module")
@@ -72,7 +71,6 @@ def samples_by_step(folder):
     return {step: sorted(samples) for step, samples in steps.items()}
 
 
-@quick
 def test_kills_change_no_bit_of_ddp(cluster, tmp_path):
     """The scores aren't synchronized, so they differ between the ranks, as do BatchNorm's buffers."""
     expected = cluster.run("ab", train, "Usual", tmp_path / "plain", options=None, max_epochs=3, agents=False)
@@ -88,10 +86,10 @@ def test_kills_change_no_bit_of_ddp(cluster, tmp_path):
 @pytest.mark.parametrize(
     ("name", "sizes", "arguments"),
     [
-        pytest.param("Resizable", ("ab", "a", "ab"), {}, marks=quick),
+        ("Resizable", ("ab", "a", "ab"), {}),
         ("Resizable", ("a", "ab", "a"), {"limit_train_batches": 12, "val_check_interval": 0.5}),
         ("Resizable", ("ab", "a", "a"), {"strategy": "ddp", "check_val_every_n_epoch": None}),
-        pytest.param("Sharded", ("ab", "a", "ab"), {}, marks=quick),
+        ("Sharded", ("ab", "a", "ab"), {}),
     ],
 )
 def test_other_world_sizes_keep_the_steps(cluster, tmp_path, name, sizes, arguments):
@@ -154,7 +152,6 @@ def test_fsdp2_resumes_beside_its_own_checkpoints(cluster, tmp_path, agents):
     assert outcome["weights"] == expected["weights"]
 
 
-@quick
 def test_a_size_that_does_not_divide_a_step_is_announced_and_refused(cluster, tmp_path):
     cluster.elastic = True
     cluster.run("a", train, "Model", tmp_path, leaves_at=0)
@@ -181,14 +178,12 @@ def test_a_program_that_sets_the_accumulation_is_refused_at_another_size(cluster
     assert "accumulate_grad_batches=2" in str(error)
 
 
-@quick
 def test_ranks_that_would_train_alone_are_refused(cluster, tmp_path):
     error = next(filter(None, cluster.run("aa", train, "Model", tmp_path, devices=1)))
     assert type(error) is raylaunch.StateUsageError
     assert "LOCAL_WORLD_SIZE" in str(error)
 
 
-@quick
 def test_the_fallback_loses_no_step_to_a_planned_change(cluster, tmp_path):
     last_step = cluster.run("ab", train, "Streaming", tmp_path, leaves_at=0, callbacks=[], max_epochs=1)[0]
     assert isinstance(last_step, int)
@@ -198,7 +193,6 @@ def test_the_fallback_loses_no_step_to_a_planned_change(cluster, tmp_path):
     assert min(samples_by_step(tmp_path)) == last_step + 1
 
 
-@quick
 def test_a_diverged_training_finishes_and_keeps_its_last_finite_state(cluster, tmp_path):
     diverging = importlib.import_module("trainings").diverging
     expected = cluster.run("a", train, "Usual", tmp_path / "plain", options=None)
@@ -213,7 +207,6 @@ def test_a_diverged_training_finishes_and_keeps_its_last_finite_state(cluster, t
     assert outcome["weights"] == expected[0]["weights"]
 
 
-@quick
 def test_metrics_and_averages_may_differ_between_the_ranks(cluster, tmp_path):
     expected = cluster.run("ab", train, "Averages", tmp_path / "plain", options=None, agents=False)
     assert isinstance(expected[0], dict), expected
@@ -226,7 +219,6 @@ def test_metrics_and_averages_may_differ_between_the_ranks(cluster, tmp_path):
     assert cluster.run("a", train, "Averages", tmp_path, agents=False)[0]["weights"] == expected[0]["weights"]
 
 
-@quick
 def test_trained_weights_that_differ_are_refused_without_advice_about_per_rank(cluster, tmp_path):
     def run():
         from lightning.pytorch.callbacks import LambdaCallback

@@ -10,7 +10,7 @@ import pytest
 from command_lines import CommandLine
 from harness import eventually
 
-pytestmark = pytest.mark.proof
+pytestmark = [pytest.mark.nightly, pytest.mark.proof]
 
 SHOW_SETTINGS = """
 import torch
@@ -98,9 +98,7 @@ def printed(cluster, folder, script, *options, ours):
     return [re.findall(rf"^\[default{rank}\]:(.*)", run.stdout, re.MULTILINE) for rank in range(2)]
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.quick] * ("library" in name)) for name in SCRIPTS]
-)
+@pytest.mark.parametrize("name", SCRIPTS)
 def test_a_script_prints_the_same_as_under_torchrun(one_node, tmp_path, name):
     script = SCRIPTS[name]
     expected = printed(None, tmp_path / "torchrun", script, "--standalone", ours=False)

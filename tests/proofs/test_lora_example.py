@@ -13,7 +13,7 @@ from command_lines import CommandLine
 from harness import eventually, nothing_is_left
 from starting import PATIENCE_SECONDS
 
-pytestmark = pytest.mark.proof
+pytestmark = [pytest.mark.nightly, pytest.mark.proof]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "finetune_lora.py"
 STEPS = 24

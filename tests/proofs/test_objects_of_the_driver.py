@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-pytestmark = [pytest.mark.proof, pytest.mark.quick]
+pytestmark = pytest.mark.proof
 
 #: Accelerate keeps its state in global variables, so the program runs in a process of its own.
 PROGRAM = """

@@ -1,6 +1,6 @@
 """Training programs with well-known libraries form one group, survive a killed worker, and lose no step to growth.
 
-`make proofs` installs the libraries and runs this. Each program (`programs/`) is run as a function and as a script.
+Each program (`programs/`) is run as a function and as a script.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from starting import CHANGED, PATIENCE_SECONDS, AsFunction, AsScript, moves_whil
 
 from raylaunch import Timeouts
 
-pytestmark = pytest.mark.proof
+pytestmark = [pytest.mark.nightly, pytest.mark.proof]
 
 #: The numbers of programs/training.py, which imports torch: 8 steps, killed in the 5th, last checkpoint after the 4th.
 STEPS, SAVED, DEADLY_STEP = 8, 4, 5
@@ -28,13 +28,8 @@ LIBRARIES = {
 }
 
 
-def cases(libraries, quick: set[str]) -> list:
-    """Return each library as a function and as a script. `quick`: the ids of those that CI runs."""
-    named = {f"{library}-{name}": (library, form) for library in libraries for name, form in FORMS.items()}
-    return [pytest.param(*case, id=id_, marks=[pytest.mark.quick] * (id_ in quick)) for id_, case in named.items()]
-
-
-@pytest.mark.parametrize(("library", "form"), cases(LIBRARIES, {"accelerate-function", "deepspeed-function"}))
+@pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
+@pytest.mark.parametrize("library", LIBRARIES)
 def test_a_killed_worker_costs_steps_since_the_checkpoint(program, tmp_path, library, form):
     module, broken_off = LIBRARIES[library]
     if broken_off:
@@ -97,7 +92,8 @@ def test_accelerate_trains_alone_without_raylaunchs_variables(one_node, start):
     assert run.result(PATIENCE_SECONDS).values == (1, 1)
 
 
-@pytest.mark.parametrize(("library", "form"), cases(["dcp", "fsdp2"], quick=set()))
+@pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
+@pytest.mark.parametrize("library", ["dcp", "fsdp2"])
 def test_a_checkpoint_of_two_ranks_loads_anywhere(program, tmp_path, library, form):
     (tmp_path / "unfinished").mkdir()  # a checkpoint that was broken off
     name = f"with_{library}"
@@ -109,7 +105,6 @@ def test_a_checkpoint_of_two_ranks_loads_anywhere(program, tmp_path, library, fo
         assert [told["weights"] for told in loaded] == [saved] * ranks
 
 
-@pytest.mark.quick
 def test_trackers_show_one_curve_over_all_generations(program, tmp_path, monkeypatch):
     monkeypatch.setenv("MLFLOW_TRACKING_URI", f"file://{tmp_path}/mlflow")  # the ranks get it, too
     monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")  # mlflow-skinny 3.18 has no database

@@ -9,7 +9,7 @@ from starting import PATIENCE_SECONDS
 
 from raylaunch import Timeouts
 
-pytestmark = [pytest.mark.proof, pytest.mark.quick]
+pytestmark = pytest.mark.proof
 
 
 def elastic_trainer(folder):
@@ -23,7 +23,6 @@ def test_a_kill_costs_a_step_and_a_drain_costs_none(changing_nodes, start, tmp_p
         args=(tmp_path,),
         num_workers=(1, 2),
         resources_per_worker={"CPU": 2},
-        max_restarts=1,
         timeouts=Timeouts(last_call=60),  # The first generation needs both nodes, even if one of them starts slowly.
     )
     run.wait_until(lambda: len(list(tmp_path.glob("waits-*"))) == 2, "two ranks in a step", seconds=PATIENCE_SECONDS)

@@ -9,7 +9,11 @@ import pytest
 from command_lines import PRELUDE
 from several_hosts import Hosts
 
-pytestmark = [pytest.mark.proof, pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root")]
+pytestmark = [
+    pytest.mark.nightly,
+    pytest.mark.proof,
+    pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
+]
 
 IMPORTS = """
 import torch

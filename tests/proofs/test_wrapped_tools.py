@@ -19,7 +19,7 @@ from command_lines import CommandLine
 from harness import eventually
 from starting import PATIENCE_SECONDS, PROGRAMS
 
-pytestmark = [pytest.mark.proof, pytest.mark.heavy, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.nightly, pytest.mark.proof, pytest.mark.timeout(1200)]
 
 #: With this recipe, LLaMA-Factory itself would begin at step 0 after a restart.
 RECIPE = {

@@ -15,8 +15,6 @@ from harness import eventually
 from real_slurm import FREEZER, LOGIN, NODES, Job, Slurm
 from several_hosts import AS_NOBODY
 
-pytestmark = pytest.mark.hosts
-
 PROGRAM = counted_steps.__file__
 EXAMPLE = Path(__file__).parents[2] / "examples" / "slurm.sh"
 
@@ -57,6 +55,7 @@ torchrun --nnodes=2 --node_rank=$SLURM_NODEID --master_addr=h1 --master_port=295
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("slurm", "command", "ending"),
     [("cgroup", "cluster", "preemption"), ("linuxproc", "wrap", "scancel")],
@@ -117,6 +116,7 @@ sys.exit(3)'
 """
 
 
+@pytest.mark.nightly
 def test_torchruns_line_trains_once_beside_another_job(slurm):
     progress = Progress(slurm.folder / "training")
     long_tmpdir = slurm.folder / ("long" * 20)
@@ -156,6 +156,7 @@ def test_torchruns_line_trains_once_beside_another_job(slurm):
     slurm.raylaunch("replay", "sweep", host=LOGIN)
 
 
+@pytest.mark.nightly
 def test_a_job_fails_quickly_if_a_followers_ray_cannot_start(slurm):
     # `ray start` imports the class that this variable names.
     job = slurm.submit(
@@ -219,6 +220,7 @@ srun --overcommit --ntasks=4 --ntasks-per-node=2 raylaunch run --nproc-per-node=
 """
 
 
+@pytest.mark.nightly
 def test_a_job_uses_its_part_of_the_gpus_with_one_cpu_per_node(slurm):
     (slurm.folder / "amd").mkdir()
     (slurm.folder / "amd/amdsmi.py").write_text(AMDSMI)

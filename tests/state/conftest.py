@@ -11,7 +11,7 @@ from nodes import PRELOAD, Cluster
 
 @pytest.fixture(scope="session")
 def forked_ranks():
-    """Run the forkserver of the ranks for the session. Tests that need the forkserver are marked `heavy`."""
+    """Run the forkserver of the ranks for the session."""
     multiprocessing.set_forkserver_preload([*PRELOAD, "preloaded"])
     with pytest.MonkeyPatch.context() as patch:
         # Python 3.11's forkserver ignores `sys.path`, and silently skips the modules that it can't find.

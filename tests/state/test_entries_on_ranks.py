@@ -166,8 +166,8 @@ def test_best_weights_and_an_average_that_only_rank_0_keeps(cluster, tmp_path, a
     assert not [message for message in cluster.messages if "average" in message]
 
 
+@pytest.mark.nightly
 @pytest.mark.proof
-@pytest.mark.quick
 def test_the_optimizer_of_deepspeed_is_refused(cluster):
     def run():
         os.environ["LOCAL_RANK"] = "0"

@@ -219,7 +219,7 @@ def set_offset(_worker):
     get_worker_info().dataset.offset += 10
 
 
-@pytest.mark.parametrize("context", ["fork", pytest.param("spawn", marks=pytest.mark.heavy)])
+@pytest.mark.parametrize("context", ["fork", "spawn"])
 def test_the_arguments_of_a_data_loader_work(context):
     options = {"num_workers": 1, "worker_init_fn": set_offset, "persistent_workers": True, "collate_fn": tuple}
     assert batches_of(Batched(), shuffle=False, multiprocessing_context=context, **options) == [(10, 11, 12)] * 2

@@ -70,7 +70,6 @@ def peek_and_count(path):
     return saved, count(path, 6)
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize("has_path", [True, False])
 def test_peek_finds_a_snapshot_after_the_loss_of_a_node(cluster, tmp_path, has_path):
     path = tmp_path / "run" if has_path else None

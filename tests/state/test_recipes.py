@@ -223,8 +223,8 @@ def test_load_export_and_go_back(tmp_path, monkeypatch):
     assert assert_resumes_exactly(goes_back, tmp_path, fails_at=[6]) == 9
 
 
+@pytest.mark.nightly
 @pytest.mark.proof
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("workers", "length"),
     [("num_workers=0", 100), ("num_workers=2", 100), ("num_workers=1, persistent_workers=True", 128)],
@@ -259,8 +259,8 @@ class WrappedStream(torch.utils.data.IterableDataset):
         self.stream.load_state_dict(state["streams"][0])
 
 
+@pytest.mark.nightly
 @pytest.mark.proof
-@pytest.mark.quick
 def test_shuffle_a_stream(tmp_path, caplog):
     import datasets
 
@@ -371,8 +371,8 @@ def add_the_inner_optimizer(training):
             outer.param_groups[0]["lr"] *= 0.9
 
 
+@pytest.mark.nightly
 @pytest.mark.proof
-@pytest.mark.quick
 def test_make_a_metric_persistent(tmp_path):
     import torchmetrics
 

@@ -16,6 +16,8 @@ from harness import LONGEST, eventually
 from raylaunch import ConfigError
 from raylaunch._internal.cli import runs
 
+pytestmark = pytest.mark.nightly
+
 SCRIPT = """
 print("rank", RANK, "of restart", os.environ["TORCHELASTIC_RESTART_COUNT"], flush=True)
 if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":

@@ -14,6 +14,8 @@ from advice import keyword_in
 import raylaunch
 from raylaunch import RaylaunchError
 
+pytestmark = pytest.mark.nightly
+
 QUICK = {"backend": None, "preload": (), "spares": 0}
 
 

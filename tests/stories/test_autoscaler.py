@@ -16,7 +16,7 @@ import pytest
 import ray
 from harness import LONGEST, eventually, offline_head
 
-pytestmark = pytest.mark.proof
+pytestmark = [pytest.mark.nightly, pytest.mark.proof]
 
 #: By its module: Ray's wheel lacks a file that its type, "fake_multinode", needs.
 PROVIDER = "ray.autoscaler._private.fake_multi_node.node_provider.FakeMultiNodeProvider"

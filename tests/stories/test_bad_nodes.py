@@ -5,7 +5,8 @@ test_repeated_failures.py tests the decisions, and test_health_check.py tests th
 
 from __future__ import annotations
 
-from harness import light_forks, nodes_of
+import pytest
+from harness import nodes_of
 from steps import wait_for_file
 
 import raylaunch
@@ -32,7 +33,6 @@ def test_a_node_is_left_only_if_it_fails_its_check(two_nodes, start, tmp_path):
         resources_per_worker={"CPU": 2},
         timeouts=Timeouts(last_call=120),  # long enough for the check
         health_check=["sh", "-c", f"echo >> {checks}; test $(wc -l < {checks}) -le 3"],
-        **light_forks(),
     )
     result = run.result()
     assert list(result) == [(3, 1)]
@@ -40,6 +40,7 @@ def test_a_node_is_left_only_if_it_fails_its_check(two_nodes, start, tmp_path):
     assert any("health check" in event["ending"]["message"] for event in run.events("WorkerFailed"))
 
 
+@pytest.mark.nightly
 def test_nodes_that_join_and_cannot_run_a_rank_are_excluded(two_nodes, start, gate, tmp_path, caplog):
     """In the first generation, each of these faults would end the run: see test_what_cannot_work.py.
 

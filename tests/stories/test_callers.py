@@ -19,6 +19,8 @@ import raylaunch
 from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver.caller import CLAIMS_NAMESPACE
 
+pytestmark = pytest.mark.nightly
+
 QUICK = {"spares": 0, "backend": None, "preload": ()}
 
 

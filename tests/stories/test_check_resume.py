@@ -9,6 +9,8 @@ from torch import nn
 import raylaunch
 from raylaunch.testing import check_resume
 
+pytestmark = pytest.mark.nightly
+
 
 def train(path):
     """Like nanoGPT, the loop draws the batch of the next step in advance. That batch is missing from the State."""

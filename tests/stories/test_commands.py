@@ -144,6 +144,7 @@ socket.setdefaulttimeout(0.001)
 """
 
 
+@pytest.mark.nightly
 def test_the_console_shows_a_chosen_rank_unchanged(one_node, start_command, script, tmp_path, capfdbinary):
     """This also holds with a preloaded module that changes the forkserver's process."""
     script(CHANGES_ITS_PROCESS, "changes.py")

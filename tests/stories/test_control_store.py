@@ -55,6 +55,7 @@ def test_training_survives_the_control_stores_restart(one_node, gcs, start, gate
     assert "SIGKILL" in recovery.cause
 
 
+@pytest.mark.nightly
 def test_a_closed_session_is_not_started_again(one_node, monkeypatch):
     """Ray's session ends during the call, as when a slow call outlives `run()` and `ray.shutdown()`."""
     import ray

@@ -12,6 +12,7 @@ import re
 import signal
 from pathlib import Path
 
+import pytest
 import ray
 from harness import eventually, pids_of
 from steps import step_until
@@ -33,7 +34,7 @@ def ignore_sigterm_and_step(enough: Path, gates: Path) -> tuple[int, int, int]:
 
 
 def test_ranks_and_spares_are_killed_in_turn(one_node, start, gate, tmp_path):
-    run = start(ignore_sigterm_and_step, args=(gate("enough"), tmp_path), num_workers=2, spares="auto", max_restarts=5)
+    run = start(ignore_sigterm_and_step, args=(gate("enough"), tmp_path), num_workers=2, max_restarts=5)
     ranks = pids_of(run.running())
 
     # A dead spare is replaced while the ranks keep training.
@@ -73,6 +74,7 @@ def test_ranks_and_spares_are_killed_in_turn(one_node, start, gate, tmp_path):
     assert steps[-1].decision.after.value == "done"
 
 
+@pytest.mark.nightly
 def test_an_interruption_doesnt_lose_an_agent(one_node):
     """While Ray restarts the agent here, the driver gets the same error as from a broken connection."""
 

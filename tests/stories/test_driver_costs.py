@@ -7,12 +7,15 @@ import gc
 import os
 import time
 
+import pytest
 from harness import light_forks
 
 import raylaunch
 from raylaunch._internal.core.driver import coordinator_link
 from raylaunch._internal.core.driver.nodes import Nodes
 from raylaunch._internal.core.protocol.commands import Promote, StartWorker
+
+pytestmark = pytest.mark.nightly
 
 
 def test_a_node_gets_one_message_per_step(one_node, start, monkeypatch):

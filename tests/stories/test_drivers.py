@@ -41,6 +41,7 @@ def drive(one_node, tmp_path):
 # -- where run() is called from --------------------------------------------------------------------------------------
 
 
+@pytest.mark.nightly
 def test_a_killed_ray_actor_leaves_nothing(one_node, tmp_path, gate):
     @ray.remote(num_cpus=0, runtime_env=CODE)
     class Pipeline:
@@ -72,6 +73,7 @@ with ThreadPoolExecutor() as threads:
 """
 
 
+@pytest.mark.nightly
 def test_a_run_ends_when_its_driver_shuts_ray_down(drive):
     driver = drive(SHUTS_RAY_DOWN)
     # Now and then, Ray 2.60 ends the driver itself, because the run's thread uses Ray during the shutdown.
@@ -109,7 +111,7 @@ try:
 except KeyboardInterrupt:
     say("interrupted")
 wait_for("continue")
-raylaunch.run(train, spares=0, run_id=run_id, log_dir=log_dir, timeouts=raylaunch.Timeouts(stop=600))
+raylaunch.run(train, run_id=run_id, log_dir=log_dir, timeouts=raylaunch.Timeouts(stop=600))
 """
 
 
@@ -137,6 +139,7 @@ def test_an_interrupt_lets_ranks_clean_up_and_a_second_interrupt_kills_them(one_
     nothing_is_left(driver.log_dir, port=port)
 
 
+@pytest.mark.nightly
 def test_ranks_have_timeouts_stop_after_sigterm_even_if_the_coordinator_dies(one_node, drive):
     driver = drive("""
 def train():
@@ -166,6 +169,7 @@ raylaunch.run(train, spares=0, run_id=run_id, log_dir=log_dir, timeouts=timeouts
 # -- two at once -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.nightly
 def test_runs_at_once_do_not_disturb_each_other(one_node, start, gate):
     threads = set(threading.enumerate())
     failing = start(wait_for_file, args=(gate("enough"),), **light_forks())
@@ -189,6 +193,7 @@ def test_runs_at_once_do_not_disturb_each_other(one_node, start, gate):
 # -- further interruptions --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("interrupted_call", ["runner.Journal", "executor.Executor.prestart", "runner._request_run"])
 def test_an_interrupted_start_leaves_nothing(one_node, tmp_path, monkeypatch, caplog, interrupted_call):
     def interrupt(*_):

@@ -10,6 +10,8 @@ import pytest
 from command_lines import PRELUDE, CommandLine
 from harness import eventually, runs
 
+pytestmark = pytest.mark.nightly
+
 SCRIPT = """
 generation = os.environ["RAYLAUNCH_GENERATION"]
 say(generation, {"forkserver": os.getppid(), "has_dynamo": "torch._dynamo" in sys.modules})

@@ -15,6 +15,8 @@ from ray.util.placement_group import placement_group, remove_placement_group
 from raylaunch import ConfigError, ElasticLauncher, RaylaunchError, RunFailedError, Timeouts
 from raylaunch.elastic import gpu_indices
 
+pytestmark = pytest.mark.nightly
+
 NO_SPARES = {"spares": 0}
 
 

@@ -85,6 +85,7 @@ class Told(logging.Handler):
         self.events.append(json.loads(record.getMessage()))
 
 
+@pytest.mark.nightly
 def test_a_failing_function_raises_torchs_error(config, monkeypatch):
     from torch.distributed.elastic.events import handlers
 
@@ -119,6 +120,7 @@ sys.exit(7)
 """
 
 
+@pytest.mark.nightly
 def test_a_script_restarts_without_its_directory_and_has_its_own_exit_code(config, tmp_path, monkeypatch, caplog):
     """While the directory exists, PWD keeps the shell's path through a symbolic link, as under torchrun."""
     script = tmp_path / "train.py"
@@ -142,6 +144,7 @@ def test_a_script_restarts_without_its_directory_and_has_its_own_exit_code(confi
     assert directory in warning
 
 
+@pytest.mark.nightly
 def test_no_room_is_torchs_timeout(config):
     from torch.distributed.elastic.rendezvous.api import RendezvousTimeoutError
 
@@ -149,6 +152,7 @@ def test_no_room_is_torchs_timeout(config):
         elastic_launch(config(nproc_per_node=99, rdzv_configs={"timeout": 1}), int)()
 
 
+@pytest.mark.nightly
 def test_a_signal_becomes_torchs_exception(config, tmp_path):
     marker = tmp_path / "up"
 
@@ -170,6 +174,7 @@ def test_a_signal_becomes_torchs_exception(config, tmp_path):
     assert signal.getsignal(signal.SIGTERM) == before
 
 
+@pytest.mark.nightly
 def test_an_unknown_handler_is_refused_at_once(config):
     with pytest.raises(ValueError, match="--event-log-handler="):
         elastic_launch(config(event_log_handler="unknown"), int)()

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from harness import LONGEST, cli, eventually, nothing_is_left
 
 import raylaunch
@@ -145,6 +146,7 @@ except raylaunch.RunStoppedError:
 """
 
 
+@pytest.mark.nightly
 def test_a_launch_is_debugged_saved_and_stopped_as_documented(one_node, python, tmp_path):
     def saved_steps() -> list[int]:
         path = tmp_path / "saved"

@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 import psutil
+import pytest
 from harness import NO_GROUP, actor_pids, coordinator_pid, eventually, runs
 from steps import step_until, wait_for_file
 
@@ -48,7 +49,7 @@ def answer_and_wait(question: Path, answer: Path, enough: Path) -> None:
 
 def test_a_stopped_rank_is_replaced_only_if_it_stays_silent(two_nodes, start, gate, caplog):
     timeouts = Timeouts(lease=SILENCE, unresponsive=2 * SILENCE)
-    run = start(answer_and_wait, args=(gate("question"), gate("answer"), gate("enough")), timeouts=timeouts, **NO_GROUP)
+    run = start(answer_and_wait, args=(gate("question"), gate("answer"), gate("enough")), timeouts=timeouts)
     run.running()
 
     # The rank's lease expires while the rank is stopped, but its generation is still the live one.
@@ -67,6 +68,7 @@ def test_a_stopped_rank_is_replaced_only_if_it_stays_silent(two_nodes, start, ga
     assert re.search("rank 0.*unresponsive", recovery.cause)
 
 
+@pytest.mark.nightly
 def test_a_rank_ends_if_its_agent_or_its_coordinator_is_stopped(two_nodes, start, gate, monkeypatch):
     monkeypatch.setattr(coordinator_link, "REPLY_TIMEOUT", 600)  # The driver must not replace the coordinator first.
     run = start(wait_for_file, args=(gate("enough"),), timeouts=Timeouts(lease=SILENCE), **NO_GROUP)
@@ -112,7 +114,7 @@ def test_an_agent_that_dies_with_its_reaper_is_one_recovery_and_leaves_nothing(t
         (file,) = eventually(lambda: list(tmp_path.glob(f"daemon-{generation}-*")), "the rank's daemon")
         return int(file.name.rpartition("-")[2])
 
-    options = {"spares": "auto", "max_restarts": 1, "timeouts": Timeouts(stop=600), **NO_GROUP}
+    options = {"max_restarts": 1, "timeouts": Timeouts(stop=600)}
     run = start(start_a_daemon_and_wait, args=(gate("enough"), tmp_path), **options)
     rank = run.running(spares=1).members[0]
     kill_agent_and_reaper(two_nodes, run, rank.node)
@@ -140,6 +142,7 @@ def commit_while_current(enough: Path, commits: Path) -> int:
     return context.generation
 
 
+@pytest.mark.nightly
 def test_a_frozen_rank_0_commits_nothing(two_nodes, start, gate, tmp_path):
     head, frozen = two_nodes.nodes
     run = start(commit_while_current, args=(gate("enough"), tmp_path), exclude_nodes=[head.node_id], **NO_GROUP)
@@ -174,6 +177,7 @@ def step_with_children(enough: Path, pids: Path) -> tuple[int, int, int]:
     return step_until(enough)
 
 
+@pytest.mark.nightly
 def test_two_killed_raylets_are_one_recovery_and_leave_nothing(two_nodes, start, gate):
     """One of their ranks is stopped, so it can't notice the end of its raylet.
 

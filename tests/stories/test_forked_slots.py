@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 from harness import actor_pids, eventually
 
+pytestmark = pytest.mark.nightly
+
 #: A module whose import takes long, once in each forkserver.
 SLOW = """
 import os, time

@@ -10,7 +10,8 @@ import re
 import signal
 from pathlib import Path
 
-from harness import eventually, light_forks
+import pytest
+from harness import eventually
 
 import raylaunch
 from raylaunch import Timeouts
@@ -62,7 +63,7 @@ def die_after_joining(_trap) -> int:
 
 
 def test_each_failure_while_forming_is_named_and_costs_one_restart(one_node, start, tmp_path):
-    options = {"num_workers": 2, "timeouts": Timeouts(process_group=15), **light_forks()}
+    options = {"num_workers": 2, "timeouts": Timeouts(process_group=15)}
     run = start(die_after_joining, args=(Trap(disturb_joining, tmp_path),), **options)
     run.wait_until((tmp_path / "rank 1 hangs").exists, "a hanging rank")
     stacks = stacks_here({1: one_node.member(run, 1).process})
@@ -90,6 +91,7 @@ if not hung.exists():
 """
 
 
+@pytest.mark.nightly
 def test_actors_that_die_or_hang_while_they_start_are_replaced(one_node, start, tmp_path, monkeypatch, caplog):
     """The first actor dies while it starts, and the second exceeds `timeouts.start`."""
     monkeypatch.syspath_prepend(str(tmp_path))

@@ -31,9 +31,9 @@ def forks(logs):
 
 
 @pytest.fixture
-def actor(logs):
-    """Run a function on a single actor, because each actor has to import torch."""
-    return functools.partial(raylaunch.run, spares=0, log_dir=logs)
+def actors(logs):
+    """Run a function on two ranks, with the default options."""
+    return functools.partial(raylaunch.run, num_workers=2, log_dir=logs)
 
 
 def error_of(run, train_fn, *, max_restarts=0, **options):
@@ -43,18 +43,22 @@ def error_of(run, train_fn, *, max_restarts=0, **options):
     return failed.value
 
 
-def test_a_generator_is_refused_as_a_value(actor):
+@pytest.mark.nightly
+def test_a_generator_is_refused_as_a_value(actors):
     """Ray would treat a generator as a stream of values."""
-    error = error_of(actor, lambda: (number for number in range(3)), max_restarts=3, backend=None, preload=())
+    error = error_of(actors, lambda: (number for number in range(3)), max_restarts=3, backend=None, preload=())
     assert error.root_cause.ending.kind is EndKind.CANNOT_WORK
     assert "return value" in str(error)
 
 
 #: These endings affect Ray's handlers and threads in an actor, and Ray doesn't report how an actor has died.
-ENDINGS_OF_ACTORS = ("SIGTERM", "watchdog", "exit handler")
+ENDINGS_OF_ACTORS = ("SIGTERM", "watchdog", "left", "exit handler")
 
 
-@pytest.mark.parametrize(("workers", "names"), [("forks", tuple(ENDINGS)), ("actor", ENDINGS_OF_ACTORS)])
+@pytest.mark.parametrize(
+    ("workers", "names"),
+    [("actors", ENDINGS_OF_ACTORS), pytest.param("forks", tuple(ENDINGS), marks=pytest.mark.nightly)],
+)
 def test_endings_are_reported_exactly(one_node, request, workers, names):
     """Each generation ends in another way. A peer's RuntimeError is only a consequence, so `no_retry` ignores it."""
     endings = [ENDINGS[name] for name in names]
@@ -77,6 +81,7 @@ def test_endings_are_reported_exactly(one_node, request, workers, names):
         assert re.match(f"rank {result.world_size - 1}.*{re.escape(description)}", recovery.cause)
 
 
+@pytest.mark.nightly
 def test_a_failed_runs_error_is_the_users_own(forks, one_node, logs):
     def read_prices():
         total()
@@ -118,6 +123,7 @@ asyncio.run(cell())
 """
 
 
+@pytest.mark.nightly
 def test_an_uncaught_error_shows_the_ranks_traceback_once(one_node, python, logs):
     _, errors = python(UNCAUGHT, str(logs), RAY_ADDRESS=one_node.address).communicate()
     assert errors.count("KeyError: 'euros'") == 1, errors
@@ -125,12 +131,14 @@ def test_an_uncaught_error_shows_the_ranks_traceback_once(one_node, python, logs
     assert "no such column" in "".join(errors.splitlines()[-10:])
 
 
+@pytest.mark.nightly
 def test_a_debugger_without_a_terminal_is_explained(forks):
     error = error_of(forks, lambda: breakpoint() or time.sleep(0), max_restarts=5)  # noqa: T100
     assert "terminal" in error.message
     assert error.root_cause.generation == 1
 
 
+@pytest.mark.nightly
 def test_a_run_without_progress_ends_although_its_budget_is_unlimited(forks):
     def diverge_at_step_7():
         raylaunch.get_context().progress(7)

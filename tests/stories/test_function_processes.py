@@ -16,6 +16,8 @@ import ray
 import torch
 import torch.distributed as dist
 
+pytestmark = pytest.mark.nightly
+
 
 def test_a_rank_is_a_whole_process(one_node, start, capfdbinary):
     """Ray, signals, an event loop, threads, forks and output work in it as in any other process."""
@@ -66,7 +68,6 @@ def test_a_rank_is_a_whole_process(one_node, start, capfdbinary):
     assert b"shell 0" in capfdbinary.readouterr().out.splitlines()
 
 
-@pytest.mark.slow  # the C++ compiler takes half a minute
 def test_torch_compiles_after_a_fork(one_node, start):
     def work() -> float:
         return torch.compile(lambda x: (x * 2).sum())(torch.ones(3)).item()

@@ -21,6 +21,8 @@ from surroundings import look_around
 import raylaunch
 from raylaunch import EndKind, RunFailedError
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture
 def start_forks(one_node, start):

@@ -14,6 +14,8 @@ import pytest
 from harness import LONGEST, eventually, journal_lines
 from jobs import Job, JobCluster
 
+pytestmark = pytest.mark.nightly
+
 HEAD_VARIABLES = {"NCCL_SOCKET_IFNAME": "lo", "HF_HOME": "/head", "NCCL_DEBUG": "WARN", "WANDB_MODE": "disabled"}
 
 

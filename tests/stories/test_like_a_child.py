@@ -11,6 +11,8 @@ import sys
 import pytest
 from harness import LONGEST
 
+pytestmark = pytest.mark.nightly
+
 SWEEP = """
 import json, os, shutil, sys, threading, time
 import raylaunch

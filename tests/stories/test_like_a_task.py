@@ -19,6 +19,8 @@ from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver import connection
 from raylaunch._internal.plugins.starvation import driver as starvation
 
+pytestmark = pytest.mark.nightly
+
 QUICK = {"spares": 0, "backend": None}
 
 

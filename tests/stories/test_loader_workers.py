@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from harness import LONGEST, nothing_is_left
 
+pytestmark = pytest.mark.nightly
+
 PROGRAM = Path(__file__).with_name("loader_program.py")
 
 

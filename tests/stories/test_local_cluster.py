@@ -15,6 +15,8 @@ import raylaunch
 from raylaunch import ConfigError
 from raylaunch.testing import LocalCluster
 
+pytestmark = pytest.mark.nightly
+
 WITHOUT_TORCH = {"backend": None, "preload": ()}
 
 

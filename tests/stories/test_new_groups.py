@@ -6,7 +6,7 @@ import folds
 import pytest
 from harness import light_forks
 
-pytestmark = pytest.mark.matrix
+pytestmark = [pytest.mark.nightly, pytest.mark.matrix]
 
 #: What ranks 0 and 1 count: each fold's group, and its subgroup.
 COUNTED = [count for size in folds.SIZES for count in (size, 2)]

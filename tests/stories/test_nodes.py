@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import ray
-from harness import NO_GROUP, actor_pids, eventually, journal_lines, light_forks, nodes_of
+from harness import actor_pids, eventually, journal_lines, light_forks, nodes_of
 from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 from steps import step_and_save_until, steps_made, wait_for_file, wait_for_steps
 
@@ -33,6 +33,7 @@ def occupy():
         remove_placement_group(group)
 
 
+@pytest.mark.nightly
 def test_a_fixed_run_waits_for_a_node(two_nodes, start, gate):
     run = start(wait_for_file, args=(gate("enough"),), num_workers=2, workers_per_node=1, **light_forks())
     staying, lost = two_nodes.nodes
@@ -49,7 +50,7 @@ def test_a_fixed_run_waits_for_a_node(two_nodes, start, gate):
 
 
 def test_a_run_fails_when_no_node_replaces_a_lost_one_and_the_next_run_works(two_nodes, start, gate):
-    options = {"resources_per_worker": WHOLE_NODE, "timeouts": Timeouts(placement=6), **light_forks()}
+    options = {"resources_per_worker": WHOLE_NODE, "timeouts": Timeouts(placement=6)}
     run = start(wait_for_file, args=(gate("never"),), num_workers=2, **options)
     staying, lost = two_nodes.nodes
     run.running()
@@ -63,7 +64,7 @@ def test_a_run_fails_when_no_node_replaces_a_lost_one_and_the_next_run_works(two
         assert fact in str(error)
 
     # Storing 200 MB of arguments takes longer than the check of the nodes, which finds the lost node.
-    next_run = start(len, args=(bytes(200_000_000),), num_workers=1, **NO_GROUP)
+    next_run = start(len, args=(bytes(200_000_000),), num_workers=1)
     assert list(next_run.result()) == [200_000_000]
     events = [line["event"] for line in journal_lines(next_run.journal) if "event" in line]
     assert events[0] == "RunRequested"
@@ -75,6 +76,7 @@ def pending_groups() -> set[str]:
     return {group["name"] for group in placement_group_table().values() if group["state"] == "PENDING"}
 
 
+@pytest.mark.nightly
 def test_growth_yields_to_other_jobs_and_an_agent_stays_only_while_it_is_useful(two_nodes, occupy, start, tmp_path):
     """An early agent saves time, and an agent on a drained node would keep an autoscaler from removing that node.
 

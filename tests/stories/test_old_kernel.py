@@ -6,7 +6,10 @@ import subprocess
 import sys
 
 import old_kernel
+import pytest
 from harness import LONGEST
+
+pytestmark = pytest.mark.nightly
 
 SCRIPT = """
 import os, signal

@@ -20,6 +20,8 @@ from raylaunch._internal.cli.report.history import History
 from raylaunch._internal.cli.status import format_details
 from raylaunch._internal.plugins.status.driver import published_statuses
 
+pytestmark = pytest.mark.nightly
+
 WITHOUT_TORCH = {"backend": None, "preload": ()}
 
 

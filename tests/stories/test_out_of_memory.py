@@ -8,7 +8,6 @@ from typing import Any
 
 import psutil
 import pytest
-from harness import NO_GROUP
 
 from raylaunch import EndKind
 
@@ -52,7 +51,7 @@ def exceed(limit: int) -> None:
 
 
 def test_an_out_of_memory_kill_is_named(one_node, start, limit):
-    run = start(exceed, args=(limit,), max_restarts=0, **NO_GROUP)
+    run = start(exceed, args=(limit,), max_restarts=0)
     error = run.error()
     assert not [event for event in run.events("WorkerLost") if "agent" in event["ending"]["message"]]
     assert error.root_cause.ending.kind is EndKind.OUT_OF_MEMORY

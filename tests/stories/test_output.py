@@ -10,6 +10,7 @@ import contextlib
 import os
 import sys
 
+import pytest
 import ray
 import torch.distributed as dist
 from harness import light_forks
@@ -19,6 +20,8 @@ from raylaunch._internal.core.driver.console import Console
 from raylaunch._internal.core.driver.nodes import NodeLink, Nodes
 from raylaunch._internal.core.node.rank_output import Source
 from raylaunch._internal.core.protocol.rank_command import Logs
+
+pytestmark = pytest.mark.nightly
 
 LINE = b"x" * 100
 

@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import signal
 
+import pytest
 from harness import eventually
+
+pytestmark = pytest.mark.nightly
 
 
 def test_a_script_saves_when_told_and_when_stopped(one_node, command):

@@ -9,6 +9,7 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
 import troubles
 from harness import LONGEST, light_forks
 
@@ -26,6 +27,7 @@ TROUBLES = {
 }
 
 
+@pytest.mark.nightly
 def test_hanging_ranks_are_found_and_named(one_node, start, tmp_path):
     """Each generation hangs in another way. One restart is enough for all of them, because progress renews it."""
     hangs = list(TROUBLES)
@@ -82,6 +84,7 @@ def test_by_default_a_hang_is_reported_and_ended_only_with_proof(one_node, start
     assert "all_reduce" in stacks.read_text()
 
 
+@pytest.mark.nightly
 def test_busy_ranks_are_left_alone(one_node, start, tmp_path):
     options = {"resources_per_worker": {"CPU": 0.5}, "timeouts": Timeouts(hang=3), **light_forks()}
     run = start(troubles.work, args=(str(tmp_path),), num_workers=5, **options)
@@ -91,6 +94,7 @@ def test_busy_ranks_are_left_alone(one_node, start, tmp_path):
     assert all("barrier" in place for place in idle_places), idle_places
 
 
+@pytest.mark.nightly
 def test_stacks_and_torchs_timeout_show_who_waits_for_whom(one_node, start):
     """Equal stacks are merged, also of ranks that hang. After a timeout, the cause is the rank that was waited for."""
     options = {"timeouts": Timeouts(hang=None), "max_restarts": 1, **light_forks()}

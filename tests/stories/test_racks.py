@@ -9,6 +9,8 @@ from steps import wait_for_file
 import raylaunch
 from raylaunch import ConfigError
 
+pytestmark = pytest.mark.nightly
+
 
 def test_the_nodes_of_a_rack_have_neighboring_ranks(raylaunch_cluster_factory, gate):
     cluster = raylaunch_cluster_factory(nodes=1, cpus=1)

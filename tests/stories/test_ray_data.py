@@ -17,6 +17,7 @@ from harness import cli, eventually
 import raylaunch
 
 pytestmark = [
+    pytest.mark.nightly,
     pytest.mark.proof,
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),  # Ray Data 2.60 warns about its own defaults
 ]
@@ -28,7 +29,6 @@ def readers() -> list[str]:
     return sorted(name for name in classes if "Split" in name or "MapWorker" in name)
 
 
-@pytest.mark.quick
 def test_every_generation_gets_equal_shards(one_node, start):
     """The loop of docs/how-to/ray-data.md. Rank 1 is killed in the second epoch, which is then read again."""
     import ray.data
@@ -114,7 +114,6 @@ def test_what_cannot_be_read_is_refused(one_node):
             raylaunch.run(print, datasets=datasets)
 
 
-@pytest.mark.quick
 def test_a_starved_dataset_is_reported_and_the_advised_maximum_works(one_node, start, caplog):
     import ray.data
 
@@ -137,7 +136,6 @@ def test_a_starved_dataset_is_reported_and_the_advised_maximum_works(one_node, s
     assert "Ray Data" not in caplog.text
 
 
-@pytest.mark.quick
 def test_reading_goes_on_with_fewer_ranks_after_a_drain(changing_nodes, start, tmp_path):
     """Each node has one worker, and a CPU for reading."""
     import ray.data

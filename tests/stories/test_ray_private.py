@@ -17,7 +17,7 @@ from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.system.paths import log_root
 
-pytestmark = pytest.mark.matrix
+pytestmark = [pytest.mark.nightly, pytest.mark.matrix]
 
 
 def start_actor(**options):

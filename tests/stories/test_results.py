@@ -34,12 +34,14 @@ def result(one_node, tmp_path_factory):
     return result
 
 
+@pytest.mark.nightly
 def test_a_large_value_can_be_read_after_the_run(result):
     (value,) = result
     assert (len(value), value[0], value[-1]) == (100 * MEGABYTE, 7, 7)
     assert Path(result.journal).stat().st_size < MEGABYTE
 
 
+@pytest.mark.nightly
 def test_an_earlier_journal_is_kept(result):
     assert "an earlier run" in Path(result.journal).with_name("journal.jsonl").read_text()
     steps = list(journal.replay(result.journal))
@@ -63,7 +65,7 @@ def tiny_disk(tmp_path):
 
 def test_a_full_disk_does_not_stop_training(one_node, tiny_disk, caplog):
     caplog.set_level(logging.INFO, "raylaunch")
-    result = raylaunch.run(lambda: "trained", log_dir=str(tiny_disk), **QUICK)
+    result = raylaunch.run(lambda: "trained", log_dir=str(tiny_disk))
     assert (list(result), result.generation) == (["trained"], 1)
     warnings = [message for message in caplog.messages if result.journal in message and "No space left" in message]
     assert len(warnings) == 1

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
 from command_lines import said
+
+pytestmark = pytest.mark.nightly
 
 #: In generation 1, the last rank saves on SIGTERM, slowly, and is killed while it writes a second checkpoint.
 SAVES_LATE = """

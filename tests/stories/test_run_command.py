@@ -74,6 +74,7 @@ def test_a_script_has_torchruns_environment_and_output(one_node, command, tmp_pa
     assert len(told) == 4  # of each rank, and of the agent
 
 
+@pytest.mark.nightly
 def test_a_module_in_launch_style_is_sized_by_the_cluster(one_node, command, tmp_path):
     """The node has four CPUs, whatever the launcher's machine has. `--address` overrides RAY_ADDRESS."""
     line = (
@@ -92,6 +93,7 @@ def test_a_module_in_launch_style_is_sized_by_the_cluster(one_node, command, tmp
     assert has_numa_nodes or "no NUMA binding (node)" in run.stderr
 
 
+@pytest.mark.nightly
 def test_a_script_that_raises_is_restarted_with_the_port_that_it_names(one_node, command, tmp_path):
     script = """
 import torch.distributed as dist
@@ -141,6 +143,7 @@ time.sleep(1000)
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("without_nohup")
 def test_a_signal_ends_many_ranks_in_shells_and_a_hint_shows_their_output(one_node, command, tmp_path):
     """Each rank is a shell that starts a script. The shell ends at once, and the script still has time to clean up."""
@@ -162,6 +165,7 @@ def test_a_signal_ends_many_ranks_in_shells_and_a_hint_shows_their_output(one_no
     assert re.findall(r"<(\d+)>", others.stdout) == [str(rank) for rank in range(1, 16)]
 
 
+@pytest.mark.nightly
 def test_a_second_ctrl_c_ends_at_once(one_node, command):
     deaf = """
 import subprocess

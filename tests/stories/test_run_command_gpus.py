@@ -14,6 +14,8 @@ from harness import light_forks
 import raylaunch
 from raylaunch._internal.core.system.temporary_env import environment
 
+pytestmark = pytest.mark.nightly
+
 MASK = "GPU-f1,GPU-0a"
 
 

@@ -6,7 +6,10 @@ import json
 import signal
 from pathlib import Path
 
+import pytest
 from harness import eventually
+
+pytestmark = pytest.mark.nightly
 
 #: Ends well when it gets SIGUSR1.
 ASKED = """

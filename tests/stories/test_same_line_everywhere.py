@@ -5,11 +5,14 @@ from __future__ import annotations
 import re
 import signal
 
+import pytest
 import ray
 from drivers import Driver
 from harness import eventually, kill_coordinator, nothing_is_left, runs
 
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name
+
+pytestmark = pytest.mark.nightly
 
 #: A sitecustomize.py for the launchers of another machine: its clock is ten minutes ahead, and one of them is slow.
 ELSEWHERE = """

@@ -13,6 +13,8 @@ from harness import eventually
 
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 
+pytestmark = pytest.mark.nightly
+
 PTRACE_SEIZE, WALL = 0x4206, 0x40000000
 
 #: All-reduces until it fails. Rank 1 writes its pid and the id of one of its threads.

@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from harness import LONGEST, light_forks
+from harness import LONGEST
 from jobs import ray_command
 from metadata_server import MetadataServer
 from steps import step_and_save_until, steps_made, wait_for_steps
@@ -56,7 +56,6 @@ def test_evictions_and_preemptions_cost_no_step(evicted, changing_nodes, start, 
             exclude_nodes=[drivers_node.node_id],
             max_restarts=0,
             timeouts=Timeouts(min_generation_age=0),
-            **light_forks(),
         )
         wait_for_steps(run, tmp_path, ranks=2)
         run.wait_until(lambda: "metadata service" in caplog.text, "the agent's warning")

@@ -18,6 +18,8 @@ from harness import LONGEST, eventually, runs
 from raylaunch._internal.cli.report.history import History
 from raylaunch._internal.core.driver.discovery import cluster_to_join
 
+pytestmark = pytest.mark.nightly
+
 SCRIPT = """
 def leave(number, frame):
     say(f"cleaned-up-{sys.argv[1]}-{RANK}", number)

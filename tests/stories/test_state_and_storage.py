@@ -16,6 +16,8 @@ from harness import LONGEST, cli, eventually, light_forks
 
 import raylaunch
 
+pytestmark = pytest.mark.nightly
+
 #: Counts to its argument. Its loader's forked workers read from S3 while the rank writes checkpoints there.
 #: If the file "hang" exists, the rank and a forked worker wait forever.
 WITH_S3 = """

@@ -109,6 +109,7 @@ def fail_and_pause(path: Path) -> tuple[int, bool]:
     return first_step, state["numbers"] == numbers
 
 
+@pytest.mark.nightly
 def test_a_restart_repeats_the_set_up_and_a_pause_stops_the_run(one_node, tmp_path, caplog):
     run = functools.partial(raylaunch.run, num_workers=1, spares=0, log_dir=tmp_path)
     with pytest.raises(raylaunch.RunPausedError):
@@ -129,6 +130,7 @@ def add_a_refused_entry() -> None:
     raylaunch.State({"arguments": argparse.Namespace(best=0)})
 
 
+@pytest.mark.nightly
 def test_a_failed_run_reports_its_last_snapshot_and_a_refused_entry_causes_no_restart(one_node, tmp_path, caplog):
     run = functools.partial(raylaunch.run, num_workers=1, spares=0, log_dir=tmp_path, **FORKS)
     with pytest.raises(raylaunch.RunFailedError) as failed:
@@ -180,6 +182,7 @@ def replace_all_nodes(cluster, run, folder: Path) -> int:
     return wait_for_steps(run, folder, ranks=1, steps=3).generation
 
 
+@pytest.mark.nightly
 def test_with_a_path_the_state_follows_a_run_to_another_node_and_is_saved_at_a_stop(one_node, start, tmp_path, caplog):
     """This story drains the module's node, so it must be the last story on that cluster."""
     path = tmp_path / "checkpoints"
@@ -198,6 +201,7 @@ def test_with_a_path_the_state_follows_a_run_to_another_node_and_is_saved_at_a_s
     assert "steps were lost" not in caplog.text
 
 
+@pytest.mark.nightly
 def test_without_a_path_the_state_survives_each_change_that_keeps_a_node(changing_nodes, start, tmp_path, caplog):
     """A node is lost, and another node joins and is drained. At last the run leaves the only node with the state."""
     enough = tmp_path / "enough"

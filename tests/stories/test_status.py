@@ -120,6 +120,7 @@ def deaf(folder: str) -> None:
     time.sleep(1000)
 
 
+@pytest.mark.nightly
 def test_a_stop_at_once_waits_for_no_rank(two_nodes, start, tmp_path):
     """Until then, the run's id is refused for another run."""
     options = {"args": (str(tmp_path),), "isolation": "process", "backend": None, "preload": ()}
@@ -132,6 +133,7 @@ def test_a_stop_at_once_waits_for_no_rank(two_nodes, start, tmp_path):
     assert "raylaunch stop" in str(stopped)
 
 
+@pytest.mark.nightly
 def test_a_long_run_is_not_forgotten_at_its_end(two_nodes):
     later = time.time() + 1000  # than the runs of other tests
     runs = [
@@ -149,6 +151,7 @@ def test_a_long_run_is_not_forgotten_at_its_end(two_nodes):
             forget(one.run)
 
 
+@pytest.mark.nightly
 def test_a_status_starts_no_cluster(two_nodes, empty_machine):
     """With RAY_ADDRESS=local, scripts start their own cluster. A command looks at the one that is there."""
     (empty_machine / "ray").mkdir()
@@ -158,6 +161,7 @@ def test_a_status_starts_no_cluster(two_nodes, empty_machine):
     assert os.listdir(empty_machine / "ray") == ["ray_current_cluster"]
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="needs Prometheus")
 def test_every_panel_of_the_dashboard_has_data(two_nodes, start, tmp_path):
     targets = [f"{node['NodeManagerAddress']}:{node['MetricsExportPort']}" for node in ray.nodes()]
@@ -209,6 +213,7 @@ sys.exit(cli.main(sys.argv[2:]))
 """
 
 
+@pytest.mark.nightly
 def test_a_dead_driver_is_seen(two_nodes, tmp_path, monkeypatch):
     script = """
 def train():
@@ -240,6 +245,7 @@ raylaunch.run(train, log_dir=os.path.relpath(log_dir), run_id=run_id, **options)
     assert "reproduced" in replayed.stdout
 
 
+@pytest.mark.nightly
 def test_the_doctor_needs_no_free_cpu_and_leaves_nothing_behind(two_nodes):
     everything = placement_group([{"CPU": 2}] * 2)
     try:

@@ -22,6 +22,8 @@ from harness import LONGEST, eventually, nothing_is_left
 
 from raylaunch._internal.core.node.reaper import AGENT_FILE
 
+pytestmark = pytest.mark.nightly
+
 
 class Shell:
     """An interactive bash in a pseudo-terminal."""

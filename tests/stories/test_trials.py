@@ -13,6 +13,8 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 import raylaunch
 
+pytestmark = pytest.mark.nightly
+
 QUICK = {"spares": 0, "backend": None, "preload": ()}
 
 

@@ -13,6 +13,8 @@ from harness import eventually
 import raylaunch
 from raylaunch._internal.cli.report.history import History
 
+pytestmark = pytest.mark.nightly
+
 
 def test_a_function_repeats_exactly_the_steps_since_its_checkpoint(one_node, tmp_path):
     # A local function travels by value, so that no rank imports this module, with pytest and Ray.

@@ -28,6 +28,7 @@ def fails_at_once(run) -> RunFailedError:
     return error
 
 
+@pytest.mark.nightly
 def test_a_module_of_the_driver_alone_is_named(one_node, start, tmp_path, monkeypatch):
     path = tmp_path / "only_on_the_driver.py"
     path.write_text("def train():\n    return 1\n")
@@ -53,6 +54,7 @@ sys.meta_path.insert(0, Hide())
 """
 
 
+@pytest.mark.nightly
 def test_a_node_without_raylaunch_is_named(one_node, start, tmp_path):
     (tmp_path / "sitecustomize.py").write_text(HIDES_RAYLAUNCH)
     error = fails_at_once(start(os.getpid, runtime_env={"env_vars": {"PYTHONPATH": str(tmp_path)}}))
@@ -60,6 +62,7 @@ def test_a_node_without_raylaunch_is_named(one_node, start, tmp_path):
     assert one_node.nodes[0].node_id[:8] in str(error)
 
 
+@pytest.mark.nightly
 def test_an_import_that_crashes_is_shown(one_node, start, tmp_path):
     (tmp_path / "crashes.py").write_text("import ctypes; ctypes.string_at(0)")
     error = start(os.getpid, preload=("crashes",), env={"PYTHONPATH": str(tmp_path)}).error()
@@ -77,6 +80,7 @@ def test_a_node_with_other_versions_is_named(one_node, start, tmp_path):
     assert error.root_cause.rank is None
 
 
+@pytest.mark.nightly
 def test_a_node_that_cannot_write_logs_is_named(one_node, start, tmp_path):
     """A file is in the way of the ranks' directory. Missing permissions wouldn't stop root."""
     obstacle = tmp_path / "runs" / "no-logs" / "generation_1"
@@ -87,12 +91,14 @@ def test_a_node_that_cannot_write_logs_is_named(one_node, start, tmp_path):
     assert error.root_cause.node == one_node.nodes[0].node_id
 
 
+@pytest.mark.nightly
 def test_a_missing_preload_module_is_named(one_node, start):
     error = fails_at_once(start(os.getpid, preload=("json", "no_such_module")))
     assert re.search(facts("preload=['json', 'no_such_module'] ... import"), str(error))
     assert "No module named 'no_such_module'" in str(error)
 
 
+@pytest.mark.nightly
 def test_a_function_that_creates_the_process_group_is_told_about_backend_none(one_node, start):
     def train():
         import torch.distributed as dist
@@ -104,12 +110,14 @@ def test_a_function_that_creates_the_process_group_is_told_about_backend_none(on
     assert len(run.events("WorkerJoined")) == 1
 
 
+@pytest.mark.nightly
 def test_a_missing_interface_is_named(one_node, start, gate):
     error = fails_at_once(start(gate("called").touch, env={"GLOO_SOCKET_IFNAME": "eht0"}))
     assert re.search("gloo.*eht0", str(error))
     assert not gate("called").exists()
 
 
+@pytest.mark.nightly
 def test_a_broken_runtime_env_is_shown(one_node, start, tmp_path):
     token = {"TOKEN": "s3cr3t"}
     run = start(os.getpid, runtime_env={"working_dir": "file:///no/such/s3cr3t.zip", "env_vars": token})
@@ -119,6 +127,7 @@ def test_a_broken_runtime_env_is_shown(one_node, start, tmp_path):
     assert "s3cr3t" not in str(error) + run.journal.read_text()
 
 
+@pytest.mark.nightly
 def test_too_many_workers_are_refused_with_the_resources(one_node, start):
     """The run doesn't wait for ten minutes, since this process has started the cluster: no other node will join."""
     error = start(os.getpid, num_workers=9).error()
@@ -128,6 +137,7 @@ def test_too_many_workers_are_refused_with_the_resources(one_node, start):
         assert fact in str(error)
 
 
+@pytest.mark.nightly
 def test_an_infeasible_worker_is_reported(one_node, start):
     error = start(os.getpid, num_workers=1, resources_per_worker={"CPU": 64}, timeouts=Timeouts(placement=0)).error()
     assert "wanted: 1 x {CPU: 64}" in str(error)
@@ -135,6 +145,7 @@ def test_an_infeasible_worker_is_reported(one_node, start):
     assert "INFEASIBLE" in str(error)
 
 
+@pytest.mark.nightly
 def test_a_run_that_waits_for_room_reports_it(one_node, start, caplog):
     other_job = placement_group([{"CPU": 3}])
     ray.get(other_job.ready())
@@ -148,6 +159,7 @@ def test_a_run_that_waits_for_room_reports_it(one_node, start, caplog):
     assert len(run.result()) == 1
 
 
+@pytest.mark.nightly
 def test_a_missing_working_dir_is_refused(one_node, start, tmp_path):
     missing = str(tmp_path / "missing")
     error = start(lambda: None, num_workers=1, runtime_env={"working_dir": missing}).error()
@@ -155,6 +167,7 @@ def test_a_missing_working_dir_is_refused(one_node, start, tmp_path):
     assert missing in str(error)
 
 
+@pytest.mark.nightly
 def test_references_to_rays_objects_are_refused_for_forks(one_node):
     with pytest.raises(raylaunch.ConfigError, match="ObjectRef"):
         raylaunch.run(print, args=(ray.put(1),), isolation="process")

@@ -8,7 +8,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 import raylaunch
+
+pytestmark = pytest.mark.nightly
 
 DRIVER = Path(__file__).with_name("without_plugins.py")
 

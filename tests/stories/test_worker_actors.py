@@ -24,6 +24,8 @@ from raylaunch._internal.core.driver.nodes import Nodes
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system.paths import log_root
 
+pytestmark = pytest.mark.nightly
+
 WITHOUT_TORCH = {"backend": None, "preload": ()}
 
 
@@ -241,7 +243,6 @@ assert result[0] == ("yes", logging.ERROR)
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-@pytest.mark.slow  # Ray clones the virtual environment and runs pip
 def test_ranks_with_pip_packages_are_actors(gpu_node, start, tmp_path):
     wheel = tmp_path / "extra-1-py3-none-any.whl"
     with zipfile.ZipFile(wheel, "w") as files:

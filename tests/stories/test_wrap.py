@@ -69,6 +69,7 @@ def test_a_shell_script_launches_in_two_ways(wrap, tmp_path):
         assert "wrap/startup" not in str(environment)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("send", "number"), [(os.kill, signal.SIGTERM), (os.killpg, signal.SIGINT)])
 def test_the_ranks_save_although_the_signal_kills_the_tool(wrap, tmp_path, send, number):
     run = wrap(SAVES_SLOWLY, "python", "-c", TOOL)

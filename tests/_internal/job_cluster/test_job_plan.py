@@ -240,7 +240,6 @@ def test_a_run_waits_long_for_nodes_only_if_further_nodes_can_come(nnodes, waits
     assert (timeouts.longest_placement == run_plan.options.timeouts.longest_placement) == waits_long
 
 
-@pytest.mark.heavy
 def test_elastic_launch_does_not_train_alone(empty_machine):
     program = (
         "from raylaunch.torchrun import LaunchConfig, elastic_launch\n"

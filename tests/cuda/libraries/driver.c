@@ -1,9 +1,11 @@
 // The CUDA driver. Like the real one, it reads CUDA_VISIBLE_DEVICES only once, in cuInit. Before that, and in a child
 // that is forked afterwards, its calls return CUDA_ERROR_NOT_INITIALIZED.
+#define _GNU_SOURCE
 #include <ctype.h>
 #include <cuda.h>
 #include <dlfcn.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <unistd.h>
 
 #include "simulation.h"
@@ -49,6 +51,8 @@ CUresult cuInit(unsigned flags) {
         CUresult error = injected_error("cuInit");
         if (error) return error;
         read_visible_devices();
+        // Like the real driver, this one keeps a device file open, which shows other processes that CUDA has started.
+        memfd_create("simulated-nvidiactl", MFD_CLOEXEC);
         initialized_by = getpid();
     }
     REQUIRE_INIT();

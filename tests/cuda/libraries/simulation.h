@@ -19,7 +19,7 @@
 #include <stdlib.h>
 
 // The GPUs of the simulated machine. Each Ray node gets some of them by its CUDA_VISIBLE_DEVICES.
-#define GPU_COUNT 10
+#define GPU_COUNT 16
 #define GPU_NAME "NVIDIA H100 80GB HBM3"
 #define CUDA_DRIVER_VERSION 13000
 #define UUID_SIZE 41

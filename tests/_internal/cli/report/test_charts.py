@@ -175,7 +175,6 @@ def test_other_values_are_listed_and_all_texts_are_escaped(journal: str):
     assert markup in html.unescape(text)
 
 
-@pytest.mark.heavy
 def test_the_reports_of_a_long_run_stay_small_and_keep_their_spike(journal: str):
     summary = Summary()
     noise = random.Random(0)

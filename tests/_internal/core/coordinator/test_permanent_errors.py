@@ -56,7 +56,7 @@ def from_torchs_error_file(error, folder):
 
 @pytest.mark.parametrize(
     "report",
-    [from_a_function, from_our_error_file, pytest.param(from_torchs_error_file, marks=pytest.mark.heavy)],
+    [from_a_function, from_our_error_file, pytest.param(from_torchs_error_file, marks=pytest.mark.nightly)],
 )
 def test_only_errors_that_would_recur_are_fatal(report, tmp_path):
     permanent = {
@@ -80,7 +80,7 @@ def test_only_errors_that_would_recur_are_fatal(report, tmp_path):
     assert fatal == set(permanent)
 
 
-@pytest.mark.heavy
+@pytest.mark.nightly
 def test_a_script_is_restarted_if_it_has_handled_the_recorded_error(tmp_path):
     from_torchs_error_file(raised(errors.StateError("there are no earlier weights")), tmp_path)
     ending = explain_ending(EXITED, str(tmp_path / "error.json"), str(tmp_path / "stderr.log"), is_script=True)

@@ -44,7 +44,7 @@ def test_no_schedule_breaks_the_coordinator():
     assert seen.phases == set(Phase) - {Phase.NEW}
 
 
-@pytest.mark.heavy
+@pytest.mark.nightly
 def test_no_further_schedule_breaks_the_coordinator():
     for seed in range(400, 800):
         simulate(seed)
@@ -484,7 +484,7 @@ def first_failure(mutant: Callable[[], Coordinator], seeds: range = range(1000))
     raise AssertionError("the simulator did not find the bug")
 
 
-@pytest.mark.heavy
+@pytest.mark.nightly
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
 def test_a_planted_bug_is_found(mutant: type[Mutant]):
     seed, report = first_failure(mutant, mutant.seeds)

@@ -58,7 +58,6 @@ def test_a_lost_store_is_collateral(play):
     assert survivor["new_group"]["collateral"]
 
 
-@pytest.mark.heavy
 def test_a_failed_full_mesh_is_collateral(play):
     survivor = play("stale_keys")[0]
     assert "connectFullMesh failed" in survivor["text"]

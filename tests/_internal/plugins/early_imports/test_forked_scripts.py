@@ -406,7 +406,6 @@ def test_the_variables_that_a_program_may_set(tmp_path, text, names):
     assert (found and found.names) == names
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize(("variable", "output"), [("OTHER", "True False\n"), ("TORCH_COMPILE_DISABLE", "False True\n")])
 def test_forks_share_dynamo_unless_the_program_sets_one_of_its_variables(project, variable, output):
     train = """

@@ -7,8 +7,6 @@ import signal
 import subprocess
 import sys
 
-import pytest
-
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.system.linux import start_time
 from raylaunch._internal.plugins.hangs.agent_survivors import kill_if_blocked
@@ -62,7 +60,6 @@ EXIT_CODES = {
 }
 
 
-@pytest.mark.heavy
 def test_blocked_survivors_are_killed_and_saving_survivors_keep_their_time(tmp_path):
     async def watch(pids):
         watches = [kill_if_blocked(Process(pid, start_time(pid)), tmp_path / f"{pid}.txt") for pid in pids]

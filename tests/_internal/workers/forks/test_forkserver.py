@@ -678,7 +678,7 @@ def test_an_import_that_hangs_is_named(tmp_path):
 @pytest.mark.parametrize(
     "text",
     [
-        pytest.param("import torch\ntorch.cuda._initialized = True", id="CUDA", marks=pytest.mark.heavy),
+        pytest.param("import torch\ntorch.cuda._initialized = True", id="CUDA"),
         pytest.param("import threading\nthreading.Timer(1000, print).start()", id="threads"),
     ],
 )
@@ -699,7 +699,6 @@ def test_an_unforkable_module_is_left_out(shared, tmp_path, text):
         supervisor.shut_down(at_once=True)
 
 
-@pytest.mark.heavy
 def test_ranks_share_one_import_of_torch(tmp_path):
     """Import torch once for the stores, a group over env://, and the workers of DataLoader and multiprocessing."""
     node = Node(tmp_path, preload=("torch", "torch.distributed"))
@@ -748,7 +747,6 @@ def test_ranks_share_one_import_of_torch(tmp_path):
         node.close()
 
 
-@pytest.mark.heavy
 @pytest.mark.matrix
 def test_a_first_ddp_model_imports_the_known_module():
     program = f"""
@@ -761,7 +759,6 @@ assert {DDP_MODULE!r} in sys.modules
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-@pytest.mark.heavy
 def test_functions_find_ddps_imports(tmp_path):
     node = Node(tmp_path, preload=("torch",), entry=Entry.FUNCTION)
     try:
@@ -797,7 +794,6 @@ def test_no_preload_is_retried_beside_forks(tmp_path):
         node.close()
 
 
-@pytest.mark.heavy
 def test_an_unreadable_answer_ends_the_worker(node, monkeypatch):
     client = node.client()
     monkeypatch.setattr("raylaunch._internal.workers.forks.agent_forkserver_client.pickle", None)
