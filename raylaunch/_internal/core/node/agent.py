@@ -539,7 +539,10 @@ class NodeAgent:
     async def _wait_for_gpu_release(self, predecessors: Sequence[Process], waiter: str) -> None:
         """Wait until the processes that previously used a slot's GPUs have exited.
 
-        A process may hold its GPU memory for a while even after SIGKILL, so a new rank could run out of memory.
+        A process may hold its GPU memory for a while even after SIGKILL, so a new rank could run out of memory. The
+        memory also stays allocated until the process's forks have exited, such as the workers of a DataLoader. The
+        coordinator doesn't know these forks, and forgets a worker that has exited, so the wait includes the orphans of
+        all dead workers on this node. A script waits for the sessions of earlier ranks in `NodeWorker.join`.
 
         Args:
             predecessors: The earlier processes of the slot.
@@ -552,7 +555,12 @@ class NodeAgent:
             return
 
         deadline = time.monotonic() + self._config.slot_seconds
-        for process in predecessors:
+        await self._wait_for_gpu_holders(predecessors, waiter=waiter, deadline=deadline)
+        orphans = await self._deaths.remaining_orphans(deadline=deadline)
+        await self._wait_for_gpu_holders(orphans, waiter=waiter, deadline=deadline)
+
+    async def _wait_for_gpu_holders(self, processes: Sequence[Process], *, waiter: str, deadline: float) -> None:
+        for process in processes:
             seconds_until_warning = min(GPU_WAIT_WARNING_SECONDS, deadline - time.monotonic())
             if await exits_within(process, seconds_until_warning):
                 continue

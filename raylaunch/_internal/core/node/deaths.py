@@ -26,6 +26,7 @@ Cleaning up
 -----------
 
 A dead worker may leave descendants behind, such as DataLoader workers. They are found by a scan of /proc and killed.
+These *orphans* have inherited the worker's device files, so a new rank on a GPU waits for them (`remaining_orphans`).
 
 To follow one death, read `watch`, `_on_exit`, `_determine_ending` and `_clean_up`, in this order.
 """
@@ -36,12 +37,18 @@ import asyncio
 import contextlib
 import os
 import signal
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from raylaunch._internal.core.node.helper_process import read_log_tail, startup_log_name
-from raylaunch._internal.core.node.processes import ProcessHandle, ending_from_status, find_descendants, kill_and_wait
+from raylaunch._internal.core.node.processes import (
+    ProcessHandle,
+    ending_from_status,
+    find_descendants,
+    kill_and_wait,
+)
 from raylaunch._internal.core.node.worker import WorkerKind
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.control_page import remove_progress_files
@@ -56,6 +63,7 @@ from raylaunch._internal.core.protocol.exit_record import (
 )
 from raylaunch._internal.core.rank.collateral import watchdog_ending
 from raylaunch._internal.core.system.background import Background
+from raylaunch._internal.core.system.linux import may_signal
 from raylaunch.errors import Ending, EndKind
 
 #: Timeout for reading a dead process's log, in seconds.
@@ -108,6 +116,8 @@ class DeathMonitor:
         self._exit_occurred = asyncio.Event()
         #: Dead workers whose descendants may still run. Each value is the task that reports the worker's death.
         self._awaiting_cleanup: dict[Process, asyncio.Task[None]] = {}
+        #: The orphans that were alive `KILL_TIMEOUT` after SIGKILL. A later scan would no longer recognize them.
+        self._slow_orphans: list[Process] = []
         self._log_reader = ThreadPoolExecutor(1, "raylaunch-logs")
         self._background = Background()
 
@@ -171,6 +181,19 @@ class DeathMonitor:
             None, find_descendants, self._token, self._directory
         )
         return await self._kill_and_wait([process for process, _ in descendants], seconds)
+
+    async def remaining_orphans(self, *, deadline: float) -> list[Process]:
+        """Wait until the descendants of all dead workers have been killed, and return those that may still be alive.
+
+        The wait ends at the latest at `deadline`, which is a value of `time.monotonic()`.
+        """
+        # The caller may have noticed an exit before the event loop has called `_on_exit`.
+        for worker, handle in list(self._handles.items()):
+            if not handle.alive():
+                self._on_exit(worker)
+        await self._background.finish(deadline - time.monotonic())  # These tasks include `_clean_up`.
+        # The process of another user, as under sudo, hasn't received SIGKILL, and may never exit.
+        return [process for process in self._slow_orphans if may_signal(process.pid)]
 
     async def _kill_and_wait(self, processes: list[Process], seconds: float) -> list[int]:
         loop = asyncio.get_running_loop()
@@ -272,7 +295,8 @@ class DeathMonitor:
                 for process, worker in descendants
                 if worker in dead_workers and not self._worker_kind.owns(process)
             ]
-            await self._kill_and_wait(orphans, KILL_TIMEOUT)
+            surviving_pids = await self._kill_and_wait(orphans, KILL_TIMEOUT)
+            self._slow_orphans += [process for process in orphans if process.pid in surviving_pids]
 
             # The tasks that report the deaths still need the files.
             await asyncio.wait(dead_workers.values())

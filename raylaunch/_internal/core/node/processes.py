@@ -31,6 +31,7 @@ from raylaunch._internal.core.system.linux import (
     STARTED,
     STATE,
     close_pidfd,
+    is_dead,
     open_files,
     open_pidfd,
     own_process,
@@ -266,8 +267,7 @@ def _worker_by_session(pid: int, sessions: Mapping[Process, Process]) -> Process
     `sessions` maps the leader of each session or Unix process group to its worker.
     """
     fields = stat_fields(pid)
-    is_dead = not fields or fields[STATE] in (b"Z", b"X")
-    if is_dead:
+    if is_dead(fields):
         return None
 
     leader_pids = (int(fields[SESSION]), int(fields[GROUP]))

@@ -20,7 +20,7 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import psutil
@@ -116,9 +116,23 @@ def _has_exited(process: Process) -> bool:
     fields = stat_fields(process.pid)
     if not fields:  # The caller may only be out of file descriptors.
         return not psutil.pid_exists(process.pid)
+    return is_dead(fields) or int(fields[STARTED]) != process.started
+
+
+def is_dead(fields: Sequence[bytes]) -> bool:
+    """Return whether the process with these `stat_fields` has exited completely, and so has closed its files."""
     # The main thread is already a zombie while other threads are still exiting.
-    is_dead = fields[STATE] in (b"Z", b"X") and int(fields[THREADS]) <= 1
-    return is_dead or int(fields[STARTED]) != process.started
+    return not fields or (fields[STATE] in (b"Z", b"X") and int(fields[THREADS]) <= 1)
+
+
+def may_signal(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except PermissionError:
+        return False
+    except ProcessLookupError:  # The process has exited in the meantime.
+        pass
+    return True
 
 
 def open_pidfd(pid: int) -> int:

@@ -34,7 +34,7 @@ import psutil
 from raylaunch._internal.core.node.processes import EXIT_POLL_INTERVAL, ProcessHandle, is_shared_memory_cleaner
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.events import EarlierRanksRemain
-from raylaunch._internal.core.system.linux import SESSION, STARTED, STATE, stat_fields
+from raylaunch._internal.core.system.linux import SESSION, STARTED, is_dead, may_signal, stat_fields
 
 #: The user is told about ranks that are still running this many seconds after SIGTERM.
 SLOW_EXIT_SECONDS = 3.0
@@ -146,7 +146,6 @@ class RankSessions:
                     break
             await _wait_for_trackers(trackers)
 
-            # The search skips zombies, but the leader looks like a zombie before its last thread has exited.
             leader_exited = await self._terminate_process(session.leader, session, self._kill_timeout)
             return None if leader_exited else session.leader.pid
         finally:
@@ -197,11 +196,11 @@ def find_session_members(sessions: Collection[int]) -> dict[int, list[Process]]:
     processes: dict[int, list[Process]] = {session_id: [] for session_id in sessions}
     for pid in psutil.pids():
         fields = stat_fields(pid)
-        if not fields or fields[STATE] in (b"Z", b"X"):  # the process is gone, a zombie, or dead
+        if is_dead(fields):
             continue
         session_id = int(fields[SESSION])
         is_leader = pid in processes
-        if session_id in processes and (is_leader or _may_signal(pid)):
+        if session_id in processes and (is_leader or may_signal(pid)):
             processes[session_id].append(Process(pid=pid, started=int(fields[STARTED])))
     return processes
 
@@ -223,13 +222,3 @@ def _pgid_of(process: Process) -> int | None:
         return os.getpgid(process.pid)
     except ProcessLookupError:
         return None
-
-
-def _may_signal(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except PermissionError:
-        return False
-    except ProcessLookupError:  # the process has exited in the meantime
-        pass
-    return True

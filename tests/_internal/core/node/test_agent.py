@@ -104,6 +104,23 @@ def test_a_hung_earlier_process_is_named(agent, monkeypatch):
     assert ending.kind is EndKind.CANNOT_WORK
 
 
+def test_an_orphan_that_outlasts_the_cleanup_is_awaited(agent, python, tmp_path, monkeypatch):
+    """The rank has already exited, so the coordinator names no predecessor."""
+    child = python("input()")
+    orphan = Process(child.pid, start_time(child.pid))
+    dead_rank = Process(child.pid, started=0)
+    monkeypatch.setattr(deaths, "find_descendants", lambda *_: [(orphan, dead_rank)])
+    monkeypatch.setattr(deaths, "kill_and_wait", lambda *_: False)
+
+    async def story() -> None:
+        agent._deaths = deaths.DeathMonitor("token", str(tmp_path), Actors(None), on_lost=print, on_exiting=print)
+        agent._deaths.watch(1, dead_rank)
+        await agent._wait_for_gpu_release(predecessors=[], waiter="rank 3 on host")
+
+    asyncio.run(story())
+    assert child.poll() is not None
+
+
 def test_a_replaced_worker_can_be_inspected_before_its_heartbeat_ends_it(agent, python, tmp_path, monkeypatch):
     """The coordinator's reply may come before `KillWorkers`, or while that finds out whether the rank was absent."""
     monkeypatch.setattr(module, "LONGEST_WINDOW", 0.01)
