@@ -32,14 +32,24 @@ def test_the_doctor_names_the_error(cluster, nodes, broken):
     assert checks["NCCL"]["ok"] is None
 
 
-def test_a_function_runs_on_other_nodes(start, nodes, broken):
+def test_a_function_runs_on_other_nodes(start, nodes, broken, caplog):
     run = start(gpu_in_use, on=["two", "three"], num_workers=2, placement_strategy="SPREAD")
     assert set(run.result()) < set(nodes["three"].gpus)
-    assert "802" in run.events("WorkerFailed")[0]["ending"]["message"]
+    assert "802" in caplog.text
+    assert not run.events("WorkerFailed"), "the run has waited until the agent gave up"
 
 
-def test_a_run_that_needs_the_node_fails_before_its_placement_timeout(start, nodes, broken):
-    error = start(gpu_in_use, on=nodes, num_workers=8, **light_forks()).error()
+def test_a_run_waits_for_the_fabric_manager_of_a_node_that_it_needs(start, broken, caplog):
+    run = start(gpu_in_use, on=["two", "three"], num_workers=5, **light_forks())
+    run.wait_until(lambda: "fabric manager" in caplog.text, "the console names the problem")
+    broken.repair()
+    assert set(run.result()) > set(broken.gpus)
+
+
+def test_a_run_that_needs_the_node_fails_before_its_placement_timeout(start, broken, caplog):
+    timeouts = raylaunch.Timeouts(start=60)
+    error = start(gpu_in_use, on=["two", "three"], num_workers=4, timeouts=timeouts, **light_forks()).error()
+    assert "fewer workers" not in caplog.text + error.message
     assert isinstance(error, raylaunch.PlacementTimeout)
     assert all(words in error.message for words in (broken.id[:8], "802", "fabric manager"))
 

@@ -53,7 +53,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import pairwise
 
-from raylaunch._internal.core.coordinator.decisions import handlers, latest_checkpoint, recovery, transitions
+from raylaunch._internal.core.coordinator.decisions import exclusion, handlers, latest_checkpoint, recovery, transitions
 from raylaunch._internal.core.coordinator.hooks import Handler
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Output, Phase
 from raylaunch._internal.core.protocol import events
@@ -212,6 +212,7 @@ HANDLERS: dict[type[events.Event], Handler[CoordinatorState]] = {
     events.ClusterMeasured: handlers.cluster_measured,
     events.HeartbeatMissed: handlers.heartbeat_missed,
     events.FirstStep: handlers.first_step,
+    events.CudaDelayed: exclusion.cuda_delayed,
     events.EarlierRanksRemain: recovery.earlier_ranks_remain,
     events.StepReached: handlers.step_reached,
     events.StateUsed: handlers.state_used,

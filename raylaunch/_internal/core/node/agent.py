@@ -86,6 +86,7 @@ from raylaunch._internal.core.protocol.commands import (
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.control_page import control_page_path, write_notice
 from raylaunch._internal.core.protocol.events import (
+    CudaDelayed,
     NoticeIgnored,
     WorkerAnswered,
     WorkerFailed,
@@ -123,6 +124,8 @@ from raylaunch.version import versions
 
 #: The user is warned when a rank has waited this many seconds for the previous process on its GPUs to exit.
 GPU_WAIT_WARNING_SECONDS = 5.0
+#: The pause before `cuInit` is tried again after a transient error, in seconds.
+CUDA_RETRY_SECONDS = 2.0
 #: If an actor survives SIGKILL for this many seconds, the agent calls `ray.kill`, which frees the actor's resources.
 RAY_KILL_DELAY = 5.0
 #: The value of `WorkerFailed.generation` for a worker that was never promoted.
@@ -473,9 +476,24 @@ class NodeAgent:
         if not devices or os.environ.get(FAKE_GPUS):
             return 0
         if self._cuda_probe is None:
-            environ = {**self._config.process_env(), "CUDA_VISIBLE_DEVICES": ",".join(devices)}
-            self._cuda_probe = asyncio.get_running_loop().run_in_executor(None, cuda_driver.probe, environ)
+            self._cuda_probe = asyncio.create_task(self._wait_for_cuda(devices))
         return await asyncio.shield(self._cuda_probe)
+
+    async def _wait_for_cuda(self, devices: tuple[str, ...]) -> int:
+        """Repeat `cuInit` for a limited time while its error is transient, and return the last error code, or 0."""
+        environ = {**self._config.process_env(), "CUDA_VISIBLE_DEVICES": ",".join(devices)}
+        # The other half of the timeout remains for starting workers on another node.
+        seconds = self._config.spec.timeouts.start / 2
+        deadline = time.monotonic() + seconds
+
+        error_code = await asyncio.to_thread(cuda_driver.probe, environ)
+        if error_code in cuda_driver.TRANSIENT_ERRORS:
+            problem = f"{cuda_driver.describe(error_code)}; if this lasts, {cuda_driver.remedy(error_code)}"
+            self._emit(CudaDelayed(node=self._node, problem=problem, seconds=seconds))
+        while error_code in cuda_driver.TRANSIENT_ERRORS and time.monotonic() < deadline:
+            await asyncio.sleep(CUDA_RETRY_SECONDS)
+            error_code = await asyncio.to_thread(cuda_driver.probe, environ)
+        return error_code
 
     def _ping_workers(self, command: PingWorkers, _: CommandBatch) -> None:
         for worker_id in command.workers:

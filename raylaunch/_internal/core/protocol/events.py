@@ -366,6 +366,17 @@ class LatestFound(Event):
 
 
 @dataclass(kw_only=True)
+class CudaDelayed(Event):
+    """CUDA can't start on a node yet. The agent keeps trying, and the node's workers aren't ready until it succeeds."""
+
+    node: str
+    #: The error and its remedy.
+    problem: str
+    #: The time until the agent gives up, and reports that the workers have failed.
+    seconds: float
+
+
+@dataclass(kw_only=True)
 class EarlierRanksRemain(Event):
     """A generation's scripts can't start on a node, because earlier ranks there are still running after SIGTERM."""
 

@@ -23,6 +23,8 @@ CUDA_ERROR_NO_DEVICE = 100
 PROBE_TIMEOUT = 60.0
 #: The code that `probe` returns if `cuInit` hangs. CUDA's own codes aren't negative.
 TIMED_OUT = -1
+#: The errors that may end by themselves while a node boots. Above all, 802 is normal while the fabric manager starts.
+TRANSIENT_ERRORS = (3, 100, 802, 999)
 
 _PROBE_SCRIPT = f"import ctypes; print(ctypes.CDLL({LIBRARY!r}).cuInit(0))"
 #: torch's ROCm build brings its own runtime library, so only torch can tell whether AMD's GPUs are usable.

@@ -26,6 +26,7 @@ from raylaunch._internal.core.coordinator.generation import Shortage
 from raylaunch._internal.core.coordinator.root_cause import Incident
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Level
+from raylaunch._internal.core.protocol.events import CudaDelayed
 from raylaunch._internal.text import duration
 from raylaunch.errors import short_id
 
@@ -42,6 +43,8 @@ MAX_EXCLUDED_FRACTION = 0.1
 #: The duration of a node's first exclusion, and the maximum number of times that it doubles.
 FIRST_EXCLUSION_SECONDS = 1800.0
 MAX_DOUBLINGS = 5
+#: The duration of the first exclusion if CUDA can't start yet. The value is chosen, not measured.
+CUDA_EXCLUSION_SECONDS = 120.0
 #: How long to wait for Ray to place replacement bundles before a node is readmitted. Ray needs about 5 ms.
 REPLACEMENT_WAIT_SECONDS = 0.3
 
@@ -93,11 +96,23 @@ def _holds_all_training(state: CoordinatorState, incident: Incident) -> bool:
     return is_only_in_memory and len(incident.member_nodes()) == 1
 
 
-def exclude(state: CoordinatorState, node: Node, *, reason: str) -> None:
+def cuda_delayed(state: CoordinatorState, event: CudaDelayed) -> None:
+    """Prefer other nodes while CUDA can't start on a node. A run that needs the node readmits it, and waits for it."""
+    node = state.cluster.nodes.get(event.node)
+    if node is None:
+        return
+    limit = f"{event.seconds:g} s (half of timeouts.start, --start-timeout)"
+    state.log(f"waiting up to {limit} for node {short_id(node.id)}, where {event.problem}", Level.WARNING)
+    exclude(state, node, reason="can't start CUDA yet", first_seconds=CUDA_EXCLUSION_SECONDS)
+
+
+def exclude(
+    state: CoordinatorState, node: Node, *, reason: str, first_seconds: float = FIRST_EXCLUSION_SECONDS
+) -> None:
     """Exclude a node temporarily, if another node could replace it. `reason` completes the sentence "node X ..."."""
     if not node.accepts_ranks or not _can_replace_nodes(state):
         return
-    seconds = FIRST_EXCLUSION_SECONDS * 2 ** min(node.exclusions, MAX_DOUBLINGS)
+    seconds = first_seconds * 2 ** min(node.exclusions, MAX_DOUBLINGS)
     node.exclusions += 1
     description = f"node {short_id(node.id)} {reason}"
     state.cluster.set_unhealthy(node, description, until=state.now + seconds)

@@ -292,7 +292,8 @@ def _wait_for_capacity(state: CoordinatorState) -> None:
 
     if not rendezvous.is_queued:
         state.output.wake_at(state.now + timeout - elapsed)
-    _log_waiting(state, seconds_left=timeout - elapsed)
+    if not exclusion.excluded_nodes(state):  # Such nodes are readmitted in a moment, which may end the shortage.
+        _log_waiting(state, seconds_left=timeout - elapsed)
 
 
 def _is_queued(state: CoordinatorState) -> bool:
@@ -357,7 +358,8 @@ def _renew_placement_groups(state: CoordinatorState, reason: str) -> None:
     state.placement.schedule_retry(retry_at)
     state.output.wake_at(retry_at)
     state.release_all()
-    state.log(f"{reason}: releasing all resources and requesting them again", Level.WARNING, shortage=True)
+    message = f"{reason}: releasing all resources and requesting them again"
+    state.log(message, Level.WARNING, shortage=not _lacks_healthy_nodes(state))
 
 
 # -- messages --------------------------------------------------------------------------------------------------------
@@ -394,7 +396,7 @@ def _log_if_due(state: CoordinatorState, reminder: Reminder, message: str, *, sh
     is_launching = state.generation.number == 0 or (state.generation.number == 1 and state.phase is Phase.FORMING)
     is_ordinary_wait = is_launching and not shortage and state.now - state.rendezvous.began_at < QUIET_LAUNCH_SECONDS
     if reminder.fire(state.now) and not is_ordinary_wait:
-        state.log(message, Level.WARNING, shortage=shortage)
+        state.log(message, Level.WARNING, shortage=shortage and not _lacks_healthy_nodes(state))
     state.output.wake_at(reminder.due_at)
 
 
@@ -425,14 +427,18 @@ def _cluster_is_too_small(state: CoordinatorState) -> bool:
     return state.placement.capacity is not None and not state.placement.capacity.enough
 
 
+def _lacks_healthy_nodes(state: CoordinatorState) -> bool:
+    """Return whether unhealthy nodes explain a shortage. A list of Ray's resources would then only hide the cause."""
+    return bool(state.cluster.unhealthy_nodes) and _cluster_is_too_small(state)
+
+
 def _describe_small_cluster(state: CoordinatorState) -> str:
     spec = state.spec
     if state.cluster.unhealthy_nodes:
-        subject = "the cluster without its unhealthy nodes"
-    elif spec.exclude_nodes:
-        subject = "the cluster without exclude_nodes"
-    else:
-        subject = "the cluster"
+        workers = plural(spec.bounds.min_workers, "worker")
+        return f"the cluster without its unhealthy nodes is too small for {workers}: repair or replace those nodes"
+
+    subject = "the cluster without exclude_nodes" if spec.exclude_nodes else "the cluster"
     if spec.label_selector:
         subject += f", counting only nodes with the labels {spec.label_selector},"
 
@@ -448,22 +454,25 @@ def _describe_capacity_timeout(state: CoordinatorState, elapsed: float) -> str:
     text = f"run {state.spec.run_id} failed"
     if state.run.incidents.recovering:
         text += f" after {state.run.incidents.recovering[-1].describe()}"
+    text += ": "
+
+    # Unhealthy nodes come first, because the lack of capacity is usually only their consequence.
+    reasons = sorted(node.unhealthy_reason for node in state.cluster.nodes.values() if node.unhealthy_reason)
+    text += "".join(f"{reason}; " for reason in reasons[:MAX_LISTED_NODES])
+    if len(reasons) > MAX_LISTED_NODES:
+        text += f"and {len(reasons) - MAX_LISTED_NODES} more nodes; "
+
     if _have_all_nodes_failed(state):
         advice = "repair the nodes, or correct health_check" if state.spec.health_check else "repair the nodes"
-        text += f": all nodes that it has tried are unhealthy ({advice})"
+        text += f"all nodes that it has tried are unhealthy ({advice})"
     else:
         text += (
-            f": the cluster had no capacity for {state.spec.bounds.min_workers} workers for {elapsed:.0f} s"
+            f"the cluster had no capacity for {state.spec.bounds.min_workers} workers for {elapsed:.0f} s"
             f" (timeouts.placement, --rdzv-conf join_timeout): {_describe_available_bundles(state)}"
         )
         if _cluster_is_too_small(state):
             text += f"; {_describe_small_cluster(state)}"
 
-    reasons = sorted(node.unhealthy_reason for node in state.cluster.nodes.values() if node.unhealthy_reason)
-    if reasons:
-        text += f"; not used: {'; '.join(reasons[:MAX_LISTED_NODES])}"
-    if len(reasons) > MAX_LISTED_NODES:
-        text += f"; and {len(reasons) - MAX_LISTED_NODES} more nodes"
     if state.rendezvous.refusal:
         text += f"; Ray: {state.rendezvous.refusal}"
     return text

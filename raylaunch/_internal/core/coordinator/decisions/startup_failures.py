@@ -81,7 +81,8 @@ def handle_spare_failure(state: CoordinatorState, worker: Worker, ending: Ending
         _fail_before_first_generation(state, worker, failure, failures.fatal_reason(ending))
     elif ending.error_type == UNHEALTHY and failure.node:  # The node may be unknown if Ray has moved the bundle.
         state.cluster.set_unhealthy(state.cluster.node(failure.node), ending.describe())
-        state.log(f"{ending.describe()}; the run continues without that node", Level.WARNING)
+        if state.run.first_warning(f"unhealthy node {failure.node}"):  # Each of the node's workers may report this.
+            state.log(f"{ending.describe()}; the run won't use that node", Level.WARNING)
     else:
         _retry_start(state, worker, failure)
 
