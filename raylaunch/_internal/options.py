@@ -130,6 +130,9 @@ class Timeouts:
     hang: float | str | None = "auto"
     #: How long a generation must have run before it may be replaced by a larger generation.
     min_generation_age: float = 10.0
+    #: How long a rank waits for its peers in the process group that raylaunch creates, for example at a barrier. The
+    #: default is Ray Train's. A group that the program creates, also with `new_group`, has its own `timeout` argument.
+    collective: float = 1800.0
 
     def __post_init__(self) -> None:
         for timeout_field in fields(self):
@@ -518,6 +521,16 @@ class RunSpec(SharedOptions):
     def stop_seconds(self) -> float:
         """How long a stop waits for the ranks. In a Ray job, raylaunch never kills the ranks sooner than Ray would."""
         return max(self.timeouts.stop, self.job_stop_seconds or 0)
+
+    @property
+    def collective_advice(self) -> str:
+        """How the user can allow a longer wait in a collective. Without a backend, the program creates all groups."""
+        if self.backend is None:
+            return "if the ranks must wait longer, pass a larger timeout to init_process_group or new_group"
+        return (
+            f"if the ranks must wait longer, increase Timeouts(collective={self.timeouts.collective:g}), or the timeout"
+            " argument of a group that the program creates itself"
+        )
 
     def limited_to(self, units: int) -> RunSpec:
         """Return a copy whose world sizes all fit into `units` bundles. The smallest world size must fit."""

@@ -17,6 +17,7 @@ from raylaunch._internal.core.rank import collateral, process_group
 KINDS = {
     "NCCL's watchdog": tuple(collateral._WATCHDOG_MESSAGES),
     "NCCL's timeout": root_cause._NCCL_TIMED_OUT,
+    "the store's timeout": (root_cause._STORE_TIMED_OUT,),
     "gloo's source files": ("/gloo/",),
     "gloo's lost peer": collateral._GLOO_COLLATERAL,
     "gloo's interface": (process_group._NO_ADDRESS,),

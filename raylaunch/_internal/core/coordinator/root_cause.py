@@ -44,6 +44,8 @@ MAX_LISTED_RANGES = 8
 #: Fragments of the messages with which NCCL and gloo report that a collective has timed out (torch 2.9 to 2.16).
 _NCCL_TIMED_OUT = ("Watchdog caught collective operation timeout", "operation timed out", "detected operation timeout")
 _TIMED_OUT = ("Timed out waiting", *_NCCL_TIMED_OUT)
+#: In NCCL's first collective, the ranks wait for rank 0 in torch's store, which reports the same timeout in this way.
+_STORE_TIMED_OUT = "wait timeout after"
 #: `State` raises these errors on all ranks, so the first rank to report such an error needn't have caused it.
 _COLLECTIVE_ERRORS = ("raylaunch.errors.CheckpointError", "raylaunch.state.tensors.NotFiniteError")
 
@@ -140,6 +142,8 @@ class Incident:
     settle_at: float
     #: When training stopped. This is earlier than `opened_at` if the failure took time to detect, as a hang does.
     failed_at: float
+    #: The advice for the user if the incident turns out to be the timeout of a collective.
+    timeout_advice: str
     #: Whether a restart has been counted for the incident.
     charged: bool = False
     #: The failures by worker id, in the order of their arrival.
@@ -272,6 +276,11 @@ class Incident:
                 text += f"; {format_ranks(self.joining_ranks)} had not joined by then"
             elif self.returned_ranks:
                 text += f"; {format_ranks(self.returned_ranks)} had already returned and left the group"
+
+        has_timed_out = any(fragment in cause.ending.message for fragment in (*_TIMED_OUT, _STORE_TIMED_OUT))
+        has_waited_too_long = has_timed_out and cause.ending.collateral and not self.joining_ranks
+        if has_waited_too_long or cause in self.absences.values():
+            text += f"; {self.timeout_advice}"
         return text
 
 
@@ -323,8 +332,14 @@ class Incidents:
     recoveries: list[RecoveryRecord] = field(default_factory=list)
     run_has_ended: bool = False
 
-    def begin(self, now: float, generation: int) -> Incident:
-        self.newest = Incident(opened_at=now, generation=generation, settle_at=now + LONGEST_WINDOW, failed_at=now)
+    def begin(self, now: float, generation: int, *, timeout_advice: str) -> Incident:
+        self.newest = Incident(
+            opened_at=now,
+            generation=generation,
+            settle_at=now + LONGEST_WINDOW,
+            failed_at=now,
+            timeout_advice=timeout_advice,
+        )
         self.open.append(self.newest)
         return self.newest
 

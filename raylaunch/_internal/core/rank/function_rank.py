@@ -193,6 +193,7 @@ class FunctionRank(WorkerProcess):
                 use_gpu=config.use_gpu,
                 virtual_local_rank=config.spec.virtual_local_rank,
                 timeout=config.spec.timeouts.process_group,
+                collective_timeout=config.spec.timeouts.collective,
             )
         except BaseException as error:
             return self._explain_second_join(ending_from_setup_error(error))

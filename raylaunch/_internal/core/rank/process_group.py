@@ -9,6 +9,7 @@ torch is imported inside the functions, because the agent imports this module to
 from __future__ import annotations
 
 import contextlib
+import datetime as dt
 import os
 import socket
 import sys
@@ -77,7 +78,13 @@ def device_of(assignment: Assignment, *, use_gpu: bool, virtual_local_rank: bool
 
 
 def join(
-    assignment: Assignment, *, backend: str | None, use_gpu: bool, virtual_local_rank: bool, timeout: float
+    assignment: Assignment,
+    *,
+    backend: str | None,
+    use_gpu: bool,
+    virtual_local_rank: bool,
+    timeout: float,
+    collective_timeout: float,
 ) -> None:
     """Select the rank's device, and join the process group that the environment variables describe.
 
@@ -88,7 +95,7 @@ def join(
     GPU fails before its peers time out. To enforce these timeouts, the work runs in a separate thread. The `timeout`
     argument of `init_process_group` is unsuitable for three reasons (torch 2.13):
 
-    - It would also become the timeout of the user's collectives.
+    - It becomes the timeout of the user's collectives, so it must be `collective_timeout`.
     - It applies to each phase separately. Failing takes 2.3 times the timeout if the store refuses connections, and 5
       times the timeout if gloo can't connect all pairs of ranks.
     - It has no effect if rank 0 is stopped (SIGSTOP), because TCPStore then waits forever.
@@ -118,7 +125,7 @@ def join(
             finally:
                 device_selection_finished.set()
             if backend is not None:
-                dist.init_process_group(backend, init_method="env://")
+                dist.init_process_group(backend, init_method="env://", timeout=dt.timedelta(seconds=collective_timeout))
                 if len(assignment.own_devices) == 1:  # A rank with several GPUs may use any of them.
                     bind_device(device)
         except BaseException as error:

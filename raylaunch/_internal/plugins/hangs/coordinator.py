@@ -18,7 +18,7 @@ allowed to restart, and one of these conditions holds:
 from __future__ import annotations
 
 from collections import defaultdict
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from raylaunch._internal.core.coordinator.cluster_state import Worker, WorkerState
 from raylaunch._internal.core.coordinator.decisions import failures
@@ -295,7 +295,11 @@ def _fail_generation(state: CoordinatorState, hang: Hang) -> None:
     if hang.proof is None:
         state.run.plugins.get(HangHistory).add(hang.positions, state.generation.number)
     state.output.add(KeepStacks(generation=state.generation.number, text=hang.stacks()))
-    failures.fail(state, hang.cause, hang.ending(hang.cause), ago=hang.seconds)
+    ending = hang.ending(hang.cause)
+    has_reached_group_timeout = hang.proof is None and state.spec.timeouts.hang == "auto"
+    if has_reached_group_timeout:
+        ending = replace(ending, message=f"{ending.message}; {state.spec.collective_advice}")
+    failures.fail(state, hang.cause, ending, ago=hang.seconds)
 
     # If the suspects are spread over several nodes, no single node should be blamed. To keep the core from blaming
     # the node of `hang.cause`, also record the failure of a suspect on another node.

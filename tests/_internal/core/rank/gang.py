@@ -77,7 +77,14 @@ class Gang:
         os.environ.update(
             rank_env(assignment, run_id="r", max_restarts=3, error_file="", virtual_local_rank=False, use_gpu=False)
         )
-        join(assignment, backend=backend, use_gpu=False, virtual_local_rank=False, timeout=timeout)
+        join(
+            assignment,
+            backend=backend,
+            use_gpu=False,
+            virtual_local_rank=False,
+            timeout=timeout,
+            collective_timeout=2400,
+        )
 
     def form(self, timeout: float = 20.0) -> int:
         """Form the group in rank 0's store; return the port."""
@@ -282,7 +289,7 @@ def own_faults(gang: Gang) -> dict[str, Any]:
     result = {"no_mpi": join_outcome(lambda: gang.enter(assignment, backend="mpi"))}
 
     def join_on_gpu() -> None:
-        join(assignment, backend="gloo", use_gpu=True, virtual_local_rank=False, timeout=20)
+        join(assignment, backend="gloo", use_gpu=True, virtual_local_rank=False, timeout=20, collective_timeout=2400)
 
     torch.backends.cuda.is_built = lambda: False
     result["no_cuda"] = join_outcome(join_on_gpu)
@@ -305,7 +312,14 @@ def hanging_gpu(gang: Gang) -> dict[str, Any]:
     gang.store, port = open_store(HOST)
     torch.backends.cuda.is_built, torch.cuda.is_available = lambda: True, threading.Event().wait
     return join_outcome(
-        lambda: join(gang.assignment(port), backend="gloo", use_gpu=True, virtual_local_rank=False, timeout=4.0)
+        lambda: join(
+            gang.assignment(port),
+            backend="gloo",
+            use_gpu=True,
+            virtual_local_rank=False,
+            timeout=4.0,
+            collective_timeout=2400,
+        )
     )
 
 

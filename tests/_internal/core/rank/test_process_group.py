@@ -29,10 +29,10 @@ def test_the_store_keeps_its_address_and_port(play):
     assert first["closes_everything"]
 
 
-def test_the_users_collectives_keep_torchs_own_timeouts(play):
+def test_the_users_collectives_have_their_own_timeout(play):
     for result in play("forms"):
-        assert result["collective_timeout"] == 1800  # torch's default for gloo
-        assert result["store_timeout"] == 1800
+        assert result["collective_timeout"] == 2400
+        assert result["store_timeout"] == 2400
     assert [result["sum"] for result in play("patience")] == [2.0, 2.0]
 
 

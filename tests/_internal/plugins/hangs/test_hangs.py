@@ -59,6 +59,7 @@ def test_a_hang_is_reported_first_and_ended_after_the_groups_timeout():
     idle(story, 1, 1800.0)
     waits(story, 2, 1800.0)
     assert (story.generation, reported(story), blamed(story)) == (2, "", ["b"])
+    assert "Timeouts(collective=" in story.logged()
 
 
 def test_ranks_may_wait_for_an_active_one():

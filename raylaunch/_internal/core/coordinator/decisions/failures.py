@@ -111,7 +111,9 @@ def find_or_open_incident(state: CoordinatorState, worker: Worker, ending: Endin
         was_on_lost_node = worker.node in incident.lost_nodes and root_cause.may_be_lost_node(ending)
         if is_spare or is_same_generation or may_be_consequence or was_on_lost_node:
             return incident
-    return state.run.incidents.begin(now=state.now, generation=worker.generation)
+    return state.run.incidents.begin(
+        now=state.now, generation=worker.generation, timeout_advice=state.spec.collective_advice
+    )
 
 
 def charge_restart(state: CoordinatorState, incident: root_cause.Incident, worker: Worker) -> bool:
