@@ -11,9 +11,11 @@ from harness import cli
 def test_the_doctor_recovers_a_training_on_the_gpus_of_all_nodes(cluster, nodes):
     output, errors = cli(cluster, "doctor", "--json").communicate()
     checks = {check["name"]: check for check in map(json.loads, output.splitlines())}
-    assert checks["gloo"]["ok"], output + errors
-    assert checks["NCCL"]["ok"], output + errors
+    assert checks["gloo in forks"]["ok"], output + errors
 
     gpus = sum(len(node.gpus) for node in nodes.values())
-    assert f"{gpus} ranks" in checks["NCCL"]["found"]
-    assert f"CUDA {torch.version.cuda}" in checks["NCCL"]["found"]
+    for kind in ("actors", "forks"):
+        nccl = checks[f"NCCL in {kind}"]
+        assert nccl["ok"], output + errors
+        assert f"{gpus} ranks" in nccl["found"]
+        assert f"CUDA {torch.version.cuda}" in nccl["found"]

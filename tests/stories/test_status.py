@@ -255,7 +255,9 @@ def test_the_doctor_needs_no_free_cpu_and_leaves_nothing_behind(two_nodes):
     finally:
         remove_placement_group(everything)
     assert {check["name"]: check["ok"] for check in checks if check["ok"] is not True} == {}
-    assert checks[-1]["name"] == "gloo"
+    trainings = checks[-2:]
+    assert [check["name"] for check in trainings] == ["gloo in actors", "gloo in forks"]
+    assert all("2 ready spares" in check["found"] for check in trainings), trainings
     assert doctor.returncode == 0
     assert not [run for run in states() if "doctor" in run]
     assert not list(Path(two_nodes.log_dir).glob("raylaunch/doctor-*"))

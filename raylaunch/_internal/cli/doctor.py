@@ -2,7 +2,7 @@
 
 A `NodeProbe` actor on each node reports the node's versions, GPUs and limits, and tests TCP connections to other nodes.
 Finally, test runs train and recover from a killed rank (`doctor_training.py`): first with gloo on CPUs, and then with
-NCCL on all GPUs, unless a GPU is in use.
+NCCL on all GPUs, unless a GPU is in use. The last backend is tested both in actors and in forks.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import logging
 import os
 import sys
 import threading
+import time
 import uuid
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -27,6 +28,7 @@ from raylaunch._internal import ray_private
 from raylaunch._internal.cli.clusters import NoAnswerError, address_from_env, connected, running_clusters
 from raylaunch._internal.cli.doctor_training import EARLIEST_RESUMED_STEP, KILLED_STEP, TOLERANCE, train_and_compare
 from raylaunch._internal.cli.node_probe import TORCH_TIMEOUT, NodeInfo, NodeProbe
+from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name
 from raylaunch._internal.core.coordinator.decisions.handlers import version_mismatch
 from raylaunch._internal.core.driver.discovery import NO_CLUSTER, with_other_users_clusters
 from raylaunch._internal.core.system import cuda_driver
@@ -37,7 +39,7 @@ from raylaunch._internal.plugins.status.driver import forget
 from raylaunch._internal.text import plural
 from raylaunch.api import run
 from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, short_id
-from raylaunch.result import RunResult
+from raylaunch.result import Report, RunResult
 from raylaunch.version import versions
 
 #: Timeout for all checks together, in seconds.
@@ -49,6 +51,11 @@ NO_ANSWER = f"no answer within {NODE_TIMEOUT:g} s"
 PEERS = 8
 #: The timeouts of a test run.
 TIMEOUTS = Timeouts(placement=15, start=90, process_group=60, hang=60, stop=1)
+#: How long a test run waits for its spares before a rank is killed, in seconds. It must be less than `TIMEOUTS.hang`.
+SPARES_TIMEOUT = 40.0
+SPARES_POLL_INTERVAL = 0.2
+#: The kinds of worker, by their value of `isolation`.
+WORKER_KINDS = {"actor": "actors", "process": "forks"}
 #: A test rank reserves no CPU, because all CPUs may be in use. It reserves memory, because Ray refuses empty bundles.
 RESOURCES = {"CPU": 0, "memory": 1 << 20}
 #: The minimum requirements for a node. These values were chosen, not measured. Docker's /dev/shm has 64 MB.
@@ -150,11 +157,18 @@ def _check_connected_cluster() -> Iterator[Check]:
     # Test gloo with a rank on each node that has CPUs.
     gloo_nodes = [node for node in node_infos if nodes[node]["Resources"].get("CPU")] or list(node_infos)
     strategy = "STRICT_SPREAD" if len(gloo_nodes) > 1 else "PACK"
-    yield _check_training(
-        "gloo", ranks=max(2, len(gloo_nodes)), strategy=strategy, probes=probes, excluded=nodes.keys() - gloo_nodes
-    )
-
     gpus = sum(gpu_counts[node] for node in node_infos)
+    gloo_isolations = ["process"] if gpus else list(WORKER_KINDS)  # Actors start slowly, so they are tested only once.
+    for isolation in gloo_isolations:
+        yield _check_training(
+            "gloo",
+            isolation=isolation,
+            ranks=max(2, len(gloo_nodes)),
+            strategy=strategy,
+            probes=probes,
+            excluded=nodes.keys() - gloo_nodes,
+        )
+
     if gpus:
         used = gpus - sum(int(free.get("GPU", 0)) for free in ray_private.free_resources().values())
         if any(info.cuda_error or _describe_missing_gpus(info) for info in node_infos.values()):
@@ -162,7 +176,10 @@ def _check_connected_cluster() -> Iterator[Check]:
         elif used > 0:
             yield Check("NCCL", ok=None, found=f"{used}/{gpus} GPUs are in use", remedy="try again when they are free")
         else:
-            yield _check_training("nccl", ranks=gpus, strategy="PACK", probes=probes, excluded=errors)
+            for isolation in WORKER_KINDS:
+                yield _check_training(
+                    "nccl", isolation=isolation, ranks=gpus, strategy="PACK", probes=probes, excluded=errors
+                )
 
 
 def _gather(calls: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
@@ -306,18 +323,27 @@ def _check_connections(probes: Mapping[str, Any], names: Mapping[str, str]) -> C
 
 
 def _check_training(
-    backend: str, ranks: int, strategy: str, probes: Mapping[str, Any], excluded: Iterable[str]
+    backend: str, *, isolation: str, ranks: int, strategy: str, probes: Mapping[str, Any], excluded: Iterable[str]
 ) -> Check:
     """Train in a separate run, and remove the run's status and logs. Only a failed run shows its ranks' output."""
     run_id = f"doctor-{uuid.uuid4().hex[:8]}"
-    name = {"gloo": "gloo", "nccl": "NCCL"}[backend]
+    name = {"gloo": "gloo", "nccl": "NCCL"}[backend] + f" in {WORKER_KINDS[isolation]}"
     devices: set[str] = set()
+    ready_spares = 0
+
+    def on_report(report: Report) -> None:
+        nonlocal ready_spares
+        if "awaits_kill" in report.metrics:
+            ready_spares = _kill_last_rank(run_id, ranks=ranks, probes=probes)
+        else:
+            devices.add(report.metrics["device"])
+
     output = io.StringIO()
     try:
         with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
             result = run(
                 train_and_compare,
-                on_report=lambda report: devices.add(report.metrics["device"]),
+                on_report=on_report,
                 num_workers=ranks,
                 use_gpu=backend == "nccl",
                 resources_per_worker=RESOURCES,
@@ -325,9 +351,8 @@ def _check_training(
                 exclude_nodes=tuple(excluded),
                 backend=backend,
                 max_restarts=1,
-                isolation="process",
+                isolation=isolation,
                 preload=("torch", "raylaunch.state.state"),
-                spares=0,
                 timeouts=TIMEOUTS,
                 run_id=run_id,
             )
@@ -348,7 +373,23 @@ def _check_training(
         status_files.remove(ray_session_directory(), run_id)
         _gather({node: probe.remove_logs.remote(run_id) for node, probe in probes.items()})
     hardware = " and ".join(sorted(devices)) or "unknown devices"
-    return dataclasses.replace(check, found=f"{plural(ranks, 'rank')} on {hardware}: {check.found}")
+    workers = f"{plural(ranks, 'rank')} and {plural(ready_spares, 'ready spare')}"
+    return dataclasses.replace(check, found=f"{workers} on {hardware}: {check.found}")
+
+
+def _kill_last_rank(run_id: str, *, ranks: int, probes: Mapping[str, Any]) -> int:
+    """Wait a limited time for a spare for each rank, kill the last rank, and return how many spares were ready."""
+    deadline = time.monotonic() + SPARES_TIMEOUT
+    # If the run fails for another reason, its coordinator may be gone. The run's own error then explains more.
+    with contextlib.suppress(ValueError, ray.exceptions.RayError):
+        coordinator = ray.get_actor(actor_name(run_id), namespace=NAMESPACE)
+        while (status := ray.get(coordinator.status.remote())).generation == 1 and len(status.members) == ranks:
+            if status.ready_spares >= ranks or time.monotonic() >= deadline:
+                member = status.members[ranks - 1]
+                probes[member.node].kill.remote(member.process)
+                return int(status.ready_spares)
+            time.sleep(SPARES_POLL_INTERVAL)
+    return 0
 
 
 def check_recovery(name: str, result: RunResult) -> Check:

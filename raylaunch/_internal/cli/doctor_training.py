@@ -1,14 +1,15 @@
 """The short training run with which `raylaunch doctor` tests a process group, State and a recovery.
 
-The ranks train with DDP, and the last rank kills itself halfway. The next generation resumes from State's snapshots,
-and finishes the training. It then repeats the whole training run without State or a failure, and compares the weights.
+The ranks train with DDP, and the last rank pauses halfway. The doctor kills it once the spares are ready. The spares
+resume from State's snapshots, and finish the training. They then repeat the whole training run without State or a
+failure, and compare the weights.
 
 The functions import torch themselves, because the doctor must also work where torch can't be imported.
 """
 
 from __future__ import annotations
 
-import signal
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -41,7 +42,8 @@ def train_and_compare() -> tuple[int, float]:
         for step in state.steps(STEPS):
             _train_step(model, optimizer)
             if is_killed_rank and step == KILLED_STEP:
-                signal.raise_signal(signal.SIGKILL)
+                context.report({"awaits_kill": True})
+                threading.Event().wait()
 
     undisturbed_model, undisturbed_optimizer = _set_up()
     for _ in range(STEPS):

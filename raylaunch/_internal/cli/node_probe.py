@@ -17,6 +17,8 @@ from pathlib import Path
 
 import ray
 
+from raylaunch._internal.core.node.processes import kill_and_wait
+from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.system import cuda_driver, shared_folders
 from raylaunch._internal.core.system.paths import log_root
 from raylaunch.version import versions
@@ -83,6 +85,9 @@ class NodeProbe:
             except OSError:
                 failed_peers.append(name)
         return failed_peers
+
+    def kill(self, process: Process) -> None:
+        kill_and_wait(process, seconds=0)
 
     def remove_logs(self, run_id: str) -> None:
         with contextlib.suppress(OSError), shared_folders.own_folder(log_root()) as root:
