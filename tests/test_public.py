@@ -133,6 +133,7 @@ def test_replay_into_a_pipe_that_is_closed(tmp_path: Path) -> None:
         assert process.wait() == 1
 
 
+@pytest.mark.nightly
 def test_type_checkers_see_the_options(tmp_path: Path) -> None:
     """The signatures are generated, and mypy still finds the wrong name or type in each of the last lines."""
     pytest.importorskip("mypy")

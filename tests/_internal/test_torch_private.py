@@ -96,6 +96,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.nightly
 def test_an_optimizer_hook_is_invisible_to_the_compiler_and_still_runs():
     output = subprocess.run([sys.executable, "-c", COMPILES], stdout=subprocess.PIPE, text=True, check=True).stdout
     (*without, _), (*with_hook, steps) = (map(int, line.split()) for line in output.splitlines())

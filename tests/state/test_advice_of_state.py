@@ -25,6 +25,7 @@ def counts(path, total, entries=(), per_rank=(), during=lambda *_: None):
     return began
 
 
+@pytest.mark.nightly
 def test_an_entry_that_differs_is_moved_to_per_rank(cluster, tmp_path):
     def differs(step, state):
         state["seen"].data += dist.get_rank()
@@ -60,6 +61,7 @@ def test_ranks_with_different_folders_need_a_shared_one(cluster, tmp_path):
     assert [cluster.run("aa", in_its_own_folder, "../run", agents=False) for _ in range(2)] == [[0, 0], [2, 2]]
 
 
+@pytest.mark.nightly
 def test_a_slow_checkpoint_is_compared_with_the_time_of_a_stop(cluster, tmp_path):
     def saves_slowly(path, limit, step_seconds):
         os.environ["RAYLAUNCH_STOP_SECONDS"] = limit

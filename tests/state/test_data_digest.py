@@ -131,6 +131,7 @@ def test_only_the_parts_that_training_has_changed_are_ignored(is_reported, caplo
     assert "data.labels" in caplog.text
 
 
+@pytest.mark.nightly
 def test_unreadable_attributes_do_not_hide_the_others(is_reported):
     def create(labels):
         cycle = []

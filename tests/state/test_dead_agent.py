@@ -58,6 +58,7 @@ def lose_agent():
     shutil.rmtree(folder / SNAPSHOTS)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("method", "call", "last_committed"),
     [

@@ -35,6 +35,7 @@ def divergence_of(outcomes):
     return errors[0]
 
 
+@pytest.mark.nightly
 def test_a_nan_in_one_shard_is_undone_or_leaves_a_finite_checkpoint(cluster, tmp_path):
     path = tmp_path / "run"
     history = ErrorHistory()

@@ -416,6 +416,7 @@ print(progress["count"], state["phase"] is Phase.WARM_UP)
 """
 
 
+@pytest.mark.nightly
 def test_the_classes_of_a_script_are_those_of_the_new_process(tmp_path):
     for total in ("3", "6"):
         printed = subprocess.check_output([sys.executable, "-c", SCRIPT, tmp_path, total], text=True)

@@ -49,6 +49,7 @@ def late_shards(path, total):
     return whole({"weight": weight, "rows": optimizer.state[weight], "average": average, "best": state["best"]})
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("agents", [True, False], ids=["memory", "storage"])
 def test_sharded_tensors_without_a_template_are_loaded_at_any_size(cluster, tmp_path, agents):
     path = None if agents else tmp_path / "run"
@@ -72,6 +73,7 @@ def test_a_sharded_tensor_is_loaded_although_the_state_has_no_mesh(cluster):
     assert cluster.run("aaa", run, 1) == expected[:1] * 3
 
 
+@pytest.mark.nightly
 def test_tensor_parallelism_with_parameters_outside_of_the_plan_resumes_but_unequal_copies_are_refused(
     cluster, tmp_path
 ):
@@ -144,6 +146,7 @@ def test_the_best_weights_of_a_model_with_batch_norm_return_to_each_rank(cluster
     assert cluster.run("a", run, 2) == [first]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("agents", [True, False], ids=["snapshots", "checkpoints"])
 def test_best_weights_and_an_average_that_only_rank_0_keeps(cluster, tmp_path, agents):
     def run(total):
@@ -198,6 +201,7 @@ def test_a_model_continues_with_and_without_ddp(cluster, tmp_path):
     assert cluster.run("a", run, 3, agents=False) == [3]
 
 
+@pytest.mark.nightly
 def test_a_zero_optimizer_is_refused_until_it_is_in_per_rank(cluster):
     def run(total, place="per_rank"):
         from torch.distributed.optim import ZeroRedundancyOptimizer

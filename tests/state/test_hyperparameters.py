@@ -91,6 +91,7 @@ def test_a_changed_rate_is_an_error_until_the_user_chooses(tmp_path, options, co
     assert run("run", 0.25, hyperparameters="program") == run("new", 0.25)[4:]
 
 
+@pytest.mark.nightly
 def test_a_rate_that_follows_the_world_size_is_only_a_warning(cluster, tmp_path):
     def run(total):
         return train(tmp_path / "run", total, rate=0.1 * dist.get_world_size())[-1][0]

@@ -42,6 +42,7 @@ def without_all_tables(function, *args, **kwargs):
     return function(*args, **kwargs)
 
 
+@pytest.mark.nightly
 def test_an_unchanged_layout_needs_no_tables_of_other_ranks_even_after_a_lost_node(cluster):
     expected = cluster.run("aab", train, "fsdp", 4, agents=False)
     cluster.run("aab", train, "fsdp", 2)
@@ -73,6 +74,7 @@ def test_a_damaged_part_is_replaced_by_its_mirror(cluster):
     assert outcomes[0].loaded.items() <= saved.items()
 
 
+@pytest.mark.nightly
 def test_a_generation_reuses_the_buffers_of_its_predecessor_unless_they_are_still_mapped(cluster):
     cluster.run("abb", train, "fsdp", 3)
     first_inodes = inodes(cluster)
@@ -107,6 +109,7 @@ def test_neither_steps_nor_checkpoints_wait_for_a_mirror(cluster, tmp_path):
     assert {1, 5, 9} <= set(steps_in(path))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("ending", ["completion", "pause", "stop", "resize", "outage"])
 def test_a_final_checkpoint_needs_no_mirror(cluster, tmp_path, ending):
     path = tmp_path / "run"
@@ -134,6 +137,7 @@ def test_a_final_checkpoint_needs_no_mirror(cluster, tmp_path, ending):
     assert ending == "outage" or (steps_in(path)[-1] == 5) == (ending == "completion")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("elements", "file_count"), [(1, 1), (2_500_000, 2)])
 def test_small_replicated_tensors_are_not_spread_over_the_files_of_all_ranks(cluster, tmp_path, elements, file_count):
     def run(total):
@@ -189,6 +193,7 @@ def train_hsdp(total):
     return loaded_step, model[0].weight.full_tensor()[:, 0].tolist()
 
 
+@pytest.mark.nightly
 def test_hsdp_mirrors_no_shards_and_survives_a_node(cluster):
     _, weights = cluster.run("aabb", train_hsdp, 4, agents=False)[0]
     cluster.run("aabb", train_hsdp, 2)
@@ -253,6 +258,7 @@ def train_stages(total, *, is_sharded, path=None):
     return loaded_step, whole({"model": model.state_dict(), "optimizer": optimizer.state_dict()["state"]})
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_sharded", [True, False], ids=["sharded", "plain"])
 def test_pipeline_stages_resume_after_a_lost_node_and_at_another_size(cluster, tmp_path, is_sharded):
     options = {"is_sharded": is_sharded}

@@ -24,6 +24,7 @@ def dies_at(number):
     return lambda _: die() if next(points) == number and dist.get_rank() == 1 else None
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "loop", [epochs_with_evaluation, epochs_with_accumulation_and_early_stopping], ids=lambda loop: loop.__name__
 )

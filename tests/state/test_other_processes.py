@@ -68,6 +68,7 @@ def test_a_frozen_rank_that_wakes_alters_no_snapshot_and_commits_nothing(cluster
     assert any("step 12 in memory" in message for message in cluster.messages)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("workers", [0, 2])
 def test_a_stateful_data_loader_continues_from_memory_and_from_storage(cluster, tmp_path, workers):
     """The runs end in the first epoch, with its last batch, and in the third."""

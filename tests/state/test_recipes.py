@@ -657,6 +657,7 @@ def name_the_stages_differently_and_pass_the_world_as_the_group(training):
             training.step(next(batches))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "program",
     [

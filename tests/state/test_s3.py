@@ -23,6 +23,7 @@ def train_at(bucket, *args, **options):
     return train("fsdp", *args, **{"path": bucket.path, **options})
 
 
+@pytest.mark.nightly
 def test_new_runs_continue_at_any_size_and_ignore_a_half_written_checkpoint(cluster, bucket):
     def dies_before_the_commit():
         storage.CheckpointStore._commit = lambda *_: die()
@@ -37,6 +38,7 @@ def test_new_runs_continue_at_any_size_and_ignore_a_half_written_checkpoint(clus
     assert bucket.steps() == bucket.steps("") == [10]
 
 
+@pytest.mark.nightly
 def test_a_file_of_several_parts_returns_exactly(cluster, bucket):
     def count(total):
         os.environ.update(bucket.env)
@@ -49,6 +51,7 @@ def test_a_file_of_several_parts_returns_exactly(cluster, bucket):
     assert [cluster.run("a", count, total, agents=False) for total in (2, 1)] == [[(2, True)]] * 2
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("rank", "change", "cause"),
     [
@@ -73,6 +76,7 @@ def test_a_missing_bucket_is_an_error_and_is_not_created(cluster, bucket):
     assert "misspelt" not in bucket.request("GET", "")
 
 
+@pytest.mark.nightly
 def test_training_outlives_an_outage_and_a_node_that_is_lost_in_it(cluster, bucket):
     def in_an_outage():
         steps = itertools.count(1)
@@ -89,6 +93,7 @@ def test_training_outlives_an_outage_and_a_node_that_is_lost_in_it(cluster, buck
     assert bucket.steps()[-1] == 33
 
 
+@pytest.mark.nightly
 def test_any_character_may_occur_in_a_key(cluster, bucket):
     def resume_and_prune():
         os.environ.update(bucket.env)
@@ -105,6 +110,7 @@ def test_any_character_may_occur_in_a_key(cluster, bucket):
     assert "step-000000001" not in listing
 
 
+@pytest.mark.nightly
 def test_a_truncated_object_is_damage_although_s3_answers_with_an_error(cluster, bucket):
     def truncate_and_resume():
         os.environ.update(bucket.env)

@@ -95,6 +95,7 @@ def test_the_state_survives_any_one_node(cluster, kind, before, lost, after):
     assert all(outcome.loaded.items() <= saved.items() and len(outcome.loaded) == 24 for outcome in outcomes)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("stored", [True, False])
 def test_without_a_node_and_its_mirror_storage_is_used_with_a_message(cluster, tmp_path, stored):
     path = tmp_path / "run" if stored else None
@@ -151,6 +152,7 @@ def odd_tensors(path, total):
     return [(one.dtype, one.shape, one.float().tolist()) for one in tensors], state["best"]["at"][0]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("agents", [True, False], ids=["memory", "storage"])
 def test_odd_tensors_return_exactly(cluster, tmp_path, agents):
     expected = cluster.run("a", odd_tensors, None, 4, agents=False)
@@ -176,6 +178,7 @@ def test_invalid_arguments_are_refused(options):
         raylaunch.State({"a": 0}, **options)
 
 
+@pytest.mark.nightly
 def test_a_flipped_bit_in_a_mirror_is_found(cluster, tmp_path):
     saved = cluster.run("ab", train, "fsdp", 3, path=tmp_path / "run")[0].weights
     cluster.run("ab", train, "fsdp", path=tmp_path / "run", during=dies_at(5))
@@ -201,6 +204,7 @@ def test_too_little_memory_means_storage_alone(cluster, tmp_path):
     assert steps_in(tmp_path / "run")[-1] == 8
 
 
+@pytest.mark.nightly
 def test_memory_and_descriptors_stay_flat(cluster):
     def counts(total):
         state, open_files = raylaunch.State({"weight": torch.zeros(100)}, overhead=1.0), []
@@ -262,6 +266,7 @@ print([saved["model"]["0.weight"].tolist(), saved["sum"], saved["optimizer"]["pa
 """
 
 
+@pytest.mark.nightly
 def test_checkpoints_are_plain_and_damaged_ones_are_skipped(cluster, tmp_path):
     path, options = tmp_path / "run", {"path": tmp_path / "run", "keep": 2, "agents": False}
     (path / "step-000000000-mine").mkdir(parents=True)
@@ -334,6 +339,7 @@ def timed(overhead: float, snapshots: int):
     return taken, inside, between, read_steps(raylaunch.get_context()._control_page).saved
 
 
+@pytest.mark.nightly
 def test_the_measured_overhead_is_within_the_budget_and_the_ranks_agree(cluster):
     """The tolerance is a factor of two: the pace follows the last five snapshots, and a machine's load changes."""
     overhead = 0.03

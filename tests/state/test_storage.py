@@ -442,6 +442,7 @@ def server():
     Server.outage.clear()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("protocol", ["", "file://", "server://user:secret@host"])
 def test_any_character_may_occur_in_a_path(tmp_path, server, protocol):
     neighbor = f"{protocol}{tmp_path}/a1"

@@ -43,6 +43,7 @@ def test_small_arrays_are_shared_if_they_are_large_together(count, shared):
     assert not np.shares_memory(tiny, got_tiny)
 
 
+@pytest.mark.nightly
 def test_rays_option_for_tensors_works_before_ray_is_started():
     program = """
 import torch

@@ -115,6 +115,7 @@ def peer_port(stack: contextlib.ExitStack) -> int:
     return server.server_address[1]
 
 
+@pytest.mark.nightly
 def test_ranks_that_compute_send_or_receive_are_not_idle(tmp_path: Path, stack: contextlib.ExitStack, peer_port: int):
     async def idle_programs() -> set[str]:
         events: asyncio.Queue[Event] = asyncio.Queue()
@@ -190,6 +191,7 @@ os._exit(7)
 """
 
 
+@pytest.mark.nightly
 def test_inspections_do_not_hurt_a_rank_with_busy_threads(tmp_path: Path, stack: contextlib.ExitStack):
     """Its threads begin, end, and free their code. faulthandler reads their frames without the GIL, and crashes."""
     process = rank(stack, BUSY, tmp_path / "1.txt")
