@@ -20,6 +20,7 @@ def broken(nodes):
     return nodes["two"]
 
 
+@pytest.mark.nightly
 def test_the_doctor_names_the_error(cluster, nodes, broken):
     doctor = cli(cluster, "doctor", "--json")
     output, _ = doctor.communicate()  # The doctor has its own time limit.
@@ -32,6 +33,7 @@ def test_the_doctor_names_the_error(cluster, nodes, broken):
     assert checks["NCCL"]["ok"] is None
 
 
+@pytest.mark.nightly
 def test_a_function_runs_on_other_nodes(start, nodes, broken, caplog):
     run = start(gpu_in_use, on=["two", "three"], num_workers=2, placement_strategy="SPREAD")
     assert set(run.result()) < set(nodes["three"].gpus)
@@ -46,6 +48,7 @@ def test_a_run_waits_for_the_fabric_manager_of_a_node_that_it_needs(start, broke
     assert set(run.result()) > set(broken.gpus)
 
 
+@pytest.mark.nightly
 def test_a_run_that_needs_the_node_fails_before_its_placement_timeout(start, broken, caplog):
     timeouts = raylaunch.Timeouts(start=60)
     error = start(gpu_in_use, on=["two", "three"], num_workers=4, timeouts=timeouts, **light_forks()).error()
@@ -54,6 +57,7 @@ def test_a_run_that_needs_the_node_fails_before_its_placement_timeout(start, bro
     assert all(words in error.message for words in (broken.id[:8], "802", "fabric manager"))
 
 
+@pytest.mark.nightly
 def test_a_node_that_breaks_during_a_run_is_named(start, nodes):
     def train():
         nodes["two"].inject("cuInit", SYSTEM_NOT_READY)

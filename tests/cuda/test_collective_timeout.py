@@ -21,6 +21,7 @@ def prepare_data_forever(*, is_connected):
     dist.barrier()
 
 
+@pytest.mark.nightly
 def test_nccl_waits_for_30_minutes_by_default(start):
     (timeouts,) = start(torch_private.group_timeouts, **light_forks()).result()
     assert {seconds for _, seconds in timeouts} == {1800}
@@ -29,7 +30,7 @@ def test_nccl_waits_for_30_minutes_by_default(start):
 @pytest.mark.parametrize(
     ("backend", "is_connected"),
     [
-        pytest.param("gloo", True, id="gloo"),
+        pytest.param("gloo", True, id="gloo", marks=pytest.mark.nightly),
         pytest.param("nccl", True, id="watchdog"),
         pytest.param("nccl", False, id="store"),  # In its first collective, NCCL waits in torch's store.
     ],

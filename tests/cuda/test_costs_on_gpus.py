@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
 from command_lines import said
+
+pytestmark = pytest.mark.nightly
 
 #: Most weights are frozen, so that a second copy of the model doesn't fit into the memory of the gradients.
 COMMON = """

@@ -11,6 +11,8 @@ from simulated_gpus import gpu_in_use
 
 import raylaunch
 
+pytestmark = pytest.mark.nightly
+
 #: Modules for `preload`. The second starts CUDA without torch, as CuPy and Numba do.
 MODULES = {
     "looks_for_gpus": "import torch\nassert torch.cuda.is_available()\n",

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import json
 
+import pytest
 import torch
 from harness import cli
+
+pytestmark = pytest.mark.nightly
 
 
 def test_the_doctor_recovers_a_training_on_the_gpus_of_all_nodes(cluster, nodes):

@@ -35,6 +35,7 @@ def test_torch_contains_a_known_text(kind):
     assert subprocess.run(["grep", "-qF", "\n".join(KINDS[kind]), *LIBRARIES]).returncode == 0
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("code", "name", "is_collateral"),
     [(1, "ncclUnhandledCudaError", False), (6, "ncclRemoteError", True)],

@@ -11,7 +11,7 @@ import raylaunch
 from raylaunch import Timeouts
 from raylaunch.errors import EndKind
 
-pytestmark = pytest.mark.usefixtures("asynchronous_gpus")
+pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("asynchronous_gpus")]
 
 
 def last_rank_sleeps():

@@ -8,6 +8,8 @@ from simulated_gpus import gpu_in_use
 
 import raylaunch
 
+pytestmark = pytest.mark.nightly
+
 UNEVEN = {"on": ["three", "two"], "num_workers": 5, **light_forks()}
 
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
 import torch
 from harness import light_forks
+
+pytestmark = pytest.mark.nightly
 
 
 def results():

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 from command_lines import said
 
+pytestmark = pytest.mark.nightly
+
 #: The steps run on a stream of their own, which neither waits for the default stream nor is waited for.
 #: The State isn't closed, because that would take another snapshot and release the pinned memory.
 OWN_STREAM = """

@@ -140,15 +140,15 @@ def train(path):
 
 
 @pytest.mark.parametrize(
-    ("text", "preload"),
+    "text",
     [
-        pytest.param(DDP, "torch._dynamo", id="ddp"),
-        pytest.param(TRAINER, "transformers.trainer", id="trainer"),
-        pytest.param(LIGHTNING, "torch._dynamo", id="lightning"),
+        pytest.param(DDP, id="ddp"),
+        pytest.param(TRAINER, id="trainer", marks=pytest.mark.nightly),
+        pytest.param(LIGHTNING, id="lightning", marks=pytest.mark.nightly),
     ],
 )
-def test_a_killed_rank_changes_no_weight(script, nodes, text, preload):
-    options = f"--nproc-per-node=2 --max-restarts=1 --shutdown-timeout={SHUTDOWN_TIMEOUT} --preload={preload}"
+def test_a_killed_rank_changes_no_weight(script, nodes, text):
+    options = f"--nproc-per-node=2 --max-restarts=1 --shutdown-timeout={SHUTDOWN_TIMEOUT}"
     run = script(options, text + MAIN, on=["two"])
     assert run.exit_code() == 0, run.stderr
     output = run.stdout + run.stderr

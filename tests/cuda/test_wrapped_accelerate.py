@@ -5,9 +5,12 @@ from __future__ import annotations
 import os
 import sys
 
+import pytest
 from command_lines import PRELUDE, CommandLine, said
 from harness import nothing_is_left
 from simulated_gpus import gpu_environment
+
+pytestmark = pytest.mark.nightly
 
 CONFIG = """
 compute_environment: LOCAL_MACHINE

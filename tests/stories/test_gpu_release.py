@@ -10,6 +10,8 @@ from harness import light_forks
 
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 
+pytestmark = pytest.mark.nightly
+
 #: A locked file stands in for the device file, because Linux releases either only when its last holder has exited.
 PROGRAM = """
 import fcntl, os, pathlib, signal, torch
