@@ -101,7 +101,7 @@ class CommandRun(Run):
 
         run_id = arguments.pop("run_id", random_id())
         logs = arguments.pop("logs", Logs())
-        options = Options(copy_env=("*",), backend=None, **arguments)
+        options = Options(backend=None, **arguments)
         return execute_run(options, run_id, command=train_fn(), logs=logs, plugins=PLUGINS)
 
 

@@ -15,7 +15,6 @@ import pytest
 
 import raylaunch
 from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus
-from raylaunch._internal.user_env import DEFAULT_COPY_ENV
 
 ROOT = Path(__file__).parent.parent
 DOCS = ROOT / "docs"
@@ -127,8 +126,6 @@ def test_every_argument_of_run_is_documented() -> None:
         actual = parameters[name].default
         if actual is inspect.Parameter.empty:
             assert default == "required"
-        elif name == "copy_env":
-            assert default == "the list below"
         else:
             assert default == f"`{actual!r}`", name
 
@@ -147,12 +144,6 @@ def test_every_launcher_property_is_documented() -> None:
     named = {name for names in documented for name in re.findall(r"\w+", names)}
     launcher = raylaunch.ElasticLauncher
     assert named == {name for name in dir(launcher) if isinstance(getattr(launcher, name), property)}
-
-
-def test_every_pattern_of_copied_variables_is_documented() -> None:
-    _, _, below = text_of(DOCS / "reference/configuration.md").partition("By default `copy_env` takes")
-    listed, _, _ = below.partition("raylaunch never copies")
-    assert tuple(re.findall(r"`([A-Z_]+\*?)`", listed)) == DEFAULT_COPY_ENV
 
 
 def test_every_timeout_is_documented_with_its_default() -> None:

@@ -33,7 +33,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any, ParamSpec, TypeVar
 
 from raylaunch._internal.text import function_name, spelling_hint
-from raylaunch._internal.user_env import DEFAULT_COPY_ENV, check_env
+from raylaunch._internal.user_env import check_env
 from raylaunch.errors import ConfigError
 
 #: The longest allowed timeout, in seconds (about three years). Much larger values would overflow system timers.
@@ -573,7 +573,7 @@ class Options(SharedOptions):
     on_report: Callable[[Any], object] | None = option(default=None, check=optional(_check_on_report))
     health_check: Callable[[], Any] | Sequence[str] | None = option(default=None, check=optional(_check_health_check))
     env: Mapping[str, str] | None = option(default=None, check=optional(check_env))
-    copy_env: Sequence[str] = option(default=DEFAULT_COPY_ENV, check=_list_of_strings("('MY_*',)"))
+    copy_env: Sequence[str] = option(default=("*",), check=_list_of_strings("('MY_*',)"))
     runtime_env: Mapping[str, Any] | None = option(default=None, check=optional(_check_runtime_env))
     log_dir: str | os.PathLike[str] | None = option(default=None, check=optional(_check_directory))
 

@@ -13,29 +13,6 @@ from typing import Any
 
 from raylaunch.errors import ConfigError
 
-#: The settings of communication libraries.
-NETWORK_VARIABLES = ("NCCL_*", "RCCL_*", "GLOO_*", "UCX_*", "FI_*")
-#: The default of `copy_env` for a function. It covers the settings of training libraries, which users set on the driver
-#: and expect on every machine. The following variables are left out on purpose:
-#:
-#: - PATH, LD_LIBRARY_PATH and PYTHONPATH, which describe the driver's host. Use `runtime_env` for them.
-#: - PYTHONHASHSEED, which has no effect on a running interpreter.
-#: - Credentials, except for those of Hugging Face and of experiment trackers.
-DEFAULT_COPY_ENV: tuple[str, ...] = (
-    *NETWORK_VARIABLES,
-    # torch and its compilers
-    *("TORCH*", "PYTORCH_*", "TRITON_*", "XLA_*"),
-    # GPU libraries
-    *("CUDA_*", "CUBLAS_*", "CUDNN_*", "HIP_*", "HSA_*", "MIOPEN_*", "NVTE_*"),
-    # threads
-    *("OMP_*", "KMP_*", "GOMP_*", "MKL_*", "OPENBLAS_*", "NUMEXPR_*"),
-    # frameworks and data
-    *("ACCELERATE_*", "FSDP_*", "DEEPSPEED_*", "DS_*", "PL_*", "HF_*", "HUGGINGFACE_*", "TRANSFORMERS_*", "DATASETS_*"),
-    *("DIFFUSERS_*", "TOKENIZERS_*", "XFORMERS_*"),
-    # experiment trackers, logs, progress bars
-    *("WANDB_*", "MLFLOW_*", "COMET_*", "NEPTUNE_*", "CLEARML_*", "LOGLEVEL", "TQDM_*"),
-)
-
 #: The maximum combined size of a name and its value: Linux's MAX_ARG_STRLEN, minus the "=" and the final zero byte.
 _MAX_VARIABLE_BYTES = 128 * 1024 - 2
 #: `rank_env` sets these variables for each rank, so they aren't allowed in `env`.
@@ -64,7 +41,7 @@ NEVER_COPIED = (
     "RAY_[a-z]*",  # These are the settings of Ray's C++ core.
     "HOSTNAME",  # Each node has its own hostname.
 )
-#: These variables describe a host and its user, so the pattern `*` doesn't copy them to other machines.
+#: These variables describe a host and its user, so they reach other machines only if `copy_env` has their names.
 #: Variables such as PYTHONPATH and LD_PRELOAD aren't listed, because users set them for all ranks.
 MACHINE_VARIABLES = (
     # search paths and temporary directories

@@ -140,7 +140,6 @@ def other_jobs_gpu(two_nodes):
 def ranks(other_jobs_gpu, tmp_path_factory):
     """The result of a run with two ranks on the bigger node, and one on the smaller node."""
     options = {"use_gpu": True, "resources_per_worker": {"CPU": 2}, "max_restarts": 5}
-    options["copy_env"] = ("*RANK", "SLURM_*", "RAY_*")
     options["env"] = {"HF_HOME": "/mine"}
     options["runtime_env"] = {"env_vars": {"OTHER_FLAG": "passed", "PYTHONPATH": str(CONDA)}}
     return run_with_driver_env(tmp_path_factory.mktemp("runs"), num_workers=3, **options)

@@ -119,7 +119,7 @@ def test_a_script_continues_after_a_killed_driver_and_after_a_stop(one_node, com
 def test_slow_storage_does_not_look_like_a_hang(one_node, start, bucket, monkeypatch):
     """Rank 1 waits for its upload, and rank 0 for rank 1, for twice the limit. s3fs gives up after 15 s.
 
-    The ranks get the driver's credentials by `copy_env`.
+    The ranks get the driver's credentials.
     """
     for name, value in bucket.env.items():
         monkeypatch.setenv(name, value)
@@ -131,7 +131,6 @@ def test_slow_storage_does_not_look_like_a_hang(one_node, start, bucket, monkeyp
         num_workers=2,
         timeouts=raylaunch.Timeouts(hang=4),
         max_restarts=0,
-        copy_env=["AWS_*"],
         **light_forks("counting", "raylaunch.state.loading", "s3fs"),
     )
     assert list(run.result()) == [3, 3]

@@ -184,7 +184,6 @@ def provisional_options(
         world_sizes=world_sizes,
         backend=None,
         # As under torchrun, ranks inherit the launcher's environment, and aren't connected to Ray.
-        copy_env=("*",),
         isolation="process",
         **_size_options(bounds, request, provisional_size),
         **other_options,

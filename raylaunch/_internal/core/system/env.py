@@ -130,10 +130,12 @@ def process_env(
             environ[name] = value
     environ.update(env, RAYLAUNCH_RUN_ID=run_id)
 
-    # Ray adds the directories of the runtime_env to PYTHONPATH. Another machine also keeps its own entries.
+    # Ray adds the directories of the runtime_env to PYTHONPATH. A node also keeps the entries that the driver's node
+    # lacks, because these entries belong to the node's own installation.
     node_paths = node.get("PYTHONPATH", "").split(os.pathsep)
-    kept_paths = [path for path in node_paths if is_upload(path) or not inherited.is_local]
-    paths = kept_paths + environ.get("PYTHONPATH", "").split(os.pathsep)
+    uploads = [path for path in node_paths if is_upload(path)]
+    own_paths = [path for path in node_paths if path not in inherited.replaceable_path]
+    paths = [*uploads, *environ.get("PYTHONPATH", "").split(os.pathsep), *own_paths]
     absolute_paths = [os.path.join(cwd, path) for path in paths if path]
     if absolute_paths:
         unique_paths = dict.fromkeys(absolute_paths)

@@ -2,11 +2,12 @@
 
 A child of `torch.multiprocessing.spawn` inherits from its parent. A rank instead descends from a raylet, which has
 started earlier, perhaps in another shell or on another machine. The driver therefore compares its environment with the
-environment of its own raylet, and sends the differences to the nodes:
+environment of its own raylet. The differences are the user's changes, and every node applies the same changes. If only
+some ranks saw a variable such as a learning rate, their replicas would silently drift apart.
 
-- On the driver's machine, all differences apply. A rank then has the driver's variables and `sys.path`.
-- On other machines, only the differences that `copy_env` selects apply. A variable that the driver merely shares with
-  its own node never overrides the value of another node.
+- A variable that the driver merely shares with its own node never overrides the value of another node.
+- A variable that the driver has never had is not a change, so a node keeps the settings of its network.
+- The variables that describe a machine, such as PATH, apply only on the driver's machine.
 
 `driver/environment.py` collects the inputs of these decisions.
 """
@@ -18,14 +19,7 @@ import sys
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from raylaunch._internal.user_env import (
-    DEFAULT_COPY_ENV,
-    MACHINE_VARIABLES,
-    NETWORK_VARIABLES,
-    NEVER_COPIED,
-    is_rays_debugger,
-    matches,
-)
+from raylaunch._internal.user_env import MACHINE_VARIABLES, NEVER_COPIED, is_rays_debugger, matches
 
 #: Ray 2.60 unpacks the `working_dir` and the `py_modules` of a runtime_env into such directories.
 _UPLOAD_DIRECTORIES = ("/runtime_resources/working_dir_files/", "/runtime_resources/py_modules_files/")
@@ -41,6 +35,8 @@ class Inheritance:
     defaults: dict[str, str] = field(default_factory=dict)
     #: The names of the variables that a runtime_env sets. Ray itself gives these variables to the node's processes.
     passed_names: frozenset[str] = frozenset()
+    #: The entries of PYTHONPATH on the driver's node. Another PYTHONPATH replaces these entries on every node.
+    replaceable_path: frozenset[str] = frozenset()
     #: The driver's `sys.path`, with absolute paths.
     path: tuple[str, ...] = ()
     #: The entries of `path` that belong to the driver's installation of Python.
@@ -123,41 +119,31 @@ class DriverVariables:
             is_local: Whether the node is on the driver's machine.
             has_other_python: Whether a runtime_env gives the ranks another Python, with its own PATH.
         """
-        names = {*self.current, *self.earlier_names}
-        if is_local:
-            # A network setting that only `ray start` has received stays, because the other nodes have the setting too.
-            names.update(name for name in self.node if not matches(name, NETWORK_VARIABLES))
-
-        own_patterns = _own_patterns(patterns)
         changes: dict[str, str | None] = {}
         defaults = {}
-        for name in names.difference(self.passed_names):
+        for name in {*self.current, *self.earlier_names}.difference(self.passed_names):
             value = self.current.get(name)
             if matches(name, NEVER_COPIED) or is_rays_debugger(name, value or ""):
                 continue
 
-            is_requested = value is not None and matches(name, own_patterns)
             if matches(name, MACHINE_VARIABLES):
-                is_selected = is_requested or (is_local and not has_other_python)
+                is_selected = name in patterns or (is_local and not has_other_python)
             else:
-                is_selected = is_local or matches(name, patterns)
+                is_selected = matches(name, patterns)
             if not is_selected:
                 continue
 
-            if value is None or value != self.node.get(name) or is_requested:
+            if value is None or value != self.node.get(name):
                 changes[name] = value
             elif not self.descends_from_node:
                 defaults[name] = value
         return Inheritance(
-            changes=changes, defaults=defaults, passed_names=frozenset(self.passed_names), is_local=is_local
+            changes=changes,
+            defaults=defaults,
+            passed_names=frozenset(self.passed_names),
+            replaceable_path=frozenset(self.node.get("PYTHONPATH", "").split(os.pathsep)),
+            is_local=is_local,
         )
-
-
-def _own_patterns(patterns: Sequence[str]) -> list[str]:
-    """Return the patterns of `copy_env` without the defaults: `DEFAULT_COPY_ENV` for functions, and `*` for scripts."""
-    includes_default = set(patterns).issuperset(DEFAULT_COPY_ENV)
-    default_patterns = ("*", *DEFAULT_COPY_ENV) if includes_default else ("*",)
-    return [pattern for pattern in patterns if pattern not in default_patterns]
 
 
 def is_upload(path: str) -> bool:

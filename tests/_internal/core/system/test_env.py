@@ -6,6 +6,8 @@ import os
 from dataclasses import replace
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.system.env import (
@@ -15,7 +17,8 @@ from raylaunch._internal.core.system.env import (
     tracker_env,
 )
 from raylaunch._internal.core.system.inheritance import DriverEnvironment, DriverVariables, Inheritance
-from raylaunch._internal.user_env import DEFAULT_COPY_ENV, check_env
+from raylaunch._internal.options import Options
+from raylaunch._internal.user_env import check_env
 from raylaunch.errors import ConfigError
 
 ASSIGNMENT = Assignment(
@@ -124,26 +127,9 @@ def test_without_gpus_none_is_visible(virtual, local_rank):
 
 
 def test_the_drivers_environment_is_copied_by_pattern():
-    given = {
-        "NCCL_DEBUG": "INFO",
-        "TORCH_LOGS": "recompiles",
-        "WANDB_API_KEY": "k",
-        "DS_ACCELERATOR": "cpu",
-        "CUDA_LAUNCH_BLOCKING": "1",
-        "LOGLEVEL": "INFO",
-        "PATH": "/bin",
-        "nccl_debug": "lower",
-        "AWS_SECRET_ACCESS_KEY": "s",
-    }
-    assert set(copied_env(given, DEFAULT_COPY_ENV)) == {
-        "NCCL_DEBUG",
-        "TORCH_LOGS",
-        "WANDB_API_KEY",
-        "DS_ACCELERATOR",
-        "CUDA_LAUNCH_BLOCKING",
-        "LOGLEVEL",
-    }
-    assert copied_env(given, ("AWS_*", "PATH")) == {"AWS_SECRET_ACCESS_KEY": "s", "PATH": "/bin"}
+    environ = {"LR": "0.5", "PATH": "/bin", "AWS_SECRET_ACCESS_KEY": "s"}
+    assert set(copied_env(environ, Options().copy_env)) == {"LR", "AWS_SECRET_ACCESS_KEY"}
+    assert copied_env(environ, ("AWS_*", "PATH")) == {"AWS_SECRET_ACCESS_KEY": "s", "PATH": "/bin"}
 
 
 def test_variables_of_other_launchers_are_never_copied():
@@ -174,7 +160,7 @@ HEAD = {"NCCL_SOCKET_IFNAME": "eth0", "HF_HOME": "/head", "WANDB_MODE": "disable
 OTHER_NODE = {"NCCL_SOCKET_IFNAME": "ib0", "WANDB_MODE": "offline", "PATH": "/other/bin"}
 
 
-def inherited_by(node, driver: DriverVariables, patterns=DEFAULT_COPY_ENV, **machine) -> dict[str, str]:
+def inherited_by(node, driver: DriverVariables, patterns=("*",), **machine) -> dict[str, str]:
     """Return the variables of a worker on a node, without those that raylaunch adds."""
     environ = worker(node, driver.inheritance(patterns, **machine))
     return {name: value for name, value in environ.items() if name not in worker({}, Inheritance())}
@@ -185,12 +171,12 @@ def test_on_the_drivers_machine_a_worker_has_the_drivers_variables():
     driver = DriverVariables(current=current, node=HEAD, earlier_names=HEAD)
     assert inherited_by(HEAD, driver, is_local=True) == current
     assert inherited_by(HEAD, driver, is_local=True, has_other_python=True) == {**current, "PATH": "/head/bin"}
-    assert inherited_by({}, driver, is_local=False) == {"HF_HOME": "/head"}
+    assert inherited_by({}, driver, is_local=False) == {"FOLD": "2", "AWS_SECRET_ACCESS_KEY": "s", "HF_HOME": "/head"}
 
 
-def test_a_network_setting_of_ray_start_stays_on_all_nodes():
+def test_a_variable_of_ray_start_stays_on_all_nodes():
     driver = DriverVariables(current={}, node=HEAD)
-    assert inherited_by(HEAD, driver, is_local=True) == {"NCCL_SOCKET_IFNAME": "eth0"}
+    assert inherited_by(HEAD, driver, is_local=True) == HEAD
     assert inherited_by(OTHER_NODE, driver, is_local=False) == OTHER_NODE
 
 
@@ -203,10 +189,33 @@ def test_a_job_passes_on_only_its_own_changes(is_local):
     assert inherited_by(OTHER_NODE, driver, is_local=is_local) == expected
 
 
-def test_a_shells_variable_that_its_node_has_too_overrides_another_node_only_on_request():
+def test_a_shells_variable_that_its_node_has_too_only_fills_in():
     driver = DriverVariables(current=HEAD, node=HEAD)
-    assert inherited_by(OTHER_NODE, driver, is_local=False) == {**OTHER_NODE, "HF_HOME": "/head"}
-    assert inherited_by(OTHER_NODE, driver, ("NCCL_*",), is_local=False) == {**OTHER_NODE, "NCCL_SOCKET_IFNAME": "eth0"}
+    assert inherited_by(OTHER_NODE, driver, is_local=False) == {**HEAD, **OTHER_NODE}
+
+
+NAMES = st.sampled_from(["LR", "NCCL_DEBUG", "HF_TOKEN", "PYTHONPATH", "OMP_NUM_THREADS", "PATH", "RANK"])
+ENVIRONMENTS = st.dictionaries(NAMES, st.sampled_from(["", "/a", "/b", "/b:/a"]))
+
+
+@given(
+    driver=st.builds(
+        DriverVariables,
+        current=ENVIRONMENTS,
+        node=ENVIRONMENTS,
+        earlier_names=st.sets(NAMES),
+        passed_names=st.sets(NAMES),
+        descends_from_node=st.booleans(),
+    ),
+    node=ENVIRONMENTS,
+    patterns=st.lists(NAMES | st.sampled_from(["*", "NCCL_*"])),
+    has_other_python=st.booleans(),
+)
+def test_equal_nodes_give_their_ranks_equal_variables_wherever_the_driver_is(driver, node, patterns, has_other_python):
+    for variables in (node, driver.node):
+        local = inherited_by(variables, driver, patterns, is_local=True, has_other_python=has_other_python)
+        remote = inherited_by(variables, driver, patterns, is_local=False, has_other_python=has_other_python)
+        assert {**local, "PATH": "describes the machine"} == {**remote, "PATH": "describes the machine"}
 
 
 @pytest.mark.parametrize("is_local", [False, True])
