@@ -20,7 +20,6 @@ from raylaunch.errors import (
     Ending,
     EndKind,
     Failure,
-    NoProgressError,
     PlacementTimeout,
     RunFailedError,
     combine_with_cause,
@@ -204,7 +203,7 @@ def test_unusual_types_become_the_plain_error(cause):
     assert pickle.loads(pickle.dumps(error)).run_id == "r1"
 
 
-@pytest.mark.parametrize("kind", [NoProgressError, PlacementTimeout, RunFailedError])
+@pytest.mark.parametrize("kind", [PlacementTimeout, RunFailedError])
 def test_every_kind_of_failed_run_pickles(kind):
     error = kind("no room", None, {}, "r1", "/j")
     again = pickle.loads(pickle.dumps(error))
@@ -212,11 +211,12 @@ def test_every_kind_of_failed_run_pickles(kind):
     assert str(again) == str(error)
 
 
-def test_a_no_progress_error_has_its_causes_type():
-    error = combine_with_cause(NoProgressError("stuck"), ZeroDivisionError("x"))
-    for one in (error, pickle.loads(pickle.dumps(error))):
-        assert isinstance(one, NoProgressError)
-        assert isinstance(one, ZeroDivisionError)
+def test_only_errors_of_the_system_the_devices_and_the_network_are_transient():
+    import torch
+
+    transient = [ConnectionResetError, torch.OutOfMemoryError, torch.AcceleratorError, torch.distributed.DistStoreError]
+    for kind in [*transient, KeyError, RuntimeError]:
+        assert ending_of(kind("text")).is_transient == (kind in transient)
 
 
 def test_a_placement_timeout_is_a_timeout_error():

@@ -39,7 +39,7 @@ def test_the_driver_keeps_nothing_of_old_generations(one_node, start, monkeypatc
         assert context.generation > 35
 
     monkeypatch.setattr(coordinator_link, "MAX_HISTORY_EVENTS", 10)
-    run = start(train, max_restarts=-1, no_progress=None, **light_forks())
+    run = start(train, max_restarts=-1, **light_forks())
     counts = []
     for generation in (10, 35):
         run.running(generation, seconds=300)

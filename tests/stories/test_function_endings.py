@@ -75,7 +75,7 @@ def test_endings_are_reported_exactly(one_node, request, workers, names):
         return raylaunch.get_context().world_size
 
     run = request.getfixturevalue(workers)
-    result = run(train, max_restarts=-1, no_progress=None, no_retry=(RuntimeError,))
+    result = run(train, max_restarts=-1, no_retry=(RuntimeError,))
     assert list(result) == [result.world_size] * result.world_size
     for recovery, (_, description) in zip(result.recoveries, endings, strict=True):
         assert re.match(f"rank {result.world_size - 1}.*{re.escape(description)}", recovery.cause)
@@ -139,11 +139,7 @@ def test_a_debugger_without_a_terminal_is_explained(forks):
 
 
 @pytest.mark.nightly
-def test_a_run_without_progress_ends_although_its_budget_is_unlimited(forks):
-    def diverge_at_step_7():
-        raylaunch.get_context().progress(7)
-        raise FloatingPointError
-
-    error = error_of(forks, diverge_at_step_7, max_restarts=-1, no_progress=1, backend=None)
-    assert isinstance(error, raylaunch.NoProgressError)
-    assert isinstance(error, FloatingPointError)
+def test_by_default_a_bug_ends_the_run_when_it_returns(forks):
+    with pytest.raises(KeyError) as failed:
+        forks(lambda: {}["lr"], backend=None)
+    assert failed.value.root_cause.generation == 2

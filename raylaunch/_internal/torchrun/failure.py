@@ -22,7 +22,6 @@ from raylaunch.errors import (
     ConfigError,
     EndKind,
     Failure,
-    NoProgressError,
     PlacementTimeout,
     RunFailedError,
     RunPausedError,
@@ -31,8 +30,6 @@ from raylaunch.errors import (
     signal_name,
 )
 
-#: The exit code for a `NoProgressError`. It tells a job scheduler that another attempt would fail in the same way.
-NO_PROGRESS_EXIT_CODE = 94
 #: The exit code for a `RunPausedError`. It is EX_TEMPFAIL of sysexits.h, which asks the caller to try again later.
 PAUSED_EXIT_CODE = 75
 #: The maximum number of lines that the table shows from a traceback or from a rank's stderr.
@@ -59,7 +56,6 @@ def exit_code(error: BaseException) -> int:
     - 2 if the error is a `ConfigError`.
     - 130 after Ctrl-C or `raylaunch stop`.
     - 75 after `State.pause`.
-    - 94 if the run made no progress.
     - N if the process that caused the failure exited with code N.
     - 128 + N if signal N terminated that process or stopped the launcher.
     - 1 for any other failure.
@@ -82,8 +78,6 @@ def exit_code(error: BaseException) -> int:
         if error.code is None:
             return 0
         return error.code if isinstance(error.code, int) else 1
-    if isinstance(error, NoProgressError):
-        return NO_PROGRESS_EXIT_CODE
     if not isinstance(error, RunFailedError) or error.root_cause is None:
         return 1
     code = process_exit_code(error.root_cause)

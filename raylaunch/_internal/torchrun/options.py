@@ -371,14 +371,6 @@ RAY = (
         passed_on=True,
     ),
     Option(
-        ("--no-progress",),
-        help="give up with exit code 94 when N consecutive generations have failed without passing the highest step"
-        " so far (default: 5). 0 disables this check",
-        default=5,
-        parse=int,
-        metavar="N",
-    ),
-    Option(
         ("--health-check",),
         help="command line to run on a node before its first rank, and after a rank has failed there. If the check"
         " fails or hangs, the node is excluded from the run",

@@ -93,8 +93,8 @@ class _RunParser(argparse.ArgumentParser):
             " starts, {latest:GLOB} is replaced by the newest matching path. If no path matches, the argument is"
             " dropped.",
             epilog="The exit code is 0 if every rank succeeded. If a rank caused the run to fail, it is the exit code"
-            " of that rank, or 128+N if signal N killed the rank. It is 94 if the run made no progress and shouldn't be"
-            " retried, 2 for invalid options, and 1 for other failures, such as a lost node. If the launcher receives"
+            " of that rank, or 128+N if signal N killed the rank. It is 2 for invalid options, and 1 for other"
+            " failures, such as a lost node. If the launcher receives"
             " SIGINT (Ctrl-C), SIGTERM or SIGHUP, it exits with 130, 143 or 129, respectively. After"
             " state.pause(), it exits with 75.",
         )

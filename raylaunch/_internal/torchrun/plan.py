@@ -254,7 +254,6 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str, *, for_
         timeouts=_parse_timeouts(args, environ),
         label_selector=values.parse_labels("--label-selector", args.label_selector),
         exclude_nodes=tuple(args.exclude_node),
-        no_progress=args.no_progress or None,
         health_check=values.split_command_line("--health-check", args.health_check),
         spares=_parse_spares(args.spares),
         preload=_parse_preload(args),

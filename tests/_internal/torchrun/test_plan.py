@@ -49,11 +49,6 @@ def test_nodes_can_be_excluded_one_by_one(monkeypatch):
     assert spec(line).exclude_nodes[:2] == ("gpu-1", "gpu-12")
 
 
-@pytest.mark.parametrize(("line", "allowed"), [("", 5), ("--no-progress=2", 2), ("--no-progress=0", None)])
-def test_the_budget_without_progress(line, allowed):
-    assert spec(f"--no-use-gpu {line} t.py").no_progress == allowed
-
-
 @pytest.mark.parametrize(("line", "limit"), [("", "auto"), ("--hang-timeout=90", 90), ("--hang-timeout=0", None)])
 def test_the_limit_for_hangs(line, limit):
     assert spec(f"--no-use-gpu {line} t.py").timeouts.hang == limit
@@ -291,7 +286,6 @@ def test_torchrun_ignores_the_masters_port_then_too(line):
         ("--nproc-per-node=xpu t.py", "Unsupported nproc_per_node value: xpu"),
         ("--nproc-per-node=0 t.py", "--nproc-per-node=0: ... 1"),
         ("--max-restarts=-2 t.py", "max_restarts=-2: ... whole number ... 0 ... -1"),
-        ("--no-progress=-1 t.py", "no_progress=-1: ... whole number"),
         ("--health-check=it's t.py", "--health-check=it's: ... command: No closing quotation"),
         ("--health-check= t.py", "health_check=(): ... function ... command"),
         ("--hang-timeout=soon t.py", "--hang-timeout=soon: ... seconds"),

@@ -2,8 +2,9 @@
 
 Two kinds of error end a run when they return:
 
-- A *bug* is an exception in `BUG_TYPES` that a training function raises. It has returned if the same exception comes
-  from the same lines, and the run has made no progress in between. Scripts are restarted as under torchrun.
+- A *bug* is an exception that a training function raises, unless it is `Ending.is_transient`. The bug has returned if
+  the same exception comes from the same lines, and the run has made no progress in between. This rule applies only if
+  the user hasn't passed `max_restarts`. Scripts are restarted as under torchrun.
 - A *divergence* is a NaN or an infinity that `State` has found. State checks only when it saves, so it finds the same
   NaN at different steps, which may look like progress. Before it raises the error, State therefore reports the range of
   steps in which the NaN has arisen. The divergence has returned if two ranges overlap. After the restart, State checks
@@ -21,8 +22,6 @@ from typing import NamedTuple
 from raylaunch._internal.core.protocol.events import StateUsed
 from raylaunch.errors import Ending, EndKind, Failure
 
-BUG_TYPES = ("NameError", "UnboundLocalError", "AttributeError", "TypeError")
-
 _FRAME = re.compile(r'^  File ".*", line \d+', re.MULTILINE)
 #: Matches the address in the `repr` of an object, which differs between processes.
 _ADDRESS = re.compile(r"0x[0-9a-f]+")
@@ -39,7 +38,8 @@ class _Divergence(NamedTuple):
 class ErrorHistory:
     """The exceptions of one run that may still return."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, ends_on_repeated_bug: bool) -> None:
+        self._ends_on_repeated_bug = ends_on_repeated_bug
         #: The first generation after the latest exception, or None if the run has made progress since then.
         self._generation_after_exception: int | None = None
         #: The first generation after each bug since the last progress, by the bug's identity.
@@ -81,10 +81,11 @@ class ErrorHistory:
             )
             return self._record_divergence(divergence, generation=failure.generation)
 
-        if ending.kind is EndKind.RAISED and ending.error_type in BUG_TYPES:
+        is_bug = ending.kind is EndKind.RAISED and not ending.is_transient
+        if is_bug and self._ends_on_repeated_bug:
             generation_after_bug = self._generation_after_bug.setdefault(_identity(ending), next_generation)
             if failure.generation >= generation_after_bug:
-                return "the same line has raised this exception twice without progress, so a restart can't help"
+                return "the same line has raised this exception twice without progress (to retry it, pass max_restarts)"
         return None
 
     def _record_divergence(self, divergence: _Divergence, *, generation: int) -> str | None:

@@ -4,11 +4,9 @@ All rules depend on progress. A run makes progress when its program reports a ne
 the run begins doesn't count. If the program has never reported a step, a generation that has run for
 `PROGRESS_SECONDS` counts as progress too.
 
-1. `no_progress` limits the number of consecutive generations that fail without progress. This limit applies only to
-   programs that report steps.
-2. `max_restarts` limits the number of restarts. The count is reset whenever the program reports a new highest step.
+1. `max_restarts` limits the number of restarts. The count is reset whenever the program reports a new highest step.
    Running time alone never resets the count.
-3. After several consecutive failures without progress, the next generation is delayed. A file system or a network that
+2. After several consecutive failures without progress, the next generation is delayed. A file system or a network that
    the ranks need may be overloaded or restarting.
 
 `decisions/failures.py` calls `RestartPolicy.charge` once for each incident. Four kinds of failure never reach the
@@ -17,7 +15,7 @@ policy:
 - The loss of a draining node was announced, so the run restarts without counting it.
 - A fatal error ends the run regardless of the limits. The exception is a node that turns out to be unable to run a
   rank after the first generation. That node is excluded, and the incident is counted as usual.
-- A bug or a NaN that returns after a restart also ends the run regardless of the limits. See `repeated_errors.py`.
+- A bug or a NaN that returns after a restart can end the run before the limit. See `repeated_errors.py`.
 - A spare that fails interrupts no training. `decisions/startup_failures.py` limits how often the spare is replaced.
 """
 
@@ -25,10 +23,8 @@ from __future__ import annotations
 
 import math
 import zlib
-from dataclasses import dataclass
 
 from raylaunch._internal.core.coordinator.repeated_errors import ErrorHistory
-from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.core.protocol.events import StepReached
 
 #: If the program reports no steps, a generation that has run for this many seconds counts as progress.
@@ -39,20 +35,11 @@ SHORT_GENERATION_SECONDS = 2.0
 BACKOFF_SECONDS = (0.0, 0.0, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0)
 
 
-@dataclass(frozen=True, kw_only=True)
-class Refusal:
-    """The decision not to restart after a failure, with the run's outcome and an explanation for the user."""
-
-    outcome: Outcome
-    reason: str
-
-
 class RestartPolicy:
     """Counts the failures and restarts of one run, and applies the rules in the module's docstring."""
 
-    def __init__(self, *, max_restarts: int = 0, no_progress: int | None = None) -> None:
+    def __init__(self, *, max_restarts: int = 0, ends_on_repeated_bug: bool = False) -> None:
         self._max_restarts = max_restarts
-        self._no_progress = no_progress
         #: The number of restarts in the whole run.
         self.total = 0
         #: The number of restarts before the generation that reached the highest step. These restarts are forgiven.
@@ -65,7 +52,7 @@ class RestartPolicy:
         self._highest_report: StepReached | None = None
         #: The value of `total` when each recent generation began. Three are kept, because steps may be reported late.
         self._total_at_start: dict[int, int] = {}
-        self.errors = ErrorHistory()
+        self.errors = ErrorHistory(ends_on_repeated_bug=ends_on_repeated_bug)
 
     @property
     def used(self) -> int:
@@ -94,35 +81,29 @@ class RestartPolicy:
         self._record_progress(report.at)
         return True
 
-    def record_running_time(self, *, formed_at: float, now: float) -> bool:
-        """Record the end of a generation that has run since `formed_at`. Return whether that counts as progress."""
-        is_progress = self._highest_report is None and now >= formed_at + PROGRESS_SECONDS
-        if is_progress:
-            self.errors.record_progress(max(self._total_at_start, default=0))
+    def record_running_time(self, *, formed_at: float, now: float, has_stepped: bool) -> None:
+        """Record the end of a generation that has run since `formed_at`, which may count as progress."""
+        if self._highest_report is None and now >= formed_at + PROGRESS_SECONDS:
             self._record_progress(now)
-        return is_progress
+            if has_stepped:  # A program may load its model for minutes, and then meet the same bug in its first step.
+                self.errors.record_progress(max(self._total_at_start, default=0))
 
-    def refusal(self, *, promoted_at: float | None) -> Refusal | None:
-        """Return why a failure would end the run now, or None if a restart would follow. This changes nothing.
+    def refusal(self) -> str | None:
+        """Return why a failure would end the run now, or None if a restart would follow. This changes nothing."""
+        is_limited = self._max_restarts >= 0
+        if is_limited and self.used >= self._max_restarts:
+            return self._describe_used_restarts()
+        return None
+
+    def charge(self, *, promoted_at: float | None) -> str | None:
+        """Count a failure. Return why the run must end, or count the restart and return None.
 
         Args:
             promoted_at: When the ranks of the failing generation were promoted. None if workers have failed to start.
         """
-        if self._highest_report is not None and self._no_progress is not None:
-            failures = self._next_failure_count(promoted_at)
-            if failures >= self._no_progress:
-                step = self._highest_report.step
-                reason = f"no_progress={self._no_progress} is used up: no step beyond {step} was reached"
-                return Refusal(outcome=Outcome.NO_PROGRESS, reason=reason)
-        is_limited = self._max_restarts >= 0
-        if is_limited and self.used >= self._max_restarts:
-            return Refusal(outcome=Outcome.FAILED, reason=self._describe_used_restarts())
-        return None
-
-    def charge(self, *, promoted_at: float | None) -> Refusal | None:
-        """Count a failure. Return a `Refusal` if the run must end, and otherwise count the restart and return None."""
-        refusal = self.refusal(promoted_at=promoted_at)
-        self.failures_without_progress = self._next_failure_count(promoted_at)
+        if promoted_at is not None and self.progress_at <= promoted_at:
+            self.failures_without_progress += 1
+        refusal = self.refusal()
         if refusal is None:
             self.total += 1
         return refusal
@@ -145,12 +126,6 @@ class RestartPolicy:
     def _record_progress(self, at: float) -> None:
         self.progress_at = at
         self.failures_without_progress = 0
-
-    def _next_failure_count(self, promoted_at: float | None) -> int:
-        """Return the value that `failures_without_progress` takes if the generation promoted at this time fails."""
-        if promoted_at is not None and self.progress_at <= promoted_at:
-            return self.failures_without_progress + 1
-        return self.failures_without_progress
 
     def _describe_used_restarts(self) -> str:
         if self._max_restarts == 0:

@@ -22,7 +22,6 @@ from typing import NamedTuple
 from raylaunch._internal.core.coordinator.hooks import PluginState
 from raylaunch._internal.core.coordinator.restart_policy import RestartPolicy
 from raylaunch._internal.core.coordinator.root_cause import Incidents, RecoveryRecord
-from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.core.protocol.events import Match, StateAction, StateUsed, StepReached, StepSource
 from raylaunch._internal.costs import Costs, Recovery, Saved
 from raylaunch.errors import SIGTERM
@@ -339,9 +338,8 @@ class Run:
     save_request: SaveRequest | None = None
     #: The newest log messages with their times, for the run's status.
     messages: deque[tuple[float, str]] = field(default_factory=lambda: deque(maxlen=10))
-    #: Why and how the run ends, once that is decided.
+    #: Why the run ends, once that is decided.
     end_reason: str = ""
-    outcome: Outcome = Outcome.FAILED
     is_paused: bool = False
     #: When the ranks of a stopped run are killed.
     stop_deadline: float = 0.0
@@ -380,20 +378,7 @@ class Run:
 
     def _record_highest_step(self, report: StepReached) -> bool:
         self.progress.record_highest(report)
-        is_progress = self.restarts.record_highest_step(report)
-        if is_progress:
-            self._record_progress()
-        return is_progress
-
-    def record_running_time(self, *, formed_at: float, now: float) -> None:
-        """Record the end of a generation that has run since `formed_at`, which may count as progress."""
-        if self.restarts.record_running_time(formed_at=formed_at, now=now):
-            self._record_progress()
-
-    def _record_progress(self) -> None:
-        # A delayed step report can arrive after the run has failed with NO_PROGRESS. It is too late to restart, but the
-        # outcome must no longer claim that there was no progress.
-        self.outcome = Outcome.FAILED
+        return self.restarts.record_highest_step(report)
 
     def seed_of(self, generation: int) -> int:
         """Return the seed for the ranks of a new generation.
@@ -415,10 +400,9 @@ class Run:
         self.stop_deadline = deadline
         self.stop_signal = signal
 
-    def fail(self, reason: str, outcome: Outcome) -> None:
+    def fail(self, reason: str) -> None:
         """Record that the run fails. `reason` explains why it isn't restarted."""
         self.end_reason = reason
-        self.outcome = outcome
 
     def recovery(self, record: RecoveryRecord, now: float) -> Recovery:
         """Return the user-facing summary of a recovery, with its costs up to now."""

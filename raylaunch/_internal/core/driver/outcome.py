@@ -10,7 +10,6 @@ import ray.cloudpickle
 from raylaunch._internal.core.driver.console_logging import recent_output
 from raylaunch._internal.core.protocol.commands import Finish, Outcome
 from raylaunch.errors import (
-    NoProgressError,
     PlacementTimeout,
     RunFailedError,
     RunPausedError,
@@ -46,7 +45,6 @@ def build_error(
     message = f"{finish.reason}\n{shortage}" if shortage else finish.reason
     error_classes = {
         Outcome.NO_ROOM: PlacementTimeout,
-        Outcome.NO_PROGRESS: NoProgressError,
         Outcome.STOPPED: RunPausedError if finish.is_paused else RunStoppedError,
     }
     error_class = error_classes.get(finish.outcome, RunFailedError)

@@ -261,7 +261,6 @@ class Outcome(str, enum.Enum):
 
     SUCCEEDED = "succeeded"
     FAILED = "failed"
-    NO_PROGRESS = "no_progress"  # too many consecutive generations have failed without a new highest step
     NO_ROOM = "no_room"  # the cluster had no capacity for the minimum size within `timeouts.placement`
     STOPPED = "stopped"
 

@@ -266,7 +266,7 @@ def _handle_hang(state: CoordinatorState, hang: Hang) -> None:
 
 def _reason_to_keep_waiting(state: CoordinatorState, hang: Hang) -> str | None:
     """Return a sentence that explains why the ranks are left running, or None if they should be killed."""
-    if state.run.restarts.refusal(promoted_at=state.generation.promoted_at) is not None:
+    if state.run.restarts.refusal() is not None:
         return "The ranks keep running, because no restart is left"
     if hang.proof is not None:
         return None

@@ -114,7 +114,7 @@ def test_the_page_of_a_month_is_small(tmp_path: Path):
     rng = random.Random(1)
     kinds = ["kill", "kill", "raise_error", "exit", "lose_node", "drain", *["add_node"] * 4]
     faults = [Fault(rng.uniform(0, 30 * DAY), rng.choice(kinds), rng.randrange(64), 2.0) for _ in range(450)]
-    spec = make_spec(num_workers=(1, 8), run_id="month", max_restarts=-1, no_progress=None)
+    spec = make_spec(num_workers=(1, 8), run_id="month", max_restarts=-1)
     journal = write_long_run(str(tmp_path), spec, (2, 2, 2, 2), faults, int(30 * DAY), reports=DAY)
     history = History(journal)
     assert len(history.generations) > 200

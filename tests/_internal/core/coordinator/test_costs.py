@@ -116,7 +116,7 @@ def test_without_the_loaded_step_the_goodput_is_unknown_after_a_restart():
 
 def test_beginning_at_step_0_again_is_one_warning_and_does_not_end_the_run():
     """The program may have loaded its weights, and only created a new optimizer."""
-    story = Story(1, spares=0, max_restarts=3, no_progress=1).run("a")
+    story = Story(1, spares=0, max_restarts=3).run("a")
     for last in (123, 100, 100):
         train(story, 0, last)
         restart(story)

@@ -16,7 +16,7 @@ ALL = NEWEST, OLDER, OLDEST
 
 @pytest.fixture
 def story() -> Story:
-    return Story(2, latest=("out/step-*",), max_restarts=-1, no_progress=None).run("a", "a")
+    return Story(2, latest=("out/step-*",), max_restarts=-1).run("a", "a")
 
 
 def choose(story: Story, *matches: Match) -> str | None:

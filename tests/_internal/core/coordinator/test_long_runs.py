@@ -20,7 +20,7 @@ class LongRun:
     def __init__(self, ranks: int = 2) -> None:
         self.coordinator = Coordinator()
         self.now = 0.0
-        spec = make_spec(num_workers=ranks, run_id="long", max_restarts=-1, no_progress=None)
+        spec = make_spec(num_workers=ranks, run_id="long", max_restarts=-1)
         self.send(e.RunRequested(at=0.0, spec=spec))
         self.send(e.ClusterMeasured(at=0.0, nodes=1, enough=True, growth=e.Growth.NONE))
 

@@ -54,7 +54,6 @@ def specs(draw: st.DrawFn) -> RunSpec:
         resources_per_worker={"CPU": 1.0},
         placement_strategy="STRICT_SPREAD" if unit > 1 else draw(st.sampled_from(["PACK", "SPREAD", "STRICT_PACK"])),
         max_restarts=draw(st.sampled_from([0, 1, 3, -1])),
-        no_progress=draw(st.sampled_from([None, 1, 5])),
         health_check=draw(st.booleans()),
         grow=draw(st.booleans()),
         spares=draw(st.sampled_from([-1, 0, 1])),

@@ -21,11 +21,11 @@ def typo(line=7, error_type="AttributeError", message="no attribute 'evl'"):
 def nan(finite_step, step, kind=EndKind.RAISED, error_type="raylaunch.state.tensors.NotFiniteError"):
     """Return the steps that State reports, and the rank's failure."""
     steps = {"first_suspect_step": finite_step, "last_suspect_step": max(0, step - 1)}
-    return steps, Ending(kind, error_type=error_type)
+    return steps, Ending(kind, error_type=error_type, is_transient=True)
 
 
-def start():
-    return Story(2, max_restarts=-1).run("a", "a").warm()
+def start(max_restarts=None):
+    return Story(2, max_restarts=max_restarts).run("a", "a").warm()
 
 
 def fail(story, ending, *, step):
@@ -54,7 +54,8 @@ def fail(story, ending, *, step):
         pytest.param(typo(message="<A at 0x7f01>"), typo(message="<A at 0x7fa2>"), 10, False, id="another address"),
         pytest.param(typo(), typo(), 11, True, id="progress"),
         pytest.param(typo(), typo(line=8), 10, True, id="another line"),
-        pytest.param(typo(error_type="OSError"), typo(error_type="OSError"), 10, True, id="not a bug"),
+        pytest.param(*[replace(typo(), is_transient=True)] * 2, 10, True, id="not a bug"),
+        pytest.param(*[typo(error_type="KeyError")] * 2, 10, False, id="any other type"),
         pytest.param(*[replace(typo(), kind=EndKind.EXITED)] * 2, 10, True, id="a script's bug"),
         pytest.param(nan(4, 8), nan(6, 20), 30, False, id="the same NaN, found later"),
         pytest.param(*[nan(4, 8, EndKind.EXITED)] * 2, 10, False, id="a script's NaN"),
@@ -120,3 +121,25 @@ def test_a_nan_at_the_same_steps_of_a_later_loop_is_a_new_nan():
     for restarts in (True, False):
         story.send(e.StepReached, 8, story.generation, loop=1)
         assert fail(story, nan(4, 8), step=8) == restarts
+
+
+@pytest.mark.parametrize(("ending", "restarts"), [(typo(), 3), (nan(4, 8), 1)])
+def test_a_limit_that_the_user_passes_is_obeyed_except_for_a_nan(ending, restarts):
+    story = start(max_restarts=3)
+    for _ in range(restarts):
+        assert fail(story, ending, step=10)
+    assert not fail(story, ending, step=10)
+
+
+@pytest.mark.parametrize("has_stepped", [False, True])
+def test_a_long_generation_is_progress_only_if_it_has_made_a_step(has_stepped):
+    story = start()
+    story.fail(0, typo())
+    story.join()
+    story.warm()
+    if has_stepped:
+        story.send(e.FirstStep, story.generation)
+    story.wait(60)
+    story.fail(0, typo())
+    story.wait(5)
+    assert (story.phase is not Phase.DONE) == has_stepped

@@ -42,7 +42,7 @@ def nodes(story: Story) -> list[str]:
 
 
 def test_generations_without_a_new_step_end_the_run():
-    story = Story(1, spares=0, max_restarts=-1, no_progress=3).run("a")
+    story = Story(1, spares=0, max_restarts=3).run("a")
     story.wait(1)
     story.send(e.StepReached, 10, story.generation)
     for _ in range(3):
@@ -51,16 +51,13 @@ def test_generations_without_a_new_step_end_the_run():
         story.send(e.StepReached, 10, story.generation)  # no new highest step
     story.fail(0)
     story.wait(4)
-    assert (story.finish.outcome, story.finish.generation) == (Outcome.NO_PROGRESS, 4)
+    assert (story.finish.outcome, story.finish.generation) == (Outcome.FAILED, 4)
     assert story.finish.root_cause.ending == RAISED
 
 
-@pytest.mark.parametrize("no_progress", [2, None])
-def test_unknown_steps_end_no_run(no_progress: int | None):
-    """A run of unknown steps is not at step 0; and None switches the budget off."""
-    story = Story(1, spares=0, max_restarts=-1, no_progress=no_progress).run("a")
-    if no_progress is None:
-        story.send(e.StepReached, 10, story.generation)
+def test_unlimited_restarts_need_no_progress():
+    story = Story(1, spares=0, max_restarts=-1).run("a")
+    story.send(e.StepReached, 10, story.generation)
     for _ in range(10):
         story.fail(0)
         recover(story)
@@ -68,7 +65,7 @@ def test_unknown_steps_end_no_run(no_progress: int | None):
 
 
 def test_a_new_step_renews_the_budget_before_growth():
-    story = Story((1, 2), max_restarts=-1, no_progress=2, timeouts={"min_generation_age": 0}).run("a")
+    story = Story((1, 2), max_restarts=2, timeouts={"min_generation_age": 0}).run("a")
     story.send(e.StepReached, 10, story.generation)
     for _ in range(2):
         story.fail(0)
@@ -128,7 +125,7 @@ def test_a_second_loop_has_not_started_over():
 
 
 def test_pauses_grow_while_nothing_moves_on():
-    story = Story(1, max_restarts=-1, no_progress=None).run("a").warm()
+    story = Story(1, max_restarts=-1).run("a").warm()
     story.send(e.ClusterMeasured, 1, True, e.Growth.NONE)  # no other node could take its place
     seconds = []
     for _ in range(10):
@@ -142,7 +139,7 @@ def test_pauses_grow_while_nothing_moves_on():
 
 def test_two_runs_pause_differently():
     """Otherwise they would overload a file system at the same moments."""
-    stories = [Story(1, run_id=name, max_restarts=-1, no_progress=None).run("a").warm() for name in ("one", "another")]
+    stories = [Story(1, run_id=name, max_restarts=-1).run("a").warm() for name in ("one", "another")]
     pauses = []
     for story in stories:
         story.send(e.ClusterMeasured, 1, True, e.Growth.NONE)
@@ -564,13 +561,12 @@ def test_bundles_on_unknown_nodes_are_tried_again():
     assert [start.bundle for start in story.new(c.StartWorker)] == [story.starts[worker].bundle]
 
 
-@pytest.mark.parametrize("limits", [{"max_restarts": 1}, {"max_restarts": -1, "no_progress": 2}])
 @pytest.mark.parametrize(
     ("step", "loaded", "loop", "is_progress"),
     [(0, 0, 0, False), (500, 500, 0, False), (0, 0, 1, True), (501, 500, 0, True), (0, -1, 0, True)],
 )
-def test_the_step_at_which_a_run_begins_is_not_progress(limits, step, loaded, loop, is_progress):
-    story = Story(2, **limits).run("a", "a")
+def test_the_step_at_which_a_run_begins_is_not_progress(step, loaded, loop, is_progress):
+    story = Story(2, max_restarts=1).run("a", "a")
     if loop:
         story.send(e.StepReached, 0, 1, loaded=0)
     story.fail(0, after=1)

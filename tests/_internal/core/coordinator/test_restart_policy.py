@@ -15,10 +15,10 @@ def fail(policy: RestartPolicy, generation: int, *, step: int | None = None) -> 
     policy.begin_generation(generation)
     if step is not None:
         policy.record_highest_step(StepReached(at=promoted_at + 1, step=step, generation=generation))
-    predicted = policy.refusal(promoted_at=promoted_at)
+    predicted = policy.refusal()
     refusal = policy.charge(promoted_at=promoted_at)
     assert refusal == predicted
-    return None if refusal is None else refusal.outcome
+    return None if refusal is None else Outcome.FAILED
 
 
 @pytest.mark.parametrize("max_restarts", [0, 1, 3])
@@ -43,21 +43,12 @@ def test_a_late_step_renews_only_the_restarts_before_its_generation():
     assert policy.used == 2
 
 
-def test_no_progress_ends_a_run_with_unlimited_restarts():
-    policy = RestartPolicy(max_restarts=-1, no_progress=2)
-    assert [fail(policy, 1, step=10), fail(policy, 2), fail(policy, 3)] == [None, None, Outcome.NO_PROGRESS]
-
-
-def test_no_progress_does_not_apply_to_a_program_without_steps():
-    policy = RestartPolicy(max_restarts=-1, no_progress=1)
-    assert [fail(policy, generation) for generation in (1, 2, 3)] == [None] * 3
-
-
 def test_a_failed_start_costs_a_restart_but_is_no_failed_generation():
-    policy = RestartPolicy(max_restarts=2, no_progress=1)
+    policy = RestartPolicy(max_restarts=2)
     fail(policy, 1, step=10)
     assert policy.charge(promoted_at=None) is None
-    assert policy.charge(promoted_at=None).outcome is Outcome.FAILED
+    assert policy.charge(promoted_at=None) is not None
+    assert policy.failures_without_progress == 0
 
 
 def test_the_backoff_grows_until_there_is_progress():
@@ -73,8 +64,10 @@ def test_the_backoff_grows_until_there_is_progress():
 def test_running_time_is_progress_only_without_steps_and_renews_no_restart():
     policy = RestartPolicy(max_restarts=5)
     fail(policy, 1)
-    assert not policy.record_running_time(formed_at=200.0, now=201.0)
-    assert policy.record_running_time(formed_at=200.0, now=200.0 + PROGRESS_SECONDS)
+    policy.record_running_time(formed_at=200.0, now=201.0, has_stepped=True)
+    assert policy.failures_without_progress == 1
+    policy.record_running_time(formed_at=200.0, now=200.0 + PROGRESS_SECONDS, has_stepped=True)
     assert (policy.failures_without_progress, policy.used) == (0, 1)
     fail(policy, 3, step=10)
-    assert not policy.record_running_time(formed_at=400.0, now=400.0 + PROGRESS_SECONDS)
+    policy.record_running_time(formed_at=400.0, now=400.0 + PROGRESS_SECONDS, has_stepped=True)
+    assert policy.progress_at < 400.0

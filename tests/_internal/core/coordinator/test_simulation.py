@@ -271,18 +271,6 @@ class OverdrawnBudget(Mutant):
         return list(decision.commands)
 
 
-class EarlyEnd(Mutant):
-    """Ends a run without progress one generation too early."""
-
-    def handle(self, event: e.Event) -> Decision:
-        if isinstance(event, e.RunRequested) and (event.spec.no_progress or 0) > 1:
-            event = replace(event, spec=replace(event.spec, no_progress=event.spec.no_progress - 1))
-        return super().handle(event)
-
-    def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
-        return list(decision.commands)
-
-
 class RepeatedHangs(Mutant):
     """Ends a generation for silence at a step where it has done so before."""
 
@@ -450,7 +438,6 @@ MUTANTS = [
     KeptGroups,
     KeptRanks,
     OverdrawnBudget,
-    EarlyEnd,
     RepeatedHangs,
     ChargedChanges,
     IgnoredSteps,

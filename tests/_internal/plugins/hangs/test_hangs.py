@@ -107,11 +107,11 @@ def test_different_operations_are_proof_only_at_one_number_of_one_group(at, proo
     assert (story.generation, blamed(story)) == ((2, ["c"]) if proof else (1, []))
 
 
-@pytest.mark.parametrize("options", [{"max_restarts": 0}, {"no_progress": 1}])
-def test_without_a_restart_left_a_hang_is_only_reported(options):
-    story = Story(1, **options).run("a").warm()
+@pytest.mark.parametrize("max_restarts", [0, 1])
+def test_without_a_restart_left_a_hang_is_only_reported(max_restarts):
+    story = Story(1, max_restarts=max_restarts).run("a").warm()
     story.send(e.StepReached, 5, 1)
-    if "no_progress" in options:
+    if max_restarts:
         story.send(e.WorkerLost, story.rank(0), SIGKILL)
         recover(story)
     idle(story, 0, 1e6, stopped=True)

@@ -31,7 +31,8 @@ def end_generation(state: CoordinatorState, *, cause: Ending | None = None) -> N
     """Fence the live generation and kill its ranks. If a failure ends the generation, `cause` is that failure."""
     formed_at = state.generation.formed_at
     if state.phase is Phase.RUNNING and formed_at is not None:
-        state.run.record_running_time(formed_at=formed_at, now=state.now)
+        has_stepped = state.generation.first_step_at is not None
+        state.run.restarts.record_running_time(formed_at=formed_at, now=state.now, has_stepped=has_stepped)
     state.run.record_final_step(state.generation.number)
     state.end_generation(cause=cause)
 
@@ -131,7 +132,7 @@ def charge_restart(state: CoordinatorState, incident: root_cause.Incident, worke
     promoted_at = state.generation.promoted_at if worker.generation else None
     refusal = state.run.restarts.charge(promoted_at=promoted_at)
     if refusal is not None:
-        fail_run(state, refusal.reason, refusal.outcome)
+        fail_run(state, refusal)
         return False
     incident.charged = True
     return True
@@ -147,9 +148,9 @@ def prepare_next_generation(state: CoordinatorState) -> None:
         formation.begin_rendezvous(state)
 
 
-def fail_run(state: CoordinatorState, reason: str, outcome: Outcome = Outcome.FAILED) -> None:
+def fail_run(state: CoordinatorState, reason: str) -> None:
     """Mark the run as failed and kill its ranks. `transitions.settling` finishes it once the root cause is final."""
-    state.run.fail(reason, outcome)
+    state.run.fail(reason)
     state.output.explain(reason)
     end_generation(state)
     kill_spares(state)

@@ -136,7 +136,7 @@ def settling(state: CoordinatorState) -> None:
     message = f"run {state.spec.run_id} failed: {incident.describe()}"
     if state.run.end_reason:
         message += f"; {state.run.end_reason}"
-    failures.finish_run(state, state.run.outcome, message, incident)
+    failures.finish_run(state, Outcome.FAILED, message, incident)
 
 
 def stopping(state: CoordinatorState) -> None:
