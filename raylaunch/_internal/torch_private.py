@@ -206,3 +206,17 @@ def set_initial_cuda_seed(seed: int) -> None:
     call_at_initialization = getattr(cuda, "_lazy_call", None)
     if call_at_initialization is not None:
         call_at_initialization(seed_generators)
+
+
+def reduce_typed_storage(storage: Any) -> Any:
+    """Reduce a `TypedStorage` to its `UntypedStorage`, or return NotImplemented if torch's API has changed.
+
+    torch 2.13 still pickles tensors through this class, but warns about each public use of the class.
+    """
+    if not hasattr(storage, "_untyped_storage"):
+        return NotImplemented
+    return _wrap_storage, (storage._untyped_storage, storage.dtype)
+
+
+def _wrap_storage(storage: Any, dtype: Any) -> Any:
+    return sys.modules["torch"].TypedStorage(wrap_storage=storage, dtype=dtype, _internal=True)

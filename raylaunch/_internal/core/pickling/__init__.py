@@ -8,6 +8,7 @@ script defines is pickled by value. Read the modules in this order:
     pickled_call.py           the result of `pack`, and `load`, which the ranks call
     main_module.py            binds the call's classes and functions in a rank's `__main__`, and explains why
     child_processes.py        does the same for the processes that a rank spawns, such as a DataLoader's workers
+    storages.py               keeps the memory of tensors shared between their views
     by_value.py               fixes gaps in cloudpickle
     deferred_annotations.py   supports the lazily evaluated annotations of Python 3.14
 """

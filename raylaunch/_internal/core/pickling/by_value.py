@@ -13,6 +13,8 @@ from __future__ import annotations
 import dataclasses
 import functools
 import importlib
+import linecache
+import os
 import sys
 import typing
 from collections.abc import Callable
@@ -58,7 +60,7 @@ class ByValueMixin:
             return annotation_reduction
         if value_type is CodeType:
             constructor, arguments = self.dispatch_table[value_type](value)  # type: ignore[attr-defined]
-            return _make_code, (constructor, arguments, value.co_filename)
+            return _make_code, (constructor, arguments, value.co_filename, linecache.getlines(value.co_filename))
         if value_type is FunctionType:
             return deferred_annotations.reduce_function(value, reduce)
         if value_type is CachedFunction and (value.__module__ == "__main__" or look_up_name(value) is not value):
@@ -89,8 +91,16 @@ def _is_custom_module(value: Any) -> bool:
     return has_own_class and sys.modules.get(value.__name__) is value
 
 
-def _make_code(constructor: Callable[..., CodeType], arguments: tuple[Any, ...], filename: str) -> CodeType:
-    """Rebuild a code object with its original file name, which tracebacks need and cloudpickle 3.1.3 replaces."""
+def _make_code(
+    constructor: Callable[..., CodeType], arguments: tuple[Any, ...], filename: str, source_lines: list[str]
+) -> CodeType:
+    """Rebuild a code object with its original file name, which tracebacks need and cloudpickle 3.1.3 replaces.
+
+    A notebook's cell has no file, and another node may lack the driver's script. Tracebacks then use `source_lines`.
+    """
+    if source_lines and not os.path.exists(filename):
+        # Without a modification time, `linecache.checkcache` keeps the entry. IPython stores its cells in the same way.
+        linecache.cache.setdefault(filename, (0, None, source_lines, filename))
     return constructor(*arguments).replace(co_filename=filename)
 
 

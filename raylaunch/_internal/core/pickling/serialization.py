@@ -11,6 +11,8 @@ import io
 import os
 import pickle
 import sys
+from multiprocessing.connection import Connection
+from multiprocessing.managers import BaseProxy
 from typing import Any
 
 import cloudpickle
@@ -21,6 +23,7 @@ import ray.util
 
 from raylaunch._internal.core.pickling.main_module import ScriptMixin
 from raylaunch._internal.core.pickling.pickled_call import PickledCall, dump
+from raylaunch._internal.core.pickling.storages import StorageMixin
 from raylaunch._internal.options import Options
 from raylaunch.errors import ConfigError
 
@@ -109,8 +112,8 @@ def _wrap_buffers(buffers: list[memoryview]) -> tuple[Any, ...]:
     return tuple(wrappers)
 
 
-class _RankBoundMixin(ScriptMixin):
-    """A pickler mixin that refuses the instances of `_RANK_BOUND_CLASSES`. It imports none of their libraries."""
+class _RefusingMixin(StorageMixin, ScriptMixin):
+    """A pickler mixin that refuses objects whose copies wouldn't work in a rank. It imports no framework."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -127,10 +130,16 @@ class _RankBoundMixin(ScriptMixin):
                 f"the driver has created an instance of {type(value).__name__}, which has thereby determined its rank,"
                 " world size and device. With a copy of this instance, each rank would train alone as rank 0"
             )
+        # A proxy needs the authentication key of the driver, and a connection is only the number of a file descriptor.
+        if issubclass(type(value), (BaseProxy, Connection)):
+            raise pickle.PicklingError(
+                f"a {type(value).__name__} of multiprocessing works only in the driver's child processes. To send data"
+                " to the driver, return it from train_fn, or use Context.report or ray.util.queue.Queue"
+            )
         return super().reducer_override(value)
 
 
-class _RayReferenceMixin(_RankBoundMixin):
+class _RayReferenceMixin(_RefusingMixin):
     """A pickler mixin that moves ObjectRefs and actor handles into `references`, and pickles only their indices.
 
     If such a reference is pickled outside of Ray's own serialization, Ray never releases it.

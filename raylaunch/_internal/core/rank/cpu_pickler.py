@@ -6,7 +6,6 @@ loaded on the CPU. The driver has no process group either, so a `DistributedData
 
 from __future__ import annotations
 
-import functools
 import io
 import operator
 import pickle
@@ -15,6 +14,7 @@ from types import ModuleType
 from typing import IO, Any
 
 from raylaunch._internal.core.pickling.main_module import ReturnValueMixin
+from raylaunch._internal.core.pickling.storages import StorageMixin
 
 _SHARDED_MODEL_MESSAGE = (
     "a rank has only its shards of an FSDP model. On all ranks, return get_model_state_dict(model,"
@@ -27,40 +27,28 @@ def dump(pickler: ModuleType, value: Any, file: IO[bytes]) -> None:
     torch: Any = sys.modules.get("torch")
     fsdp: Any = sys.modules.get("torch.distributed.fsdp")
 
-    class ResultPickler(ReturnValueMixin, pickler.CloudPickler):  # type: ignore[misc, name-defined]
-        def reducer_override(self, obj: Any) -> Any:
-            if torch is not None and issubclass(type(obj), torch.nn.parallel.DistributedDataParallel):
-                return operator.getitem, ((obj.module,), 0)
-            if fsdp is not None and issubclass(type(obj), (fsdp.FSDPModule, fsdp.FullyShardedDataParallel)):
-                raise pickle.PicklingError(_SHARDED_MODEL_MESSAGE)
-            return super().reducer_override(obj)
-
-    if torch is None or not torch.cuda.is_initialized():
-        ResultPickler(file).dump(value)
-        return
-
-    load_on_cpu = functools.partial(torch.load, map_location="cpu", weights_only=False)
-
     def replace_devices(part: Any) -> Any:
         """Replace each `torch.device` in a nested tuple by the CPU."""
         if type(part) is tuple:
             return tuple(map(replace_devices, part))
         return torch.device("cpu") if isinstance(part, torch.device) else part
 
-    class CpuTensorPickler(ResultPickler):
+    class ResultPickler(StorageMixin, ReturnValueMixin, pickler.CloudPickler):  # type: ignore[misc, name-defined]
+        # Move storages instead of tensors, so that tensors keep their class, their attributes and requires_grad.
+        moves_to_cpu = True
+
         def reducer_override(self, obj: Any) -> Any:
-            # Move storages instead of tensors, so that tensors keep their class, their attributes and requires_grad.
-            if torch.is_storage(obj):
-                buffer = io.BytesIO()
-                torch.save(obj, buffer)
-                buffer.seek(0)
-                return load_on_cpu, (buffer,)
+            if torch is not None and issubclass(type(obj), torch.nn.parallel.DistributedDataParallel):
+                return operator.getitem, ((obj.module,), 0)
+            if fsdp is not None and issubclass(type(obj), (fsdp.FSDPModule, fsdp.FullyShardedDataParallel)):
+                raise pickle.PicklingError(_SHARDED_MODEL_MESSAGE)
             # A wrapper such as DTensor has no storage of its own. Its device is an argument of its constructor.
-            if torch.is_tensor(obj) and obj.is_cuda and hasattr(obj, "__tensor_flatten__"):
+            is_tensor = torch is not None and issubclass(type(obj), torch.Tensor)
+            if is_tensor and hasattr(obj, "__tensor_flatten__") and obj.is_cuda:
                 return replace_devices(obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL))
             return super().reducer_override(obj)
 
-    CpuTensorPickler(file).dump(value)
+    ResultPickler(file).dump(value)
 
 
 def dumps(pickler: ModuleType, value: Any) -> bytes:

@@ -1,0 +1,51 @@
+"""Pickles the memory of tensors once, however many views refer to that memory.
+
+torch 2.13 pickles each tensor with a temporary `TypedStorage`, which contains a copy of the whole storage. The rows of
+a tensor would therefore grow with the square of their number. This module pickles the underlying `UntypedStorage`
+instead. All views return the same object for that storage, so the memo of `pickle` recognizes the storage.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import pickle
+import sys
+from typing import Any
+
+from raylaunch._internal import torch_private
+
+#: A storage of at least this size is passed to the pickler without a copy, and may become an out-of-band buffer.
+LARGE_BYTES = 2**20
+
+
+class StorageMixin:
+    """A pickler mixin that keeps storages shared between views. The receiver gets a private, writable copy."""
+
+    #: Whether the receiver gets all storages on the CPU, instead of on their original devices.
+    moves_to_cpu = False
+
+    def reducer_override(self, value: Any) -> Any:
+        torch = sys.modules.get("torch")
+        if type(value) is getattr(torch, "TypedStorage", None):
+            return torch_private.reduce_typed_storage(value)
+        if type(value) is getattr(torch, "UntypedStorage", None):
+            memory = _memory_of(value.cpu())
+            data = pickle.PickleBuffer(memory) if memory.nbytes >= LARGE_BYTES else bytes(memory)
+            return _load_storage, (data, "cpu" if self.moves_to_cpu else str(value.device))
+        return super().reducer_override(value)  # type: ignore[misc]
+
+
+def _load_storage(data: Any, device: str) -> Any:
+    import torch
+
+    memory = memoryview(data).cast("B")
+    storage = torch.UntypedStorage(memory.nbytes, device="cpu")
+    _memory_of(storage)[:] = memory
+    return storage if device == "cpu" else storage.to(device=torch.device(device))
+
+
+def _memory_of(storage: Any) -> memoryview:
+    """Return a view of a storage on the CPU. A view through `Tensor.numpy` would forbid resizing the storage."""
+    array: Any = (ctypes.c_ubyte * storage.nbytes()).from_address(storage.data_ptr())
+    array.owner = storage  # The view must keep the memory alive.
+    return memoryview(array).cast("B")
