@@ -11,6 +11,7 @@ import glob
 import logging
 import math
 import os
+import random
 import re
 import signal
 import socket
@@ -49,6 +50,16 @@ _CONNECTION_LOCK = threading.RLock()
 def _one_thread_at_a_time() -> Iterator[None]:
     with _CONNECTION_LOCK:
         yield
+
+
+@contextlib.contextmanager
+def _preserving_random_state() -> Iterator[None]:
+    """Restore Python's global generator, from which Ray 2.60 draws its ports. The program may have seeded it."""
+    state = random.getstate()
+    try:
+        yield
+    finally:
+        random.setstate(state)
 
 
 @_one_thread_at_a_time()
@@ -162,6 +173,7 @@ def _check_without_cluster(*, min_nodes: int) -> None:
         )
 
 
+@_preserving_random_state()
 def _join(address: str, init_options: Mapping[str, Any], *, origin: str, advice: str) -> None:
     """Connect to a running cluster. For the error's message, `origin` says where the address comes from."""
     try:
@@ -296,6 +308,7 @@ _own_sessions: set[str] = set()
 _unreported_start_seconds = 0.0
 
 
+@_preserving_random_state()
 def _start_private_ray(spec: RunSpec, init_options: Mapping[str, Any]) -> None:
     """Start a private Ray instance that is shielded from the signals that stop the driver, and connect to it.
 

@@ -55,6 +55,7 @@ from raylaunch._internal.core.driver.signals import (
 from raylaunch._internal.core.pickling.pickled_call import PickledCall
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.rank_command import Entry, Logs, RankCommand
+from raylaunch._internal.core.rank import seeds, torch_settings
 from raylaunch._internal.core.rank.log_settings import current_log_settings
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.env import JOB_DIRECTORY, without_values
@@ -279,6 +280,8 @@ def _worker_config(
         actors=options.isolation == "actor" and command.entry is Entry.FUNCTION,
         argv=program_arguments(),
         log_settings=current_log_settings() if command.entry is Entry.FUNCTION else None,
+        torch_settings=torch_settings.changed_settings(),
+        is_driver_seeded=seeds.is_driver_seeded(),
     )
 
 

@@ -61,6 +61,9 @@ class WorkerConfig:
     #: of `multiprocessing` inherits such settings, but a Ray actor doesn't.
     argv: tuple[str, ...] = ()
     log_settings: LogSettings | None = None
+    #: The global settings of torch that the driver has changed, and whether the driver's program has seeded torch.
+    torch_settings: dict[str, Any] = field(default_factory=dict)
+    is_driver_seeded: bool = False
     #: The agent's directory, the node's address, and the raylet process. These fields are only set in a node copy.
     directory: str = ""
     host: str = ""

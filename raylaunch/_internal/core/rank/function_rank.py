@@ -51,6 +51,7 @@ from raylaunch._internal.core.rank.hooks import ShardGetter, load_rank_hooks
 from raylaunch._internal.core.rank.preload import describe_import_error, gc_paused, import_without_rank, set_import_path
 from raylaunch._internal.core.rank.process_group import DeviceError, JoinSetupError
 from raylaunch._internal.core.rank.progress import after_each_step
+from raylaunch._internal.core.rank.torch_settings import apply_settings
 from raylaunch._internal.core.rank.worker_process import WorkerProcess
 from raylaunch._internal.core.system.paths import describe_log_error
 from raylaunch._internal.exception_pickling import pickle_exception
@@ -64,6 +65,11 @@ _SECOND_JOIN = "initialize the default process group twice"
 _DEBUGGER_ADVICE = (
     "the debugger has quit. Unless you have quit it yourself, the reason is that a function's rank has no terminal. See"
     ' "Breakpoints" in docs/reference/configuration.md, or launch a script with `raylaunch run`'
+)
+_SEED_WARNING = (
+    "the driver has seeded torch, but train_fn hasn't, and the ranks don't inherit the seed. Each rank draws other"
+    " random numbers, so random_split would give each rank another split. Call torch.manual_seed in train_fn: with the"
+    " same seed for equal numbers, or with the seed plus the rank for different numbers"
 )
 
 
@@ -95,6 +101,7 @@ class FunctionRank(WorkerProcess):
         #: The function behind `Context.dataset_shard`. It is set only in an actor whose run has datasets.
         self._shards: ShardGetter | None = None
         self._is_training = False
+        self._must_check_seed = False
         #: The default process group, or None before the first optimizer step. See `_keep_process_group_alive`.
         self._process_group: Any = None
 
@@ -124,6 +131,7 @@ class FunctionRank(WorkerProcess):
             port = self._open_store()  # This imports torch if `preload` hasn't done so.
         rank_setup.publish_progress(self._exit_record.path, self._hooks)
         after_each_step(self._keep_process_group_alive)
+        after_each_step(self._check_seed)
         return port
 
     def _import_preload_modules(self) -> dict[str, str]:
@@ -187,6 +195,7 @@ class FunctionRank(WorkerProcess):
             call, self._no_retry = load(pickled, references, buffers)
             # Unpickling imports modules, which may set their own log levels. The driver's levels take precedence.
             log_settings.set_levels(config.log_settings)
+            apply_settings(config.torch_settings)
             process_group.join(
                 rank.assignment,
                 backend=config.spec.backend,
@@ -200,6 +209,7 @@ class FunctionRank(WorkerProcess):
 
         # The agent calls `run` even if joining has failed, so train_fn becomes available only on success.
         self._call = call
+        self._must_check_seed = config.is_driver_seeded and rank.assignment.rank == 0
         return None
 
     def run(self) -> tuple[Ending, bytes | None]:
@@ -222,7 +232,18 @@ class FunctionRank(WorkerProcess):
             if ending.kind is EndKind.RETURNED:
                 os._exit(0)
             os._exit(ending.exit_code or 1)
+        if ending.kind is EndKind.RETURNED:
+            self._check_seed()
         return ending, outcome.pickled_exception
+
+    def _check_seed(self) -> None:
+        """Warn if only the driver has a seed. The check runs after the first optimizer step, or else at the end.
+
+        The seed isn't copied, because a program may just as well rely on different noise in each rank.
+        """
+        if self._must_check_seed and not seeds.is_rank_seeded():
+            show_message(self._config.directory, _SEED_WARNING, topic="seed", seconds=1.0)
+        self._must_check_seed = False
 
     def _explain_second_join(self, ending: Ending) -> Ending:
         """Return `ending`, or a fatal `Ending` with advice if the program has initialized a second process group."""

@@ -23,6 +23,8 @@ _MODULES = {"random": "random", "numpy.random": "numpy.random", "torch.random": 
 _SEARCHED_BYTES = 2**16
 #: A sample of this length doesn't occur in another sequence by chance.
 _SAMPLE_BYTES = 16
+#: torch's own seed is a random number of 64 bits, so a seed below this limit almost certainly comes from a program.
+_CHOSEN_SEED_LIMIT = 2**40
 
 
 class _Seeder:
@@ -36,10 +38,14 @@ class _Seeder:
         for name, module in _MODULES.items():
             when_imported(module, functools.partial(self._apply, name))
 
+    def owns(self, name: str) -> bool:
+        """Return whether a generator exists, and no other code has seeded it."""
+        return name in self._applied_seeds and _follows_seed(name, self._applied_seeds[name])
+
     def rewind(self, names: Collection[str]) -> None:
         """Move these generators to the start of the seed's sequence, unless other code has seeded them."""
-        for name in self._applied_seeds.keys() & names:
-            if _follows_seed(name, self._applied_seeds[name]):
+        for name in names:
+            if self.owns(name):
                 self._apply(name)
 
     def _apply(self, name: str) -> None:
@@ -79,6 +85,16 @@ def undo_draws(names: Collection[str]) -> None:
     """Return these generators to the state that `seed_rank` gave them, unless other code has seeded them."""
     if SEED in os.environ:
         _seeder().rewind(names)
+
+
+def is_driver_seeded() -> bool:
+    """In the driver, return whether the program has seeded torch."""
+    return "torch" in sys.modules and sys.modules["torch"].initial_seed() < _CHOSEN_SEED_LIMIT
+
+
+def is_rank_seeded() -> bool:
+    """In a rank, return whether the program has seeded torch."""
+    return not _seeder().owns("torch.random")
 
 
 def _follows_seed(name: str, seed: int) -> bool:
