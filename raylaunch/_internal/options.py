@@ -130,6 +130,8 @@ class Timeouts:
     #: kills the ranks only if the hang is certain (for example, the ranks are in mismatched collectives), or when
     #: torch's own timeout has expired. None disables hang detection.
     hang: float | str | None = "auto"
+    #: How long a rank's non-daemon threads and `atexit` handlers may run after the training function has returned.
+    exit: float = field(default=3600.0, kw_only=True)
     #: How long a generation must have run before it may be replaced by a larger generation.
     min_generation_age: float = 10.0
     #: How long a rank waits for its peers in the process group that raylaunch creates, for example at a barrier. The

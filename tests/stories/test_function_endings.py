@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import atexit
 import functools
 import os
 import pickle
 import re
+import threading
 import time
 from pathlib import Path
 
@@ -143,3 +145,21 @@ def test_by_default_a_bug_ends_the_run_when_it_returns(forks):
     with pytest.raises(KeyError) as failed:
         forks(lambda: {}["lr"], backend=None)
     assert failed.value.root_cause.generation == 2
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("workers", ["actors", "forks"])
+def test_a_thread_or_an_exit_handler_that_never_ends_is_killed_with_a_warning(one_node, request, workers, caplog):
+    def train():
+        total()
+        if is_last_rank():
+            atexit.register(time.sleep, 1000)
+        else:
+            threading.Timer(1000, print).start()
+        return "trained"
+
+    result = request.getfixturevalue(workers)(train, timeouts=raylaunch.Timeouts(exit=1))
+
+    assert list(result) == ["trained"] * 2
+    for rank in range(2):
+        assert re.search(f"rank {rank}.*killed.*timeouts.exit", caplog.text)

@@ -284,12 +284,27 @@ class NodeAgent:
         """
         if worker not in self._workers:
             return None
+        rank = self._workers[worker]
         try:
-            result = await self._workers[worker].result()
+            result = await rank.result()
+            await self._wait_for_exit(rank)
         except Exception as error:
             self._handle_call_error(worker, error)
             return None
         return result if isinstance(result, Ending) else [result]
+
+    async def _wait_for_exit(self, rank: NodeWorker) -> None:
+        """Give a rank's threads and exit handlers `timeouts.exit`. They may wait for something that never ends."""
+        timeout = self._config.spec.timeouts.exit
+        try:
+            await asyncio.wait_for(rank.finish(), timeout)
+        except asyncio.TimeoutError:
+            warning = (
+                f"{rank.rank_label} will be killed, although its threads or exit handlers haven't finished within"
+                f" timeouts.exit={timeout:g} s. Their work, such as an upload, may be incomplete. If they need more"
+                " time, pass timeouts=raylaunch.Timeouts(exit=SECONDS)"
+            )
+            self._emit(UserMessage(warning))
 
     async def exception(self, worker: int) -> bytes | None:
         """Return the pickled exception of a rank that failed in the current or previous generation, or None."""
@@ -534,8 +549,8 @@ class NodeAgent:
         """Promote one worker, wait until its function or script has finished, and report the outcome."""
         generation = assignment.generation
         try:
-            rank_label = f"rank {assignment.rank} on {socket.gethostname()}"
-            await self._wait_for_gpu_release(assignment.predecessors, rank_label)
+            worker.rank_label = f"rank {assignment.rank} on {socket.gethostname()}"
+            await self._wait_for_gpu_release(assignment.predecessors, worker.rank_label)
             worker.end_spare_phase()
             await worker.join(assignment, function=self._function, shards=shards)
             self._emit(WorkerJoined(worker=worker_id, generation=generation))

@@ -5,7 +5,7 @@ implements two interfaces. The agent has one `WorkerKind`, which creates the wor
 they share. A `NodeWorker` is the agent's proxy for a single worker. The agent calls its methods in this order, where
 the calls in parentheses are optional:
 
-    start -> prepare -> (import_early, ping) -> join -> run -> result -> close
+    start -> prepare -> (import_early, ping) -> join -> run -> result -> finish -> close
 
 A worker's process reports a failure by replying with an `Ending`, which is plain data and can cross any process
 boundary. Within the agent, `check_reply` turns such a reply into a `WorkerFailedError`.
@@ -72,6 +72,8 @@ class NodeWorker(abc.ABC):
         self._run_reply: asyncio.Future[tuple[Ending, bytes | None]] | None = None
         #: The port of the worker's TCPStore, or 0 until the worker is prepared.
         self.port = 0
+        #: Names the rank in messages, such as "rank 3 on host-a". The agent sets this attribute at the promotion.
+        self.rank_label = ""
         self._closed = False
         self._is_spare = True
         self._thread = ThreadPoolExecutor(1, f"raylaunch-worker-{worker}")
@@ -139,6 +141,9 @@ class NodeWorker(abc.ABC):
         If the rank can't deliver its value, the result is an `Ending`, which the agent forwards to the driver.
         """
 
+    async def finish(self) -> None:  # noqa: B027 - a script has exited by itself
+        """Wait for the threads and exit handlers of a function that has returned."""
+
     def stop(self, seconds: float, signal: int = SIGTERM) -> None:  # noqa: ARG002 - subclasses use `seconds`
         """Send a signal that asks the rank to exit within `seconds`.
 
@@ -185,12 +190,6 @@ class NodeWorker(abc.ABC):
         if self._closed:
             raise WorkerGoneError
         return await asyncio.get_running_loop().run_in_executor(self._thread, call, *arguments)
-
-    async def _wait_for_exit_handlers(self, finished: asyncio.Future[None]) -> None:
-        """Wait up to `timeouts.stop` for the rank's exit handlers, which may wait for a child that never exits."""
-        await asyncio.wait({finished}, timeout=self._config.spec.timeouts.stop)
-        if finished.done():
-            finished.result()  # This raises if an exit handler has terminated the process.
 
     def _cpu_binding(self, assignment: Assignment) -> tuple[tuple[int, ...], str]:  # noqa: ARG002 - for subclasses
         """Return the CPUs to bind the rank to, and a message for its stderr. By default, both are empty."""

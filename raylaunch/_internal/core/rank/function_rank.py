@@ -8,11 +8,11 @@ The node's agent drives a `FunctionRank` by calling these methods, one at a time
 3. `join` promotes the spare. It sets up the rank's environment, unpickles train_fn and joins the process group. The
    function is unpickled only now, because unpickling imports the user's modules, which may read RANK or start CUDA.
 4. `run` calls train_fn, and reports whether it returned or raised. The return value stays in this process.
-5. `collect` waits for the threads that train_fn has started, and then pickles the return value.
-6. `finish` destroys the process group and runs the `atexit` handlers.
+5. `collect` pickles the return value.
+6. `finish` waits for the threads that train_fn has started, runs the `atexit` handlers, and destroys the process group.
 
-The agent finally kills the process, so the interpreter never shuts down normally. Steps 5 and 6 make up for that by
-doing the parts of a normal shutdown on which programs rely.
+The agent finally kills the process, so the interpreter never shuts down normally. Step 6 makes up for that by doing the
+parts of a normal shutdown on which programs rely.
 
 All methods run on the main thread, so train_fn can install signal handlers and call `asyncio.run`. Their return values
 are replies to the agent. An expected failure is therefore returned as an `Ending` instead of being raised, because the
@@ -57,8 +57,8 @@ from raylaunch._internal.core.system.paths import describe_log_error
 from raylaunch._internal.exception_pickling import pickle_exception
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
 
-#: Warn the user if train_fn's threads are still running this many seconds after it has returned.
-THREAD_WARNING_SECONDS = 10.0
+#: Tell the user if threads or exit handlers are still running this many seconds after train_fn has returned.
+EXIT_NOTICE_SECONDS = 5.0
 #: The message of the error that a second call of `init_process_group` raises (torch 2.13).
 _SECOND_JOIN = "initialize the default process group twice"
 #: pdb quits as soon as it reads the empty stdin of a function's rank.
@@ -256,19 +256,11 @@ class FunctionRank(WorkerProcess):
         return Ending(EndKind.CANNOT_WORK, message=message, traceback=ending.traceback, fatal=True)
 
     def _dump_value(self, file: IO[bytes]) -> Ending | None:
-        """Wait for train_fn's non-daemon threads, and then pickle its return value into a file.
-
-        Python waits for such threads at exit too. They may still be writing a checkpoint.
+        """Pickle train_fn's return value into a file.
 
         Returns:
             None on success, or the `Ending` to send to the agent if the value can't be pickled.
         """
-        warning_timer = threading.Timer(THREAD_WARNING_SECONDS, _warn_about_threads, (self._config.directory,))
-        warning_timer.daemon = True
-        warning_timer.start()
-        threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as multiprocessing does
-        warning_timer.cancel()
-
         try:
             cpu_pickler.dump(self._pickler, self._value, file)
             file.flush()
@@ -277,14 +269,21 @@ class FunctionRank(WorkerProcess):
         return None
 
     def finish(self) -> None:
-        """Destroy the process group, and run the program's exit handlers. The agent then kills this process.
+        """Wait for non-daemon threads, run the exit handlers, and destroy the process group, as Python does at exit.
+
+        The threads and handlers may still be uploading a model. The agent kills this process after `timeouts.exit`.
 
         If a peer is still waiting for this rank in a collective, that collective raises an error. By now the
         coordinator knows that this rank has returned, so it can report the early return as the cause of such failures.
         """
+        notice = threading.Timer(EXIT_NOTICE_SECONDS, _announce_slow_exit, (self._config,))
+        notice.daemon = True
+        notice.start()
+        threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as multiprocessing does
+        atexit._run_exitfuncs()  # noqa: SLF001 - as multiprocessing does
+        notice.cancel()
         process_group.leave()
         self._process_group = None
-        atexit._run_exitfuncs()  # noqa: SLF001 - as multiprocessing does
 
     def _redirect(self, stdout: str, stderr: str) -> None:
         """Redirect this process's stdout and stderr to files, including the output of C libraries."""
@@ -330,13 +329,17 @@ def _print_to_log(text: str) -> None:
         print(text, file=sys.stderr, flush=True)  # noqa: T201
 
 
-def _warn_about_threads(directory: str) -> None:
-    """Tell the user which of train_fn's threads are keeping the run from finishing."""
+def _announce_slow_exit(config: WorkerConfig) -> None:
+    """Tell the user what keeps the run from finishing. Of the ranks with the same reason, only the first is shown."""
     main = threading.main_thread()
-    names = [thread.name for thread in threading.enumerate() if not thread.daemon and thread is not main]
-    rank_label = f"rank {os.environ['RANK']} on {socket.gethostname()}"
-    text = f"{rank_label}: train_fn has returned, but its threads are still running: {', '.join(names)}"
-    show_message(directory, text)
+    threads = [thread.name for thread in threading.enumerate() if not thread.daemon and thread is not main]
+    children = [child.name for child in multiprocessing.active_children() if not child.daemon]
+    reason = ", ".join([*threads, *children]) or "its exit handlers"
+    text = (
+        f"rank {os.environ['RANK']} on {socket.gethostname()} has returned, and is waiting for {reason}, for up to"
+        f" {config.spec.timeouts.exit:g} s (timeouts.exit)"
+    )
+    show_message(config.directory, text, topic=f"slow exit: {reason}")
 
 
 class Terminated(SystemExit):

@@ -114,11 +114,10 @@ class ActorWorker(NodeWorker):
             failure = await self._as_future(failure_ref)
         except ray.exceptions.RayTaskError as error:  # Ray's object store is full.
             failure = unsendable_result_ending(error.cause)
-        if failure is not None:
-            return failure
+        return value_ref if failure is None else failure
 
-        await self._wait_for_exit_handlers(self._as_future(self._actor.finish.remote()))
-        return value_ref
+    async def finish(self) -> None:
+        await self._as_future(self._actor.finish.remote())
 
     def close(self) -> None:
         """Release the proxy's resources, and kill the actor if it is still a spare.

@@ -118,13 +118,14 @@ class FunctionWorker(ForkWorker):
         if isinstance(path, Ending):
             return path
         try:
-            reference = await asyncio.get_running_loop().run_in_executor(None, _put_in_object_store, path)
+            return await asyncio.get_running_loop().run_in_executor(None, _put_in_object_store, path)
         except WorkerGoneError:
             raise
         except Exception as error:  # Ray's object store is full
             return unsendable_result_ending(error)
-        await self._wait_for_exit_handlers(self._client.call("finish"))
-        return reference
+
+    async def finish(self) -> None:
+        await self._client.call("finish")
 
 
 def _put_in_object_store(path: str) -> Any:
