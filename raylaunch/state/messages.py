@@ -6,13 +6,17 @@ stay silent, because they would usually repeat the same message.
 
 from __future__ import annotations
 
+import contextlib
 import logging
-from collections.abc import Collection
+import threading
+from collections.abc import Collection, Iterator
 
 from raylaunch.client import Client
 
 #: The warnings about common mistakes, by their names in the argument `ignore_warnings` of State.
 MISTAKES = ("optimizer", "scheduler", "gradients", "epoch_start")
+#: A rank that has waited this long for its peers in a method of State says so, in seconds.
+LONG_WAIT_SECONDS = 20.0
 
 
 class Messages:
@@ -61,6 +65,21 @@ class Messages:
         if topic not in self.closed_topics:
             self.closed_topics.add(topic)
             self.warn(text)
+
+
+@contextlib.contextmanager
+def announce_long_wait(action: str, *, rank: int) -> Iterator[None]:
+    """Show a message if the block waits long for the other ranks, which may be busy or may never take `action`."""
+    text = f"rank {rank} is waiting for the other ranks to {action}. All ranks must do that together"
+    messages = Messages(rank=0, client=Client())  # Any rank may be the one that waits.
+    timer = threading.Timer(LONG_WAIT_SECONDS, messages.warn_once_per_run, args=(text,), kwargs={"topic": action})
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+        timer.join()
 
 
 def summarize(descriptions: Collection[str], limit: int = 4) -> str:

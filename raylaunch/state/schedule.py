@@ -28,6 +28,8 @@ class Poll(NamedTuple):
     is_writing: bool = False
     #: Whether a snapshot was still being checked or mirrored when the step began.
     is_mirroring: bool = False
+    #: Whether the program has called neither `State.save` nor `State.pause` in the previous step.
+    lacks_request: bool = False
 
 
 class Schedule:
@@ -46,7 +48,7 @@ class Schedule:
         self._step_started_at = 0.0
         self._recent_steps: deque[float] = deque(maxlen=RECENT_STEPS)
 
-    def start_poll(self, *, is_writing: bool, is_mirroring: bool) -> None:
+    def start_poll(self, *, is_writing: bool, is_mirroring: bool, is_requested: bool) -> None:
         """Ask the ranks what will be due after the next step. `is_writing` is true until a checkpoint is written."""
         self._step_started_at = time.monotonic()
         step_ends_at = self._step_started_at + min(self._recent_steps, default=0.0)
@@ -55,6 +57,7 @@ class Schedule:
             checkpoint_is_due=step_ends_at >= self.checkpoint_at,
             is_writing=is_writing,
             is_mirroring=is_mirroring,
+            lacks_request=not is_requested,
         )
         self._wait_for_poll = self._peers.start_maximum(answers)
 

@@ -175,3 +175,38 @@ def test_close_destroys_the_groups_of_the_state(cluster, tmp_path):
         return dist.get_pg_count(), len(dist.distributed_c10d._world.pg_map)
 
     assert cluster.run("aa", groups_after_close, agents=False) == [(4, 1)] * 2
+
+
+@pytest.mark.parametrize("place", ["before", "first step", "last step", "after", "peek"])
+def test_a_call_on_rank_0_alone_saves_or_is_named(cluster, tmp_path, place):
+    path = tmp_path / "run"
+
+    def train():
+        own_place = place if dist.get_rank() == 0 else None
+        if own_place == "peek":
+            raylaunch.State.peek(path)
+        with raylaunch.State({"weight": torch.ones(1)}, path=path) as state:
+            if own_place == "before":
+                state.save(timeout=0.5)
+            for step in state.steps(3):
+                dist.barrier()
+                if (own_place, step) in (("first step", 0), ("last step", 2)):
+                    state.save(timeout=1000)
+            if own_place == "after":
+                state.save(timeout=1000)
+
+    def train_without_collateral_errors():
+        try:
+            train()
+        except RuntimeError:
+            if dist.get_rank() == 0:
+                raise
+
+    outcome, _ = cluster.run("aa", train_without_collateral_errors)
+
+    if place == "last step":
+        assert outcome is None
+        assert raylaunch.State.peek(path).step == 3
+    else:
+        assert isinstance(outcome, raylaunch.StateError)
+        assert ("State.peek()" if place == "peek" else "state.save()") in str(outcome)
