@@ -33,6 +33,7 @@ class RunResult(Sequence[Any]):
         journal: The path of the journal, the file that records the events of the run.
         recoveries: The cause and the cost of each recovery from a failure.
         costs: The duration of the run, the total cost of its recoveries, and its goodput.
+        metrics: The metrics of rank 0's last call of `Context.report` in this run, or an empty dict without a call.
     """
 
     values: tuple[Any, ...]
@@ -43,6 +44,7 @@ class RunResult(Sequence[Any]):
     journal: str
     recoveries: tuple[Recovery, ...] = field(default=())
     costs: Costs = field(default_factory=Costs)
+    metrics: dict[str, Any] = field(default_factory=dict, hash=False)
 
     @overload
     def __getitem__(self, rank: int) -> Any: ...

@@ -150,6 +150,7 @@ def refused(train_fn=trains, **arguments) -> str:
         ({"no_retry": ("ValueError",)}, "no_retry=('ValueError',): ... tuple ... exception"),
         ({"no_retry": (int,)}, "no_retry=(<class 'int'>,): ... tuple ... exception"),
         ({"grow": "no"}, "grow='no': ... True ... False"),
+        ({"train_loop_config": {}}, "train_loop_config: ... args="),
         ({"spares": -1}, "spares=-1: ... whole number ... 0 ... 'auto'"),
         ({"spares": "all"}, "spares='all': ... whole number"),
         ({"spares": True}, "spares=True: ... whole number"),

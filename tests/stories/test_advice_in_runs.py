@@ -48,3 +48,9 @@ def test_a_port_that_is_in_use_should_be_left_out(one_node, command):
         run = command(f"LOGS --master-port={taken.getsockname()[1]} train.py")
         assert run.exit_code() != 0
     assert re.findall(r"leave (\S+) out", run.stderr)[0] == "--master-port"
+
+
+def test_a_cluster_without_gpus_advises_cpus(one_node, start):
+    error = start(print, use_gpu=True, timeouts=raylaunch.Timeouts(placement=0)).error()
+    assert "use_gpu=False" in str(error)
+    assert "fewer" not in str(error)

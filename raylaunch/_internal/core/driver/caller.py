@@ -48,7 +48,7 @@ Resources = Mapping[str, float]
 
 @dataclass(frozen=True)
 class Caller:
-    """The Ray task or actor that has started a run. For a plain driver process, all fields have their defaults."""
+    """The Ray task, actor or job that has started a run. For a plain driver, all fields have their defaults."""
 
     #: The resources that Ray has assigned to the caller itself.
     resources: Resources = field(default_factory=dict)
@@ -59,12 +59,15 @@ class Caller:
     #: Whether Ray schedules the caller's child tasks in the placement group. If not, the bundles may be meant for other
     #: work, and the run doesn't borrow them.
     captures_child_tasks: bool = False
+    #: Whether `resources` belong to the entry point of a Ray job, as with --entrypoint-num-cpus.
+    is_job: bool = False
 
     @classmethod
     def current(cls) -> Caller:
         """Return the current caller. Ray 2.60 only reports the placement group on the task's own thread."""
         if not ray_private.in_worker():
-            return cls()
+            resources = ray_private.job_resources()
+            return cls(resources=resources or {}, is_job=resources is not None)
 
         context = ray.get_runtime_context()
         group = ray.util.get_current_placement_group()
@@ -176,8 +179,8 @@ class Caller:
         return any(amount and reserved_resources.get(name) for name, amount in resources.items())
 
     def cpus_outside_placement_group(self) -> float:
-        """Return the number of CPUs that the caller has reserved, or 0 if it runs in a placement group."""
-        return self.resources.get("CPU", 0.0) if self.group is None else 0.0
+        """Return the number of CPUs that a calling task or actor has reserved, or 0 if it runs in a placement group."""
+        return self.resources.get("CPU", 0.0) if self.group is None and not self.is_job else 0.0
 
     def describe(self, spec: RunSpec, free_resources: Resources) -> str | None:
         """Return advice for the user if the caller has reserved resources that the run lacks, and None otherwise."""
@@ -198,6 +201,11 @@ class Caller:
             return None
 
         reservation = describe_resources(reserved_resources)
+        if self.is_job:
+            return (
+                f"the entry point of this job itself holds {reservation}, which the workers can't use: submit jobs"
+                " without --entrypoint-num-cpus and similar options, because workers reserve their own resources"
+            )
         if self.group is None:
             return (
                 f"the task or actor that has started this run itself holds {reservation}, which the"

@@ -21,6 +21,7 @@ from raylaunch._internal.core.plugin_loader import do_nothing, plugin_modules
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.messages import UserMessage
 from raylaunch._internal.options import Options
+from raylaunch.result import RunResult
 
 
 class Workers(Protocol):
@@ -78,6 +79,8 @@ class RunHooks:
 
     #: Called in a separate thread. The result of the run isn't delivered until this hook returns.
     before_result: Callable[[], None] | None = None
+    #: Returns the result of a successful run, with the plugin's own fields filled in.
+    complete_result: Callable[[RunResult], RunResult] = lambda result: result
     #: Releases the plugin's resources in the cluster. Awaited after the agents have exited, if Ray is still connected.
     release: Callable[[], Coroutine[Any, Any, None]] | None = None
     #: Always called last, when the loop has stopped, before the console writes its last lines.

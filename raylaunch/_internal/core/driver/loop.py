@@ -260,7 +260,10 @@ class DriverLoop:
         if finish.outcome is commands.Outcome.SUCCEEDED:
             await self._executor.delete_trainer_copies(finish.directories_to_clean)
             values = [self._executor.values.get(worker) for worker in finish.workers]
-            self._future.set_result(build_result(finish, values, run_id=run_id, journal=journal))
+            result = build_result(finish, values, run_id=run_id, journal=journal)
+            for hooks in self.hooks:
+                result = hooks.complete_result(result)
+            self._future.set_result(result)
         else:
             # Unpickling the exception runs the user's code, which may block.
             error = await asyncio.to_thread(
@@ -500,7 +503,13 @@ class DriverLoop:
         if previous is None or not survey.has_same_capacity(previous):
             blocked = survey.is_blocked or self._caller.holds_any(self._spec.bundle_resources)
             self.post(
-                events.ClusterMeasured(nodes=survey.nodes, enough=survey.enough, growth=survey.growth, blocked=blocked)
+                events.ClusterMeasured(
+                    nodes=survey.nodes,
+                    enough=survey.enough,
+                    growth=survey.growth,
+                    blocked=blocked,
+                    has_gpus=survey.has_gpus,
+                )
             )
 
     async def _listen_for_stops(self) -> None:

@@ -238,8 +238,10 @@ class Survey:
     growth: Growth
     #: The result of `needed_nodes`.
     needed: frozenset[str]
-    #: Whether the run's minimum size needs draining nodes, or the resources of its own job's entry point.
+    #: Whether the run's minimum size needs draining nodes.
     is_blocked: bool = False
+    #: Whether any live node has a GPU.
+    has_gpus: bool = True
 
     def has_same_capacity(self, previous: Survey) -> bool:
         has_same_size = self.nodes == previous.nodes and self.enough == previous.enough
@@ -271,7 +273,7 @@ def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset()) -> Survey:
 
     drain_deadlines = ask_ray(ray_private.draining_nodes)
     staying_nodes = [node for node in usable_nodes if node["NodeID"] not in drain_deadlines]
-    attainable_capacity = sum(_capacity_by_node(spec, [_without_entry_point(node) for node in staying_nodes]).values())
+    attainable_capacity = sum(_capacity_by_node(spec, staying_nodes).values())
     return Survey(
         dead=frozenset(node["NodeID"] for node in nodes if not node["Alive"]),
         draining={node: _seconds_until(deadline_ms) for node, deadline_ms in drain_deadlines.items()},
@@ -281,16 +283,8 @@ def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset()) -> Survey:
         growth=_cluster_growth(usable_nodes),
         needed=needed_nodes(spec, staying_nodes),
         is_blocked=attainable_capacity < spec.bounds.min_units <= capacity,
+        has_gpus=any(node["Resources"].get("GPU") for node in live_nodes),
     )
-
-
-def _without_entry_point(node: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return a node without the resources that the driver's own Ray job holds there, as with --entrypoint-num-cpus."""
-    held_resources = ask_ray(ray_private.job_resources)
-    if not held_resources or node["NodeID"] != ray.get_runtime_context().get_node_id():
-        return node
-    resources = {name: amount - held_resources.get(name, 0.0) for name, amount in node["Resources"].items()}
-    return {**node, "Resources": resources}
 
 
 def _seconds_until(deadline_ms: int) -> float | None:

@@ -241,6 +241,8 @@ class ClusterMeasured(Event):
     #: Whether the run may lack resources even after all other jobs have ended, because it needs a draining node, or
     #: because its caller holds resources of the same kind.
     blocked: bool = False
+    #: Whether any live node has a GPU.
+    has_gpus: bool = True
 
 
 @dataclass(kw_only=True)

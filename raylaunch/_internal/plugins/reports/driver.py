@@ -11,6 +11,7 @@ import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
+from dataclasses import replace
 from typing import Any
 
 from raylaunch._internal.core.driver.caller import raise_if_cancelled
@@ -84,6 +85,15 @@ class ReportQueue:
             self._callback = None  # Discard any reports that arrive while the run is stopping.
 
 
+def last_report_of_rank_0(batch: ReportBatch, *, previous: Report) -> Report:
+    """Return rank 0's last report after a batch has arrived. A node of an earlier generation may deliver late."""
+    for line in reversed(batch.lines):
+        report = decode_report(line) if line.startswith(b"[0,") else None
+        if report is not None and report.generation >= previous.generation:
+            return report
+    return previous
+
+
 def last_report(batch: ReportBatch) -> Report | None:
     """Return the last report in a batch, for the run's status."""
     if not batch.lines:
@@ -94,8 +104,11 @@ def last_report(batch: ReportBatch) -> Report | None:
 def hooks(driver: Driver) -> RunHooks:
     curves = CurveRecorder(driver.journal.path, driver.journal.header)
     queue = ReportQueue(driver.config.spec.run_id, driver.options.on_report)
+    final_report = Report(metrics={}, rank=0, generation=0, step=None)
 
     def distribute(batch: ReportBatch) -> None:
+        nonlocal final_report
+        final_report = last_report_of_rank_0(batch, previous=final_report)
         curves.put(batch)
         queue.put(batch)
 
@@ -103,5 +116,6 @@ def hooks(driver: Driver) -> RunHooks:
         while_waiting=queue.deliver_until,
         messages={ReportBatch: distribute},
         before_result=curves.flush,  # The caller may read the curves as soon as it has the result.
+        complete_result=lambda result: replace(result, metrics=final_report.metrics),
         close=curves.close,
     )

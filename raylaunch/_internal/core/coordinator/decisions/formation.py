@@ -434,6 +434,14 @@ def _lacks_healthy_nodes(state: CoordinatorState) -> bool:
 
 def _describe_small_cluster(state: CoordinatorState) -> str:
     spec = state.spec
+    capacity = state.placement.capacity
+    if spec.use_gpu and capacity is not None and not capacity.has_gpus:
+        return (
+            "the run needs GPUs, but Ray has found none on any node. To train on CPUs, pass use_gpu=False"
+            " (--no-use-gpu). Otherwise add nodes with GPUs, or check nvidia-smi and CUDA_VISIBLE_DEVICES where Ray"
+            " was started"
+        )
+
     if state.cluster.unhealthy_nodes:
         workers = plural(spec.bounds.min_workers, "worker")
         return f"the cluster without its unhealthy nodes is too small for {workers}: repair or replace those nodes"
