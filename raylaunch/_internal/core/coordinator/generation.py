@@ -197,6 +197,8 @@ class Generation:
     #: The number of ranks that have joined, and the number whose return values the driver has collected.
     joined: int = 0
     collected: int = 0
+    #: Whether a rank has completed its program. Its exit handlers may still be running.
+    has_finished_rank: bool = False
     #: The earliest time at which `decisions/spares.py` prepares further spares, or None if no spares are needed.
     spares_due_at: float | None = None
     plan: PlannedChange | None = None
@@ -232,6 +234,9 @@ class Generation:
 
     def record_first_step(self, at: float) -> None:
         self.first_step_at = at
+
+    def record_finished_rank(self) -> None:
+        self.has_finished_rank = True
 
     def record_collected(self) -> None:
         self.collected += 1

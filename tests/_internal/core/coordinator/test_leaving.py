@@ -404,3 +404,15 @@ def test_a_planned_change_reports_a_rank_that_has_not_finished_its_own_save(endi
     story.wait(15)
     assert any("rank 0" in log.text and "checkpoint" in log.text for log in story.all(c.Log))
     assert story.coordinator.run.restarts.total == 0
+
+
+def test_growth_does_not_interrupt_the_exit_handlers_of_a_finished_rank():
+    story = Story((1, 2), timeouts={"min_generation_age": 0}).run("a").warm()
+    rank = story.rank(0)
+    story.send(e.WorkerReturned, rank, story.generation)
+    story.place(story.all(c.RequestBundles)[-1].group, "b")
+    story.start()
+    story.wait(600)
+    assert not story.all(c.Notify)
+    story.send(e.ResultCollected, rank, 1)
+    assert (story.finish.outcome, story.finish.generation) == (c.Outcome.SUCCEEDED, 1)

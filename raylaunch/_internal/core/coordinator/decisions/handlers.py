@@ -295,9 +295,11 @@ def worker_returned(state: CoordinatorState, event: events.WorkerReturned) -> No
     if event.left or state.generation.exiting:
         # The rank has returned early, because of a notice or of SIGTERM.
         graceful_exit.record_rank_exit(state)
-    elif state.phase is not Phase.FORMING:
+    else:
+        state.generation.record_finished_rank()
         # A rank leaves the process group once its value is fetched, which would break ranks that are still joining.
-        state.output.add(CollectResult(worker=worker.id, generation=state.generation.number))
+        if state.phase is not Phase.FORMING:
+            state.output.add(CollectResult(worker=worker.id, generation=state.generation.number))
 
     for hooks in state.hooks:
         hooks.rank_returned(state)

@@ -277,7 +277,7 @@ def _release_colocated_bundles(state: CoordinatorState) -> None:
 def advance_planned_change(state: CoordinatorState) -> None:
     """Plan a change if one is needed, and ask the ranks to exit once its spares are ready."""
     generation = state.generation
-    if generation.collected:  # Some ranks have finished training, and must not be started again.
+    if generation.has_finished_rank:  # Some ranks have finished training, and must not be started again.
         _continue_unchanged(state)
         return
 
@@ -581,7 +581,7 @@ def _save_before_termination(state: CoordinatorState) -> None:
             final_save_at = node.terminates_at - state.spec.timeouts.stop
             if state.now < final_save_at:
                 state.output.wake_at(final_save_at)
-            elif state.generation.ignores_notices and not state.generation.collected:
+            elif state.generation.ignores_notices and not state.generation.has_finished_rank:
                 reason = f"node {short_id(node.id)} is being drained"
                 graceful_exit.request_exit(state, reason, signal_first=True, seconds=_seconds_until_termination(state))
                 return
