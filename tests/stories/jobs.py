@@ -174,14 +174,17 @@ class Job:
         options = ["--submission-id", self.id, "--working-dir", str(self.code), "--runtime-env-json", runtime_env]
         return self.cluster.cli("submit", *options, "--", *self.entrypoint)
 
-    def submit_by_sdk(self) -> Any:
+    def submit_by_sdk(self, **options: Any) -> Any:
         """Submit with Ray's SDK; return its client."""
         from ray.job_submission import JobSubmissionClient
 
         client = JobSubmissionClient(self.cluster.http, headers=self.cluster.headers)
         runtime_env = {"working_dir": str(self.code), **self.runtime_env}
         entrypoint = " ".join(self.entrypoint)
-        assert client.submit_job(entrypoint=entrypoint, submission_id=self.id, runtime_env=runtime_env) == self.id
+        assert (
+            client.submit_job(entrypoint=entrypoint, submission_id=self.id, runtime_env=runtime_env, **options)
+            == self.id
+        )
         return client
 
     def info(self) -> dict[str, Any]:

@@ -188,6 +188,21 @@ def test_the_example_for_clusters_succeeds_as_a_job(cluster, tmp_path):
     nothing_is_left(job)
 
 
+def test_a_job_whose_entry_point_holds_a_cpu_waits_for_a_limited_time(cluster, tmp_path):
+    """The run would fit beside its own entry point, but the entry point of another job holds the other CPU."""
+    (tmp_path / "other").mkdir()
+    other = Job(cluster, tmp_path / "other", "say('started'); wait_for('end')")
+    other.submit_by_sdk(entrypoint_num_cpus=1)
+    other.wait_for("started")
+    job = Job(cluster, tmp_path, "raylaunch.run(print, spares=0)")
+    job.submit_by_sdk(entrypoint_num_cpus=1)
+
+    eventually(lambda: "--entrypoint-num-cpus" in job.log(), "the cause of the wait")
+    assert "timeout in" in job.log()
+    (other.gates / "end").touch()
+    assert job.ended()["status"] == "SUCCEEDED"
+
+
 VARIABLES = """
 import json
 

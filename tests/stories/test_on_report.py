@@ -60,6 +60,7 @@ def test_all_reports_arrive_in_the_callers_thread_although_it_is_slow(one_node, 
 
     options = {"num_workers": 2, "spares": 0, "log_dir": tmp_path, "run_id": "counts", **WITHOUT_TORCH}
     result = raylaunch.run(count, args=(500,), on_report=on_report, **options)
+    assert result.metrics == {"secret_loss": 249.5}
     assert threads == {threading.current_thread()}
     for rank in (0, 1):
         expected = [raylaunch.Report({"secret_loss": step / 2}, rank, 1, step) for step in range(500)]
