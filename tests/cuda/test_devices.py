@@ -83,7 +83,6 @@ def test_the_uuids_of_gpus_are_found(nodes):
 def test_a_script_imports_a_module_that_starts_cuda_itself(script, nodes):
     run = script("--nproc-per-node=2 --preload=torch,calls_cuinit", f"import calls_cuinit\n{TRAINS}", on=["two"])
     assert run.exit_code() == 0, run.stderr
-    assert "calls_cuinit" in run.stderr
     assert (said(run, "gpu-0"), said(run, "gpu-1")) == nodes["two"].gpus
 
 

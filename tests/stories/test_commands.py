@@ -149,7 +149,7 @@ def test_the_console_shows_a_chosen_rank_unchanged(one_node, start_command, scri
     """This also holds with a preloaded module that changes the forkserver's process."""
     script(CHANGES_ITS_PROCESS, "changes.py")
     run = start_command(
-        RankCommand(Entry.SCRIPT, script(TALKS)),
+        RankCommand(Entry.SCRIPT, script(f"import changes{TALKS}")),
         num_workers=2,
         max_restarts=0,
         logs=Logs(local_ranks_filter=frozenset({0})),

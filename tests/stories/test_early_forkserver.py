@@ -14,7 +14,7 @@ pytestmark = pytest.mark.nightly
 
 SCRIPT = """
 generation = os.environ["RAYLAUNCH_GENERATION"]
-say(generation, {"forkserver": os.getppid(), "has_dynamo": "torch._dynamo" in sys.modules})
+say(generation, {"forkserver": os.getppid()})
 wait_for(f"end-{generation}")
 """
 
@@ -50,7 +50,6 @@ def early_forkserver_and_agent(launcher: CommandLine) -> tuple[psutil.Process, p
     (agent,) = started_by(launcher, "ray::NodeAgent")
     assert forkserver.pid == rank["forkserver"]
     assert forkserver.create_time() < agent.parent().create_time()
-    assert rank["has_dynamo"]
     return forkserver, agent
 
 

@@ -13,10 +13,9 @@ pytestmark = pytest.mark.nightly
 
 #: Ends well when it gets SIGUSR1.
 ASKED = """
-PRELOADED = "colorsys" in sys.modules
 import shipped
 signal.signal(signal.SIGUSR1, lambda *_: (say("asked"), sys.exit(0)))
-say(f"up-{RANK}", {"cwd": os.getcwd(), "flag": os.environ["FLAG"], "shipped": shipped.WHAT, "preloaded": PRELOADED})
+say(f"up-{RANK}", {"cwd": os.getcwd(), "flag": os.environ["FLAG"], "shipped": shipped.WHAT})
 wait_for("never")
 """
 
@@ -29,12 +28,11 @@ def test_rays_options_and_the_signals_have_their_effect(two_nodes, command, tmp_
     env.write_text(json.dumps({"working_dir": str(here), "env_vars": {"FLAG": "on"}}))
     node = two_nodes.nodes[1].node_id
     line = f"LOGS --rdzv-id=options --spares=2 --num-workers=2 --resources-per-worker=CPU=0.5 --runtime-env={env}"
-    line += " --preload=colorsys"
     line += f" --label-selector=ray.io/node-id={node} --signals-to-handle=SIGUSR1 job.py"
     run = command(line, ASKED, name="project/job.py")
     run.wait_for("up-1")
     up = json.loads(run.wait_for("up-0"))
-    assert (up["flag"], up["shipped"], up["preloaded"]) == ("on", "by Ray", True)
+    assert (up["flag"], up["shipped"]) == ("on", "by Ray")
     assert Path(up["cwd"]).name.startswith("_ray_pkg_")  # a copy of it, where Ray has put it
     status = eventually(lambda: (now := two_nodes.status("options")).ready_spares == 2 and now, "two spares are ready")
     assert {member.node for member in status.members.values()} == {node}  # the other node has room, too

@@ -409,7 +409,7 @@ RAY = (
     ),
     Option(
         ("--preload",),
-        help="additional modules to import once per node, after the imports at the top of the script",
+        help="further packages that may be imported in advance, in the script's own order",
         default="",
         metavar="A,B",
     ),

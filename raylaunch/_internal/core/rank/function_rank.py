@@ -48,7 +48,13 @@ from raylaunch._internal.core.protocol.worker_calls import RankSettings, unhealt
 from raylaunch._internal.core.rank import cpu_pickler, current, log_settings, process_group, rank_setup, seeds
 from raylaunch._internal.core.rank.collateral import is_collateral
 from raylaunch._internal.core.rank.hooks import ShardGetter, load_rank_hooks
-from raylaunch._internal.core.rank.preload import describe_import_error, gc_paused, import_without_rank, set_import_path
+from raylaunch._internal.core.rank.preload import (
+    describe_import_error,
+    gc_paused,
+    import_without_rank,
+    modules_for_start,
+    set_import_path,
+)
 from raylaunch._internal.core.rank.process_group import DeviceError, JoinSetupError
 from raylaunch._internal.core.rank.progress import after_each_step
 from raylaunch._internal.core.rank.torch_settings import apply_settings
@@ -141,7 +147,7 @@ class FunctionRank(WorkerProcess):
         later workers on this node to skip the module.
         """
         rank_dependencies = {}
-        for module in self._config.preload:
+        for module in modules_for_start(self._config.preload):
             marker = Path(self._config.directory, f"needs-rank-{module}")
             if marker.exists():
                 continue
@@ -189,7 +195,7 @@ class FunctionRank(WorkerProcess):
         current.build_context(self._shards)
         seeds.seed_rank()
         for plugin in self._hooks:
-            plugin.before_function_loads(config.directory)
+            plugin.before_function_loads(config)
 
         try:
             call, self._no_retry = load(pickled, references, buffers)

@@ -17,6 +17,7 @@ from types import ModuleType
 from typing import Any
 
 from raylaunch._internal.core.plugin_loader import do_nothing, plugin_modules
+from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch.errors import Ending
 
 #: Returns a rank's shard, given the name of the dataset and the rank.
@@ -36,8 +37,8 @@ class RankHooks:
     #: Called with `CommandBatch.shards` when an actor becomes a rank of a run that has datasets. Returns the function
     #: behind `Context.dataset_shard`. At most one plugin has this hook.
     open_shards: Callable[[Any], ShardGetter] | None = None
-    #: Called with the agent's directory during the promotion, just before train_fn is unpickled.
-    before_function_loads: Callable[[str], None] = do_nothing
+    #: Called with the worker's settings during the promotion, just before train_fn is unpickled.
+    before_function_loads: Callable[[WorkerConfig], None] = do_nothing
 
 
 @functools.cache

@@ -22,6 +22,10 @@ from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIA
 _CANARY = "RAYLAUNCH_RUN_ID"
 #: The original `os.environ`. A program may replace that attribute, for example with `mock.patch`.
 _ENVIRON = os.environ
+#: Every worker of a function needs these packages.
+_WORKER_PACKAGES = ("torch", "raylaunch")
+#: The variables that the other modules in `preload` have read at the start of this process, each with such a module.
+preload_readers: dict[str, str] = {}
 
 
 @contextlib.contextmanager
@@ -78,6 +82,19 @@ def describe_import_error(preload: Sequence[str], error: BaseException) -> str:
     return f"preload={list(preload)!r} can't be imported there: {type(error).__name__}: {error}"
 
 
+def modules_for_start(preload: Sequence[str]) -> Iterator[str]:
+    """Yield the modules in `preload` that a function's worker imports at its start.
+
+    An installed package is left out, because the function may set the package's variables before its own import. Spares
+    import such a package in the program's order instead (ADR 28).
+    """
+    for name in preload:
+        package = name.partition(".")[0]
+        is_installed = "-packages/" in (getattr(PathFinder.find_spec(package), "origin", None) or "")
+        if package in _WORKER_PACKAGES or not is_installed:
+            yield name
+
+
 def import_without_rank(name: str) -> str | None:
     """Import a module, and return the name of a rank-specific variable that it read, or None if it read none.
 
@@ -89,6 +106,8 @@ def import_without_rank(name: str) -> str | None:
     finally:
         variables_read = watch_environ(False)
 
+    if name.partition(".")[0] not in _WORKER_PACKAGES:
+        preload_readers.update(dict.fromkeys(variables_read, name))
     rank_specific_variables = GENERATION_VARIABLES.union(RANK_VARIABLES) - {"CUDA_VISIBLE_DEVICES"}
     return min(variables_read & rank_specific_variables, default=None)
 

@@ -44,6 +44,8 @@ from raylaunch._internal.core.rank.stop_warning import StopWarning
 AGREEMENT_TIMEOUT = 86_400.0
 #: The `group_desc` of the process group for votes. It distinguishes their flight recorder entries from the program's.
 AGREEMENT_GROUP = "between_steps"
+#: The functions to call whenever the program reports a finished step.
+step_listeners: list[Callable[[], None]] = []
 
 
 class _Vote(NamedTuple):
@@ -181,6 +183,8 @@ class StepLoop:
             self._first_report = None
 
         if step > page.loaded:
+            for listener in step_listeners:
+                listener()
             page.record_step()
         else:
             page.record_progress()

@@ -13,17 +13,21 @@ early, and never the user's own code, even if it is installed. Also,
 early imports stop at the first library whose import might turn out differently in the rank. This point is called the
 *cutoff*. The rank imports all later libraries itself, and tells the user if imports have slowed a restart.
 
+A program may set environment variables before its imports, as `load_dotenv()` does. The spare imports with the values
+that its rank had. If the restarted program sets another value, the generation starts again without these imports.
+
 Some libraries read variables such as LOCAL_RANK during their import. A spare that has imported such a library is
 *pinned*: it can only become a rank with the same values. The coordinator replaces a pinned spare if the values change.
 The coordinator also decides when spares replay a record (`core/coordinator/decisions/spares.py`).
 
     forkserver.py         runs the head of a script
-    program_variables.py  finds the variables that a script may set after its head
     rank.py               replays a record in a spare, and starts the recording in a rank
     rank_record.py        records the imports, and decides where the cutoff is
     rank_effects.py       detects the side effects of an import
-    rank_assignments.py   finds assignments to environment variables in the user's source code
-    agent.py              tells a spare where its record is
+    rank_variables.py     checks that a restarted program sets the variables that the early imports have seen
+    rank_timing.py        tells the user which import has slowed a restart
+    agent.py              tells a spare where its record is, and forwards the report of a changed variable
+    coordinator.py        starts a generation again after such a report
 
 The `rank*.py` modules are loaded before the user's program, so they must not import any third-party library.
 """

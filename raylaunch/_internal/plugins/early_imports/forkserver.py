@@ -2,7 +2,7 @@
 
 The head is the longest sequence of statements at the top of the script that only import known libraries, or assign
 string literals to `os.environ`. The standard library, `FRAMEWORKS`, the packages that these have already imported and
-the installed packages in `preload` are known. For example::
+the modules in `preload` are known. For example::
 
     import os
     os.environ["HF_HOME"] = "/data"
@@ -15,9 +15,6 @@ An import can be shared only if it would do the same in every rank. So `ScriptHe
 `UnshareableError` if the import reads a variable such as RANK, or runs the user's code. By then the forkserver is
 contaminated, so it is replaced by a new forkserver whose head stops before that import
 (`workers/forks/forkserver.py`).
-
-If the head imports torch, `torch._dynamo` follows as its last import, unless the script may set one of the variables
-that this module reads (`program_variables.py`).
 """
 
 from __future__ import annotations
@@ -28,8 +25,9 @@ import importlib.util
 import os
 import random
 import sys
-from collections.abc import Iterator
-from importlib.machinery import ModuleSpec
+import warnings
+from collections.abc import Iterator, Sequence
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from typing import Any
 
 from raylaunch._internal.core.protocol.config import WorkerConfig
@@ -37,17 +35,19 @@ from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.core.rank.import_hooks import SpecObserver, load_within
 from raylaunch._internal.core.rank.preload import shadowed_modules, watch_environ
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
-from raylaunch._internal.plugins.early_imports.program_variables import (
-    ProgramVariables,
-    imported_packages,
-    variables_set_by,
-)
 from raylaunch._internal.plugins.early_imports.rank import EarlyImports
-from raylaunch._internal.plugins.early_imports.rank_assignments import literal_assignments, parse
-from raylaunch._internal.plugins.early_imports.rank_effects import BASIC_LIBRARIES, EnvChanges, Owner, owner_of
+from raylaunch._internal.plugins.early_imports.rank_effects import (
+    FRAMEWORKS,
+    EnvChanges,
+    Owner,
+    owner_of,
+    treat_as_frameworks,
+)
 
-#: torch 2.13 imports this module when a process creates its first DDP model or optimizer.
-DDP_MODULE = "torch._dynamo"
+#: These libraries import torch and then read the rank, so the head takes only torch from them, and ends.
+_RANK_READERS = frozenset({"lightning", "lightning_fabric", "pytorch_lightning", "torchmetrics", "deepspeed"})
+#: Any import of these packages imports torch.
+_TORCH_PACKAGES = _RANK_READERS | {"torch", "torchvision", "torchaudio", "timm", "accelerate", "peft"}
 _IMPORT_STATEMENTS = (ast.Import, ast.ImportFrom)
 
 
@@ -74,11 +74,9 @@ class ScriptHead:
         self._cwd = command.cwd
         self._argv = [command.target, *command.args]
         self._early_imports = early_imports
-        self._preload = config.preload
+        treat_as_frameworks(config.preload)
         #: The `ast.dump` of each statement of the head so far.
         self._statement_dumps: list[str] = []
-        #: The variables that the program may set, if `DDP_MODULE` has been imported on that condition.
-        self._program_variables: ProgramVariables | None = None
         #: The environment variables to which the head has assigned literals so far.
         self._assigned_variables: EnvChanges = {}
         #: The variables that the current import must not read, because a rank has other values.
@@ -102,6 +100,10 @@ class ScriptHead:
                 if import_count == max_imports or not self._imports_only_libraries(statement):
                     break
                 import_count += 1
+                if _RANK_READERS.intersection(imported_packages(statement)):
+                    self._statement_dumps.append(ast.dump(statement))
+                    yield ast.parse("import torch").body[0]
+                    break
                 yield statement
             else:
                 assigned = self._literal_assignments(statement)
@@ -110,33 +112,13 @@ class ScriptHead:
                 self._assigned_variables.update(assigned)
             self._statement_dumps.append(ast.dump(statement))
 
-        if import_count < max_imports and "torch" in sys.modules and DDP_MODULE not in sys.modules:
-            yield from self._ddp_import()
-
-    def _ddp_import(self) -> Iterator[ast.stmt]:
-        """Yield the import of `DDP_MODULE`, unless the script may set a variable that this module reads."""
-        self._program_variables = self._read_program()
-        if self._program_variables is None:
-            return
-        self._unknown_variables |= self._program_variables.names
-        changes_before = dict(self._early_imports.env_changes)
-        yield ast.parse(f"import {DDP_MODULE}").body[0]
-        # The import has set the default of TORCHINDUCTOR_CACHE_DIR. torch 2.13 sets it again when it is needed.
-        self._early_imports.env_changes = changes_before
-
-    def _read_program(self) -> ProgramVariables | None:
-        statements = parse(self._path)
-        head_length = len(self._statement_dumps)
-        # The program may call a function that the head has imported, such as `import_module`.
-        head_imports = [
-            statement for statement in statements[:head_length] if isinstance(statement, _IMPORT_STATEMENTS)
-        ]
-        try:
-            return variables_set_by(
-                self._path, head_imports + statements[head_length:], search_path=self._search_path()
-            )
-        except (OSError, RecursionError, ValueError):  # `ast.unparse` rejects some valid code.
-            return None
+    def require_modules(self, names: Sequence[str]) -> None:
+        """Raise `ModuleNotFoundError` if the package of one of these modules doesn't exist. Nothing is imported."""
+        with self.import_context():
+            for name in names:
+                package = name.partition(".")[0]
+                if not (importlib.util.find_spec(package) or PathFinder.find_spec(package, [self._cwd])):
+                    raise ModuleNotFoundError(f"No module named {package!r}")
 
     def _search_path(self) -> list[str]:
         return [self._script_directory, *sys.path] if self._script_directory else list(sys.path)
@@ -161,10 +143,6 @@ class ScriptHead:
 
     def is_outdated(self) -> bool:
         """Return whether the user has edited the program in a way that may invalidate the imports."""
-        if self._program_variables is not None and self._program_variables.is_edited():
-            current = self._read_program()
-            if current is None or not current.names <= self._program_variables.names:
-                return True
         if not self._statement_dumps:
             return False
         leading_statements = parse(self._path)[: len(self._statement_dumps)]
@@ -221,7 +199,7 @@ class ScriptHead:
         is_namespace_package = not spec.has_location and spec.submodule_search_locations is not None
         owner = Owner.INSTALLED if is_namespace_package else owner_of(spec)
         if owner is Owner.INSTALLED:
-            return package in sys.modules or package in self._preload
+            return package in sys.modules
         return owner is not Owner.USER
 
     def _literal_assignments(self, statement: ast.stmt) -> EnvChanges | None:
@@ -246,10 +224,10 @@ def head_imports_torch(command: RankCommand) -> bool:
     for statement in statements:
         packages = set(imported_packages(statement))
         is_docstring = isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
-        has_only_known_packages = bool(packages) and packages <= {"torch", *BASIC_LIBRARIES, *sys.stdlib_module_names}
+        has_only_known_packages = bool(packages) and packages <= FRAMEWORKS | sys.stdlib_module_names
         if not (has_only_known_packages or is_docstring or literal_assignments(statement)):
             return False
-        if "torch" in packages:
+        if packages & _TORCH_PACKAGES:
             return True
     return False
 
@@ -265,3 +243,51 @@ def script_directory(path: str) -> str:
 def _reject_user_code() -> contextlib.AbstractContextManager[None]:
     """Abort the import when one of the user's modules is about to be executed."""
     raise UnshareableError
+
+
+def imported_packages(statement: ast.stmt) -> list[str]:
+    """Return the top-level packages that an import statement names. A relative import names none."""
+    if isinstance(statement, ast.ImportFrom) and statement.module and not statement.level:
+        return [statement.module.partition(".")[0]]
+    if isinstance(statement, ast.Import):
+        return [alias.name.partition(".")[0] for alias in statement.names]
+    return []
+
+
+def parse(path: str) -> list[ast.stmt]:
+    """Return a file's top-level statements, or an empty list if the file can't be read or parsed.
+
+    Errors are ignored here, because the rank reports them when it runs the file.
+    """
+    with contextlib.suppress(OSError, SyntaxError, ValueError, RecursionError), warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        if os.path.isfile(path):  # reading a pipe would consume it
+            return ast.parse(SourceFileLoader("__main__", path).get_data(path)).body
+    return []
+
+
+def literal_assignments(statement: ast.stmt) -> dict[str, str]:
+    """Return the names and values of the environment variables to which a statement assigns a literal.
+
+    This recognizes `os.environ["NAME"] = "literal"` and `os.environ.setdefault("NAME", "literal")`. For any other
+    statement, the result is empty.
+    """
+    match statement:
+        case ast.Assign(targets, ast.Constant(str(value))) if "\0" not in value:
+            names = [_variable_name(target) for target in targets]
+            valid_names = [name for name in names if name is not None and name.isidentifier()]
+            if len(valid_names) == len(targets):
+                return dict.fromkeys(valid_names, value)
+        case ast.Expr(ast.Call(function, [ast.Constant(str(name)), ast.Constant(str(value))], [])):
+            is_setdefault = ast.unparse(function) == "os.environ.setdefault"
+            if is_setdefault and name.isidentifier() and "\0" not in value:
+                return {name: value}
+    return {}
+
+
+def _variable_name(target: ast.expr) -> str | None:
+    """Return NAME if `target` has the form `os.environ["NAME"]`, and otherwise None."""
+    match target:
+        case ast.Subscript(value, ast.Constant(str(name))) if ast.unparse(value) == "os.environ":
+            return name
+    return None

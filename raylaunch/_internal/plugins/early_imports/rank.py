@@ -15,9 +15,12 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.rank.hooks import RankHooks
+from raylaunch._internal.core.rank.import_hooks import when_imported
 from raylaunch._internal.core.rank.preload import gc_paused
 from raylaunch._internal.core.rank.progress import after_each_step
+from raylaunch._internal.core.rank.step_loop import step_listeners
 from raylaunch._internal.core.system import cuda_driver
 from raylaunch._internal.core.system.env import RANK_VARIABLES
 from raylaunch._internal.core.system.linux import open_memory_file
@@ -26,6 +29,7 @@ from raylaunch._internal.plugins.early_imports import rank_effects as effects
 from raylaunch._internal.plugins.early_imports.rank_effects import EnvChanges
 from raylaunch._internal.plugins.early_imports.rank_record import (
     ImportRecorder,
+    Record,
     RecordedImport,
     modified_at,
     read_record,
@@ -37,11 +41,11 @@ def hooks() -> RankHooks:
     """Return the hooks for a worker that calls a function. A script's fork calls `EarlyImports` directly."""
     early_imports = EarlyImports()
 
-    def record_until_first_step(directory: str) -> None:
-        recorder = early_imports.start_program(directory)
-        after_each_step(recorder.stop)
+    def start_program(config: WorkerConfig) -> None:
+        effects.treat_as_frameworks(config.preload)
+        early_imports.start_program(config.directory)
 
-    return RankHooks(import_early=early_imports.replay, before_function_loads=record_until_first_step)
+    return RankHooks(import_early=early_imports.replay, before_function_loads=start_program)
 
 
 class _ReplayError(Exception):
@@ -58,7 +62,7 @@ class EarlyImports:
     def __init__(self) -> None:
         #: The changes that the imported libraries have made to the environment.
         self.env_changes: EnvChanges = {}
-        self._replayed: list[RecordedImport] = []
+        self._replayed = Record()
         #: The output of the imports to stdout and stderr, by file descriptor.
         self._output = {1: b"", 2: b""}
 
@@ -104,19 +108,18 @@ class EarlyImports:
 
         If an import fails, the result is an `Ending`, and this process must not become a rank.
         """
-        rank_variables, imports = read_record(record)
+        self._replayed = read_record(record)
         pinned: set[str] = set()
         device_count_before = cuda_driver.device_count()
 
         with gc_paused():
-            for entry in imports:
+            for entry in self._replayed.imports:
                 if entry.module not in sys.modules:
                     try:
-                        self._import(entry, rank_variables)
+                        self._import(entry, self._replayed.rank_variables)
                     except _ReplayError as error:
                         return Ending(EndKind.CANNOT_WORK, message=str(error), traceback=error.traceback)
-                self._replayed.append(entry)
-                for name in entry.rank_variables_read:
+                for name in entry.variables.names.intersection(RANK_VARIABLES):
                     pinned.update(RANK_VARIABLES[name])
 
         # The CUDA driver reads CUDA_VISIBLE_DEVICES only once, when it is initialized.
@@ -126,14 +129,14 @@ class EarlyImports:
 
     def is_outdated(self) -> bool:
         """Return whether the user has edited a file that ran before one of the replayed imports."""
-        for entry in self._replayed:
+        for entry in self._replayed.imports:
             for path, recorded_mtime in entry.source_mtimes.items():
                 if modified_at(path) != recorded_mtime:
                     return True
         return False
 
-    def start_program(self, directory: str, script: str = "") -> ImportRecorder:
-        """Apply the saved environment changes, print the saved output, and start recording the program's imports.
+    def start_program(self, directory: str, script: str = "") -> None:
+        """Apply the saved environment changes, print the saved output, and record the imports until the first step.
 
         Call this when the process has become a rank. `directory` is the node agent's directory, and `script` is the
         path of the program's main file, if it has one.
@@ -142,7 +145,9 @@ class EarlyImports:
         for fd, output in self._output.items():
             with contextlib.suppress(OSError), open(fd, "wb", closefd=False) as file:  # the disk may be full
                 file.write(output)
-        return ImportRecorder(directory, replayed=self._replayed, script=script)
+        recorder = ImportRecorder(directory, replayed=self._replayed, script=script)
+        when_imported("torch", lambda: after_each_step(recorder.stop))
+        step_listeners.append(recorder.stop)
 
     def _import(self, entry: RecordedImport, rank_variables: Mapping[str, str]) -> None:
         """Import one library under the recorded conditions. Raises `_ReplayError` on failure."""

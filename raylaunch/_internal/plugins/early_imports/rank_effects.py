@@ -5,7 +5,7 @@ such captures:
 
 - `copy_environ` and `diff_environ` cover environment variables.
 - `process_state` and `changed_parts` cover random generators and CUDA.
-- `bindings` and `has_patch` cover monkey patches.
+- `bindings` and `find_patch` cover monkey patches.
 """
 
 from __future__ import annotations
@@ -13,14 +13,16 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import enum
+import functools
 import itertools
+import operator
 import os
 import pickle
 import random
 import re
 import sys
 import sysconfig
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
@@ -30,15 +32,11 @@ from typing import Any
 EnvChanges = dict[str, str | None]
 
 
-#: A name that a program could monkey-patch, as `(module, attribute)`. The attribute None stands for the module's own
-#: entry in `sys.modules`. This is a plain tuple because thousands are created for each recorded import.
-Binding = tuple[str, str | None]
-
+#: The objects that a program could monkey-patch, by module and attribute.
+Bindings = dict[str, dict[str, object]]
 
 #: The keys of `process_state` that belong to random generators.
 GENERATORS = frozenset({"random", "numpy.random", "torch.random"})
-#: The libraries whose import doesn't depend on the rank or on GPUs.
-BASIC_LIBRARIES = frozenset({"numpy", "pandas", "PIL", "scipy", "sklearn", "tqdm", "yaml"})
 #: The packages that may be imported early, together with the packages that they import. Any other installed package may
 #: be the user's training code, which must run again in each generation.
 FRAMEWORKS = frozenset(
@@ -46,10 +44,15 @@ FRAMEWORKS = frozenset(
         *("torch", "torchaudio", "torchdata", "torchmetrics", "torchvision", "timm", "deepspeed"),
         *("transformers", "accelerate", "datasets", "diffusers", "huggingface_hub", "peft", "safetensors", "trl"),
         *("lightning", "lightning_fabric", "pytorch_lightning"),
-        *BASIC_LIBRARIES,
-        "raylaunch",
+        *("evaluate", "tokenizers", "sentencepiece", "tiktoken", "einops", "functorch", "triton", "torchao"),
+        *("numpy", "pandas", "pyarrow", "scipy", "sklearn", "PIL", "cv2", "av", "librosa", "nltk", "h5py"),
+        *("hydra", "omegaconf", "dotenv", "rootutils", "fire", "tyro", "jsonargparse", "pydantic", "yaml"),
+        *("wandb", "mlflow", "tensorboard", "tensorboardX", "matplotlib", "seaborn", "rich", "tqdm"),
+        *("requests", "httpx", "httpcore", "fsspec", "jinja2", "ray", "raylaunch"),
     }
 )
+#: The modules in `preload`, each with a final dot. They, their parents and their submodules count as frameworks.
+_named_prefixes: set[str] = set()
 _RAYLAUNCH_PREFIX = f"{Path(__file__).parents[3]}{os.sep}"
 #: Captures the top-level package of an installed file.
 _INSTALLED_PACKAGE = re.compile(r".*/(?:site|dist)-packages/(\w*)")
@@ -60,16 +63,25 @@ class Owner(enum.Enum):
     """The origin of a module's code. The user's code is never imported early."""
 
     PYTHON = enum.auto()  # the standard library, or a module without a file, such as a namespace package
-    FRAMEWORK = enum.auto()  # an installed package in `FRAMEWORKS`
+    FRAMEWORK = enum.auto()  # an installed package in `FRAMEWORKS`, or a module in `preload`
     INSTALLED = enum.auto()  # another installed package, which is imported early only if a framework imports it
     USER = enum.auto()  # everything else, including editable installs, `working_dir` and `py_modules`
 
 
+def treat_as_frameworks(modules: Iterable[str]) -> None:
+    _named_prefixes.update(f"{module}." for module in modules)
+
+
 def owner_of(spec: ModuleSpec) -> Owner:
-    return owner_of_file(spec.origin) if spec.has_location and spec.origin else Owner.PYTHON
+    if not (spec.has_location and spec.origin):
+        return Owner.PYTHON
+    prefix = f"{spec.name}."
+    is_named = any(prefix.startswith(named) or named.startswith(prefix) for named in _named_prefixes)
+    return Owner.FRAMEWORK if is_named else _owner_of_file(spec.origin)
 
 
-def owner_of_file(path: str) -> Owner:
+@functools.cache
+def _owner_of_file(path: str) -> Owner:
     if installed := _INSTALLED_PACKAGE.match(path):
         return Owner.FRAMEWORK if installed[1] in FRAMEWORKS else Owner.INSTALLED
     if path.startswith(_RAYLAUNCH_PREFIX):
@@ -122,43 +134,42 @@ def changed_parts(before: Mapping[str, Any], after: Mapping[str, Any]) -> set[st
     return {name for name, value in before.items() if after.get(name) != value}
 
 
-def bindings() -> dict[Binding, int]:
-    """Return the `id` of each object that a program might monkey-patch before it imports a library.
+def bindings() -> Bindings:
+    """Return the objects that a program might monkey-patch before it imports a library.
 
     This covers the public attributes of top-level packages, the built-ins, the standard streams, `os.environ`, torch's
     default dtype, and entries that were put into `sys.modules` by hand (which have no module spec).
     """
-    object_ids: dict[Binding, int] = {
-        ("sys", "stdout"): id(sys.stdout),
-        ("sys", "stderr"): id(sys.stderr),
-        ("os", "environ"): id(os.environ),
-    }
-    for package, module in sys.modules.copy().items():
-        if "." in package or package.startswith("_"):
-            continue
-        if package in sys.stdlib_module_names and package != "builtins":
-            continue
-
+    objects: Bindings = {"sys": {"stdout": sys.stdout, "stderr": sys.stderr}, "os": {"environ": os.environ}}
+    objects["sys.modules"] = {}
+    packages = {name for name in list(sys.modules) if "." not in name and name[:1] != "_"} - sys.stdlib_module_names
+    # `wandb.init` replaces the functions of its own package.
+    for package in ("builtins", *packages - {"wandb"}):
+        module = sys.modules.get(package)
         # `vars(module)` would trigger the loading of a lazy module.
         namespace = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
         spec = namespace.get("__spec__")
         if not isinstance(spec, ModuleSpec):
-            object_ids[package, None] = id(module)
+            objects["sys.modules"][package] = module
         elif owner_of(spec) is not Owner.USER:
-            for name, value in namespace.copy().items():
-                if name[:1] != "_":
-                    object_ids[package, name] = id(value)
+            objects[package] = namespace.copy()
 
+    del objects["builtins"]["print"]  # Many programs silence all ranks but rank 0, which changes no result.
     with contextlib.suppress(KeyError, AttributeError):
-        object_ids["torch", "default dtype"] = id(sys.modules["torch"].get_default_dtype())
-    return object_ids
+        objects["torch"]["default_dtype"] = sys.modules["torch"].get_default_dtype()
+    return objects
 
 
-def has_patch(before: Mapping[Binding, int], after: Mapping[Binding, int]) -> bool:
-    """Return whether a name was patched between two calls of `bindings`. New attributes don't count."""
-    for binding, object_id in after.items():
-        _, attribute = binding
-        is_new_attribute = attribute is not None and binding not in before
-        if not is_new_attribute and before.get(binding) != object_id:
-            return True
-    return False
+def find_patch(before: Bindings, after: Bindings) -> str | None:
+    """Return a name that was patched between two calls of `bindings`, or None. New attributes don't count."""
+    if inserted_modules := after["sys.modules"].keys() - before["sys.modules"].keys():
+        return f"sys.modules[{min(inserted_modules)!r}]"
+    for package in before.keys() & after.keys():
+        old = before[package]
+        new = after[package]
+        if all(map(operator.is_, old.values(), new.values())):  # This test is much faster than the loop.
+            continue
+        for name, value in old.items():
+            if new.get(name, value) is not value and name[:1] != "_":
+                return f"{package}.{name}"
+    return None

@@ -4,66 +4,59 @@
 which imports `torch`, the record has a single entry. An installed package that isn't in `FRAMEWORKS` counts as a part
 of the program. Around each import of a framework, the recorder compares the state of the
 process, to decide whether a spare would get the same result without running the user's code first. That is not the case
-if, for example, the program has patched another library, or has computed a variable that the import reads.
+if, for example, the program has patched another library, or has seeded a generator from which the import draws.
 
 The record ends before the first import that a spare couldn't repeat, since all later imports may depend on that import.
 An error in the recorder also just ends the record, and never disturbs the program. Later imports are still timed, so
 that the user learns when imports have slowed a restart.
 
 The record is a file of consecutive pickles: first a dictionary of the rank's variables, such as RANK, and then one
-`RecordedImport` per library.
+`RecordedImport` per library, and the name of a variable for each write of the program (see `rank_variables.py`).
 """
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
-import inspect
+import gc
+import itertools
 import logging
-import math
 import os
 import pickle
 import sys
 import threading
-import time
-import traceback
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 from importlib.machinery import ExtensionFileLoader, ModuleSpec
 from pathlib import Path
 
 from raylaunch._internal.core.protocol.agent_socket import show_message
 from raylaunch._internal.core.rank import seeds
 from raylaunch._internal.core.rank.import_hooks import SpecObserver, load_within
-from raylaunch._internal.core.rank.preload import watch_environ
+from raylaunch._internal.core.rank.preload import preload_readers, watch_environ
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
 from raylaunch._internal.core.system.shared_folders import opener
 from raylaunch._internal.core.system.temporary_env import set_environment
 from raylaunch._internal.plugins.early_imports import rank_effects as effects
-from raylaunch._internal.plugins.early_imports.rank_assignments import VariableWrite, assignments_in
-from raylaunch._internal.plugins.early_imports.rank_effects import EnvChanges, Owner, owner_of, owner_of_file
+from raylaunch._internal.plugins.early_imports.rank_effects import EnvChanges, Owner, owner_of
+from raylaunch._internal.plugins.early_imports.rank_timing import ImportTimer
+from raylaunch._internal.plugins.early_imports.rank_variables import (
+    VariablesSeen,
+    WriteCheck,
+    unstable_variables,
+    watch_writes,
+)
 
-#: The prefixes of the environment variables that the C code of torch and related libraries reads when it is loaded.
-PREFIXES_READ_BY_C_CODE = (
-    "TORCH",
-    "PYTORCH_",
-    "ATEN_",
-    "OMP_",
-    "GOMP_",
-    "KMP_",
-    "MKL_",
-    "OPENBLAS_",
-    "NPY_",
-    "ARROW_",
-    "TF_",
-    "GLOG_",
-)
-#: The user is told if a restarted rank spends more than this many seconds on imports.
-SLOW_IMPORT_SECONDS = 5.0
-_SLOW_IMPORTS_WARNING = (
-    f"imports have slowed this restart by more than {SLOW_IMPORT_SECONDS:g} s;"
-    " see docs/explanation/recovery.md#slow-imports"
-)
+#: The reasons why a record ends, each with its remedy. They continue the sentence "spares stop before MODULE, ...".
+_CHANGING_VARIABLE = "which may read {name}. Give that variable the same value in each generation"
+_GENERATION_VARIABLE = "which reads {name}. Import the other libraries first"
+_NATIVE_VARIABLE = "because {name} was set without os.environ. Set that variable before the launch"
+_OVERWRITTEN_VARIABLE = "which overwrites the program's {name}. Set that variable before the launch"
+_CHANGED_STATE = "which changes the state of {name}. Import it below the other libraries, and above any seed"
+_USER_CODE = "which imports {name} from outside site-packages. If that module may run early, add it to preload"
+_PATCH = "because the program has replaced {name}. Import the libraries above that replacement"
 
 
 @dataclass(frozen=True)
@@ -76,8 +69,7 @@ class RecordedImport:
     argv: tuple[str, ...]
     #: The changes that the program had made to the environment before the import.
     env_changes: EnvChanges
-    #: The names of the `RANK_VARIABLES` that the import has read.
-    rank_variables_read: frozenset[str]
+    variables: VariablesSeen
     #: Whether the root logger had a handler. Lightning 2.6 and `logging.basicConfig` add a handler only if there is
     #: none.
     logging_configured: bool
@@ -85,21 +77,34 @@ class RecordedImport:
     source_mtimes: dict[str, int | None]
 
 
+@dataclass
+class Record:
+    """The contents of an import record."""
+
+    rank_variables: dict[str, str] = field(default_factory=dict)
+    imports: list[RecordedImport] = field(default_factory=list)
+    write_counts: Counter[str] = field(default_factory=Counter)
+
+
 def record_path(directory: str, rank: int | str, generation: int | str) -> Path:
     """Return the path of a rank's import record. Only the record of the rank's latest generation is kept."""
     return Path(directory, f"imports-{rank}-{generation}.pickle")
 
 
-def read_record(path: Path) -> tuple[dict[str, str], list[RecordedImport]]:
-    """Return the rank's variables and the imports from a record. The file may be missing or incomplete."""
+def read_record(path: Path) -> Record:
+    """Read a record up to the first import of an unstable variable. The file may be missing or incomplete."""
     entries = []
     with contextlib.suppress(OSError, EOFError, pickle.UnpicklingError), open(path, "rb", opener=opener) as file:
         while True:
             entries.append(pickle.load(file))  # noqa: S301 - written by a rank of this run
     if not entries:
-        return {}, []
-    rank_variables, *imports = entries
-    return rank_variables, imports
+        return Record()
+
+    unstable_names = unstable_variables(path.parent)
+    imports = [entry for entry in entries if isinstance(entry, RecordedImport)]
+    stable_imports = itertools.takewhile(lambda entry: not any(map(entry.variables.includes, unstable_names)), imports)
+    write_counts = Counter(entry for entry in entries if isinstance(entry, str))
+    return Record(rank_variables=entries[0], imports=list(stable_imports), write_counts=write_counts)
 
 
 def modified_at(path: str) -> int | None:
@@ -119,11 +124,11 @@ class ImportRecorder:
 
     Args:
         directory: the node agent's directory.
-        replayed: the imports that this process has replayed as a spare. The new record begins with them.
+        replayed: the record that this process has replayed as a spare. The new record begins with its imports.
         script: the path of the program's main file, if it has one.
     """
 
-    def __init__(self, directory: str, replayed: Sequence[RecordedImport], script: str = "") -> None:
+    def __init__(self, directory: str, replayed: Record, script: str = "") -> None:
         self._pid = os.getpid()
         rank = os.environ.get("RANK", "")
         self._path = record_path(directory, rank, os.environ.get("RAYLAUNCH_GENERATION", ""))
@@ -131,92 +136,104 @@ class ImportRecorder:
             for old_record in Path(directory).glob(record_path("", rank, "*").name):
                 old_record.unlink()
         self._is_cut_off = False
-        self._is_restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
-        self._import_seconds = 0.0
-        self._is_timing = False
+        self._timer = ImportTimer(directory, has_replayed=bool(replayed.rank_variables))
+        self._unstable_variables = unstable_variables(directory)
+        early_variables = [entry.variables for entry in replayed.imports]
+        self._write_check = WriteCheck(directory, imports=early_variables, previous_counts=replayed.write_counts)
 
         #: The environment as it would be without the program's own changes.
         self._baseline_environ = effects.copy_environ()
         self._native_variables = effects.native_variables()
         self._bindings = effects.bindings()
-        #: Whether the program has monkey-patched a name. Libraries that are imported later may see the patch.
-        self._has_patch = False
+        #: A name that the program has monkey-patched, if any. Libraries that are imported later may see the patch.
+        self._patch: str | None = None
         self._state = effects.process_state()
         #: The random generators that the program has neither seeded nor used. An import may use them, as Lightning 2.6
         #: does.
         self._unused_generators = effects.GENERATORS
-        self._assignments_in = functools.cache(assignments_in)
         #: The program's source files that have run, including installed files, with their modification times.
         self._sources = {script: modified_at(script)} if script else {}
         #: How many of these files have been written to the record.
         self._recorded_source_count = 0
         #: The modules found during the current outermost import, or None if no library is being imported.
         self._nested_specs: list[ModuleSpec] | None = None
-        self._observer: SpecObserver | None = SpecObserver(self._on_module_found)
+        self._is_stopped = False
+        self._undo_hooks = contextlib.ExitStack()
+        self._undo_hooks.callback(SpecObserver(self._on_module_found).close)
+        watch_writes(self._on_write, undo=self._undo_hooks)
+        atexit.register(self.stop)
 
         names = (*RANK_VARIABLES, *GENERATION_VARIABLES)
         rank_variables = {name: self._baseline_environ[name] for name in names if name in self._baseline_environ}
-        self._write("wb", rank_variables, *replayed)
+        self._write("wb", rank_variables, *replayed.imports)
 
     def stop(self) -> None:
-        """Stop recording. This is called after every step, but only the first call acts."""
-        if self._observer is not None:
-            self._observer.close()
-            self._observer = None
+        """Stop recording. This is called after every step and at the exit, but only the first call acts."""
+        if not self._is_active():
+            return
+        self._is_stopped = True
+        self._timer.is_active = False
+        self._undo_hooks.close()
+        self._bindings = {}
+        has_crashed = hasattr(sys, "last_value")  # The program may then have ended before its writes.
+        if not has_crashed:
+            self._write_check.finish()
+
+    def _is_active(self) -> bool:
+        return not self._is_stopped and os.getpid() == self._pid
+
+    def _on_write(self, name: str, value: str | None) -> None:
+        """Handle the change of an environment variable, unless the import of a library has made the change."""
+        if not self._is_active() or self._nested_specs is not None:
+            return
+        self._write("ab", name)
+        self._write_check.add(name, value)
+        if name in preload_readers:
+            warning = (
+                f"preload: {preload_readers[name]} has read {name} before the function has set that variable. Pass the"
+                " variable in env, or remove the module from preload"
+            )
+            show_message(str(self._path.parent), warning, topic=warning)
 
     def _on_module_found(self, spec: ModuleSpec) -> None:
         """Handle a module that the import system has found, but has not executed yet."""
         if threading.current_thread() is not threading.main_thread():
             return
-        owner = owner_of(spec)
         if self._nested_specs is not None:
             self._nested_specs.append(spec)
-        elif owner is Owner.FRAMEWORK:
+            return
+        owner = owner_of(spec)
+        if owner is Owner.FRAMEWORK:
             load_within(spec, functools.partial(self._observe_import, spec))
         elif owner is not Owner.PYTHON and spec.origin:
             self._sources[spec.origin] = modified_at(spec.origin)
             if owner is Owner.INSTALLED:
-                load_within(spec, self._time_import)
+                package = spec.name.partition(".")[0]
+                load_within(spec, functools.partial(self._timer.measure, package, is_known=False))
 
     @contextlib.contextmanager
     def _observe_import(self, spec: ModuleSpec) -> Iterator[None]:
         """Wrap the execution of a library's module, in order to record and time the import."""
-        is_forked_child = os.getpid() != self._pid
         # A lazy loader may execute the module long after it was found, so check again whether to record it.
-        if self._observer is None or self._nested_specs is not None or is_forked_child:
+        if not self._is_active() or self._nested_specs is not None:
             yield
             return
 
         recording = self._record(spec)
         self._nested_specs = [spec]
-        self._advance(recording)
+        # An import creates many objects and little garbage, so collections would only slow it down.
+        collects_garbage = gc.isenabled()
+        gc.disable()
         try:
-            with self._time_import():
+            with self._timer.measure(spec.name, is_known=True):
+                self._advance(recording)
                 yield
-            self._advance(recording)
+                self._advance(recording)
         finally:
             self._nested_specs = None
             watch_environ(False)
-
-    @contextlib.contextmanager
-    def _time_import(self) -> Iterator[None]:
-        """Add the duration of an outermost import to the total, and tell the user if the total slows a restart."""
-        if self._is_timing or self._observer is None:
-            yield
-            return
-
-        started = time.monotonic()
-        self._is_timing = True
-        try:
-            yield
-        finally:
-            self._is_timing = False
-
-        # The message doesn't wait for the first step, because the program may never make a visible step.
-        was_fast = self._import_seconds <= SLOW_IMPORT_SECONDS
-        self._import_seconds += time.monotonic() - started
-        if self._is_restart and was_fast and self._import_seconds > SLOW_IMPORT_SECONDS:
-            show_message(str(self._path.parent), _SLOW_IMPORTS_WARNING, topic=_SLOW_IMPORTS_WARNING)
+            if collects_garbage:
+                gc.enable()
 
     def _advance(self, recording: Iterator[None]) -> None:
         """Resume `recording`, a generator from `_record`. This is called once before the import, and once after it."""
@@ -232,11 +249,8 @@ class ImportRecorder:
 
         If a spare can repeat the import, append it to the record. Otherwise, end the record.
         """
-        if effects.native_variables() != self._native_variables:
-            self._is_cut_off = True
-            return
-
         # Capture the conditions that the program has set up for this import.
+        native_changes = effects.diff_environ(self._native_variables, effects.native_variables())
         state_before = effects.process_state()
         environ_before = effects.copy_environ()
         logging_configured = logging.root.hasHandlers()
@@ -245,7 +259,7 @@ class ImportRecorder:
         path = tuple(sys.path)
         argv = tuple(sys.argv)
         self._unused_generators -= effects.changed_parts(self._state, state_before)
-        self._has_patch = self._has_patch or effects.has_patch(self._bindings, effects.bindings())
+        self._patch = self._patch or effects.find_patch(self._bindings, effects.bindings())
 
         watch_environ(True)
         yield
@@ -254,20 +268,28 @@ class ImportRecorder:
         # Decide whether a spare would get the same result.
         nested_specs = self._nested_specs or []
         library_changes = effects.diff_environ(environ_before, effects.copy_environ())
-        # An extension module may read any variable with getenv, which `watch_environ` can't see.
-        has_extension = any(map(_is_library_extension, nested_specs))
-        used_changes = {name: value for name, value in program_changes.items() if has_extension or name in names_read}
+        variables = VariablesSeen(
+            names=frozenset(names_read),
+            has_extension=any(map(_is_library_extension, nested_specs)),
+            earlier_writes=self._write_check.writes,
+        )
         self._state = effects.process_state()
-        overwritten_variables = library_changes.keys() & program_changes.keys()
-        changed_state = effects.changed_parts(state_before, self._state) - self._unused_generators
-        if (
-            overwritten_variables
-            or changed_state
-            or self._depends_on_user_code(nested_specs)
-            or self._depends_on_changing_variable(used_changes, names_read, has_extension=has_extension)
-        ):
-            self._is_cut_off = True
-            return
+        user_modules = [nested.name for nested in nested_specs if owner_of(nested) is Owner.USER]
+        has_new_package = any("." not in nested.name and _is_library(nested) for nested in nested_specs)
+        culprits_by_obstacle = {
+            _CHANGING_VARIABLE: [name for name in self._unstable_variables if variables.includes(name)],
+            _GENERATION_VARIABLE: names_read & GENERATION_VARIABLES,
+            _NATIVE_VARIABLE: native_changes.keys(),
+            _OVERWRITTEN_VARIABLE: library_changes.keys() & program_changes.keys(),
+            _CHANGED_STATE: effects.changed_parts(state_before, self._state) - self._unused_generators,
+            _USER_CODE: [name for name in user_modules if name in sys.modules],
+            _PATCH: [self._patch] if self._patch and has_new_package else [],
+        }
+        for obstacle, culprits in culprits_by_obstacle.items():
+            if culprits:
+                self._is_cut_off = True
+                self._timer.explanation = f"spares stop before {spec.name}, {obstacle.format(name=min(culprits))}"
+                return
 
         # A spare makes this import before it gets the rank's seed. The program must draw the same numbers either way.
         touched_generators = effects.changed_parts(self._state, state_before) & self._unused_generators
@@ -288,55 +310,11 @@ class ImportRecorder:
             path=path,
             argv=argv,
             env_changes=program_changes,
-            rank_variables_read=frozenset(names_read & RANK_VARIABLES.keys()),
+            variables=variables,
             logging_configured=logging_configured,
             source_mtimes=dict(new_sources),
         )
         self._write("ab", entry)
-
-    def _depends_on_user_code(self, nested_specs: list[ModuleSpec]) -> bool:
-        """Return whether the import has run the user's code, or has loaded a new package after a monkey patch."""
-        has_user_module = any(owner_of(spec) is Owner.USER and spec.name in sys.modules for spec in nested_specs)
-        has_new_package = any("." not in spec.name and _is_library(spec) for spec in nested_specs)
-        return has_user_module or (self._has_patch and has_new_package)
-
-    def _depends_on_changing_variable(
-        self, used_changes: EnvChanges, names_read: set[str], *, has_extension: bool
-    ) -> bool:
-        """Return whether the import depends on an environment variable that may differ after a restart.
-
-        Args:
-            used_changes: the program's changes to the environment that the import may have seen.
-            names_read: the variables that the import has read through `os.environ`.
-            has_extension: whether the import has loaded an extension module.
-        """
-        if names_read & GENERATION_VARIABLES:
-            return True
-
-        writes = self._writes_so_far()
-        literal_writes = {(write.name, write.constant) for write in writes if write.constant is not None}
-        computed_names = {write.name for write in writes if write.constant is None}
-        may_differ = computed_names & (names_read | used_changes.keys())
-        if has_extension:
-            may_differ |= {name for name in computed_names if name.startswith(PREFIXES_READ_BY_C_CODE)}
-        # If the source code doesn't assign a variable's value as a literal, the program has computed the value.
-        may_differ |= {name for name, _ in used_changes.items() - literal_writes}
-        return bool(may_differ)
-
-    def _writes_so_far(self) -> list[VariableWrite]:
-        """Return the writes to environment variables in those parts of the user's code that may have run."""
-        last_lines: dict[str, float] = dict.fromkeys(self._sources, math.inf)
-        for frame, line in traceback.walk_stack(inspect.currentframe()):
-            path = frame.f_code.co_filename
-            if owner_of_file(path) in (Owner.USER, Owner.INSTALLED):
-                # A module that is still executing has run only up to its current line. The walk goes outwards, so a
-                # file's outermost frame decides.
-                last_lines[path] = line if frame.f_code.co_name == "<module>" else math.inf
-
-        writes = []
-        for path, last_line in last_lines.items():
-            writes += [write for write in self._assignments_in(path) if write.line <= last_line]
-        return writes
 
     def _write(self, mode: str, *entries: object) -> None:
         """Pickle entries into the record file. If writing fails, the record ends here."""

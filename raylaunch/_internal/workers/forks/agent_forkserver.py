@@ -69,7 +69,7 @@ class ExitStatus(int):
 class ForkserverSettings:
     """The settings that the agent passes to a new forkserver.
 
-    The script forkserver first runs the script's head, that is, its leading import statements. Every forkserver then
+    The script forkserver runs the script's head, that is, its leading import statements. Any other forkserver
     imports the modules in `config.preload`.
     """
 
@@ -111,7 +111,7 @@ def start_forkserver(settings: ForkserverSettings, environ: Mapping[str, str]) -
 
 @contextlib.contextmanager
 def early_forkserver(config: WorkerConfig | None) -> Iterator[None]:
-    """Start a script forkserver for the agent of a Ray node that this process starts during the block.
+    """Start a script's forkservers for the agent of a Ray node that this process starts during the block.
 
     Nothing happens if `config` is None. If the start fails, the agent tries again and reports the error.
     """
@@ -125,20 +125,17 @@ def early_forkserver(config: WorkerConfig | None) -> Iterator[None]:
                 fcntl.flock(lock, fcntl.LOCK_SH)  # systemd-tmpfiles would remove the socket after some days.
                 config = replace(config, directory=directory)
                 environ = _forkserver_env(config)
-                process, pipe = start_forkserver(_script_settings(config), environ)
-                cleanup.enter_context(pipe)
-                cleanup.callback(kill_and_wait, process, 0.0)
-                ForkserverOffer(process=process, config=config, environ=environ).publish()
+                for settings in _needed_forkservers(config):
+                    process, pipe = start_forkserver(settings, environ)
+                    cleanup.enter_context(pipe)
+                    cleanup.callback(kill_and_wait, process, 0.0)
+                    ForkserverOffer(process=process, config=settings.config, environ=environ).publish(settings.name)
                 cleanup.enter_context(environment({DIRECTORY_VARIABLE: directory}))
         yield
 
 
 def _forkserver_env(config: WorkerConfig) -> dict[str, str]:
     return {**config.process_env(), **import_env(use_gpu=config.use_gpu)}
-
-
-def _script_settings(config: WorkerConfig) -> ForkserverSettings:
-    return ForkserverSettings(config, name=SCRIPT_FORKSERVER, max_head_imports=sys.maxsize)
 
 
 def start_forkservers(config: WorkerConfig, give_up: Callable[[], None]) -> list[ForkserverSupervisor]:
@@ -152,7 +149,12 @@ def start_forkservers(config: WorkerConfig, give_up: Callable[[], None]) -> list
     environ = _forkserver_env(config)
     # Resolve the ranks' working directory here, because a forkserver doesn't run in the agent's directory.
     config = replace(config, command=replace(config.command, cwd=config.cwd))
+    all_settings = _needed_forkservers(config)
+    with ThreadPoolExecutor() as executor:
+        return list(executor.map(lambda settings: ForkserverSupervisor(settings, environ, give_up), all_settings))
 
+
+def _needed_forkservers(config: WorkerConfig) -> list[ForkserverSettings]:
     if not config.calls_function:
         worker_config = replace(config, preload=_WORKER_MODULES)
     elif config.command.fresh_interpreter:
@@ -161,12 +163,11 @@ def start_forkservers(config: WorkerConfig, give_up: Callable[[], None]) -> list
         unique_modules = dict.fromkeys((*config.preload, *_WORKER_MODULES))
         worker_config = replace(config, preload=tuple(unique_modules))
 
-    all_settings = [_script_settings(config)] if config.forks_scripts else []
+    script_settings = ForkserverSettings(config, name=SCRIPT_FORKSERVER, max_head_imports=sys.maxsize)
+    all_settings = [script_settings] if config.forks_scripts else []
     if not config.forks_scripts or not head_imports_torch(config.command):
         all_settings.insert(0, ForkserverSettings(worker_config))
-
-    with ThreadPoolExecutor() as executor:
-        return list(executor.map(lambda settings: ForkserverSupervisor(settings, environ, give_up), all_settings))
+    return all_settings
 
 
 class ForkserverSupervisor:
@@ -190,7 +191,7 @@ class ForkserverSupervisor:
         self.has_forked = False
         #: Messages for the user about modules that are not preloaded.
         self.warnings: list[str] = []
-        adopted = adopt(self.name, settings.config, environ) if self.name == SCRIPT_FORKSERVER else None
+        adopted = adopt(self.name, settings.config, environ)
         self._forkserver, self._pipe = adopted or start_forkserver(settings, environ)
         self._lock = threading.Lock()  # so that `shut_down` and a restart can't overlap
         self._thread = threading.Thread(target=self._supervise, name="raylaunch-forkserver", daemon=True)

@@ -1,4 +1,4 @@
-"""Lets a launcher start its node's script forkserver before Ray, so that the imports overlap with Ray's start (ADR 28).
+"""Lets a launcher start its node's forkservers before Ray, so that the imports overlap with Ray's start (ADR 28).
 
 1. The launcher starts the forkserver (`agent_forkserver.py`), and names its directory in Ray's environment.
 2. The forkserver imports the script's libraries. Meanwhile, Ray and the node's agent start.
@@ -30,7 +30,6 @@ from raylaunch._internal.core.system.linux import short_path
 
 #: The variable in Ray's environment that contains the directory of the node's early forkserver.
 DIRECTORY_VARIABLE = "RAYLAUNCH_FORKSERVER_DIRECTORY"
-_OFFER_FILE = "forkserver.offer"
 
 
 @dataclass(frozen=True)
@@ -41,8 +40,8 @@ class ForkserverOffer:
     config: WorkerConfig
     environ: dict[str, str]
 
-    def publish(self) -> None:
-        Path(self.config.directory, _OFFER_FILE).write_bytes(pickle.dumps(self))
+    def publish(self, name: str) -> None:
+        Path(self.config.directory, f"{name}.offer").write_bytes(pickle.dumps(self))
 
     def fits(self, config: WorkerConfig, environ: Mapping[str, str]) -> bool:
         """Return whether the agent's own forkserver, with these settings, would have imported in the same way.
@@ -66,7 +65,7 @@ def adopt(name: str, config: WorkerConfig, environ: Mapping[str, str]) -> tuple[
     The result is None if there is no such forkserver, if an earlier agent has taken it, or if it doesn't fit the run.
     """
     try:
-        offer_file = Path(os.environ[DIRECTORY_VARIABLE], _OFFER_FILE)
+        offer_file = Path(os.environ[DIRECTORY_VARIABLE], f"{name}.offer")
         offer: ForkserverOffer = pickle.loads(offer_file.read_bytes())  # noqa: S301 - the directory is private
         offer_file.unlink()
     except (KeyError, OSError):

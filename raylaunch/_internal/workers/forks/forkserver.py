@@ -55,10 +55,16 @@ from raylaunch._internal.core.node.helper_process import detach, report_started
 from raylaunch._internal.core.node.processes import ProcessHandle, register_process
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.rank.hooks import import_rank_modules
-from raylaunch._internal.core.rank.preload import describe_import_error, gc_paused, import_without_rank, set_import_path
+from raylaunch._internal.core.rank.preload import (
+    describe_import_error,
+    gc_paused,
+    import_without_rank,
+    modules_for_start,
+    set_import_path,
+)
 from raylaunch._internal.core.system import cuda_driver, shared_folders
 from raylaunch._internal.core.system.linux import is_own_user, short_path, start_time
-from raylaunch._internal.plugins.early_imports.forkserver import DDP_MODULE, ScriptHead
+from raylaunch._internal.plugins.early_imports.forkserver import ScriptHead
 from raylaunch._internal.plugins.early_imports.rank import EarlyImports
 from raylaunch._internal.plugins.early_imports.rank_effects import diff_environ
 from raylaunch._internal.workers.forks.agent_forkserver import (
@@ -73,6 +79,8 @@ from raylaunch._internal.workers.forks.early_forkserver import wait_for_adoption
 from raylaunch._internal.workers.forks.messages import encode_message
 from raylaunch._internal.workers.forks.rank_fork import run_in_fork
 
+#: torch 2.13 imports this module when a process creates its first DDP model or optimizer.
+DDP_MODULE = "torch._dynamo"
 _STDIN = 0
 _PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None)
@@ -127,7 +135,7 @@ class Forkserver:
 
     @gc_paused()
     def preload(self) -> None:
-        """Import the modules in `config.preload`.
+        """Import the modules in `config.preload`. For a script, which imports them in its own order, only find them.
 
         If an import raises an exception, it is retried when a fork is requested. If forks can't share a module, this
         process exits, and the next forkserver skips the module.
@@ -141,8 +149,11 @@ class Forkserver:
             os.chdir(self._config.command.cwd)
         try:
             with self._import_timeout():
-                for name in self._config.preload:
-                    self._preload_module(name)
+                if self._settings.name == SCRIPT_FORKSERVER:
+                    self.head.require_modules(self._config.preload)
+                else:
+                    for name in modules_for_start(self._config.preload):
+                        self._preload_module(name)
                 if self._config.calls_function and "torch" in self._config.preload:
                     _import_ddp_module()
             self._preload_error = None
@@ -161,11 +172,7 @@ class Forkserver:
 
     def _preload_module(self, name: str) -> None:
         """Import one module, and exit if forks can't share it."""
-        forks_scripts = self._settings.name == SCRIPT_FORKSERVER
-        import_context = self.head.import_context() if forks_scripts else contextlib.nullcontext()
-        with import_context:
-            rank_variable = import_without_rank(name)
-
+        rank_variable = import_without_rank(name)
         problem = f"reads {rank_variable}" if rank_variable else _find_fork_hazard()
         if problem:
             self._settings.unforkable_file.write_text(json.dumps([name, problem]))

@@ -42,7 +42,6 @@ from raylaunch._internal.core.rank.function_rank import ending_from_setup_error
 from raylaunch._internal.core.rank.hooks import load_rank_hooks
 from raylaunch._internal.core.rank.import_hooks import when_imported
 from raylaunch._internal.core.rank.preload import forget_modules, shadowed_modules
-from raylaunch._internal.core.rank.progress import after_each_step
 from raylaunch._internal.core.system.linux import high_descriptor, open_memory_file, own_process, set_title
 from raylaunch._internal.core.system.temporary_env import set_environment
 from raylaunch._internal.plugins.early_imports.forkserver import ScriptHead, script_directory
@@ -164,7 +163,8 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
             from raylaunch.integrations.resume_trainer import TRAINER_MODULE, patch_trainer
 
             when_imported(TRAINER_MODULE, patch_trainer)
-        _record_imports(request, early_imports)
+        script = "" if request.entry is Entry.MODULE else os.path.abspath(request.target)
+        early_imports.start_program(os.path.dirname(request.exit_record), script)
         _RUNNERS[request.entry](request.target, main)
     except SystemExit:
         raise
@@ -188,13 +188,6 @@ def _reset_main_module() -> types.ModuleType:
     if sys.version_info < (3, 14):  # Since 3.14, an empty dictionary would hide the script's deferred annotations.
         main.__annotations__ = {}
     return main
-
-
-def _record_imports(request: ForkRequest, early_imports: EarlyImports) -> None:
-    """Record the rank's imports until its first step."""
-    script = "" if request.entry is Entry.MODULE else os.path.abspath(request.target)
-    recorder = early_imports.start_program(os.path.dirname(request.exit_record), script)
-    when_imported("torch", lambda: after_each_step(recorder.stop))
 
 
 def _set_import_path(request: ForkRequest) -> None:

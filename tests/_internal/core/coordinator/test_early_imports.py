@@ -8,6 +8,7 @@ from story_driver import SIGKILL, Story
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
+from raylaunch._internal.plugins.early_imports.events import VariableChanged
 from raylaunch.errors import Ending, EndKind
 
 
@@ -105,3 +106,22 @@ def test_an_import_that_hangs_costs_no_restart():
     story.wait(story.spec.timeouts.start * 0.6)
     story.start()
     assert (story.generation, story.coordinator.run.restarts.total) == (2, 1)
+
+
+@pytest.mark.parametrize("has_joined", [False, True])
+def test_a_changed_variable_starts_the_generation_again_without_a_restart(has_joined):
+    story = training("a", "a", max_restarts=1)
+    imported(story)
+    story.send(e.WorkerLost, story.rank(1), SIGKILL)
+    if has_joined:
+        story.join()
+    stale_ranks = promoted(story)
+
+    for _ in stale_ranks:
+        story.send(VariableChanged, generation=2, name="HF_HOME")
+    story.start()
+    story.join()
+
+    assert story.killed().issuperset(stale_ranks)
+    finish = story.succeed()
+    assert (finish.generation, finish.restarts) == (3, 1)

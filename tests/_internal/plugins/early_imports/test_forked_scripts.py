@@ -5,7 +5,6 @@ Each case runs in two generations. Its output must be that of `python -u train.p
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import contextlib
 import json
@@ -27,7 +26,6 @@ from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES, rank_env
 from raylaunch._internal.plugins import PLUGINS
-from raylaunch._internal.plugins.early_imports.program_variables import variables_set_by
 from raylaunch._internal.plugins.early_imports.rank_record import modified_at, record_path
 from raylaunch._internal.workers.forks.agent_forkserver import (
     SCRIPT_FORKSERVER,
@@ -85,15 +83,27 @@ class Project:
         os.close(agent_folder)
         self.agent.listen()
         self.agent.setblocking(False)
+        self.texts: list[str] = []
+        #: The variables for which a generation had to start again.
+        self.changed: list[str] = []
 
-    def advice(self) -> list[str]:
-        """Return the messages that ranks have sent for the console since the last call."""
-        texts = []
+    def read_requests(self) -> None:
+        """Receive the ranks' requests. A rank that reports a changed variable exits, because it gets no reply."""
         with contextlib.suppress(BlockingIOError):
             while True:
                 connection, _ = self.agent.accept()
                 with connection, connection.makefile() as requests:
-                    texts.append(json.loads(requests.readline().partition(" ")[2])["text"])
+                    fields = json.loads(requests.readline().partition(" ")[2])
+                if "name" in fields:
+                    self.changed.append(fields["name"])
+                else:
+                    self.texts.append(fields["text"])
+
+    def advice(self) -> list[str]:
+        """Return the messages that ranks have sent for the console since the last call."""
+        self.read_requests()
+        texts = self.texts
+        self.texts = []
         return texts
 
     def early(self) -> list[str]:
@@ -110,7 +120,12 @@ class Project:
 
     def fork(self, rank: int, generation: int, before_promotion=lambda: None) -> tuple[str | None, object]:
         """Run a rank. Returns its output, and the reply of its spare."""
-        return asyncio.run(self._fork(rank, generation, before_promotion))
+        changes = len(self.changed)
+        outcome = asyncio.run(self._fork(rank, generation, before_promotion))
+        if len(self.changed) > changes:
+            self.early()
+            return asyncio.run(self._fork(rank, generation, before_promotion))
+        return outcome
 
     async def _fork(self, rank, generation, before_promotion):
         directory = self.config.directory
@@ -141,6 +156,7 @@ class Project:
                     plugins=PLUGINS,
                 )
             )
+            asyncio.get_running_loop().add_reader(self.agent, self.read_requests)
             await client.exit_status
             return out.read_text() + err.read_text(), pinned
         finally:
@@ -183,9 +199,19 @@ CASES = {
         "import os\nprint(os.getenv('SETTING'))\nos.environ['SETTING'] = '1'\nimport lib\ndel os.environ['SETTING']"
         + SHOW
     ),
-    "a variable from the rank": Case(
-        "import os\nos.environ['SETTING'] = '01'[int(os.environ['RANK'])]" + SHOW, early=False
+    "a variable from the rank": Case("import os\nos.environ['SETTING'] = '01'[int(os.environ['RANK'])]" + SHOW),
+    "variables from a file": Case(
+        "import lib_own\nlib_own.load()" + SHOW,
+        more={"lib_own": "import os\ndef load(): os.environ.update({'SETTING': os.getcwd()})"},
     ),
+    "a variable that only the first generation sets": Case(
+        "import os\nif os.environ['RAYLAUNCH_GENERATION'] == '1':\n    os.environ['SETTING'] = '1'" + SHOW, early=False
+    ),
+    "a changing variable after the import": Case(
+        "print()\nimport os, lib\nos.environ['SETTING'] = str(os.getpid())" + SHOW
+    ),
+    "a function that is never called": Case("import os\ndef unused(): os.environ['SETTING'] = '1'" + SHOW),
+    "a silenced print": Case("import builtins\nbuiltins.print = lambda *_: None" + SHOW),
     "a variable that only a restart sets": Case(
         "import os\nif os.environ['RAYLAUNCH_GENERATION'] > '1':\n    os.environ['SETTING'] = '1'" + SHOW, early=False
     ),
@@ -299,29 +325,45 @@ def test_a_script_prints_what_it_prints_in_a_new_interpreter(project, name):
 #: Makes the import of a library count as slow, but only in a rank.
 SLOW = """
 import sys
-from raylaunch._internal.plugins.early_imports import rank_record
+from raylaunch._internal.plugins.early_imports import rank_timing
 if hasattr(sys.modules["__main__"], "__file__"):
-    rank_record.time = type("Clock", (), {"monotonic": lambda now=rank_record.time.monotonic: now() + 60})
+    rank_timing.time = type("Clock", (), {"monotonic": lambda now=rank_timing.time.monotonic: now() + 60})
 """
 
 
-def test_variables_from_a_file_stop_early_imports_until_the_launcher_has_them(project):
-    files = {
-        "train": "import lib_dotenv\nlib_dotenv.load()" + SHOW,
-        "lib_dotenv": "import os\ndef load(name='SETTING'): os.environ.setdefault(name, 'secret')",
-        "lib": SETTING + SLOW,
-    }
-    made = project(files)
+def test_a_changing_variable_is_named_and_costs_only_one_additional_start(project):
+    made = project(
+        {"train": "import os\nos.environ['SETTING'] = os.environ['MASTER_PORT']" + SHOW, "lib": SETTING + SLOW}
+    )
     made.fork(1, 1)
     assert made.advice() == []  # Only a restart is worth a message.
-    made.fork(1, 2)
+    assert made.fork(1, 2)[0] == "2002\n"
     (message,) = made.advice()
-    assert "recovery.md#slow-imports" in message
-    made.env["SETTING"] = "secret"
-    made.fork(0, 1)
-    assert made.fork(0, 2)[0] == "secret\n"
-    assert "lib" in made.early()
-    assert made.advice() == []
+    assert re.search(as_frameworks("lib.*SETTING"), message)
+    assert made.fork(1, 3)[0] == "2003\n"
+    assert made.changed == ["SETTING"]
+
+
+@pytest.mark.parametrize("preload", [(), ("lib_slow",)])
+def test_a_slow_package_is_named_and_preload_imports_it_in_the_programs_order(project, preload):
+    files = {
+        "train": "import os, own\nos.environ['SETTING'] = 'scratch'\nimport lib_tool",
+        "own": "",
+        "lib_tool": "import lib_slow\nprint(lib_slow.VALUE)",
+        "lib_slow": SETTING + SLOW,
+    }
+    made = project(files, preload=preload)
+    assert [made.fork(0, generation)[0] for generation in (1, 2)] == ["scratch\n"] * 2
+    assert made.early() == list(preload)
+    assert ["--preload=lib_slow" in message for message in made.advice()] == ([] if preload else [True])
+
+
+def test_the_head_takes_torch_from_a_library_that_reads_the_rank(project, tmp_path):
+    (tmp_path / "site-packages").mkdir()
+    lightning = "import os, sys\nprint('torch' in sys.modules, os.environ['RANK'])"
+    for name, text in {"hydra": "", "lightning": lightning}.items():
+        (tmp_path / "site-packages" / f"{name}.py").write_text(text)
+    assert project({"train": "import hydra\nimport lightning\nimport torch"}).fork(1, 1)[0] == "True 1\n"
 
 
 def test_forks_draw_other_numbers_from_a_librarys_generator_unless_it_has_a_seed(project):
@@ -341,13 +383,12 @@ def test_a_seed_gives_the_same_numbers_whether_or_not_a_library_has_drawn_in_the
     assert made.early() == ["lib"]
 
 
-def test_forks_share_the_head_and_preload_unless_it_reads_the_rank(project):
-    files = {"train": "import lib\nprint()\nimport lib_b\nprint(lib_b.RANK)", "lib": "", "lib_c": ""}
-    made = project({**files, "lib_b": "import os; RANK = os.getenv('RANK')"}, preload=("lib_b", "lib_c"))
-    assert made.fork(1, 1)[0] == "\n1\n"
-    assert made.early() == ["lib", "lib_b", "lib_c"]
-    assert as_frameworks("lib_b") in made.forkserver.warnings[0]
-    assert made.fork(0, 1)[0] == "\n0\n"
+def test_forks_share_the_head_until_it_reads_the_rank(project):
+    files = {"train": "import lib\nimport lib_named\nimport lib_b\nprint(lib_b.RANK)", "lib": "", "lib_named": ""}
+    made = project({**files, "lib_b": "import os; RANK = os.getenv('RANK')"}, preload=("lib_named",))
+    assert made.fork(1, 1)[0] == "1\n"
+    assert made.early() == ["lib", "lib_named", "lib_b"]
+    assert made.fork(0, 1)[0] == "0\n"
     assert made.early() == []
 
 
@@ -376,48 +417,6 @@ def test_an_edit_takes_effect_in_the_next_generation(project, edited):
     output, _ = made.fork(0, 2, lambda: path.write_text(f"import os\nos.environ['SETTING'] = '1'\n{path.read_text()}"))
     assert output == made.python(0, 2) != "None None\n"
     assert "edited" in made.advice()[0]
-
-
-@pytest.mark.parametrize(
-    ("text", "names"),
-    [
-        ("import os, torch\nos.environ['A'] = str(os.getpid())\nos.environ.update({'B': 'x'}, C='y')", {"A", "B", "C"}),
-        ("def main():\n    from own import setter", {"OWN"}),
-        ("for name in names: os.environ[name] = ''", None),
-        ("os.environ.update(config)", None),
-        ("print(os.environ.get('A'), 'B' in os.environ)", set()),
-        ("env = os.environ", None),
-        ("from os import environ as env", None),
-        ("default = os.environ.setdefault", None),
-        ("os.environb[b'A'] = b'1'", None),
-        ("mock.patch.dict('os.environ', A='1')", None),
-        ("os.environ['MKL_CBWR'] = 'AUTO'", None),
-        ("from importlib import import_module", None),
-        ("sys.path.insert(0, 'lib')", None),
-        ("import psutil", None),
-        ("import missing", None),
-        ("exec(open('settings.py').read())", None),
-    ],
-)
-def test_the_variables_that_a_program_may_set(tmp_path, text, names):
-    (tmp_path / "own").mkdir()
-    (tmp_path / "own" / "setter.py").write_text("from os import environ\nenviron.setdefault('OWN', '1')")
-    found = variables_set_by("train.py", ast.parse(text).body, search_path=[str(tmp_path), *sys.path])
-    assert (found and found.names) == names
-
-
-@pytest.mark.parametrize(("variable", "output"), [("OTHER", "True False\n"), ("TORCH_COMPILE_DISABLE", "False True\n")])
-def test_forks_share_dynamo_unless_the_program_sets_one_of_its_variables(project, variable, output):
-    train = """
-        import os, sys, torch
-        import own
-        was_imported = "torch._dynamo" in sys.modules
-        assert "TORCHINDUCTOR_CACHE_DIR" not in os.environ
-        import torch._dynamo
-        print(was_imported, torch._dynamo.config.disable)
-    """
-    made = project({"train": train, "own": f"import os\nos.environ[{variable!r}] = '1'"})
-    assert made.fork(0, 1)[0] == output
 
 
 def test_all_variables_of_a_rank_are_known():
