@@ -32,7 +32,8 @@ def test_nccl_waits_for_30_minutes_by_default(start):
     [
         pytest.param("gloo", True, id="gloo", marks=pytest.mark.nightly),
         pytest.param("nccl", True, id="watchdog"),
-        pytest.param("nccl", False, id="store"),  # In its first collective, NCCL waits in torch's store.
+        # In its first collective, NCCL waits in torch's store.
+        pytest.param("nccl", False, id="store", marks=pytest.mark.nightly),
     ],
 )
 @pytest.mark.usefixtures("asynchronous_gpus")
@@ -43,6 +44,6 @@ def test_a_timeout_names_its_option(start, backend, is_connected):
         num_workers=2,
         backend=backend,
         timeouts=Timeouts(collective=5),
-        **light_forks(),
+        max_restarts=0,
     )
     assert "Timeouts(collective=" in run.error().message
