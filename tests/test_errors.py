@@ -217,6 +217,9 @@ def test_only_errors_of_the_system_the_devices_and_the_network_are_transient():
     transient = [ConnectionResetError, torch.OutOfMemoryError, torch.AcceleratorError, torch.distributed.DistStoreError]
     for kind in [*transient, KeyError, RuntimeError]:
         assert ending_of(kind("text")).is_transient == (kind in transient)
+    wrapper = RuntimeError("no connection")
+    wrapper.__cause__ = ConnectionRefusedError()
+    assert ending_of(wrapper).is_transient
 
 
 def test_a_placement_timeout_is_a_timeout_error():

@@ -215,8 +215,10 @@ def reduce_typed_storage(storage: Any) -> Any:
     """
     if not hasattr(storage, "_untyped_storage"):
         return NotImplemented
-    return _wrap_storage, (storage._untyped_storage, storage.dtype)
+    return with_dtype, (storage._untyped_storage, storage.dtype)
 
 
-def _wrap_storage(storage: Any, dtype: Any) -> Any:
-    return sys.modules["torch"].TypedStorage(wrap_storage=storage, dtype=dtype, _internal=True)
+def with_dtype(storage: Any, dtype: Any) -> Any:
+    """Return a `TypedStorage` with the memory of a storage of either class."""
+    untyped_storage = getattr(storage, "_untyped_storage", storage)
+    return sys.modules["torch"].TypedStorage(wrap_storage=untyped_storage, dtype=dtype, _internal=True)

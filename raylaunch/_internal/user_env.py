@@ -45,7 +45,7 @@ NEVER_COPIED = (
 #: Variables such as PYTHONPATH and LD_PRELOAD aren't listed, because users set them for all ranks.
 MACHINE_VARIABLES = (
     # search paths and temporary directories
-    *("PATH", "LD_LIBRARY_PATH", "PYTHONHOME", "VIRTUAL_ENV*", "CONDA_*", "TMPDIR", "TMP", "TEMP"),
+    *("PATH", "LD_LIBRARY_PATH", "PYTHONHOME", "VIRTUAL_ENV*", "CONDA_*", "TMPDIR", "TMP"),
     # the user
     *("HOME", "USER", "LOGNAME", "SHELL", "MAIL", "KRB5CCNAME"),
     # the login, the terminal, the container

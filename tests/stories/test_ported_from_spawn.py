@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 SCRIPT = """
-import atexit, pathlib, random, sys, time
+import atexit, pathlib, random, sys, threading, time
 import numpy, torch
 import raylaunch
 
@@ -21,10 +21,12 @@ def upload():
 
 def train():
     atexit.register(upload)
-    return torch.rand(4)
+    values = []
+    threading.Thread(target=lambda: threading.main_thread().join() or values.append(torch.rand(4))).start()
+    return values
 
 before = generators()
-first, second = raylaunch.run(train, num_workers=2, timeouts=raylaunch.Timeouts(stop=0))
+(first,), (second,) = raylaunch.run(train, num_workers=2, timeouts=raylaunch.Timeouts(stop=0))
 assert first.dtype == second.dtype == torch.float64
 assert not first.equal(second)
 assert generators() == before

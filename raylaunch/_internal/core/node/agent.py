@@ -99,6 +99,7 @@ from raylaunch._internal.core.protocol.events import (
 from raylaunch._internal.core.protocol.exit_record import REPLACED
 from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReport, CommandBatch, UserMessage
 from raylaunch._internal.core.protocol.rank_command import NODE_COMMAND_FILE
+from raylaunch._internal.core.protocol.worker_calls import describe_exit_timeout
 from raylaunch._internal.core.system import cuda_driver, shared_folders
 from raylaunch._internal.core.system.background import Background
 from raylaunch._internal.core.system.env import (
@@ -294,16 +295,12 @@ class NodeAgent:
         return result if isinstance(result, Ending) else [result]
 
     async def _wait_for_exit(self, rank: NodeWorker) -> None:
-        """Give a rank's threads and exit handlers `timeouts.exit`. They may wait for something that never ends."""
+        """Give a rank's exit handlers `timeouts.exit`. They may wait for something that never ends."""
         timeout = self._config.spec.timeouts.exit
         try:
             await asyncio.wait_for(rank.finish(), timeout)
         except asyncio.TimeoutError:
-            warning = (
-                f"{rank.rank_label} will be killed, although its threads or exit handlers haven't finished within"
-                f" timeouts.exit={timeout:g} s. Their work, such as an upload, may be incomplete. If they need more"
-                " time, pass timeouts=raylaunch.Timeouts(exit=SECONDS)"
-            )
+            warning = describe_exit_timeout(rank.rank_label, unfinished="exit handlers", timeout=timeout)
             self._emit(UserMessage(warning))
 
     async def exception(self, worker: int) -> bytes | None:

@@ -142,7 +142,7 @@ class NodeWorker(abc.ABC):
         """
 
     async def finish(self) -> None:  # noqa: B027 - a script has exited by itself
-        """Wait for the threads and exit handlers of a function that has returned."""
+        """Wait for the exit handlers of a function that has returned."""
 
     def stop(self, seconds: float, signal: int = SIGTERM) -> None:  # noqa: ARG002 - subclasses use `seconds`
         """Send a signal that asks the rank to exit within `seconds`.

@@ -8,6 +8,7 @@ from the object store.
 from __future__ import annotations
 
 import io
+import logging
 import os
 import pickle
 import sys
@@ -88,6 +89,11 @@ def pack(options: Options, *, share_arrays: bool = True) -> PickledCall:
         pickler.references = references
         pickler.dump_call(value)
         definitions.update(pickler.classes)
+        if pickler.has_shared_memory:
+            logging.getLogger("raylaunch").warning(
+                "the call contains a tensor in shared memory, but each rank gets its own copy. If the driver needs the"
+                " ranks' changes, return the tensor from train_fn. Otherwise, pass a clone to avoid this warning"
+            )
         return file.getvalue()
 
     data = dump(options.train_fn, options.args, options.kwargs, dumps, tuple(options.no_retry))

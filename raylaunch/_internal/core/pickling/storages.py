@@ -23,12 +23,15 @@ class StorageMixin:
 
     #: Whether the receiver gets all storages on the CPU, instead of on their original devices.
     moves_to_cpu = False
+    #: Whether a storage in shared memory has been pickled.
+    has_shared_memory = False
 
     def reducer_override(self, value: Any) -> Any:
         torch = sys.modules.get("torch")
         if type(value) is getattr(torch, "TypedStorage", None):
             return torch_private.reduce_typed_storage(value)
         if type(value) is getattr(torch, "UntypedStorage", None):
+            self.has_shared_memory |= value.device.type == "cpu" and value.is_shared()
             memory = _memory_of(value.cpu())
             data = pickle.PickleBuffer(memory) if memory.nbytes >= LARGE_BYTES else bytes(memory)
             return _load_storage, (data, "cpu" if self.moves_to_cpu else str(value.device))
@@ -41,7 +44,10 @@ def _load_storage(data: Any, device: str) -> Any:
     memory = memoryview(data).cast("B")
     storage = torch.UntypedStorage(memory.nbytes, device="cpu")
     _memory_of(storage)[:] = memory
-    return storage if device == "cpu" else storage.to(device=torch.device(device))
+    if device != "cpu":
+        storage = storage.to(device=torch.device(device))
+    # torch 2.13 can rebuild a tensor only from this class, which `torch.load` returns too.
+    return torch_private.with_dtype(storage, torch.uint8)
 
 
 def _memory_of(storage: Any) -> memoryview:

@@ -32,3 +32,11 @@ def unsendable_result_ending(error: BaseException) -> Ending:
     message = f"its return value can't be sent to the driver: {error!r}"
     trace = ending_of(error).traceback
     return Ending(EndKind.CANNOT_WORK, message=message, traceback=trace, fatal=True)
+
+
+def describe_exit_timeout(rank_label: str, *, unfinished: str, timeout: float) -> str:
+    return (
+        f"{rank_label} will be killed, although its {unfinished} haven't finished within timeouts.exit={timeout:g} s."
+        " Their work, such as an upload, may be incomplete. If they need more time, pass"
+        " timeouts=raylaunch.Timeouts(exit=SECONDS)"
+    )

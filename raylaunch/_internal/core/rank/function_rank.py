@@ -8,11 +8,11 @@ The node's agent drives a `FunctionRank` by calling these methods, one at a time
 3. `join` promotes the spare. It sets up the rank's environment, unpickles train_fn and joins the process group. The
    function is unpickled only now, because unpickling imports the user's modules, which may read RANK or start CUDA.
 4. `run` calls train_fn, and reports whether it returned or raised. The return value stays in this process.
-5. `collect` pickles the return value.
-6. `finish` waits for the threads that train_fn has started, runs the `atexit` handlers, and destroys the process group.
+5. `collect` waits for the threads that train_fn has started, and then pickles the return value.
+6. `finish` runs the `atexit` handlers, and destroys the process group.
 
-The agent finally kills the process, so the interpreter never shuts down normally. Step 6 makes up for that by doing the
-parts of a normal shutdown on which programs rely.
+The agent finally kills the process, so the interpreter never shuts down normally. Steps 5 and 6 make up for that by
+doing the parts of a normal shutdown on which programs rely. Each of these steps may take `timeouts.exit`.
 
 All methods run on the main thread, so train_fn can install signal handlers and call `asyncio.run`. Their return values
 are replies to the agent. An expected failure is therefore returned as an `Ending` instead of being raised, because the
@@ -36,7 +36,7 @@ import socket
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import FrameType, ModuleType
 from typing import IO, Any, NamedTuple, NoReturn
@@ -44,7 +44,12 @@ from typing import IO, Any, NamedTuple, NoReturn
 from raylaunch._internal.core.pickling.pickled_call import Dumps, NoRetry, PayloadError, load
 from raylaunch._internal.core.protocol.agent_socket import show_message
 from raylaunch._internal.core.protocol.config import WorkerConfig
-from raylaunch._internal.core.protocol.worker_calls import RankSettings, unhealthy_node_ending, unsendable_result_ending
+from raylaunch._internal.core.protocol.worker_calls import (
+    RankSettings,
+    describe_exit_timeout,
+    unhealthy_node_ending,
+    unsendable_result_ending,
+)
 from raylaunch._internal.core.rank import cpu_pickler, current, log_settings, process_group, rank_setup, seeds
 from raylaunch._internal.core.rank.collateral import is_collateral
 from raylaunch._internal.core.rank.hooks import ShardGetter, load_rank_hooks
@@ -262,11 +267,13 @@ class FunctionRank(WorkerProcess):
         return Ending(EndKind.CANNOT_WORK, message=message, traceback=ending.traceback, fatal=True)
 
     def _dump_value(self, file: IO[bytes]) -> Ending | None:
-        """Pickle train_fn's return value into a file.
+        """Wait for train_fn's non-daemon threads, which may complete its return value, and pickle that value.
 
         Returns:
             None on success, or the `Ending` to send to the agent if the value can't be pickled.
         """
+        with _announced_if_slow(self._config):
+            _wait_for_threads(self._config)
         try:
             cpu_pickler.dump(self._pickler, self._value, file)
             file.flush()
@@ -275,19 +282,13 @@ class FunctionRank(WorkerProcess):
         return None
 
     def finish(self) -> None:
-        """Wait for non-daemon threads, run the exit handlers, and destroy the process group, as Python does at exit.
-
-        The threads and handlers may still be uploading a model. The agent kills this process after `timeouts.exit`.
+        """Run the program's exit handlers, and destroy the process group. The agent then kills this process.
 
         If a peer is still waiting for this rank in a collective, that collective raises an error. By now the
         coordinator knows that this rank has returned, so it can report the early return as the cause of such failures.
         """
-        notice = threading.Timer(EXIT_NOTICE_SECONDS, _announce_slow_exit, (self._config,))
-        notice.daemon = True
-        notice.start()
-        threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as multiprocessing does
-        atexit._run_exitfuncs()  # noqa: SLF001 - as multiprocessing does
-        notice.cancel()
+        with _announced_if_slow(self._config):
+            atexit._run_exitfuncs()  # noqa: SLF001 - as multiprocessing does
         process_group.leave()
         self._process_group = None
 
@@ -335,6 +336,32 @@ def _print_to_log(text: str) -> None:
         print(text, file=sys.stderr, flush=True)  # noqa: T201
 
 
+def _wait_for_threads(config: WorkerConfig) -> None:
+    """Wait for the non-daemon threads, as Python does at exit. That wait has no timeout, so an alarm ends it."""
+    timeout = config.spec.timeouts.exit
+    signal.signal(signal.SIGALRM, signal.default_int_handler)
+    try:
+        signal.setitimer(signal.ITIMER_REAL, timeout)
+        threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as multiprocessing does
+        signal.setitimer(signal.ITIMER_REAL, 0)
+    except KeyboardInterrupt:
+        warning = describe_exit_timeout(_rank_label(), unfinished="threads", timeout=timeout)
+        show_message(config.directory, warning, seconds=1.0)
+
+
+def _rank_label() -> str:
+    return f"rank {os.environ.get('RANK')} on {socket.gethostname()}"
+
+
+@contextlib.contextmanager
+def _announced_if_slow(config: WorkerConfig) -> Iterator[None]:
+    timer = threading.Timer(EXIT_NOTICE_SECONDS, _announce_slow_exit, (config,))
+    timer.daemon = True
+    timer.start()
+    yield
+    timer.cancel()
+
+
 def _announce_slow_exit(config: WorkerConfig) -> None:
     """Tell the user what keeps the run from finishing. Of the ranks with the same reason, only the first is shown."""
     main = threading.main_thread()
@@ -342,7 +369,7 @@ def _announce_slow_exit(config: WorkerConfig) -> None:
     children = [child.name for child in multiprocessing.active_children() if not child.daemon]
     reason = ", ".join([*threads, *children]) or "its exit handlers"
     text = (
-        f"rank {os.environ['RANK']} on {socket.gethostname()} has returned, and is waiting for {reason}, for up to"
+        f"{_rank_label()} has returned, and is waiting for {reason}, for up to"
         f" {config.spec.timeouts.exit:g} s (timeouts.exit)"
     )
     show_message(config.directory, text, topic=f"slow exit: {reason}")

@@ -87,6 +87,11 @@ def _table() -> dict[str, _Setting]:
             setter=lambda flags: torch.autograd.set_detect_anomaly(*flags),
             default=(False, True),
         ),
+        "sharing_strategy": _Setting(
+            getter=torch.multiprocessing.get_sharing_strategy,
+            setter=torch.multiprocessing.set_sharing_strategy,
+            default="file_descriptor",
+        ),
         "cuda.matmul.allow_tf32": attribute("cuda.matmul.allow_tf32", default=False),
         "float32_matmul_precision": _Setting(
             getter=torch.get_float32_matmul_precision, setter=torch.set_float32_matmul_precision, default="highest"

@@ -194,7 +194,7 @@ def test_a_shells_variable_that_its_node_has_too_only_fills_in():
     assert inherited_by(OTHER_NODE, driver, is_local=False) == {**HEAD, **OTHER_NODE}
 
 
-NAMES = st.sampled_from(["LR", "NCCL_DEBUG", "HF_TOKEN", "PYTHONPATH", "OMP_NUM_THREADS", "PATH", "RANK"])
+NAMES = st.sampled_from(["LR", "TEMP", "NCCL_DEBUG", "HF_TOKEN", "PYTHONPATH", "OMP_NUM_THREADS", "PATH", "RANK"])
 ENVIRONMENTS = st.dictionaries(NAMES, st.sampled_from(["", "/a", "/b", "/b:/a"]))
 
 
