@@ -135,7 +135,7 @@ class EarlyImports:
                     return True
         return False
 
-    def start_program(self, directory: str, script: str = "") -> None:
+    def start_program(self, directory: str, script: str = "") -> ImportRecorder:
         """Apply the saved environment changes, print the saved output, and record the imports until the first step.
 
         Call this when the process has become a rank. `directory` is the node agent's directory, and `script` is the
@@ -148,6 +148,7 @@ class EarlyImports:
         recorder = ImportRecorder(directory, replayed=self._replayed, script=script)
         when_imported("torch", lambda: after_each_step(recorder.stop))
         step_listeners.append(recorder.stop)
+        return recorder
 
     def _import(self, entry: RecordedImport, rank_variables: Mapping[str, str]) -> None:
         """Import one library under the recorded conditions. Raises `_ReplayError` on failure."""

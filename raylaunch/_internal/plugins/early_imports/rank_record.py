@@ -167,7 +167,7 @@ class ImportRecorder:
         rank_variables = {name: self._baseline_environ[name] for name in names if name in self._baseline_environ}
         self._write("wb", rank_variables, *replayed.imports)
 
-    def stop(self) -> None:
+    def stop(self, *, has_failed: bool = False) -> None:
         """Stop recording. This is called after every step and at the exit, but only the first call acts."""
         if not self._is_active():
             return
@@ -175,8 +175,7 @@ class ImportRecorder:
         self._timer.is_active = False
         self._undo_hooks.close()
         self._bindings = {}
-        has_crashed = hasattr(sys, "last_value")  # The program may then have ended before its writes.
-        if not has_crashed:
+        if not has_failed:  # A program that has failed may not have reached its writes.
             self._write_check.finish()
 
     def _is_active(self) -> bool:
@@ -268,9 +267,10 @@ class ImportRecorder:
         # Decide whether a spare would get the same result.
         nested_specs = self._nested_specs or []
         library_changes = effects.diff_environ(environ_before, effects.copy_environ())
+        extensions = filter(_is_library_extension, nested_specs)
         variables = VariablesSeen(
             names=frozenset(names_read),
-            has_extension=any(map(_is_library_extension, nested_specs)),
+            compiled_packages=frozenset(extension.name.partition(".")[0] for extension in extensions),
             earlier_writes=self._write_check.writes,
         )
         self._state = effects.process_state()

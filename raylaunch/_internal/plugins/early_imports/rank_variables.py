@@ -27,12 +27,19 @@ from raylaunch._internal.core.protocol.agent_socket import ask_agent
 VARIABLE_CHANGED = "variable_changed"
 #: The file in the agent's directory that lists the unstable variables.
 _UNSTABLE_FILE = "unstable-variables"
-#: An extension module reads variables with getenv, which Python can't observe. The known libraries use these prefixes.
-_PREFIXES_READ_BY_C_CODE = (
-    *("TORCH", "PYTORCH_", "ATEN_", "DNNL_", "ONEDNN_", "NCCL_", "GLOO_", "GLOG_"),
-    *("CUDA", "CUBLAS", "CUDNN", "HIP_", "ROCR_", "HSA_", "TRITON_"),
-    *("OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "NPY_", "ARROW_", "OPENCV_", "TF_", "RAY_", "GRPC_"),
-)
+_THREAD_PREFIXES = ("OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_")
+#: An extension module reads variables with getenv, which Python can't observe. These are the prefixes of such
+#: variables by package, in addition to the package's own name.
+_PREFIXES_READ_BY_C_CODE = {
+    "torch": (*_THREAD_PREFIXES, "PYTORCH_", "ATEN_", "DNNL_", "ONEDNN_", "GLOG_", "CUDA_", "HIP_", "ROCR_", "HSA_"),
+    "numpy": (*_THREAD_PREFIXES, "NPY_"),
+    "scipy": _THREAD_PREFIXES,
+    "sklearn": _THREAD_PREFIXES,
+    "pyarrow": ("ARROW_",),
+    "cv2": ("OPENCV_",),
+    "tensorflow": ("TF_",),
+    "transformer_engine": ("NVTE_",),
+}
 
 #: The successive values that a program has given to each variable. None stands for a deletion.
 Writes = Mapping[str, list[str | None]]
@@ -43,11 +50,15 @@ class VariablesSeen:
     """The variables that one import has read, and the program's writes before that import."""
 
     names: frozenset[str]
-    has_extension: bool
+    #: The packages whose extension modules the import has loaded.
+    compiled_packages: frozenset[str]
     earlier_writes: Writes
 
     def includes(self, name: str) -> bool:
-        return name in self.names or (self.has_extension and name.startswith(_PREFIXES_READ_BY_C_CODE))
+        return name in self.names or any(
+            name.startswith((f"{package.upper()}_", *_PREFIXES_READ_BY_C_CODE.get(package, ())))
+            for package in self.compiled_packages
+        )
 
 
 class WriteCheck:

@@ -164,8 +164,12 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
 
             when_imported(TRAINER_MODULE, patch_trainer)
         script = "" if request.entry is Entry.MODULE else os.path.abspath(request.target)
-        early_imports.start_program(os.path.dirname(request.exit_record), script)
-        _RUNNERS[request.entry](request.target, main)
+        recorder = early_imports.start_program(os.path.dirname(request.exit_record), script)
+        try:
+            _RUNNERS[request.entry](request.target, main)
+        except BaseException as error:
+            recorder.stop(has_failed=not isinstance(error, SystemExit) or bool(error.code))
+            raise
     except SystemExit:
         raise
     except BaseException as error:

@@ -432,3 +432,10 @@ def test_touching_an_empty_module_is_no_edit(tmp_path):
     assert modified_at(str(module)) == before
     module.write_text("EDITED = True")
     assert modified_at(str(module)) != before
+
+
+def test_an_early_failure_is_not_taken_for_a_changed_variable(project):
+    train = "import os\nif os.environ['RAYLAUNCH_GENERATION'] > '1':\n    exit('no data')\nos.environ['SETTING'] = '1'"
+    made = project({"train": train + SHOW, "lib": SETTING})
+    assert [made.fork(0, generation)[0] for generation in (1, 2)] == ["1\n", "no data\n"]
+    assert made.changed == []
