@@ -31,7 +31,7 @@ $(READY): pyproject.toml constraints.txt
 	$(BIN)/pip install -q --disable-pip-version-check -c constraints.txt -e ".[test,dev,examples]"
 	@touch $@
 
-# Ray Train, which the benchmarks compare with. The tests don't need it.
+# Ray Train, which the benchmarks compare with, and the libraries of their LoRA project.
 $(BENCH_READY): $(READY)
 	$(BIN)/pip install -q --disable-pip-version-check -c constraints.txt -e ".[bench]"
 	@touch $@
@@ -112,7 +112,7 @@ proofs: $(PROOFS_READY)  ## training with Trainer and Lightning; NIGHTLY=1 adds 
 matrix:  ## the demo and some tests on every supported Python, with old and new torch, Ray and frameworks: about an hour, downloads gigabytes
 	$(PYTHON) -m tests.matrix
 
-bench: $(BENCH_READY)  ## compare raylaunch with torchrun, Ray Train and mp.spawn, and rewrite the tables: about 20 minutes on 2 idle cores
+bench: $(BENCH_READY)  ## compare raylaunch with torchrun, Ray Train and mp.spawn, and rewrite the tables: about an hour on 2 idle cores
 	$(BIN)/python -m benchmarks.bench --write
 
 bench-quick: $(BENCH_READY)  ## one round of the benchmarks, to check that they work

@@ -19,21 +19,15 @@ RESULTS = "benchmarks/results.json"
 #: The usual number of rounds. A figure with another number of samples says so.
 ROUNDS = 5
 #: The tables of benchmarks/README.md, by the names of their markers, with their scenarios.
-SECTIONS = {"scripts": ("script", "eight", "hosts"), "functions": ("function",), "tests": ("test",)}
+SECTIONS = {
+    "scripts": ("lora", "script", "eight", "hosts"),
+    "functions": ("lora-function", "function"),
+    "tests": ("test",),
+}
 #: The tables of the project's README, by their peers: a heading, and the scenario and figure of each row.
 OVERVIEW = {
-    TORCHRUN: (
-        "A script",
-        [
-            ("script", "kill"),
-            ("script", "launch"),
-            ("eight", "launch"),
-            ("hosts", "launch"),
-            ("script", "step"),
-            ("script", "memory"),
-        ],
-    ),
-    RAY_TRAIN: ("A function", [("function", "kill"), ("function", "node"), ("function", "launch")]),
+    TORCHRUN: ("A script", [("lora", "launch"), ("lora", "kill"), ("lora", "memory"), ("script", "kill")]),
+    RAY_TRAIN: ("A function", [("lora-function", "launch"), ("lora-function", "kill")]),
 }
 
 

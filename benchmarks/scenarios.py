@@ -13,13 +13,13 @@ from pathlib import Path
 import psutil
 
 from benchmarks.experiment import Experiment, Failed, Note, kill, tree
-from benchmarks.peers import OURS, RAY_TRAIN, TORCHRUN, Order
+from benchmarks.peers import OURS, PROJECT, RAY_TRAIN, TORCHRUN, Order
 from benchmarks.quiet import wait_until_quiet
 
 #: A longer wait counts as a failure, in seconds.
 WAIT_SECONDS = 120.0
 #: After this time, a script's experiment continues even if the spares aren't ready, in seconds.
-SPARE_SECONDS = 10.0
+SPARE_SECONDS = 30.0
 ENVIRONMENTS = {
     OURS: {},
     # By default, torch 2.13 uses one store for all restarts, in which gloo finds the addresses of dead ranks.
@@ -28,6 +28,7 @@ ENVIRONMENTS = {
     # would dominate the result.
     RAY_TRAIN: {"RAY_TRAIN_V2_ENABLED": "1", "RAY_TRAIN_WORKER_GROUP_START_TIMEOUT_S": "12"},
 }
+FUNCTION_PEERS = {OURS: "with_raylaunch", RAY_TRAIN: "with_ray_train"}
 
 #: The names of figures, each with its value.
 Figures = Iterator[tuple[str, float]]
@@ -46,6 +47,29 @@ class Scenario:
     figures: dict[str, str]
     run: Callable[[str, str], Figures] | None
     needs_root: bool = False
+
+
+def train_project(launcher: str, folder: str, *, as_function: bool) -> Figures:
+    """Launch the project, and kill a rank after its first checkpoint. The function runs on two nodes."""
+    order = Order(folder, launcher, ranks=2, nodes=2 if as_function else 1, program=PROJECT)
+    module = FUNCTION_PEERS[launcher] if as_function else "on_one_host"
+    with Experiment(f"benchmarks.peers.{module}", order, ENVIRONMENTS[launcher]) as experiment:
+        group = experiment.wait_for_group("the first step", order.ranks, WAIT_SECONDS)
+        yield "launch", last_time(group) - experiment.read("called")
+
+        for rank in range(order.ranks):
+            experiment.wait_for("a checkpoint", partial(experiment.read, f"saved-{rank}"), WAIT_SECONDS)
+        if launcher == OURS:
+            experiment.wait_for("the spares", partial(warm_spares, order), WAIT_SECONDS)
+        wait_until_quiet()
+        if not as_function:
+            yield "memory", memory_of(experiment) / 1e9
+
+        killed_at = kill([group[-1].pid])
+        group = experiment.wait_for_group("a step after the kill", order.ranks, WAIT_SECONDS, after=killed_at)
+        if group[0].step == 1:
+            raise Failed("the training began at step 0 again")
+        yield "kill", last_time(group) - killed_at
 
 
 def train_script(launcher: str, folder: str) -> Figures:
@@ -84,7 +108,7 @@ def launch_script(launcher: str, folder: str, *, module: str, ranks: int, nodes:
 def train_function(launcher: str, folder: str) -> Figures:
     """Launch the function on two nodes, kill a rank, and then kill the node without the driver."""
     order = Order(folder, launcher, ranks=2, nodes=2)
-    module = "with_raylaunch" if launcher == OURS else "with_ray_train"
+    module = FUNCTION_PEERS[launcher]
     with Experiment(f"benchmarks.peers.{module}", order, ENVIRONMENTS[launcher]) as experiment:
         group = experiment.wait_for_group("the first step", order.ranks, WAIT_SECONDS)
         yield "launch", last_time(group) - experiment.read("called")
@@ -138,6 +162,23 @@ def memory_of(experiment: Experiment) -> int:
 
 
 SCENARIOS = {
+    "lora": Scenario(
+        peer=TORCHRUN,
+        run=partial(train_project, as_function=False),
+        figures={
+            "launch": "LoRA project: launch, s",
+            "memory": "LoRA project: memory of all processes, GB",
+            "kill": "LoRA project: recovery from a killed rank, s",
+        },
+    ),
+    "lora-function": Scenario(
+        peer=RAY_TRAIN,
+        run=partial(train_project, as_function=True),
+        figures={
+            "launch": "LoRA project: launch on a running cluster, s",
+            "kill": "LoRA project: recovery from a killed rank, s",
+        },
+    ),
     "script": Scenario(
         peer=TORCHRUN,
         run=train_script,
@@ -145,7 +186,7 @@ SCENARIOS = {
             "launch": "Launch with 2 ranks, s",
             "memory": "Memory of all processes, GB",
             "step": "Training step, ms",
-            "kill": "Recovery from a killed rank, s",
+            "kill": "Recovery of a toy script (the launcher's own share), s",
             "exit": "From the last step to the prompt with 2 ranks, s",
         },
     ),

@@ -15,6 +15,7 @@ Each peer does the following:
 
 from __future__ import annotations
 
+import importlib
 import json
 import os
 import sys
@@ -27,7 +28,10 @@ TORCHRUN = "torchrun"
 RAY_TRAIN = "Ray Train"
 #: A run's limit for restarts. Some peers need several restarts for one failure.
 MAX_RESTARTS = 6
-SCRIPT = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__))), "programs", "train_ddp.py")
+PROGRAMS = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__))), "programs")
+#: The modules in that folder. Each is a script, and also has the function `train`.
+TOY = "train_ddp"
+PROJECT = "lora.finetune"
 
 
 @dataclass(frozen=True)
@@ -38,6 +42,7 @@ class Order:
     launcher: str
     ranks: int
     nodes: int = 1
+    program: str = TOY
 
     def save(self) -> None:
         write(os.path.join(self.folder, "order.json"), asdict(self))
@@ -59,7 +64,12 @@ class Order:
         else:
             launcher = ["torch.distributed.run"]
         common = [f"--nproc-per-node={self.per_node}", f"--max-restarts={MAX_RESTARTS}"]
-        return [sys.executable, "-m", *launcher, *options, *common, SCRIPT, self.folder]
+        script = os.path.join(PROGRAMS, *self.program.split(".")) + ".py"
+        return [sys.executable, "-m", *launcher, *options, *common, script, self.folder]
+
+    def train(self) -> None:
+        """In a rank, import the program and call its function."""
+        importlib.import_module(f"benchmarks.programs.{self.program}").train(self.folder)
 
     def tell(self, name: str, value: Any) -> None:
         """Write a file that the experiment waits for."""

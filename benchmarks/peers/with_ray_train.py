@@ -14,11 +14,10 @@ from ray.train.torch import TorchConfig, TorchTrainer
 
 from benchmarks.peers import MAX_RESTARTS, Order
 from benchmarks.peers.cluster import cluster_for
-from benchmarks.programs.train_ddp import train
 
 
 def train_loop(config: dict[str, Any]) -> None:
-    train(config["folder"])
+    Order.load(config["folder"]).train()
 
 
 def main(folder: str) -> None:

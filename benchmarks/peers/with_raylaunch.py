@@ -13,7 +13,6 @@ import ray
 import raylaunch
 from benchmarks.peers import MAX_RESTARTS, Order
 from benchmarks.peers.cluster import cluster_for
-from benchmarks.programs.train_ddp import train
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name
 
 RUN_ID = "bench"
@@ -27,8 +26,7 @@ def main(folder: str) -> None:
         threading.Thread(target=tell_when_armed, args=(order, victim), daemon=True).start()
         order.tell("called", time.monotonic())
         raylaunch.run(
-            train,
-            args=(folder,),
+            order.train,
             num_workers=(order.per_node, order.ranks),
             max_restarts=MAX_RESTARTS,
             run_id=RUN_ID,

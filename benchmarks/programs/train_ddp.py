@@ -3,8 +3,7 @@
     torchrun --standalone --nproc-per-node=2 train_ddp.py FOLDER
 
 The ranks record their own times in the folder, so no figure comes from a launcher. The benchmark controls the ranks by
-creating the files `go` and `stop`. The script doesn't import the benchmark's own package, which changes environments,
-and would therefore keep raylaunch from importing `torch._dynamo` before the fork.
+creating the files `go` and `stop`.
 """
 
 import json

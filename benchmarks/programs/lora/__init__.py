@@ -1,0 +1,1 @@
+"""A project with the usual shape: a script, a local package, a `.env` file and a tracker."""
