@@ -323,7 +323,7 @@ def test_no_command_gets_other_launchers_variables(where):
 
 
 def test_what_runtime_env_ships_stays_importable():
-    assert command({"PYTHONPATH": "/shipped"}, {"PYTHONPATH": "/mine:/shipped"})["PYTHONPATH"] == "/shipped:/mine"
+    assert command({"PYTHONPATH": "/shipped"}, {"PYTHONPATH": "/mine"})["PYTHONPATH"] == "/mine:/shipped"
     assert "PYTHONPATH" not in command({}, {})
 
 
