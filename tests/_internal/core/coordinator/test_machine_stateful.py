@@ -6,6 +6,7 @@ out of order, and contradict one another.
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 import hypothesis.strategies as st
@@ -72,6 +73,7 @@ class AnyOrder(RuleBasedStateMachine):
         self.now = 0.0
         self.wake: float | None = None
         self.groups: dict[int, int] = {}
+        self.avoided: dict[int, tuple[str, ...]] = {}
         self.where: dict[tuple[int, int], str] = {}
         self.workers: dict[int, tuple[int, int]] = {}
         self.nodes: dict[int, str] = {}
@@ -99,6 +101,7 @@ class AnyOrder(RuleBasedStateMachine):
         for command in decision.commands:
             if isinstance(command, c.RequestBundles):
                 self.groups[command.group] = command.bundles
+                self.avoided[command.group] = command.avoid_nodes
             elif isinstance(command, c.StartWorker):
                 self.workers[command.worker] = (command.group, command.bundle)
             elif isinstance(command, c.PingWorkers):
@@ -109,10 +112,11 @@ class AnyOrder(RuleBasedStateMachine):
         self.broken = False
         return decision
 
-    def node(self, data: st.DataObject) -> str:
-        """Draw a live node."""
-        alive = [node for node in NODES if node not in self.lost_nodes]
-        return data.draw(st.sampled_from(alive or [f"z{len(self.lost_nodes)}"]))
+    def node(self, data: st.DataObject, *, group: int = 0) -> str:
+        """Draw a live node. Ray never places a group on a node that the group's request avoids."""
+        unusable = self.lost_nodes.union(self.avoided.get(group, ()))
+        new_node = next(f"z{number}" for number in itertools.count() if f"z{number}" not in unusable)
+        return data.draw(st.sampled_from([node for node in NODES if node not in unusable] or [new_node]))
 
     def worker(self, data: st.DataObject) -> int:
         """Draw a worker that was ever started, mostly a new one."""
@@ -150,14 +154,18 @@ class AnyOrder(RuleBasedStateMachine):
     @rule(data=st.data())
     def a_group_is_placed(self, data: st.DataObject) -> None:
         group = data.draw(st.sampled_from(sorted(self.groups)))
-        nodes = tuple(self.where.setdefault((group, i), self.node(data)) for i in range(self.groups[group]))
+        nodes = tuple(
+            self.where.setdefault((group, i), self.node(data, group=group)) for i in range(self.groups[group])
+        )
         self.send(e.BundlesPlaced, group, nodes)
 
     @rule(data=st.data())
     def everything_is_placed(self, data: st.DataObject) -> None:
         for group in list(self.groups):
             if group in self.witness.groups and (group, 0) not in self.where:
-                nodes = tuple(self.where.setdefault((group, i), self.node(data)) for i in range(self.groups[group]))
+                nodes = tuple(
+                    self.where.setdefault((group, i), self.node(data, group=group)) for i in range(self.groups[group])
+                )
                 self.send(e.BundlesPlaced, group, nodes)
 
     @rule(data=st.data())
