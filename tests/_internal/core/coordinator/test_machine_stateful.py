@@ -7,6 +7,7 @@ out of order, and contradict one another.
 from __future__ import annotations
 
 import itertools
+from dataclasses import replace
 from typing import Any
 
 import hypothesis.strategies as st
@@ -204,7 +205,7 @@ class AnyOrder(RuleBasedStateMachine):
 
     def start(self, worker: int, data: st.DataObject) -> None:
         place = self.workers[worker]
-        node = self.nodes.setdefault(worker, self.where.setdefault(place, self.node(data)))
+        node = self.nodes.setdefault(worker, self.where.setdefault(place, self.node(data, group=place[0])))
         first = 100 * place[0] + 10 * place[1]
         devices = tuple(str(first + slot) for slot in range(self.spec.bounds.unit))
         self.send(e.WorkerStarted, worker, node, f"host-{node}", 100 + worker, 7, {}, devices)
@@ -268,6 +269,8 @@ class AnyOrder(RuleBasedStateMachine):
     @rule(data=st.data(), ending=FAILURES)
     def a_worker_fails(self, data: st.DataObject, ending: Ending) -> None:
         worker = self.worker(data)
+        if not self.generation(worker):  # A spare has no peers whose loss it could notice.
+            ending = replace(ending, collateral=False)
         self.send(e.WorkerFailed, worker, self.generation(worker), ending)
 
     @precondition(lambda self: self.workers)
