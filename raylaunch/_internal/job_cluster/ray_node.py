@@ -102,12 +102,15 @@ def ray_node(
         ConnectionError: The node's directory or its keeper can't be created.
     """
     directory = _make_directory(head_directory)
+    # The log monitor forwards the output of tasks and actors, which the driver of a script doesn't show.
+    needs_log_monitor = job.rank_command is None
     command = (
         *_RAY_COMMAND,
         "start",
         *role_options,
         *_resource_options(job, log),
         f"--temp-dir={directory}/ray",
+        f"--include-log-monitor={needs_log_monitor}",
         # Port 0 selects a free port, so that jobs can share a machine. Ray's other ports are free ones by default.
         "--min-worker-port=0",
         "--max-worker-port=0",

@@ -125,8 +125,10 @@ def early_forkserver(config: WorkerConfig | None) -> Iterator[None]:
                 fcntl.flock(lock, fcntl.LOCK_SH)  # systemd-tmpfiles would remove the socket after some days.
                 config = replace(config, directory=directory)
                 environ = _forkserver_env(config)
-                for settings in _needed_forkservers(config):
-                    process, pipe = start_forkserver(settings, environ)
+                all_settings = _needed_forkservers(config)
+                with ThreadPoolExecutor() as executor:
+                    started = executor.map(lambda settings: start_forkserver(settings, environ), all_settings)
+                for settings, (process, pipe) in zip(all_settings, started, strict=True):
                     cleanup.enter_context(pipe)
                     cleanup.callback(kill_and_wait, process, 0.0)
                     ForkserverOffer(process=process, config=settings.config, environ=environ).publish(settings.name)
