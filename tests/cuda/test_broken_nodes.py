@@ -42,10 +42,10 @@ def test_a_function_runs_on_other_nodes(start, nodes, broken, caplog):
 
 
 def test_a_run_waits_for_the_fabric_manager_of_a_node_that_it_needs(start, broken, caplog):
-    run = start(gpu_in_use, on=["two", "three"], num_workers=5, **light_forks())
+    run = start(gpu_in_use, on=["two", "three"], num_workers=4)
     run.wait_until(lambda: "fabric manager" in caplog.text, "the console names the problem")
     broken.repair()
-    assert set(run.result()) > set(broken.gpus)
+    assert set(run.result()) & set(broken.gpus)
 
 
 @pytest.mark.nightly

@@ -48,7 +48,7 @@ FRAMEWORKS = frozenset(
         *("numpy", "pandas", "pyarrow", "scipy", "sklearn", "PIL", "cv2", "av", "librosa", "nltk", "h5py"),
         *("hydra", "omegaconf", "dotenv", "rootutils", "fire", "tyro", "jsonargparse", "pydantic", "yaml"),
         *("wandb", "mlflow", "tensorboard", "tensorboardX", "matplotlib", "seaborn", "rich", "tqdm"),
-        *("requests", "httpx", "httpcore", "fsspec", "jinja2", "ray", "raylaunch"),
+        *("requests", "httpx", "httpcore", "fsspec", "s3fs", "gcsfs", "boto3", "jinja2", "ray", "raylaunch"),
     }
 )
 #: The modules in `preload`, each with a final dot. They, their parents and their submodules count as frameworks.
