@@ -73,7 +73,7 @@ class WriteCheck:
     def __init__(self, directory: str, *, imports: Sequence[VariablesSeen], previous_counts: Counter[str]) -> None:
         self.writes: Writes = defaultdict(list)
         self._directory = directory
-        self._generation = int(os.environ["RAYLAUNCH_GENERATION"])
+        self._generation = int(os.environ.get("RAYLAUNCH_GENERATION", "0"))
         self._imports = imports
         self._previous_counts = previous_counts
 
