@@ -1,6 +1,6 @@
 """A pytest plugin for distributed code. pytest finds the plugin through its entry point.
 
-A marker runs a test's body on several ranks, and fixtures give a test a local Ray cluster:
+A marker runs a test with its fixtures on several ranks, and fixtures give a test a local Ray cluster:
 
     @pytest.mark.ranks(2)
     def test_all_reduce():
@@ -18,8 +18,8 @@ With pytest-xdist, each test process has its own cluster.
 
 from __future__ import annotations
 
-import functools
-import inspect
+import contextlib
+import random
 import sys
 from collections.abc import Callable, Generator, Iterator
 from typing import TYPE_CHECKING, Any
@@ -34,18 +34,10 @@ NODES = 2
 CPUS = 2
 #: The name of the hidden parameter that `ranks(1, 2, 4)` adds to a test.
 _SIZE_PARAMETER = "_raylaunch_ranks"
-#: The attributes that the modules and classes of the marked tests had after their import.
-_ATTRIBUTES = pytest.StashKey[dict[Any, dict[str, Any]]]()
-
-
-@functools.cache
-def _marker_keeper(config: pytest.Config) -> ClusterKeeper:
-    """Return the keeper of the marker's cluster. With one keeper, marker and fixtures would evict each other."""
-    from raylaunch.testing.cluster import ClusterKeeper
-
-    keeper = ClusterKeeper()
-    config.add_cleanup(keeper.close)
-    return keeper
+#: The process that forks the ranks. The ranks themselves lack this entry, so they run their test as usual.
+_TEMPLATE = pytest.StashKey[Any]()
+#: A comparison with this state later shows whether a conftest.py or a test module has seeded the generator.
+_INITIAL_RANDOM_STATE = random.getstate()
 
 
 def _skip_unless_linux() -> None:
@@ -56,7 +48,8 @@ def _skip_unless_linux() -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Register the marker."""
     config.addinivalue_line(
-        "markers", "ranks(*sizes, backend='auto'): run the test's body on each rank of a process group (raylaunch)"
+        "markers",
+        "ranks(*sizes, backend='auto', use_gpu=False, timeout=300): run the test on several ranks (raylaunch)",
     )
 
 
@@ -68,48 +61,71 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize(_SIZE_PARAMETER, marker.args, ids=lambda size: f"ranks={size}")
 
 
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Remember the attributes of each marked test's module and class, before any set-up has changed them."""
-    copies: dict[Any, dict[str, Any]] = {}
-    for item in items:
-        if isinstance(item, pytest.Function) and item.get_closest_marker("ranks"):
-            for owner in {item.module, item.cls} - {None} - copies.keys():
-                copies[owner] = dict(vars(owner))
-            item.stash[_ATTRIBUTES] = copies
+@pytest.hookimpl(hookwrapper=True, trylast=True)
+def pytest_runtestloop(session: pytest.Session) -> Iterator[None]:
+    """If any test has the marker, fork the template of the ranks, before a test has changed this process."""
+    has_marker = any(item.get_closest_marker("ranks") for item in session.items)
+    with contextlib.ExitStack() as cleanup:
+        if has_marker and sys.platform == "linux" and not session.config.option.collectonly:
+            from raylaunch._internal.ranks_marker.template import Template
+
+            session.stash[_TEMPLATE] = Template(session, initial_random_state=_INITIAL_RANDOM_STATE)
+            cleanup.callback(session.stash[_TEMPLATE].close)
+        yield
 
 
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Keep a marked test from running where the marker can't work."""
-    if item.get_closest_marker("ranks") is None:
-        return
-    _skip_unless_linux()
-    # Such a test bypasses `pytest_pyfunc_call`, so it would silently run in pytest's own process.
-    is_plain = type(item).runtest is pytest.Function.runtest
-    if isinstance(item, pytest.Function) and (not is_plain or inspect.iscoroutinefunction(item.obj)):
-        pytest.fail("pytest.mark.ranks needs a plain test, and not a unittest.TestCase or a coroutine", pytrace=False)
+def _needs_ranks(item: pytest.Item) -> bool:
+    return _TEMPLATE in item.session.stash and item.get_closest_marker("ranks") is not None
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run a marked test on its ranks, instead of in this process."""
-    __tracebackhide__ = True
-    marker = pyfuncitem.get_closest_marker("ranks")
-    if marker is None:
+def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
+    """Run a marked test and its fixtures on its ranks, instead of in this process."""
+    if not _needs_ranks(item):
         return None
-    from raylaunch.testing.ranks_marker import run_on_ranks
+    from raylaunch._internal.ranks_marker.session import run_test
 
-    parameters = pyfuncitem.callspec.params if hasattr(pyfuncitem, "callspec") else {}
-    size = marker.args[0] if len(marker.args) == 1 else parameters.get(_SIZE_PARAMETER)
-    attributes = pyfuncitem.stash.get(_ATTRIBUTES, {})
-    run_on_ranks(pyfuncitem, marker, size, keeper=_marker_keeper(pyfuncitem.config), imported_attributes=attributes)
+    sizes = next(item.iter_markers("ranks")).args
+    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+    size = sizes[0] if len(sizes) == 1 else parameters.get(_SIZE_PARAMETER)
+    run_test(item.session.stash[_TEMPLATE], item, size=size, next_item=nextitem)
     return True
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_timeout_set_timer(item: pytest.Item) -> bool | None:
+    """Leave the limit of pytest-timeout to the ranks, which can show their stacks."""
+    return _needs_ranks(item) or None
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Keep a marked test from running without its ranks."""
+    if item.get_closest_marker("ranks") is not None:
+        _skip_unless_linux()
+    if _needs_ranks(item):
+        pytest.fail("another plugin, such as pytest-forked, runs this test without pytest.mark.ranks", pytrace=False)
+
+
+def _has_hidden_modules(item: pytest.Item) -> bool:
+    """Return whether a test may start a run whose ranks can't find the test's module by themselves."""
+    return item.config.getoption("importmode") == "importlib" and "raylaunch" in sys.modules and sys.platform == "linux"
+
+
+@pytest.hookimpl(hookwrapper=True, specname="pytest_runtest_protocol")
+def pytest_runtest_protocol_with_hidden_modules(item: pytest.Item) -> Iterator[None]:
+    """Let the ranks of a plain `raylaunch.run` import the test's module."""
+    with contextlib.ExitStack() as cleanup:
+        if _has_hidden_modules(item):
+            from raylaunch.testing.pytest_runs import adapted_runs
+
+            cleanup.enter_context(adapted_runs(item))
+        yield
 
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
     """Report a rank's skip as a skip, and a rank's failure with the traceback and the output of that rank."""
-    uses_plugin = item.get_closest_marker("ranks") or "raylaunch_cluster_factory" in getattr(item, "fixturenames", ())
+    uses_plugin = _has_hidden_modules(item) or "raylaunch_cluster_factory" in getattr(item, "fixturenames", ())
     runs = sys.modules.get("raylaunch.testing.pytest_runs")
     if (
         not uses_plugin

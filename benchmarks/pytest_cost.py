@@ -2,9 +2,8 @@
 
     python -m benchmarks.pytest_cost --rounds 5
 
-Both tests make one all-reduce, and alternate in one pytest session. The first round starts the cluster, and isn't
-counted. The CPU time is that of the whole machine, because Ray's workers aren't children of pytest, so the machine must
-be idle.
+Both tests make one all-reduce, and alternate in one pytest session. The first round waits for the imports of the
+process that forks the ranks, and isn't counted. The CPU time is that of the whole machine, which must be idle.
 """
 
 import argparse

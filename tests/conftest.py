@@ -14,6 +14,7 @@ import pytest
 from harness import LONGEST, CommandRun, Run, cli, eventually, nothing_is_left, saves_spares
 from hypothesis import settings
 from other_runs import hiding_other_runs
+from pytest_sessions import Session
 from s3_server import Bucket, S3Server
 
 # An example's time depends on what else runs on the machine.
@@ -186,3 +187,21 @@ def python() -> Iterator[Callable[..., subprocess.Popen[str]]]:
     for process in started:
         process.kill()
         process.communicate()
+
+
+@pytest.fixture
+def start_pytest(tmp_path: Path) -> Iterator[Callable[..., Session]]:
+    """Start pytest on these files (name: text), or on one with this text. Afterwards no process of it may be left."""
+    sessions = []
+
+    def start(files: str | dict[str, str], *arguments: str, **environment: str) -> Session:
+        for name, text in ({"test_theirs.py": files} if isinstance(files, str) else files).items():
+            (tmp_path / name).write_text(text)
+        sessions.append(Session(tmp_path, *arguments, **environment))
+        return sessions[-1]
+
+    yield start
+    for one in sessions:
+        one.process.kill()
+        one.process.wait()
+        one.leaves_nothing()

@@ -58,7 +58,7 @@ def main() -> int:
     """Test the requested rows. Return 1 if anything has failed, else 0."""
     oldest_versions = dict(re.findall(r'"([\w-]+)>=([\d.]+)"', PROJECT))
     oldest = tuple(f"{name}=={oldest_versions[name]}.*" for name in LIBRARIES)
-    rows = {"oldest": Row(python=PYTHONS[0], requirements=oldest)}
+    rows = {"oldest": Row(python=PYTHONS[0], requirements=oldest, tools=("pytest==8.0.*",))}
     rows |= {python: Row(python=python) for python in PYTHONS}
     rows["tools"] = Row(
         python="3.11", requirements=("torch", "ray", "transformers==4.57.*", "lightning"), tools=LLAMA_FACTORY

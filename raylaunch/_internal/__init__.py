@@ -6,6 +6,7 @@
     torchrun/      `raylaunch run` and `raylaunch wrap`
     job_cluster/   forms a Ray cluster from the launchers of one job
     cli/           the other subcommands
+    ranks_marker/  `pytest.mark.ranks`, which needs no Ray
 
 ARCHITECTURE.md suggests an order in which to read the files.
 """

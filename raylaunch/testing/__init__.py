@@ -4,8 +4,7 @@
   helper process (cluster_reaper.py) cleans up even if the test process is killed.
 - `BackgroundRun` (background_run.py) is a run that proceeds in a thread while the test causes failures.
 - `check_resume` (resume.py) checks that a failure doesn't change the result of a training function or script.
-- `ranks_marker.py` implements `pytest.mark.ranks`. `pytest_runs.py` and `pytest_rank.py` carry assertions, skips and
-  coverage from the ranks to the test.
+- `pytest_runs.py` and `pytest_rank.py` carry assertions, skips and coverage from the ranks of a run to the test.
 
 raylaunch's pytest plugin provides a `LocalCluster` as a fixture:
 

@@ -31,6 +31,7 @@ from ray.util.placement_group import placement_group_table
 
 from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, Member, Status, actor_name
+from raylaunch._internal.core.driver.connection import close_own_connection
 from raylaunch._internal.core.driver.loop import abandon_all_runs
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.exit_record import exit_record_path
@@ -472,6 +473,7 @@ class ClusterKeeper:
 
     def take(self, arguments: dict[str, Any]) -> LocalCluster:
         """Connect to an idle cluster with the given `LocalCluster` arguments, starting a new cluster if necessary."""
+        close_own_connection()  # An earlier test may have called `raylaunch.run` without a cluster.
         if self._cluster is None or arguments != self._arguments or not self._try_reconnect(self._cluster):
             self.close()
             self._cluster = LocalCluster(**arguments)

@@ -1,7 +1,8 @@
 """Adapts the runs of a test to pytest, and reports their failures. This module runs in the test's process.
 
-While a test has a cluster's fixture or the marker `ranks`, every call of `raylaunch.run` treats a failed assertion as
-final, and calls its function through `pytest_rank.py`.
+While a test has a cluster's fixture, every call of `raylaunch.run` treats a failed assertion as final, and calls its
+function through `pytest_rank.py`. The same holds for all tests under `--import-mode=importlib`, because a rank couldn't
+import their modules otherwise.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ import re
 import sys
 import tempfile
 import traceback
-import warnings
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -23,41 +23,34 @@ import pytest
 from raylaunch import api
 from raylaunch._internal.core.system.paths import rank_folder
 from raylaunch._internal.options import Options
+from raylaunch._internal.pytest_private import skip_at_test
+from raylaunch._internal.rank_coverage import RankCoverage
 from raylaunch._internal.text import function_name
 from raylaunch.errors import Failure, RunFailedError
 from raylaunch.testing.pytest_rank import RankCall, RankSetup, Skipped, XFailed
 
-#: The options of coverage's section `run` that determine what is measured.
-_COVERAGE_OPTIONS = ("branch", "source", "source_pkgs", "source_dirs", "include", "omit", "relative_files")
 #: A frame of pytest itself in a printed traceback, such as the frame of `pytest.fail`.
 _PYTEST_FRAME = re.compile(r'^  File ".*/_pytest/.*\n(    .*\n)*', re.MULTILINE)
 
 
 @contextlib.contextmanager
-def adapted_runs(item: pytest.Item, *, is_marked: bool = False) -> Iterator[Path]:
-    """Adapt the runs that start during the block, in any thread. The value is `RankSetup.directory`."""
-    coverage = sys.modules["coverage"].Coverage.current() if "coverage" in sys.modules else None
+def adapted_runs(item: pytest.Item) -> Iterator[None]:
+    """Adapt the runs that start during the block, in any thread."""
 
     def adapted_options(**arguments: Any) -> Options:
         options = Options(**arguments)
         assert options.train_fn is not None, "`raylaunch.run` always has a function"
-        setup = RankSetup(
-            modules=_test_modules(item),
-            directory=Path(directory),
-            start_directory=item.config.invocation_params.dir,
-            coverage_options=None if coverage is None else _coverage_options(coverage),
-            is_marked=is_marked,
-        )
+        setup = RankSetup(modules=_test_modules(item), coverage=coverage)
         call = RankCall(setup, options.train_fn, function_name(options.train_fn))
         return replace(options, train_fn=call, no_retry=(*options.no_retry, AssertionError, Skipped))
 
     with tempfile.TemporaryDirectory(prefix="raylaunch-test-") as directory, pytest.MonkeyPatch.context() as patch:
         patch.setattr(api, "Options", adapted_options)  # `run` may have been imported by name, so it can't be replaced.
+        coverage = RankCoverage(Path(directory), start_directory=item.config.invocation_params.dir)
         try:
-            yield Path(directory)
+            yield
         finally:
-            for file in Path(directory).glob("coverage.*"):
-                _add_coverage(coverage, file)
+            coverage.merge()
 
 
 def _test_modules(item: pytest.Item) -> dict[str, tuple[str | None, list[str] | None]]:
@@ -79,28 +72,11 @@ def _test_modules(item: pytest.Item) -> dict[str, tuple[str | None, list[str] | 
     return modules
 
 
-def _coverage_options(coverage: Any) -> dict[str, Any]:
-    options: dict[str, Any] = {"run:disable_warnings": ["no-data-collected", "module-not-imported"]}
-    for name in _COVERAGE_OPTIONS:
-        with contextlib.suppress(sys.modules["coverage"].CoverageException):  # Older releases lack some options.
-            options[f"run:{name}"] = coverage.get_option(f"run:{name}")
-    return options
-
-
-def _add_coverage(coverage: Any, file: Path) -> None:
-    """Add the lines that a rank has executed to the measurement of this process."""
-    data = sys.modules["coverage"].CoverageData(str(file))
-    data.read()
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # Coverage warns if this process hasn't executed any measured line yet.
-        coverage.get_data().update(data)
-
-
 def outcome_of(skip: Skipped) -> BaseException:
     """Return pytest's exception for a rank's call of `pytest.skip` or `pytest.xfail`."""
     if isinstance(skip, XFailed):
         return pytest.xfail.Exception(str(skip))
-    return pytest.skip.Exception(str(skip), _use_item_location=True)
+    return skip_at_test(str(skip))
 
 
 def failed_run(error: BaseException) -> RunFailedError | None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import pickle
 import re
 import threading
-import traceback
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -426,16 +425,8 @@ CHECKS: dict[str, Callable[[Me], None]] = {
 }
 
 
-def run_checks(rank: int, size: int) -> dict[str, str]:
-    """Return what is wrong with each check, or "". The first that fails is the last one."""
-    results: dict[str, str] = {}
+def run_checks(rank: int, size: int) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        for name, check in CHECKS.items():
-            try:
-                check(Me(rank, size))
-            except BaseException:
-                results[name] = traceback.format_exc()
-                break
-            results[name] = ""
-    return results
+        for check in CHECKS.values():
+            check(Me(rank, size))

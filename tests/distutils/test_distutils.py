@@ -5,124 +5,121 @@ The checks for all of them are in distutils_checks.py.
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
-from distutils_checks import CHECKS, run_checks
+import torch
+import torch.distributed as dist
+from distutils_checks import run_checks
 from facts import facts
 from harness import light_forks
 
 import raylaunch
+from raylaunch import distutils
 
-GANG = Path(__file__).with_name("distutils_gang.py")
 CONFIG = {"submit": False, "world_size": None, "cpu": True, "distributed_backend": "gloo"}
 
-#: The scenarios of distutils_gang.py, with their numbers of ranks.
-PLAYS = {"alone": 1, "environment": 1, "file1": 1, "file2": 2, "file4": 4, "slurm": 2, "torchrun": 2}
+
+def timeout_of_the_group() -> float:
+    return dist.group.WORLD._get_backend(torch.device("cpu")).options._timeout.total_seconds()
 
 
-def run_python(*arguments: str) -> None:
-    environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
-    for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT", "CURRRENT_DEVICE"):
-        environment.pop(name, None)
-    command = [sys.executable, *arguments]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=300)
-    assert done.returncode == 0, done.stderr
+def test_every_check_holds_without_a_group(no_launcher):
+    run_checks(0, 1)
 
 
-def reports(folder: Path, name: str, size: int) -> list[dict[str, Any]]:
-    """Return what the ranks of a scenario have written."""
-    found = [json.loads((folder / f"{name}-{rank}.json").read_text()) for rank in range(size)]
-    assert not [report["broken"] for report in found if "broken" in report]
-    return found
+def test_nothing_here_imports_ray():
+    program = "import sys, raylaunch.distutils; sys.exit('ray' in sys.modules)"
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
-@pytest.fixture(scope="module")
-def played(tmp_path_factory):
-    """The reports of all scenarios, by name."""
-    folder = tmp_path_factory.mktemp("distutils")
-    run_python(str(GANG), str(folder))
-    return {name: reports(folder, name, size) for name, size in PLAYS.items()}
-
-
-def assert_all_hold(results: list[dict[str, str]]) -> None:
-    for rank, checks in enumerate(results):
-        broken = {name: trace for name, trace in checks.items() if trace}
-        assert not broken, f"rank {rank}: {''.join(broken.values())}"
-        assert list(checks) == list(CHECKS)
-
-
-# -- the checks, everywhere ------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("play", PLAYS)
-def test_every_check_holds(played, play):
-    assert_all_hold([report["checks"] for report in played[play]])
-
-
-def test_nothing_here_imports_ray(played):
-    (report,) = played["alone"]
-    assert report["modules"] == ["raylaunch.distutils", "torch"]
+@pytest.mark.ranks(2, backend=None)
+def test_every_check_holds_with_the_variables_of_torchrun():
+    distutils.setup({**CONFIG, "timeout": 0.5})
+    run_checks(int(os.environ["RANK"]), 2)
+    assert timeout_of_the_group() == 30
+    distutils.cleanup()
 
 
 @pytest.mark.nightly
 def test_every_check_holds_in_a_script(one_node, tmp_path):
-    run_python("-m", "raylaunch", "run", "--spares=0", "--nproc-per-node=2", str(GANG), str(tmp_path), "torchrun")
-    found = reports(tmp_path, "torchrun", 2)
-    assert_all_hold([report["checks"] for report in found])
-    assert [report["timeout"] for report in found] == [30.0, 30.0]  # half a minute was requested
+    (tmp_path / "train.py").write_text(
+        f"import sys; sys.path += {sys.path}\n"
+        f"from {__name__} import test_every_check_holds_with_the_variables_of_torchrun as check; check()"
+    )
+    command = [sys.executable, "-m", "raylaunch", "run", "--spares=0", "--nproc-per-node=2", "train.py"]
+    subprocess.run(command, cwd=tmp_path, check=True)
 
 
-def in_a_worker() -> dict[str, Any]:
-    """Run the checks in a function on raylaunch, in the run's group."""
-    from raylaunch import distutils
-
+def check_the_group_of_the_run() -> None:
     context = raylaunch.get_context()
-    report: dict[str, Any] = {"there": distutils.initialized(), "device": distutils.get_device_for_local_rank()}
+    assert distutils.initialized()
+    assert distutils.get_device_for_local_rank() == "cpu"
     distutils.setup({**CONFIG, "world_size": context.world_size})
-    report["checks"] = run_checks(context.rank, context.world_size)
+    run_checks(context.rank, context.world_size)
     distutils.cleanup()
-    report["left"] = distutils.initialized()
-    return report
+    assert not distutils.initialized()
 
 
 @pytest.mark.nightly
 def test_every_check_holds_in_a_run(one_node, start):
-    result = start(in_a_worker, num_workers=2, backend="gloo", **light_forks(__name__)).result()
-    assert_all_hold([report.pop("checks") for report in result])
-    assert list(result) == [{"there": True, "device": "cpu", "left": False}] * 2
+    start(check_the_group_of_the_run, num_workers=2, backend="gloo", **light_forks(__name__)).result()
 
 
-# -- setup and cleanup -----------------------------------------------------------------------------------------------
+@pytest.mark.ranks(1, 2, 4, backend=None)
+def test_setup_forms_another_group_after_cleanup(tmp_path):
+    rank = int(os.environ["RANK"])
+    size = int(os.environ["WORLD_SIZE"])
+    config = {**CONFIG, "world_size": size, "init_method": "file", "shared_file_dir": str(tmp_path)}
+    distutils.setup({**config, "array_job_num": "first"})
+    first_group = dist.group.WORLD
+    run_checks(rank, size)
+
+    distutils.cleanup()
+    distutils.cleanup()
+    assert not distutils.initialized()
+    assert (distutils.get_rank(), distutils.get_world_size(), distutils.all_reduce(5)) == (0, 1, 5)
+    assert distutils.CURRENT_DEVICE_STR not in os.environ
+    with pytest.raises(ValueError, match=r"group=.*left"):
+        distutils.all_reduce(5, group=first_group)
+
+    distutils.setup({**config, "array_job_num": "second"})
+    assert distutils.all_gather_objects(rank) == list(range(size))
 
 
-@pytest.mark.parametrize("play", ["file1", "file2", "file4"])
-def test_setup_forms_another_group_after_cleanup(played, play):
-    size = PLAYS[play]
-    for report in played[play]:
-        assert report["left"] == [False, 0, 1, 5]
-        assert not report["device_left"]
-        assert re.search("group=.*left", report["stale"])
-        assert report["again"] == [size, list(range(size))]
+@pytest.mark.ranks(1, backend=None)
+def test_one_process_forms_a_group_of_one(no_launcher):
+    for world_size in (1, None):
+        distutils.setup({**CONFIG, "world_size": world_size})
+        assert distutils.initialized()
+        run_checks(0, 1)
+        distutils.cleanup()
 
 
-def test_one_process_forms_a_group_of_one(played):
-    (report,) = played["environment"]
-    assert report["initialized"]
-    assert report["again"] == [True, 1]
+@pytest.mark.ranks(2, backend=None)
+def test_slurm_gives_timeout_and_file_name(tmp_path, tmp_path_factory, monkeypatch):
+    rank = os.environ["RANK"]
+    for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR"):
+        monkeypatch.delenv(name)
+    os.environ.update(SLURM_PROCID=rank, SLURM_LOCALID="0", SLURM_NTASKS="2", SLURM_JOB_ID="slurm-7")
+    os.environ.update(SLURM_STEP_NODELIST="n[1-2]", SLURM_JOB_NODELIST="n[1-9]")
+    scontrol = tmp_path_factory.mktemp("bin") / "scontrol"
+    scontrol.write_text('#!/bin/sh\n[ "$*" = "show hostnames n[1-2]" ] && printf "127.0.0.1\\n127.0.0.2\\n"\n')
+    scontrol.chmod(0o755)
+    monkeypatch.setenv("PATH", str(scontrol.parent), prepend=":")
 
+    distutils.setup({**CONFIG, "submit": True, "world_size": 2, "timeout": 0.5})
+    run_checks(int(rank), 2)
+    assert timeout_of_the_group() == 30
+    distutils.cleanup()
 
-def test_slurm_gives_timeout_and_file_name(played):
-    for report in played["slurm"]:
-        assert report["timeout"] == 30.0
-        assert report["by_file"] == 2
-        assert report["files"] == [".distributed-shared-file-0-slurm-7-0"]  # one file per job and start
+    distutils.setup({**CONFIG, "submit": True, "init_method": "file", "shared_file_dir": str(tmp_path)})
+    assert distutils.all_reduce(1) == 2
+    assert [path.name for path in tmp_path.iterdir()] == [".distributed-shared-file-0-slurm-7-0"]
 
 
 @pytest.fixture
@@ -172,8 +169,6 @@ def no_launcher(monkeypatch):
     ],
 )
 def test_setup_says_why_it_forms_no_group(no_launcher, variables, changes, error, told):
-    from raylaunch import distutils
-
     for name, value in variables.items():
         no_launcher.setenv(name, value)
     for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):  # put back what setup sets
@@ -187,8 +182,6 @@ def test_setup_says_why_it_forms_no_group(no_launcher, variables, changes, error
 
 
 def test_the_error_of_scontrol_is_quoted(no_launcher, tmp_path):
-    from raylaunch import distutils
-
     scontrol = tmp_path / "scontrol"
     scontrol.write_text("#!/bin/sh\necho 'Invalid hostlist: n[' >&2\nexit 1\n")
     scontrol.chmod(0o755)
@@ -200,8 +193,6 @@ def test_the_error_of_scontrol_is_quoted(no_launcher, tmp_path):
 
 
 def test_alone_the_environment_is_rank_0_of_1(no_launcher):
-    from raylaunch import distutils
-
     names = ("MASTER_ADDR", "MASTER_PORT", "RANK", "LOCAL_RANK", "WORLD_SIZE")
     for name in names:
         no_launcher.setenv(name, "7")  # so that it is put back
@@ -238,8 +229,6 @@ def test_the_device_is_assigned_or_guessed(no_launcher, caplog):
 def on_a_gpu() -> None:
     """Test CUDA and a group with NCCL, in a separate process."""
     import torch
-
-    from raylaunch import distutils
 
     distutils.setup({"submit": False, "world_size": 1, "cpu": False, "distributed_backend": "nccl"})
     assert distutils.get_device_for_local_rank() == "cuda:0"

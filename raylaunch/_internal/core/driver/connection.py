@@ -44,6 +44,8 @@ CONNECT_TIMEOUT = 5.0
 _MONITOR_SCRIPTS = ("/ray/autoscaler/_private/monitor.py", "/ray/_private/log_monitor.py")
 #: Several threads may start runs at once, and `ray.is_initialized` is true before `ray.init` has finished (Ray 2.60).
 _CONNECTION_LOCK = threading.RLock()
+#: The connections that `connect` has opened, each with the earlier value of RAY_AUTH_MODE.
+_own_connections: dict[tuple[str, str], str | None] = {}
 
 
 @contextlib.contextmanager
@@ -98,6 +100,7 @@ def connect(
     setting_name, address = discovery.requested_address(address)
     init_options = {"log_to_driver": log_to_driver, "logging_level": logging.WARNING}
     original_breakpoint = os.environ.get("PYTHONBREAKPOINT")
+    original_auth_mode = os.environ.get("RAY_AUTH_MODE")
     original_handler = signal.getsignal(signal.SIGTERM)
     spec = options.spec("")
     found_address = discovery.cluster_to_join(below=os.environ.get("RAY_TMPDIR")) if address in ("", "auto") else ""
@@ -121,10 +124,24 @@ def connect(
         _check_without_cluster(min_nodes=1 if options.workers_per_node is None else spec.bounds.min_units)
         _start_private_ray(spec, init_options)
 
+    _own_connections[_connection_id()] = original_auth_mode
     # `ray.init` has replaced the program's debugger and its handler of SIGTERM by Ray's (Ray 2.60).
     set_environment({"PYTHONBREAKPOINT": original_breakpoint})
     if callable(original_handler) and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, original_handler)
+
+
+def _connection_id() -> tuple[str, str]:
+    context = ray.get_runtime_context()
+    return context.get_session_name(), context.get_job_id()
+
+
+def close_own_connection() -> None:
+    """Disconnect from Ray if a run has opened the connection. A connection that the program has opened stays."""
+    if ray.is_initialized() and _connection_id() in _own_connections:
+        original_auth_mode = _own_connections.pop(_connection_id())
+        ray.shutdown()
+        ray_private.set_auth_mode(original_auth_mode)
 
 
 @contextlib.contextmanager

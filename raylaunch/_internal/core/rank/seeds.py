@@ -12,6 +12,7 @@ import os
 import random
 import sys
 from collections.abc import Collection
+from typing import Any
 
 from raylaunch._internal import torch_private
 from raylaunch._internal.core.rank.import_hooks import when_imported
@@ -108,7 +109,13 @@ def _follows_seed(name: str, seed: int) -> bool:
         numpy_random.set_state(state)
         return sample in numpy_random.RandomState(seed).bytes(_SEARCHED_BYTES)
 
-    generator = random.Random(seed)  # noqa: S311 - not a secret
+    return follows_random_state(random.Random(seed).getstate())  # noqa: S311 - not a secret
+
+
+def follows_random_state(state: Any) -> bool:
+    """Return whether Python's global generator has only drawn some numbers since it had this state."""
+    generator = random.Random()  # noqa: S311 - not a secret
+    generator.setstate(state)
     sequence = generator.randbytes(_SEARCHED_BYTES)
     generator.setstate(random.getstate())
     return generator.randbytes(_SAMPLE_BYTES) in sequence

@@ -1,0 +1,164 @@
+"""Runs a marked test from pytest's process, and reports the worst outcome of its ranks."""
+
+from __future__ import annotations
+
+import contextlib
+import pickle
+import re
+import time
+import warnings
+from typing import Any, Literal
+
+import pytest
+
+from raylaunch._internal import pytest_private
+from raylaunch._internal.options import is_int
+from raylaunch._internal.rank_coverage import RankCoverage
+from raylaunch._internal.ranks_marker.rank import CUDA_ADVICE, NO_DEBUGGER, Task
+from raylaunch._internal.ranks_marker.template import Template
+from raylaunch.errors import signal_name
+
+#: The types that each keyword of the marker accepts.
+_KEYWORDS: dict[str, tuple[type, ...]] = {"backend": (str, type(None)), "use_gpu": (bool,), "timeout": (int, float)}
+#: The frames of a stack from pytest's innermost frame outwards, and the list that follows a crash.
+_FRAMES_OF_PYTEST = re.compile(r'^  File ".*/_pytest/.*\n(  .*\n)*|^Extension modules: .*', re.MULTILINE)
+
+
+def run_test(template: Template, item: pytest.Item, *, size: Any, next_item: pytest.Item | None) -> None:
+    """Take the place of pytest's protocol for a marked test."""
+    item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
+    reports = _run_on_ranks(template, item, size=size)
+
+    # Earlier tests without the marker may have set up fixtures in this process, whose scope ends with this test.
+    call = pytest.CallInfo.from_call(
+        lambda: pytest_private.tear_down_until(item.session, next_item), "teardown", reraise=KeyboardInterrupt
+    )
+    teardown = pytest.TestReport.from_item_and_call(item, call)
+    if teardown.failed or reports[-1].when != "teardown":
+        reports = [*(report for report in reports if report.when != "teardown"), teardown]
+
+    for report in reports:
+        item.ihook.pytest_runtest_logreport(report=report)
+    item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
+
+
+def _run_on_ranks(template: Template, item: pytest.Item, *, size: Any) -> list[pytest.TestReport]:
+    marker = next(item.iter_markers("ranks"))
+    has_valid_keywords = all(isinstance(value, _KEYWORDS.get(name, ())) for name, value in marker.kwargs.items())
+    if not is_int(size) or size < 1 or not has_valid_keywords:
+        text = (
+            f"pytest.mark.ranks got {marker.args} and {marker.kwargs}, but takes one or more numbers of ranks, each at"
+            " least 1. A unittest.TestCase can have only one number. Examples: ranks(1, 2, 4), ranks(2, backend=None),"
+            " ranks(2, use_gpu=True, timeout=60)"
+        )
+        return [_failure(item, text, when="setup", seconds=0.0)]
+
+    directory = pytest_private.temporary_directories(item.config).mktemp("ranks")
+    (directory / "shared").mkdir()
+    coverage = RankCoverage(directory, start_directory=item.config.invocation_params.dir)
+    task = Task(item_id=id(item), size=size, directory=directory, coverage=coverage, **marker.kwargs)
+    started_at = time.monotonic()
+    try:
+        exit_codes = template.run(task)
+    except (EOFError, OSError):
+        return [_failure(item, "the process that forks the ranks has died", when="setup", seconds=0.0)]
+    seconds = time.monotonic() - started_at
+    coverage.merge()
+
+    ranks = [_RankOutcome(item, task, rank, exit_code=exit_codes.get(rank), seconds=seconds) for rank in range(size)]
+    for warning in {str(warning): warning for rank in ranks for warning in rank.warnings}.values():
+        arguments = {"warning_message": warning, "nodeid": item.nodeid, "when": "runtest", "location": None}
+        item.ihook.pytest_warning_recorded.call_historic(kwargs=arguments)
+
+    worst = max(ranks, key=_RankOutcome.severity)
+    overview = [rank.summary() for rank in ranks]
+    if template.has_cuda and not task.use_gpu:  # Even on CPUs, Adam uses CUDA if a GPU is visible (torch 2.14).
+        overview.append(f"If the error concerns CUDA: {CUDA_ADVICE}")
+    if item.config.getoption("usepdb", default=False):
+        overview.append(f"--pdb: {NO_DEBUGGER}")
+    for report in worst.reports:
+        if report.failed:
+            _name_rank(report, rank=worst.rank, overview="\n".join(overview))
+    return worst.reports
+
+
+class _RankOutcome:
+    """The reports and warnings of one rank. A rank that hasn't finished gets a failed report."""
+
+    def __init__(self, item: pytest.Item, task: Task, rank: int, *, exit_code: int | None, seconds: float) -> None:
+        self.rank = rank
+        self.reports: list[pytest.TestReport] = []
+        self.warnings: list[warnings.WarningMessage] = []
+        self._stack = ""
+        with (
+            contextlib.suppress(OSError, EOFError, pickle.UnpicklingError),
+            task.file(rank, "reports").open("rb") as file,
+        ):
+            while True:
+                entry = pickle.load(file)  # noqa: S301 - written by this test's rank
+                if isinstance(entry, warnings.WarningMessage):
+                    self.warnings.append(entry)
+                else:
+                    self.reports.append(item.ihook.pytest_report_from_serializable(config=item.config, data=entry))
+        if task.file(rank, "done").exists():
+            return
+
+        self._stack = _FRAMES_OF_PYTEST.sub("", _read(task, rank, "stack"))
+        phases = [report.when for report in self.reports if not hasattr(report, "context")]  # Subtests have a context.
+        text = _describe_end(exit_code, seconds=seconds)
+        report = _failure(item, text, when="teardown" if "call" in phases else "call", seconds=seconds)
+        vars(report)["is_collateral"] = exit_code is None  # The rank may have been waiting for a rank that has failed.
+        for stream in ("stdout", "stderr"):
+            if output := _read(task, rank, stream):
+                report.sections.append((f"Captured {stream} call", output))
+        self.reports.append(report)
+
+    def severity(self) -> tuple[bool, bool, bool]:
+        return max(map(_severity, self.reports))
+
+    def summary(self) -> str:
+        report = max(self.reports, key=_severity)
+        crash = getattr(report.longrepr, "reprcrash", None)
+        reason = report.longreprtext if crash is None else crash.message.partition("\n")[0]
+        return f"rank {self.rank} {report.outcome}: {reason}\n{self._stack}".rstrip(": \n")
+
+
+def _severity(report: pytest.TestReport) -> tuple[bool, bool, bool]:
+    """Order the outcomes: a rank's own failure, a failure through a peer, a skip or an expected failure, a pass."""
+    is_own_failure = report.failed and not getattr(report, "is_collateral", False)
+    return is_own_failure, report.failed, report.skipped
+
+
+def _describe_end(exit_code: int | None, *, seconds: float) -> str:
+    if exit_code is None:
+        return (
+            f"Timeout: still running after {seconds:.0f} s. Unless another rank has failed, ranks(..., timeout=SECONDS)"
+            " or pytest-timeout sets the limit"
+        )
+    if exit_code < 0:
+        return f"killed by {signal_name(-exit_code)}"
+    return f"exited with code {exit_code} before the end of the test"
+
+
+def _name_rank(report: pytest.TestReport, *, rank: int, overview: str) -> None:
+    """Add the rank and the outcomes of all ranks to a failure's description, which JUnit's reports contain too."""
+    description: Any = report.longrepr
+    if getattr(description, "reprcrash", None) is None:
+        report.longrepr = f"[rank {rank}] {description}\n\n{overview}"
+    else:
+        description.reprcrash.message = f"[rank {rank}] {description.reprcrash.message}"
+        description.addsection(f"This is the failure of rank {rank}", overview)
+
+
+def _failure(
+    item: pytest.Item, text: str, *, when: Literal["setup", "call", "teardown"], seconds: float
+) -> pytest.TestReport:
+    keywords: Any = dict.fromkeys(item.keywords, 1)
+    return pytest.TestReport(
+        item.nodeid, item.location, keywords=keywords, outcome="failed", longrepr=text, when=when, duration=seconds
+    )
+
+
+def _read(task: Task, rank: int, kind: str) -> str:
+    path = task.file(rank, kind)
+    return path.read_text(errors="replace") if path.exists() else ""
