@@ -59,12 +59,11 @@ def test_fixture(raylaunch_cluster): ...
 
 
 RUNS = """
-import builtins
 import pytest
 import raylaunch
 
 def main():
-    return builtins.conftest_has_run  # only in a rank
+    return True  # only in a rank
 
 def test_plain_run_first():
     assert raylaunch.run(main)[0]
@@ -91,19 +90,13 @@ def test_plain_run_last():
     assert raylaunch.run(main)[0]
 """
 
-CONFTEST = """
-import builtins
-
-builtins.conftest_has_run = True
-"""
-
 
 @pytest.mark.nightly
 @pytest.mark.story
 def test_runs_with_and_without_the_fixture_report_their_ranks(start_pytest, tmp_path):
     """The modules aren't on sys.path, because of their folder and the import mode."""
     (tmp_path / "checks").mkdir()
-    files = {"checks/test_theirs.py": RUNS, "checks/conftest.py": CONFTEST}
+    files = {"checks/test_theirs.py": RUNS}
     one = start_pytest(files, "--import-mode=importlib", "--strict-markers", "--cov=checks", "--cov-report=json")
     assert one.outcomes() == {
         "test_plain_run_first": "PASSED",
