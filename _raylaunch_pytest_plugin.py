@@ -99,11 +99,19 @@ def pytest_timeout_set_timer(item: pytest.Item) -> bool | None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Keep a marked test from running without its ranks."""
+    """Skip a marked test on a system without ranks."""
     if item.get_closest_marker("ranks") is not None:
         _skip_unless_linux()
-    if _needs_ranks(item):
-        pytest.fail("another plugin, such as pytest-forked, runs this test without pytest.mark.ranks", pytrace=False)
+
+
+def pytest_runtest_call(item: pytest.Item) -> None:
+    """Keep a marked test from running without its ranks."""
+    if item.get_closest_marker("ranks") is not None and not item.config.pluginmanager.has_plugin("raylaunch-rank"):
+        pytest.fail(
+            "this test would run without its ranks. Add pytest.mark.ranks during the collection, not in a fixture, and"
+            " don't combine the marker with a plugin that runs tests itself, such as pytest-forked",
+            pytrace=False,
+        )
 
 
 def _has_hidden_modules(item: pytest.Item) -> bool:

@@ -178,3 +178,23 @@ def test_fails_at_a_breakpoint():
 @pytest.mark.ranks(0)
 def test_fails_with_an_invalid_size():
     pass
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.ranks(1)
+def test_fails_with_two_markers():
+    pass
+
+
+def test_fails_although_pickle_is_patched(monkeypatch):
+    monkeypatch.setattr("pickle.dump", lambda *_: None)
+    assert dist.get_rank() == 0
+
+
+class Unreadable:
+    def __reduce__(self):
+        return int, ("no number",)
+
+
+def test_fails_with_an_unreadable_report(record_property):
+    record_property("value", Unreadable())

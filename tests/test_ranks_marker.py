@@ -79,6 +79,21 @@ def test_a_session_stops_at_a_failure_and_the_next_session_repeats_that_test(sta
     assert second.outcomes() == {"test_fails_with_a_diff": "FAILED"}, second.said()
 
 
+LATE_MARKER = """
+import pytest
+
+@pytest.fixture
+def marker(request):
+    request.applymarker(pytest.mark.ranks(2))
+
+def test_late(marker): ...
+"""
+
+
+def test_a_marker_from_a_fixture_is_refused(start_pytest):
+    assert start_pytest(LATE_MARKER).outcomes() == {"test_late": "FAILED"}
+
+
 ENDLESS_TEST = """
 import os, subprocess
 import pytest

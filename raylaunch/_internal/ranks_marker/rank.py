@@ -80,7 +80,9 @@ class Rank:
         self._deadlines = deadlines
         self._has_inherited_cuda = has_inherited_cuda
         self._has_failed = False
-        # The test may patch `open` or the clock.
+        self._has_joined = False
+        # The test may patch `open`, pickle or the clock.
+        self._dump = pickle.dump
         self._reports = task.file(rank, "reports").open("wb", buffering=0)
         self._clock = time.monotonic
 
@@ -97,7 +99,7 @@ class Rank:
         pytest_private.use_directories(config, tmp_path=task.directory / "shared", base=task.file(rank, "tmp"))
         pytest_private.capture_into(config, stdout=task.file(rank, "stdout"), stderr=task.file(rank, "stderr"))
         pytest_private.remove_implementations(config, _HOOKS_OF_THE_SESSION)
-        config.pluginmanager.register(self)
+        config.pluginmanager.register(self, name="raylaunch-rank")
         task.coverage.start()
         try:
             config.hook.pytest_runtest_protocol(item=self._item, nextitem=None)
@@ -156,12 +158,13 @@ class Rank:
             torch.cuda.set_device(self._rank)
 
         torch_private.separate_store_keys()
-        if task.backend is not None:
+        if task.backend is not None and not self._has_joined:  # pytest-rerunfailures repeats the setup.
             default_backend = "nccl" if task.use_gpu else "gloo"
             backend = default_backend if task.backend == "auto" else task.backend
             # A file outlives rank 0, and leaves MASTER_PORT to the test.
             store = dist.FileStore(str(task.directory / "store"))
             dist.init_process_group(backend, store=store, rank=self._rank, world_size=task.size)
+            self._has_joined = True
 
     @pytest.hookimpl(optionalhook=True, tryfirst=True)
     def pytest_timeout_set_timer(self, settings: Any) -> bool:
@@ -187,9 +190,8 @@ class Rank:
         """Write each report at once, because the rank may crash or hang in a later phase."""
         config = self._item.config
         config.hook.pytest_report_teststatus(report=report, config=config)  # Here pytest 9 counts failed subtests.
-        pickle.dump(config.hook.pytest_report_to_serializable(config=config, report=report), self._reports)
-        is_subtest = hasattr(report, "context")
-        if report.failed and not is_subtest:
+        self._dump(config.hook.pytest_report_to_serializable(config=config, report=report), self._reports)
+        if report.failed and not is_subtest(report):
             self._set_deadline(GRACE_SECONDS)
             self._has_failed = True
 
@@ -198,4 +200,8 @@ class Rank:
         category = next(cls for cls in warning_message.category.__mro__ if cls.__module__ == "builtins")
         text = str(warning_message.message)
         copy = warnings.WarningMessage(category(text), category, warning_message.filename, warning_message.lineno)
-        pickle.dump(copy, self._reports)
+        self._dump(copy, self._reports)
+
+
+def is_subtest(report: pytest.TestReport) -> bool:
+    return hasattr(report, "context")

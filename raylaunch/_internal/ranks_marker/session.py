@@ -14,7 +14,7 @@ import pytest
 from raylaunch._internal import pytest_private
 from raylaunch._internal.options import is_int
 from raylaunch._internal.rank_coverage import RankCoverage
-from raylaunch._internal.ranks_marker.rank import CUDA_ADVICE, NO_DEBUGGER, Task
+from raylaunch._internal.ranks_marker.rank import CUDA_ADVICE, NO_DEBUGGER, Task, is_subtest
 from raylaunch._internal.ranks_marker.template import Template
 from raylaunch.errors import signal_name
 
@@ -22,6 +22,7 @@ from raylaunch.errors import signal_name
 _KEYWORDS: dict[str, tuple[type, ...]] = {"backend": (str, type(None)), "use_gpu": (bool,), "timeout": (int, float)}
 #: The frames of a stack from pytest's innermost frame outwards, and the list that follows a crash.
 _FRAMES_OF_PYTEST = re.compile(r'^  File ".*/_pytest/.*\n(  .*\n)*|^Extension modules: .*', re.MULTILINE)
+_UNREADABLE_REPORT = "a report couldn't be unpickled. Pass only numbers and strings to record_property"
 
 
 def run_test(template: Template, item: pytest.Item, *, size: Any, next_item: pytest.Item | None) -> None:
@@ -45,11 +46,13 @@ def run_test(template: Template, item: pytest.Item, *, size: Any, next_item: pyt
 def _run_on_ranks(template: Template, item: pytest.Item, *, size: Any) -> list[pytest.TestReport]:
     marker = next(item.iter_markers("ranks"))
     has_valid_keywords = all(isinstance(value, _KEYWORDS.get(name, ())) for name, value in marker.kwargs.items())
-    if not is_int(size) or size < 1 or not has_valid_keywords:
+    has_valid_size = is_int(size) and size >= 1 and size in marker.args
+    is_ambiguous = any(other.name == "ranks" and other != marker for other in item.own_markers)
+    if not has_valid_size or not has_valid_keywords or is_ambiguous:
         text = (
-            f"pytest.mark.ranks got {marker.args} and {marker.kwargs}, but takes one or more numbers of ranks, each at"
-            " least 1. A unittest.TestCase can have only one number. Examples: ranks(1, 2, 4), ranks(2, backend=None),"
-            " ranks(2, use_gpu=True, timeout=60)"
+            f"pytest.mark.ranks got {marker.args} and {marker.kwargs}. Use the marker once for a test, with numbers of"
+            " at least 1. A unittest.TestCase and a pytest.param can have only one number. Examples: ranks(1, 2, 4),"
+            " ranks(2, backend=None), ranks(2, use_gpu=True, timeout=60)"
         )
         return [_failure(item, text, when="setup", seconds=0.0)]
 
@@ -91,7 +94,7 @@ class _RankOutcome:
         self.warnings: list[warnings.WarningMessage] = []
         self._stack = ""
         with (
-            contextlib.suppress(OSError, EOFError, pickle.UnpicklingError),
+            contextlib.suppress(Exception),  # A missing report becomes a failure below.
             task.file(rank, "reports").open("rb") as file,
         ):
             while True:
@@ -100,12 +103,13 @@ class _RankOutcome:
                     self.warnings.append(entry)
                 else:
                     self.reports.append(item.ihook.pytest_report_from_serializable(config=item.config, data=entry))
-        if task.file(rank, "done").exists():
+        phases = [report.when for report in self.reports if not is_subtest(report)]
+        is_done = task.file(rank, "done").exists()
+        if is_done and "teardown" in phases:
             return
 
         self._stack = _FRAMES_OF_PYTEST.sub("", _read(task, rank, "stack"))
-        phases = [report.when for report in self.reports if not hasattr(report, "context")]  # Subtests have a context.
-        text = _describe_end(exit_code, seconds=seconds)
+        text = _UNREADABLE_REPORT if is_done else _describe_end(exit_code, seconds=seconds)
         report = _failure(item, text, when="teardown" if "call" in phases else "call", seconds=seconds)
         vars(report)["is_collateral"] = exit_code is None  # The rank may have been waiting for a rank that has failed.
         for stream in ("stdout", "stderr"):
@@ -126,7 +130,7 @@ class _RankOutcome:
 def _severity(report: pytest.TestReport) -> tuple[bool, bool, bool]:
     """Order the outcomes: a rank's own failure, a failure through a peer, a skip or an expected failure, a pass."""
     is_own_failure = report.failed and not getattr(report, "is_collateral", False)
-    return is_own_failure, report.failed, report.skipped
+    return is_own_failure, report.failed, report.skipped and not is_subtest(report)
 
 
 def _describe_end(exit_code: int | None, *, seconds: float) -> str:
