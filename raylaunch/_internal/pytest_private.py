@@ -22,7 +22,7 @@ def temporary_directories(config: Any) -> pytest.TempPathFactory:
 
 def use_directories(config: pytest.Config, *, tmp_path: Path, base: Path) -> None:
     """Set the value of the fixture `tmp_path`, and the directory below which `tmp_path_factory` creates others."""
-    _pytest.tmpdir._mk_tmp = lambda *_: tmp_path  # type: ignore[assignment]
+    _pytest.tmpdir._mk_tmp = lambda *_: tmp_path
     factory = temporary_directories(config)
     factory._basetemp = base
     factory._retention_policy = "all"  # A rank that has passed must not delete the files of the other ranks.
