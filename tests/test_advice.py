@@ -17,7 +17,17 @@ from raylaunch._internal.cli import main
 from raylaunch._internal.options import Options
 
 #: Options of other programs: Ray, Slurm, Docker, nvidia-smi, torch.distributed.launch and the user's script.
-FOREIGN = {"--head", "--labels", "--node-ip-address", "--working-dir", "--shm-size", "--ulimit", "--use-env"}
+FOREIGN = {
+    "--entrypoint-num-cpus",
+    "--showlocals",
+    "--head",
+    "--labels",
+    "--node-ip-address",
+    "--working-dir",
+    "--shm-size",
+    "--ulimit",
+    "--use-env",
+}
 FOREIGN |= {"--epochs", "--resume", "--local-rank", "--temp-dir", "--num-gpus"}
 FOREIGN |= {"--cpus-per-task", "--gpus-per-node", "--jobid", "--nodes", "--ntasks", "--ntasks-per-node", "--overlap"}
 FOREIGN |= {"--add"}  # The pattern below finds only the beginning of ms-swift's --add_version.
