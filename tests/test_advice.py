@@ -16,7 +16,7 @@ from raylaunch import ConfigError
 from raylaunch._internal.cli import main
 from raylaunch._internal.options import Options
 
-#: Options of other programs: Ray, Slurm, Docker, nvidia-smi, torch.distributed.launch and the user's script.
+#: Options of other programs: Ray, Slurm, Docker, nvidia-smi, pytest, torch.distributed.launch and the user's script.
 FOREIGN = {
     "--entrypoint-num-cpus",
     "--showlocals",
