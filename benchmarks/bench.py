@@ -95,7 +95,7 @@ def experiment(scenario: Scenario, launcher: str, folder: Path) -> list[Sample]:
 
 
 def pytest_session(*, rounds: int, path: Path) -> list[Sample]:
-    """Run all rounds of the scenario `test` in one session, because the tests of a session share a cluster."""
+    """Run all rounds of the scenario `test` in one session, because the tests of a session share their imports."""
     command = [sys.executable, "-m", "benchmarks.pytest_cost", f"--rounds={rounds}", f"--samples={path}"]
     if subprocess.call(command, cwd=ROOT):
         return [Sample("wall", OURS, None, why="the pytest session has failed")]

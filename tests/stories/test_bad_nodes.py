@@ -18,12 +18,13 @@ def test_a_node_is_left_only_if_it_fails_its_check(two_nodes, start, tmp_path):
     checks = tmp_path / "checks"
 
     def train() -> tuple[int, int]:
+        import torch
         import torch.distributed as dist
 
         context = raylaunch.get_context()
         dist.barrier()
         if context.rank == context.generation - 1:
-            raise RuntimeError("CUDA error: an illegal memory access was encountered")
+            raise torch.AcceleratorError("CUDA error: an illegal memory access was encountered")
         dist.barrier()
         return context.generation, context.world_size
 
