@@ -12,7 +12,7 @@ from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 
 pytestmark = pytest.mark.nightly
 
-#: A locked file stands in for the device file, because Linux releases either only when its last holder has exited.
+#: A file lock simulates the GPU's memory. Linux releases the lock when the last process closes the file.
 PROGRAM = """
 import fcntl, os, pathlib, signal, torch
 

@@ -47,7 +47,7 @@ def _run_on_ranks(template: Template, item: pytest.Item, *, size: Any) -> list[p
     marker = next(item.iter_markers("ranks"))
     has_valid_keywords = all(isinstance(value, _KEYWORDS.get(name, ())) for name, value in marker.kwargs.items())
     has_valid_size = is_int(size) and size >= 1 and size in marker.args
-    is_ambiguous = any(other.name == "ranks" and other != marker for other in item.own_markers)
+    is_ambiguous = any(own_marker.name == "ranks" and own_marker != marker for own_marker in item.own_markers)
     if not has_valid_size or not has_valid_keywords or is_ambiguous:
         text = (
             f"pytest.mark.ranks got {marker.args} and {marker.kwargs}. Use the marker once for a test, with numbers of"

@@ -37,7 +37,7 @@ class WorkerConfig:
     coordinator_node: tuple[str, int] = ("", 0)
     #: The variables and import paths that the workers inherit. In a node copy, they are those for that node.
     inherited: Inheritance
-    #: The same with the variables that describe the driver's machine, such as PATH. Other machines receive None.
+    #: `inherited` plus the variables that describe the driver's machine, such as PATH. Other machines receive None.
     inherited_locally: Inheritance | None = None
     driver_node: str = ""
     #: The user id of the driver. Ray may run as a different user.

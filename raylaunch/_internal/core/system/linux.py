@@ -120,7 +120,7 @@ def _has_exited(process: Process) -> bool:
 
 
 def is_dead(fields: Sequence[bytes]) -> bool:
-    """Return whether the process with these `stat_fields` has exited completely, and so has closed its files."""
+    """Return whether a process has exited and has closed its files. `fields` is the result of `stat_fields`."""
     # The main thread is already a zombie while other threads are still exiting.
     return not fields or (fields[STATE] in (b"Z", b"X") and int(fields[THREADS]) <= 1)
 

@@ -41,7 +41,7 @@ _PREFIXES_READ_BY_C_CODE = {
     "transformer_engine": ("NVTE_",),
 }
 
-#: The successive values that a program has given to each variable. None stands for a deletion.
+#: Maps each variable to its assigned values, in order. None means that the program has deleted the variable.
 Writes = Mapping[str, list[str | None]]
 
 
