@@ -7,8 +7,6 @@ from harness import eventually
 
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 
-pytestmark = pytest.mark.nightly
-
 LIBRARY = """
 import os, pathlib
 CACHE = os.environ.get("METRICS_CACHE")
@@ -32,7 +30,7 @@ while context.restart_count < 2:
 """
 
 
-@pytest.mark.parametrize("kind", ["actor", "script"])
+@pytest.mark.parametrize("kind", [pytest.param("actor", marks=pytest.mark.nightly), "script"])
 def test_a_changed_value_starts_the_generation_again(one_node, start, start_command, tmp_path, kind):
     packages = tmp_path / "site-packages"
     packages.mkdir()
@@ -53,6 +51,7 @@ def test_a_changed_value_starts_the_generation_again(one_node, start, start_comm
     assert (packages / "seen").read_text().splitlines() == ["old False", "old True", "new False"]
 
 
+@pytest.mark.nightly
 def test_an_own_module_in_preload_does_not_miss_a_variable_silently(one_node, start, tmp_path, monkeypatch, caplog):
     (tmp_path / "own_metrics.py").write_text(LIBRARY)
     monkeypatch.syspath_prepend(tmp_path)

@@ -10,8 +10,6 @@ from harness import light_forks
 
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 
-pytestmark = pytest.mark.nightly
-
 #: A file lock simulates the GPU's memory. Linux releases the lock when the last process closes the file.
 PROGRAM = """
 import fcntl, os, pathlib, signal, torch
@@ -27,7 +25,10 @@ if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
 """
 
 
-@pytest.mark.parametrize("kind", ["actor", "fork", "script"])
+@pytest.mark.parametrize(
+    "kind",
+    ["actor", pytest.param("fork", marks=pytest.mark.nightly), pytest.param("script", marks=pytest.mark.nightly)],
+)
 def test_new_ranks_wait_for_the_loader_workers_of_old_ranks(changing_nodes, start, start_command, tmp_path, kind):
     """Rank 1 dies, and raylaunch kills rank 0. A successor that can't lock its device fails the run."""
     changing_nodes.add_node(cpus=2, gpus=2)
