@@ -41,7 +41,6 @@ logger = logging.getLogger("raylaunch")
 
 #: Timeout for a TCP connection to the cluster's head, in seconds.
 CONNECT_TIMEOUT = 5.0
-_MONITOR_SCRIPTS = ("/ray/autoscaler/_private/monitor.py", "/ray/_private/log_monitor.py")
 #: Several threads may start runs at once, and `ray.is_initialized` is true before `ray.init` has finished (Ray 2.60).
 _CONNECTION_LOCK = threading.RLock()
 #: The connections that `connect` has opened, each with the earlier value of RAY_AUTH_MODE.
@@ -157,19 +156,9 @@ def disconnecting() -> Iterator[None]:
             yield
         finally:
             had_private_ray = ray_private.has_private_ray()
-            if had_private_ray:
-                _kill_monitors()
             ray.shutdown()  # This call prints any pending messages, so they must still be suppressed here.
             if had_private_ray:  # The next cluster that this process connects to may not use tokens.
                 ray_private.set_auth_mode(original_auth_mode)
-
-
-def _kill_monitors() -> None:
-    """Kill the monitors of a private Ray instance. `ray.shutdown` would wait a second for their exit (Ray 2.60)."""
-    for child in psutil.Process().children():
-        with contextlib.suppress(psutil.Error):
-            if any(word.endswith(_MONITOR_SCRIPTS) for word in child.cmdline()):
-                child.kill()
 
 
 def _check_without_cluster(*, min_nodes: int) -> None:
