@@ -53,6 +53,8 @@ FRAMEWORKS = frozenset(
 )
 #: The modules in `preload`, each with a final dot. They, their parents and their submodules count as frameworks.
 _named_prefixes: set[str] = set()
+#: torch 2.9 writes this module to a temporary directory and imports it, during the import of `torch._dynamo`.
+_GENERATED_BY_TORCH = "_remote_module_non_scriptable"
 _RAYLAUNCH_PREFIX = f"{Path(__file__).parents[3]}{os.sep}"
 #: Captures the top-level package of an installed file.
 _INSTALLED_PACKAGE = re.compile(r".*/(?:site|dist)-packages/(\w*)")
@@ -75,6 +77,8 @@ def treat_as_frameworks(modules: Iterable[str]) -> None:
 def owner_of(spec: ModuleSpec) -> Owner:
     if not (spec.has_location and spec.origin):
         return Owner.PYTHON
+    if spec.name == _GENERATED_BY_TORCH:
+        return Owner.FRAMEWORK
     prefix = f"{spec.name}."
     is_named = any(prefix.startswith(named) or named.startswith(prefix) for named in _named_prefixes)
     return Owner.FRAMEWORK if is_named else _owner_of_file(spec.origin)

@@ -366,6 +366,14 @@ def test_the_head_takes_torch_from_a_library_that_reads_the_rank(project, tmp_pa
     assert project({"train": "import hydra\nimport lightning\nimport torch"}).fork(1, 1)[0] == "True 1\n"
 
 
+@pytest.mark.matrix
+def test_a_module_that_torch_generates_does_not_count_as_the_users_code(project):
+    """torch 2.9 generates a module in a temporary directory, as soon as a program imports torchvision or Trainer."""
+    made = project({"train": "import torch.distributed.nn\nimport lib", "lib": ""})
+    made.fork(0, 1)
+    assert made.early() == ["lib"]
+
+
 def test_forks_draw_other_numbers_from_a_librarys_generator_unless_it_has_a_seed(project):
     lib = "from random import Random\nfree, seeded = Random(), Random(1)"
     made = project({"train": "import lib\nprint(lib.free.random(), lib.seeded.random())", "lib": lib})
