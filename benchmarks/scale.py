@@ -38,6 +38,7 @@ from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReport, 
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.options import Options, Timeouts
 from raylaunch._internal.plugins import PLUGINS
+from raylaunch._internal.workers import ACTORS
 from raylaunch.errors import Ending, EndKind
 from raylaunch.version import versions
 
@@ -299,7 +300,8 @@ def measure(count: int) -> dict[str, float]:
 
     mock.patch.object(DriverLoop, "request_run", request_when_measured).start()
     run = threading.Thread(
-        target=lambda: execute_run(options, "scale", pickled_call=pack(options), plugins=PLUGINS), daemon=True
+        target=lambda: execute_run(options, "scale", pickled_call=pack(options), workers=ACTORS, plugins=PLUGINS),
+        daemon=True,
     )
     run.start()
     is_set_up.wait(60)

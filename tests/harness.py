@@ -19,6 +19,7 @@ import psutil
 from raylaunch._internal.core.protocol.rank_command import Logs, RankCommand
 from raylaunch._internal.options import Options, random_id
 from raylaunch._internal.plugins import PLUGINS
+from raylaunch._internal.workers import FORKS
 from raylaunch.testing import BackgroundRun
 from raylaunch.testing.background_run import DEFAULT_TIMEOUT as LONGEST
 
@@ -102,7 +103,7 @@ class CommandRun(Run):
         run_id = arguments.pop("run_id", random_id())
         logs = arguments.pop("logs", Logs())
         options = Options(backend=None, **arguments)
-        return execute_run(options, run_id, command=train_fn(), logs=logs, plugins=PLUGINS)
+        return execute_run(options, run_id, command=train_fn(), logs=logs, workers=FORKS, plugins=PLUGINS)
 
 
 def pids_of(status: Any) -> set[int]:

@@ -28,6 +28,7 @@ from raylaunch._internal.job_cluster import slurm
 from raylaunch._internal.options import Options
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.torchrun.plan import Plan, Size, most_gpus, size_for
+from raylaunch._internal.workers import FORKS
 from raylaunch.errors import ConfigError, signal_name
 from raylaunch.result import RunResult
 
@@ -248,7 +249,7 @@ def run_command(plan: Plan, options: Options, run_id: str) -> RunResult:
     command = plan.command
     if "working_dir" in (options.runtime_env or {}):  # The ranks run in Ray's copy of that directory.
         command = replace(command, cwd="")
-    return execute_run(options, run_id, command=command, logs=plan.logs, plugins=PLUGINS)
+    return execute_run(options, run_id, command=command, logs=plan.logs, workers=FORKS, plugins=PLUGINS)
 
 
 def run_function(
@@ -259,5 +260,11 @@ def run_function(
 
     options = replace(options, train_fn=function, args=tuple(args))
     return execute_run(
-        options, run_id, pickled_call=pack(options), plugins=PLUGINS, command=plan.command, logs=plan.logs
+        options,
+        run_id,
+        pickled_call=pack(options),
+        workers=FORKS,
+        plugins=PLUGINS,
+        command=plan.command,
+        logs=plan.logs,
     )

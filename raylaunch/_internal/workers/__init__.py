@@ -1,4 +1,4 @@
-"""The two kinds of worker. All workers of a run are of the same kind, which `WorkerConfig.actors` selects.
+"""The two kinds of worker. All workers of a run are of the same kind, which the entry point passes to the core.
 
     actors/   Each worker is a Ray actor, so the training function can use Ray. This is the default of `raylaunch.run`.
     forks/    Each worker is forked from a process that has already imported torch, and isn't connected to Ray. Forks
@@ -13,3 +13,9 @@ The coordinator treats both kinds alike. The node agent controls them through th
 Forks need many more files, because Ray neither starts them nor carries their messages. A run of actors doesn't load
 their machinery.
 """
+
+from raylaunch._internal.core.plugin_loader import WorkerPackage
+
+ACTORS = WorkerPackage(name=f"{__name__}.actors", uses_actors=True)
+FORKS = WorkerPackage(name=f"{__name__}.forks", uses_actors=False)
+WORKERS_BY_ISOLATION = {"actor": ACTORS, "process": FORKS}

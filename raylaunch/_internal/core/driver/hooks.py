@@ -17,7 +17,8 @@ from typing import Any, Literal, Protocol
 
 from raylaunch._internal.core.coordinator.journal import Journal
 from raylaunch._internal.core.driver.console import Console
-from raylaunch._internal.core.plugin_loader import do_nothing, plugin_modules
+from raylaunch._internal.core.plugin_loader import do_nothing, plugin_modules, process_modules
+from raylaunch._internal.core.protocol.commands import Command
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.messages import UserMessage
 from raylaunch._internal.options import Options
@@ -32,6 +33,9 @@ class Workers(Protocol):
 
     def set_shards(self, shards: Any) -> None:
         """Set `CommandBatch.shards`. The agents receive the new value together with the next `Promote` commands."""
+
+    def send_to_shown_nodes(self, command: Command, *, worker: int | None) -> None:
+        """Send a command to the nodes whose output the console shows. If a worker is given, only its node counts."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,8 +91,13 @@ class RunHooks:
     close: Callable[[], None] = do_nothing
 
 
-def plugin_functions(
-    plugins: Sequence[str], name: Literal["check_options", "configure", "hooks"]
-) -> list[Callable[..., Any]]:
-    """Return the function with this name from each plugin whose `driver.py` defines the function."""
-    return [getattr(module, name) for module in plugin_modules(plugins, "driver") if hasattr(module, name)]
+def check_plugin_options(plugins: Sequence[str], options: Options) -> None:
+    for module in plugin_modules(plugins, "driver"):
+        if hasattr(module, "check_options"):
+            module.check_options(options)
+
+
+def driver_functions(config: WorkerConfig, name: Literal["configure", "hooks"]) -> list[Callable[..., Any]]:
+    """Return the function with this name from each `driver.py` of the run: first the workers', then the plugins'."""
+    modules = process_modules([config.worker_package], "driver") + plugin_modules(config.spec.plugins, "driver")
+    return [getattr(module, name) for module in modules if hasattr(module, name)]

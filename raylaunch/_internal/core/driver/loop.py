@@ -46,7 +46,7 @@ from raylaunch._internal.core.driver.caller import Caller
 from raylaunch._internal.core.driver.console import Console
 from raylaunch._internal.core.driver.coordinator_link import CoordinatorLink
 from raylaunch._internal.core.driver.executor import Executor
-from raylaunch._internal.core.driver.hooks import Driver, plugin_functions
+from raylaunch._internal.core.driver.hooks import Driver, driver_functions
 from raylaunch._internal.core.driver.nodes import DELETION_TIMEOUT, EXCEPTION_TIMEOUT
 from raylaunch._internal.core.driver.outcome import build_error, build_result, record_shown_traceback
 from raylaunch._internal.core.protocol import commands, events
@@ -110,7 +110,6 @@ class DriverLoop:
         options: Options,
         journal: Journal,
         caller: Caller,
-        plugins: Sequence[str],
         *,
         future: Future[RunResult],
     ) -> None:
@@ -167,12 +166,8 @@ class DriverLoop:
             call_soon=self._schedule,
             show_message=self._executor.show_message,
         )
-        #: The callbacks of the plugins for this run, and those that relay the terminal to forks.
-        self.hooks = [hooks(driver) for hooks in plugin_functions(plugins, "hooks")]
-        if not config.actors:
-            from raylaunch._internal.workers.forks import driver as forks  # A run of actors doesn't need this import.
-
-            self.hooks.append(forks.attach(driver, self._executor))
+        #: The callbacks of the plugins and of the kind of worker for this run.
+        self.hooks = [hooks(driver) for hooks in driver_functions(config, "hooks")]
         self._executor.hooks = self.hooks
 
         self._loop = asyncio.new_event_loop()

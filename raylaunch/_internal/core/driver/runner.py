@@ -43,7 +43,7 @@ from raylaunch._internal.core.driver.connection import connect, fit_private_ray,
 from raylaunch._internal.core.driver.console_logging import flush_messages
 from raylaunch._internal.core.driver.discovery import raylets
 from raylaunch._internal.core.driver.environment import inheritances
-from raylaunch._internal.core.driver.hooks import plugin_functions
+from raylaunch._internal.core.driver.hooks import check_plugin_options, driver_functions
 from raylaunch._internal.core.driver.loop import DriverLoop
 from raylaunch._internal.core.driver.signals import (
     debounce_stop_signals,
@@ -53,6 +53,7 @@ from raylaunch._internal.core.driver.signals import (
     signal_for_ranks,
 )
 from raylaunch._internal.core.pickling.pickled_call import PickledCall
+from raylaunch._internal.core.plugin_loader import WorkerPackage
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.rank_command import Entry, Logs, RankCommand
 from raylaunch._internal.core.rank import seeds, torch_settings
@@ -85,6 +86,7 @@ def execute_run(
     options: Options,
     run_id: str,
     *,
+    workers: WorkerPackage,
     plugins: tuple[str, ...],
     pickled_call: PickledCall | None = None,
     command: RankCommand | None = None,
@@ -96,6 +98,7 @@ def execute_run(
     Args:
         options: The options of the run.
         run_id: The id of the run.
+        workers: The kind of worker.
         plugins: The names of the plugins to load.
         pickled_call: The function that each rank calls and its arguments, or None if the ranks run `command`.
         command: The script or program that each rank runs. With `Entry.FUNCTION`, the command only configures the
@@ -136,13 +139,9 @@ def execute_run(
             cleanup.callback(caller.delete_claims, spec.run_id)
 
         config = _worker_config(
-            spec, options, coordinator, command=command, logs=logs or Logs(), environment=environment
+            spec, options, coordinator, workers=workers, command=command, logs=logs or Logs(), environment=environment
         )
-        if not config.actors:
-            from raylaunch._internal.workers.forks import driver as forks  # A run of actors doesn't need this import.
-
-            config = forks.configure(config, options)
-        for configure in plugin_functions(plugins, "configure"):
+        for configure in driver_functions(config, "configure"):
             config = configure(config, options)
 
         log_directory = prepare_log_directory(ray_session_directory(), config.log_dir or log_root(), spec.run_id)
@@ -150,7 +149,7 @@ def execute_run(
         _log_connection(spec.run_id, journal.path)
 
         future: futures.Future[RunResult] = futures.Future()
-        loop = DriverLoop(config, options, journal, caller, plugins, future=future)
+        loop = DriverLoop(config, options, journal, caller, future=future)
         stop_timeout = spec.stop_seconds + STOP_SLACK_SECONDS
         loop.start()
         try:
@@ -247,6 +246,7 @@ def _worker_config(
     options: Options,
     coordinator: Any,
     *,
+    workers: WorkerPackage,
     command: RankCommand | None,
     logs: Logs,
     environment: DriverEnvironment,
@@ -277,7 +277,8 @@ def _worker_config(
         log_dir="" if options.log_dir is None else os.path.abspath(os.path.expanduser(options.log_dir)),
         logs=logs,
         command=command,
-        actors=options.isolation == "actor" and command.entry is Entry.FUNCTION,
+        worker_package=workers.name,
+        actors=workers.uses_actors,
         argv=program_arguments(),
         log_settings=current_log_settings() if command.entry is Entry.FUNCTION else None,
         torch_settings=torch_settings.changed_settings(),
@@ -303,8 +304,7 @@ def _function_directory(options: Options, directory: str) -> str:
 
 def check_with_ray(options: Options, *, plugins: tuple[str, ...]) -> None:
     """Raise `ConfigError` for options that Ray or a plugin would reject later. This needs no connection to Ray."""
-    for check_options in plugin_functions(plugins, "check_options"):
-        check_options(options)
+    check_plugin_options(plugins, options)
 
     spec = options.spec("")
     labels = [dict(spec.label_selector)] if spec.label_selector else None

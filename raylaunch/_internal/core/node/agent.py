@@ -70,7 +70,7 @@ from raylaunch._internal.core.node.reaper import claim_directory, kill_earlier_a
 from raylaunch._internal.core.node.steps import StepMonitor
 from raylaunch._internal.core.node.trainer_copies import delete_copies
 from raylaunch._internal.core.node.worker import NodeWorker, WorkerFailedError, WorkerGoneError, WorkerKind, check_reply
-from raylaunch._internal.core.plugin_loader import plugin_modules
+from raylaunch._internal.core.plugin_loader import plugin_modules, process_modules
 from raylaunch._internal.core.protocol.commands import (
     Assignment,
     Command,
@@ -119,7 +119,6 @@ from raylaunch._internal.core.system.paths import (
     remove_old_logs,
 )
 from raylaunch._internal.options import matching_exclusion
-from raylaunch._internal.workers.actors.agent import Actors
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 from raylaunch.version import versions
 
@@ -176,8 +175,7 @@ class NodeAgent:
         with ThreadPoolExecutor(1) as executor:
             reaper = executor.submit(start_reaper, config, agent_process)
             try:
-                self._plugins = self._load_plugins()
-                self._worker_kind = self._start_worker_kind()
+                self._plugins, self._worker_kind = self._load_plugins_and_workers()
                 requests = {name: handler for plugin in self._plugins for name, handler in plugin.requests.items()}
                 self._requests = RequestServer(
                     coordinator, config, self._emit, heartbeat=self._handle_heartbeat, plugin_handlers=requests
@@ -228,33 +226,22 @@ class NodeAgent:
             target=_exit_when_raylet_dies, args=(config.raylet,), name="raylaunch-raylet", daemon=True
         ).start()
 
-    def _load_plugins(self) -> list[AgentHooks]:
+    def _load_plugins_and_workers(self) -> tuple[list[AgentHooks], WorkerKind]:
         services = AgentServices(
             config=self._config,
             node=self._node,
             workers=self._workers,
             driver=self._driver,
             emit=self._emit,
-            wait_for_gpu_release=self._wait_for_gpu_release,
-        )
-        modules = plugin_modules(self._config.spec.plugins, "agent")
-        return [module.hooks(services) for module in modules]
-
-    def _start_worker_kind(self) -> WorkerKind:
-        """Return the run's kind of worker. The plugins must have taken their settings from the config before."""
-        if self._config.actors:
-            return Actors(self._config)
-
-        from raylaunch._internal.workers.forks.agent import Forks  # A run of actors doesn't need this import.
-
-        return Forks(
-            self._config,
-            workers=self._workers,
             output=self._output,
-            emit=self._emit,
             call_failed=self._handle_call_error,
             report_exiting=self._report_exiting,
+            wait_for_gpu_release=self._wait_for_gpu_release,
         )
+        # The plugins come first, because they remove their settings from the config that the workers receive.
+        plugins = [module.hooks(services) for module in plugin_modules(self._config.spec.plugins, "agent")]
+        (workers_module,) = process_modules([self._config.worker_package], "agent")
+        return plugins, workers_module.worker_kind(services)
 
     # -- called by the driver ----------------------------------------------------------------------------------------
 

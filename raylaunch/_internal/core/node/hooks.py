@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from raylaunch._internal.core.node.driver_link import DriverLink
+from raylaunch._internal.core.node.driver_link import DriverLink, OutputReader
 from raylaunch._internal.core.node.worker import NodeWorker
 from raylaunch._internal.core.plugin_loader import do_nothing
 from raylaunch._internal.core.protocol.commands import Assignment, ImportEarly, KillWorkers, Process, StartWorker
@@ -23,7 +23,7 @@ from raylaunch.errors import Ending
 
 @dataclass(frozen=True, kw_only=True)
 class AgentServices:
-    """The parts of the agent that plugins may use."""
+    """The parts of the agent that plugins and the kind of worker may use."""
 
     #: The workers' config, with the details of this node filled in.
     config: WorkerConfig
@@ -35,6 +35,12 @@ class AgentServices:
     driver: DriverLink
     #: Queues an event or a message for the driver.
     emit: Callable[[AgentEvent], None]
+    #: The channel that carries the ranks' output to the driver.
+    output: OutputReader
+    #: Reports that a call to a worker has raised an exception, given the worker id and the exception.
+    call_failed: Callable[[int, Exception], None]
+    #: Reports that a worker's process has begun to exit, given the worker id and the cause.
+    report_exiting: Callable[[int, Ending], None]
     #: Waits until the given earlier processes of a slot have released its GPUs. The second argument describes the
     #: caller in messages, as in "rank 3 on host-a". Raises `WorkerFailedError` on timeout.
     wait_for_gpu_release: Callable[[Sequence[Process], str], Awaitable[None]]

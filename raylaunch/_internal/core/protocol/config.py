@@ -51,7 +51,8 @@ class WorkerConfig:
     #: Selects the rank output that is forwarded to the console.
     logs: Logs = field(default_factory=Logs)
     command: RankCommand
-    #: Whether the workers are Ray actors. Otherwise they are forked from a forkserver.
+    #: The name of the package that implements the workers, and whether they are Ray actors. See `WorkerPackage`.
+    worker_package: str = ""
     actors: bool = False
     #: The launcher's streams for which a script's ranks get pseudo-terminals.
     terminal_streams: TerminalStreams = field(default_factory=TerminalStreams)

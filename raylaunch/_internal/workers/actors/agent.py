@@ -19,6 +19,7 @@ from ray.util.placement_group import PlacementGroup
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from raylaunch._internal.core.node.helper_process import log_path, read_log_tail
+from raylaunch._internal.core.node.hooks import AgentServices
 from raylaunch._internal.core.node.processes import ProcessHandle
 from raylaunch._internal.core.node.ray_errors import ending_from, is_loss
 from raylaunch._internal.core.node.worker import NodeWorker, WorkerFailedError, WorkerGoneError, WorkerKind, check_reply
@@ -33,6 +34,10 @@ from raylaunch.errors import Ending, EndKind
 
 #: Ray counts resources in steps of 1/10,000.
 _RESOURCE_PRECISION = 1e4
+
+
+def worker_kind(agent: AgentServices) -> WorkerKind:
+    return Actors(agent.config)
 
 
 class Actors(WorkerKind):

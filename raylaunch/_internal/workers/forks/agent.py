@@ -9,12 +9,11 @@ import socket
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from raylaunch._internal.core.node.driver_link import OutputReader
+from raylaunch._internal.core.node.hooks import AgentServices
 from raylaunch._internal.core.node.worker import NodeWorker, WorkerKind
 from raylaunch._internal.core.protocol.commands import FindLatest, Process, StartWorker, UseLatest
-from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.events import LatestFound, WorkerFailed
-from raylaunch._internal.core.protocol.messages import AgentEvent, UserMessage
+from raylaunch._internal.core.protocol.messages import UserMessage
 from raylaunch._internal.core.system.background import Background
 from raylaunch._internal.workers.forks.agent_command_worker import CommandWorker
 from raylaunch._internal.workers.forks.agent_forkserver import start_forkservers
@@ -25,37 +24,24 @@ from raylaunch._internal.workers.forks.terminals.messages import Keys, Resize
 from raylaunch.errors import Ending, EndKind
 
 
+def worker_kind(agent: AgentServices) -> WorkerKind:
+    return Forks(agent)
+
+
 class Forks(WorkerKind):
     """Workers that are forks. This object owns the node's forkservers, and the process sessions of the node's ranks.
 
     The constructor starts the forkservers. If a forkserver dies later and can't be restarted, the agent exits. The
     agent that replaces it tries again, and reports the error.
-
-    Args:
-        config: The workers' config, with the details of this node filled in.
-        workers: The node's current workers, by worker id.
-        output: The channel that carries the ranks' output to the driver.
-        emit: Queues an event or a message for the driver.
-        call_failed: Reports that a call to a worker has raised an exception, given the worker id and the exception.
-        report_exiting: Reports that a worker's process has begun to exit, given the worker id and the cause.
     """
 
-    def __init__(
-        self,
-        config: WorkerConfig,
-        *,
-        workers: Mapping[int, NodeWorker],
-        output: OutputReader,
-        emit: Callable[[AgentEvent], None],
-        call_failed: Callable[[int, Exception], None],
-        report_exiting: Callable[[int, Ending], None],
-    ) -> None:
-        self._config = config
-        self._workers = workers
-        self._emit = emit
-        self._call_failed = call_failed
-        self._report_exiting = report_exiting
-        self._terminals = NodeTerminals(config, output=output, emit=emit)
+    def __init__(self, agent: AgentServices) -> None:
+        self._config = agent.config
+        self._workers = agent.workers
+        self._emit = agent.emit
+        self._call_failed = agent.call_failed
+        self._report_exiting = agent.report_exiting
+        self._terminals = NodeTerminals(agent.config, output=agent.output, emit=agent.emit)
         self._sessions = RankSessions(
             stop_seconds=self._config.spec.timeouts.stop, kill_timeout=self._config.slot_seconds
         )

@@ -10,7 +10,6 @@ from dataclasses import replace
 
 import ray
 
-from raylaunch._internal.core.driver.executor import Executor
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand, TerminalStreams
@@ -43,9 +42,9 @@ def configure(config: WorkerConfig, options: Options) -> WorkerConfig:
     )
 
 
-def attach(driver: Driver, executor: Executor) -> RunHooks:
+def hooks(driver: Driver) -> RunHooks:
     """Note in the journal how the workers start, and return the callbacks that relay the launcher's terminal."""
     reason = _fresh_interpreter_reason(driver.options, driver.config.command)
     if reason is not None:
         driver.journal.note(f"each worker starts a new interpreter: {reason}")
-    return relay_terminal(driver, executor)
+    return relay_terminal(driver)

@@ -19,7 +19,6 @@ from typing import Any
 
 import ray
 
-from raylaunch._internal.core.driver.executor import Executor
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.rank_command import Streams, TerminalStreams
 from raylaunch._internal.workers.forks.terminals.messages import EOF, Keys, Prompt, Resize
@@ -203,13 +202,13 @@ def _read_keys() -> bytes:
     return keys
 
 
-def relay_terminal(driver: Driver, executor: Executor) -> RunHooks:
+def relay_terminal(driver: Driver) -> RunHooks:
     """Return the hooks that connect the launcher's terminal to the agents."""
 
     def send(command: Keys | Resize) -> None:
         """Send `Keys` to the rank's node, or `Resize` to all nodes whose output is shown."""
         if ray.is_initialized():
-            executor.send_to_shown_nodes(command, worker=command.worker if isinstance(command, Keys) else None)
+            driver.workers.send_to_shown_nodes(command, worker=command.worker if isinstance(command, Keys) else None)
 
     terminal = LauncherTerminal(driver.config.terminal_streams, send=lambda command: driver.call_soon(send, command))
 
