@@ -7,6 +7,7 @@ A library runs inside the ranks. It finds the generation in the `Context`, and r
 - `NodeMemory` is memory that outlives a rank.
 - `CostMeter` publishes which steps have been saved, and at what cost.
 - `new_group` and `wait_until` let a library communicate and wait without misleading hang detection.
+- `when_imported` lets a library wait for the program's import of a framework.
 
 The module also works outside a run, where there is no `NodeMemory`, and where reports have no effect.
 
@@ -43,13 +44,24 @@ from typing import Any, BinaryIO
 from raylaunch._internal.core.protocol import agent_socket
 from raylaunch._internal.core.protocol.control_page import ControlPage
 from raylaunch._internal.core.protocol.events import StateAction
+from raylaunch._internal.core.rank.import_hooks import when_imported
 from raylaunch._internal.core.rank.progress import wait_until
 from raylaunch._internal.core.rank.step_loop import AGREEMENT_GROUP
 from raylaunch._internal.core.system import env
 from raylaunch._internal.core.system.linux import free_memory, open_memory_file
 from raylaunch.context import get_context
 
-__all__ = ["NOT_SAVED", "Client", "CostMeter", "NodeMemory", "StateAction", "free_memory", "new_group", "wait_until"]
+__all__ = [
+    "NOT_SAVED",
+    "Client",
+    "CostMeter",
+    "NodeMemory",
+    "StateAction",
+    "free_memory",
+    "new_group",
+    "wait_until",
+    "when_imported",
+]
 
 #: The value that `CostMeter` takes instead of a step if there is no snapshot or checkpoint.
 NOT_SAVED = -1
@@ -96,7 +108,7 @@ class Client:
         """
         return _ask(self.node_directory, agent_socket.SHOW_MESSAGE, {"topic": topic or "", "text": text})
 
-    def report(self, action: StateAction, path: str = "", **details: int) -> None:
+    def report(self, action: StateAction, path: str = "", **details: int | str) -> None:
         """Tell the run how the program uses a path. All ranks should call this method.
 
         The run remembers the paths for later generations. It fails if a restarted program ends without having opened
@@ -106,7 +118,9 @@ class Client:
             action: What the program has done. A plain loop reports `OPENED`, `BEGAN` and `COMPLETED`, in this order.
             path: The absolute path or URL of the checkpoints. The journal records it, so remove any password.
             details: `number` identifies a state without a path, counting from 1. `DIVERGED` takes `first_suspect_step`
-                and `last_suspect_step`. `BORROWED` takes `missing_levels`, the number of directories to be created.
+                and `last_suspect_step`. `BORROWED` takes `missing_levels`, the number of directories to be created,
+                and the regular expression `name_pattern`. A successful run deletes the subdirectories of `path` whose
+                names begin with `_raylaunch` and match that expression.
 
         Raises:
             ConnectionError: `PAUSED` wasn't delivered, so the run would mistake the pause for its completion.

@@ -18,6 +18,8 @@ from raylaunch.client import StateAction
 from raylaunch.errors import StateError
 from raylaunch.state.run_link import RunLink
 
+#: The directories that `transformers/` creates in `output_dir`, with the suffix of `call_suffix`.
+COPY_NAME_PATTERN = r"_raylaunch(-fallback)?(-\d+(-[0-9a-f]{8})?)?"
 #: For each path, whether each earlier call of this process has returned normally.
 outcomes_by_path: dict[str, list[bool]] = collections.defaultdict(list)
 #: The arguments of `borrow_directory`. Each copy lists them, because a later run may skip the finished calls.
@@ -59,7 +61,7 @@ def borrow_directory(output_dir: Any) -> None:
     directory = Path(os.path.abspath(redirect_during_check(output_dir)))
     borrowed_directories.add(str(directory))
     missing_levels = sum(not os.path.lexists(level) for level in [directory, *directory.parents])
-    RunLink(directory).report(StateAction.BORROWED, missing_levels=missing_levels)
+    RunLink(directory).report(StateAction.BORROWED, missing_levels=missing_levels, name_pattern=COPY_NAME_PATTERN)
 
 
 def inherit_directories(directories: Iterable[str]) -> None:

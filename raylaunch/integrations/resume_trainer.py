@@ -1,7 +1,7 @@
 """The patch behind `--resume-trainer`, which routes Transformers' `Trainer.train` through our `train` (ADR 22).
 
-A script's rank calls `patch_trainer` once the program has imported `Trainer`. This module is outside the package
-`transformers/`, because importing that package imports Transformers.
+A script's rank calls `install` before the script starts. This module is outside the package `transformers/`,
+because importing that package imports Transformers.
 """
 
 from __future__ import annotations
@@ -10,7 +10,14 @@ import functools
 import sys
 from typing import Any
 
+from raylaunch.client import when_imported
+
 TRAINER_MODULE = "transformers.trainer"
+
+
+def install() -> None:
+    """Patch `Trainer` as soon as the program has imported that class."""
+    when_imported(TRAINER_MODULE, patch_trainer)
 
 
 def patch_trainer() -> None:

@@ -94,7 +94,7 @@ def command_from_args(args: argparse.Namespace, environ: Mapping[str, str], cwd:
         script_args,
         cwd=cwd,
         fresh_interpreter=args.no_preload,
-        resume_trainer=args.resume_trainer,
+        client_setup="raylaunch.integrations.resume_trainer:install" if args.resume_trainer else "",
         role=args.role,
         master_port=_master_port(args),
         numa_binding=args.numa_binding or "",

@@ -22,6 +22,7 @@ from typing import NamedTuple
 from raylaunch._internal.core.coordinator.hooks import PluginState
 from raylaunch._internal.core.coordinator.restart_policy import RestartPolicy
 from raylaunch._internal.core.coordinator.root_cause import Incidents, RecoveryRecord
+from raylaunch._internal.core.protocol.commands import BorrowedDirectory
 from raylaunch._internal.core.protocol.events import Match, StateAction, StateUsed, StepReached, StepSource
 from raylaunch._internal.costs import Costs, Recovery, Saved
 from raylaunch.errors import SIGTERM
@@ -225,8 +226,8 @@ class StateHistory:
     interrupted_path: str = ""
     #: The unfinished loop of each generation, until a later generation opens that training run again.
     unfinished: dict[int, UnfinishedLoop] = field(default_factory=dict)
-    #: The directories in which `--resume-trainer` saves, each with its first `StateUsed.missing_levels`.
-    borrowed_directories: dict[str, int] = field(default_factory=dict)
+    #: The first report of each borrowed directory, by path. A later report finds the directory already created.
+    borrowed_directories: dict[str, BorrowedDirectory] = field(default_factory=dict)
     #: The newest generation that has used a State, and the paths that it has opened but not completed.
     _generation: int = 0
     _open_names: set[str] = field(default_factory=set)
@@ -234,7 +235,7 @@ class StateHistory:
     def record(self, event: StateUsed) -> None:
         """Record that a training run was opened, or that its loop has begun or ended."""
         if event.action is StateAction.BORROWED:
-            self.borrowed_directories.setdefault(event.path, event.missing_levels)
+            self.borrowed_directories.setdefault(event.path, event.borrowed_directory())
             return
 
         name = event.path or f"the program's State number {event.number}, which has no path"

@@ -29,6 +29,7 @@ from raylaunch._internal.core.driver.nodes import RETRY_INTERVAL, Nodes
 from raylaunch._internal.core.node.ray_errors import AGENT_LOST, RefusedError, ending_from, is_loss
 from raylaunch._internal.core.protocol import events
 from raylaunch._internal.core.protocol.commands import (
+    BorrowedDirectory,
     CollectResult,
     Command,
     ImportEarly,
@@ -481,10 +482,10 @@ class Executor:
 
     # -- shutdown ------------------------------------------------------------------------------------------------------
 
-    async def delete_trainer_copies(self, directories: Sequence[tuple[str, int]]) -> None:
+    async def clean_directories(self, directories: Sequence[BorrowedDirectory]) -> None:
         """Clean up `Finish.directories_to_clean`. An inner directory comes first, so that its parent can be empty."""
-        for output_dir, missing_levels in sorted(directories, reverse=True):
-            await self._nodes.delete_trainer_copies(self._first_node, output_dir, missing_levels)
+        for directory in sorted(directories, reverse=True):
+            await self._nodes.clean_directory(self._first_node, directory)
 
     async def shut_down(self) -> None:
         """Terminate the run's processes on all nodes and remove its placement groups, waiting a bounded time."""

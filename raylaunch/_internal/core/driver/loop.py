@@ -253,7 +253,7 @@ class DriverLoop:
         run_id = self._spec.run_id
         journal = self._journal.path
         if finish.outcome is commands.Outcome.SUCCEEDED:
-            await self._executor.delete_trainer_copies(finish.directories_to_clean)
+            await self._executor.clean_directories(finish.directories_to_clean)
             values = [self._executor.values.get(worker) for worker in finish.workers]
             result = build_result(finish, values, run_id=run_id, journal=journal)
             for hooks in self.hooks:

@@ -28,7 +28,7 @@ from raylaunch._internal.core.coordinator.liveness import Address, connect, rayl
 from raylaunch._internal.core.driver.console import Console
 from raylaunch._internal.core.node.agent import NodeAgent
 from raylaunch._internal.core.node.ray_errors import AGENT_LOST, RefusedError, ending_of_agent
-from raylaunch._internal.core.protocol.commands import Command
+from raylaunch._internal.core.protocol.commands import BorrowedDirectory, Command
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReport, CommandBatch
 from raylaunch._internal.core.system.background import Background
@@ -51,7 +51,7 @@ SIGKILL_TIMEOUT = 3.0
 AGENT_SHUTDOWN_TIMEOUT = 5.0
 #: How long the root cause's exception may take to reach the driver, in seconds.
 EXCEPTION_TIMEOUT = 10.0
-#: How long an agent may take to delete the copies of `--resume-trainer`, in seconds.
+#: How long an agent may take to clean a borrowed directory, in seconds.
 DELETION_TIMEOUT = 300.0
 #: Poll interval for unacknowledged batches and silent nodes, in seconds.
 POLL_INTERVAL = 1.0
@@ -209,17 +209,17 @@ class Nodes:
             return pickled
         return None
 
-    async def delete_trainer_copies(self, node: str, output_dir: str, missing_levels: int) -> None:
-        """Let an agent delete what `--resume-trainer` has saved in a directory. A failure causes only a warning."""
+    async def clean_directory(self, node: str, directory: BorrowedDirectory) -> None:
+        """Let an agent delete a library's temporary checkpoints in a directory. A failure causes only a warning."""
         try:
-            deletion = self._links[node].actor.delete_trainer_copies.remote(output_dir, missing_levels)
+            deletion = self._links[node].actor.clean_directory.remote(directory)
             await asyncio.wait_for(deletion, DELETION_TIMEOUT)
         except (KeyError, ray.exceptions.RayError, asyncio.TimeoutError) as error:  # The node may have died.
             logger.warning(
                 "the run has succeeded, but raylaunch couldn't delete its copy of the training: %r. Delete"
                 " %s/_raylaunch* yourself, or the next run will continue from that copy",
                 getattr(error, "cause", error),
-                output_dir,
+                directory.path,
             )
 
     def stop_agent(self, node: str) -> None:

@@ -58,6 +58,7 @@ from typing import Any
 import ray
 
 from raylaunch._internal.core.coordinator.root_cause import LONGEST_WINDOW
+from raylaunch._internal.core.node.borrowed_directories import clean_directory
 from raylaunch._internal.core.node.deaths import DeathMonitor
 from raylaunch._internal.core.node.driver_link import DriverLink, OutputReader
 from raylaunch._internal.core.node.gpu_probe import DeviceProbes
@@ -68,11 +69,11 @@ from raylaunch._internal.core.node.rank_requests import HeartbeatRelay, RequestS
 from raylaunch._internal.core.node.ray_errors import ending_from
 from raylaunch._internal.core.node.reaper import claim_directory, kill_earlier_agents, start_reaper
 from raylaunch._internal.core.node.steps import StepMonitor
-from raylaunch._internal.core.node.trainer_copies import delete_copies
 from raylaunch._internal.core.node.worker import NodeWorker, WorkerFailedError, WorkerGoneError, WorkerKind, check_reply
 from raylaunch._internal.core.plugin_loader import plugin_modules, process_modules
 from raylaunch._internal.core.protocol.commands import (
     Assignment,
+    BorrowedDirectory,
     Command,
     ImportEarly,
     KillWorkers,
@@ -295,9 +296,8 @@ class NodeAgent:
         failed_rank = self._failed_ranks.get(worker)
         return None if failed_rank is None else failed_rank.pickled_exception
 
-    async def delete_trainer_copies(self, output_dir: str, missing_levels: int) -> None:
-        """Delete what `--resume-trainer` has saved in a directory. See `trainer_copies.py`."""
-        await asyncio.to_thread(delete_copies, output_dir, missing_levels)
+    async def clean_directory(self, directory: BorrowedDirectory) -> None:
+        await asyncio.to_thread(clean_directory, directory)
 
     async def next_output(self, batches_shown: int) -> Output | None:
         """Wait for the next batch of rank output for the driver's console. See `OutputReader.next`."""
@@ -739,7 +739,7 @@ def _make_node_config(config: WorkerConfig, *, token: str) -> WorkerConfig:
             command,
             cwd=cwd,
             master_port=config.command.master_port,
-            resume_trainer=config.command.resume_trainer,
+            client_setup=config.command.client_setup,
             visible_gpus=config.command.visible_gpus,
             refuses_gpu_nodes=config.command.refuses_gpu_nodes,
         )

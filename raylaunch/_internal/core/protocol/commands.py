@@ -265,6 +265,15 @@ class Outcome(str, enum.Enum):
     STOPPED = "stopped"
 
 
+@dataclass(frozen=True, kw_only=True, order=True)
+class BorrowedDirectory:
+    """A directory of the user in which a library keeps temporary checkpoints. `StateUsed` describes the fields."""
+
+    path: str
+    name_pattern: str
+    missing_levels: int
+
+
 @dataclass(frozen=True, kw_only=True)
 class Finish(Command):
     """Deliver the outcome of the run to the user.
@@ -288,5 +297,5 @@ class Finish(Command):
     restarts: int = 0
     recoveries: tuple[Recovery, ...] = ()
     costs: Costs = field(default_factory=Costs)
-    #: The directories from which the copies of `--resume-trainer` are deleted. See `core/node/trainer_copies.py`.
-    directories_to_clean: tuple[tuple[str, int], ...] = ()
+    #: See `core/node/borrowed_directories.py`.
+    directories_to_clean: tuple[BorrowedDirectory, ...] = ()

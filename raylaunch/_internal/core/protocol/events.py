@@ -17,6 +17,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 
+from raylaunch._internal.core.protocol.commands import BorrowedDirectory
 from raylaunch._internal.options import RunSpec
 from raylaunch.errors import SIGTERM, Ending
 
@@ -328,7 +329,7 @@ class StateAction(str, enum.Enum):
     FELL_BACK = "fell_back"  #: it has entered a framework's loop that saves without State
     COMPLETED = "completed"  #: the latest loop has ended as the program intended
     RAISED = "raised"  #: a call of `train` or `fit` has raised an exception, which the program may catch
-    BORROWED = "borrowed"  #: `--resume-trainer` saves in this `output_dir`, which a successful run must clean up
+    BORROWED = "borrowed"  #: it keeps checkpoints in this directory only until the run has succeeded
     PAUSED = "paused"  #: `State.pause` has written its checkpoint, and the ranks are exiting
     DIVERGED = "diverged"  #: State has found a NaN or an infinity, and is about to raise `NotFiniteError`
 
@@ -347,6 +348,11 @@ class StateUsed(Event):
     number: int = 0
     #: With BORROWED, how many of the last components of `path` don't exist yet.
     missing_levels: int = 0
+    #: With BORROWED, a regular expression for the names of the library's subdirectories.
+    name_pattern: str = ""
+
+    def borrowed_directory(self) -> BorrowedDirectory:
+        return BorrowedDirectory(path=self.path, name_pattern=self.name_pattern, missing_levels=self.missing_levels)
 
 
 @dataclass(frozen=True)

@@ -48,8 +48,9 @@ class RankCommand:
     cwd: str = ""
     #: Whether to start a new interpreter for each rank instead of forking one that has imported `preload`.
     fresh_interpreter: bool = False
-    #: Whether Transformers' `Trainer.train` saves and resumes through raylaunch (--resume-trainer).
-    resume_trainer: bool = False
+    #: A function that each rank calls before the script, as "module:name", or an empty string. A library on top of
+    #: `raylaunch.client` can thereby serve a script that doesn't import the library.
+    client_setup: str = ""
     #: The value of ROLE_NAME.
     role: str = "default"
     #: The port of the `TCPStore` on rank 0's node, which listens on all addresses. The value 0 selects a free port.

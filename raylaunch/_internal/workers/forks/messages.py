@@ -41,7 +41,8 @@ class ForkRequest:
     stdin: str = os.devnull
     #: The plugins whose hooks the rank of a script calls. A `WorkerProcess` finds the plugins in its configuration.
     plugins: tuple[str, ...] = ()
-    resume_trainer: bool = False
+    #: See `RankCommand.client_setup`.
+    client_setup: str = ""
 
 
 @dataclass(frozen=True)

@@ -22,6 +22,7 @@ import importlib.machinery
 import io
 import os
 import pickle
+import pkgutil
 import runpy
 import signal
 import socket
@@ -40,7 +41,6 @@ from raylaunch._internal.core.protocol.rank_command import Entry
 from raylaunch._internal.core.rank import rank_setup, seeds
 from raylaunch._internal.core.rank.function_rank import ending_from_setup_error
 from raylaunch._internal.core.rank.hooks import load_rank_hooks
-from raylaunch._internal.core.rank.import_hooks import when_imported
 from raylaunch._internal.core.rank.preload import forget_modules, shadowed_modules
 from raylaunch._internal.core.system.linux import high_descriptor, open_memory_file, own_process, set_title
 from raylaunch._internal.core.system.temporary_env import set_environment
@@ -158,11 +158,8 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
         rank_setup.publish_progress(Path(request.exit_record), load_rank_hooks(request.plugins))
         seeds.seed_rank()
         _set_import_path(request)
-        if request.resume_trainer:
-            # The launcher must work without the integrations, unless the user asks for this one.
-            from raylaunch.integrations.resume_trainer import TRAINER_MODULE, patch_trainer
-
-            when_imported(TRAINER_MODULE, patch_trainer)
+        if request.client_setup:
+            pkgutil.resolve_name(request.client_setup)()
         script = "" if request.entry is Entry.MODULE else os.path.abspath(request.target)
         recorder = early_imports.start_program(os.path.dirname(request.exit_record), script)
         try:

@@ -78,7 +78,7 @@ class StoreProcess(WorkerProcess):
             cpus=rank.cpus,
             title=rank_title(os.path.basename(command.target), env),
             plugins=config.spec.plugins,
-            resume_trainer=command.resume_trainer,
+            client_setup=command.client_setup,
         )
 
     def find_latest(self, cwd: str) -> tuple[tuple[Match, ...], ...] | Ending:

@@ -117,4 +117,5 @@ def test_only_a_successful_run_cleans_the_directories_of_all_generations(succeed
     else:
         story.send(e.StopRequested, "enough")
         story.wait(story.spec.stop_seconds + 1)
-    assert story.finish.directories_to_clean == ((("/run", 0), ("/other", 0)) if succeeds else ())
+    paths = [directory.path for directory in story.finish.directories_to_clean]
+    assert paths == (["/run", "/other"] if succeeds else [])

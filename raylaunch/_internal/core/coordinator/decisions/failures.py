@@ -207,7 +207,7 @@ def finish_run(
             restarts=state.run.restarts.total,
             recoveries=recoveries,
             costs=costs,
-            directories_to_clean=tuple(borrowed_directories.items()),
+            directories_to_clean=tuple(borrowed_directories.values()),
         )
     )
 

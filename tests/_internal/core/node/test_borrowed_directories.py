@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 
-from raylaunch._internal.core.node.trainer_copies import delete_copies
+from raylaunch._internal.core.node.borrowed_directories import clean_directory
+from raylaunch._internal.core.protocol.commands import BorrowedDirectory
+from raylaunch.integrations.calls import COPY_NAME_PATTERN
 
 
 def test_the_copies_of_all_calls_are_deleted_and_nothing_else(tmp_path):
@@ -12,11 +14,13 @@ def test_the_copies_of_all_calls_are_deleted_and_nothing_else(tmp_path):
     others = ["_raylaunch-backup", "checkpoint-2"]
     for name in ours + others:
         (tmp_path / name / "contents").mkdir(parents=True)
-    delete_copies(str(tmp_path), missing_levels=1)
+    clean_directory(BorrowedDirectory(path=str(tmp_path), missing_levels=1, name_pattern=COPY_NAME_PATTERN))
     assert sorted(os.listdir(tmp_path)) == others
 
 
 def test_only_the_directories_that_did_not_exist_are_deleted(tmp_path):
     (tmp_path / "runs" / "out" / "_raylaunch").mkdir(parents=True)
-    delete_copies(str(tmp_path / "runs" / "out"), missing_levels=2)
+    clean_directory(
+        BorrowedDirectory(path=str(tmp_path / "runs" / "out"), missing_levels=2, name_pattern=COPY_NAME_PATTERN)
+    )
     assert os.listdir(tmp_path) == []
