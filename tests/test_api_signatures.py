@@ -30,10 +30,10 @@ def test_the_parameters_equal_the_fields():
         assert type(parameter.default) is type(expected.default)
 
 
-def test_every_parameter_is_documented():
+def test_every_parameter_is_documented_in_the_order_of_the_signature():
     args_section = inspect.getdoc(api.run).split("Args:\n")[1].split("\n\n")[0]
     documented_names = re.findall(r"^    (\w+): ", args_section, flags=re.MULTILINE)
-    assert sorted(documented_names) == sorted(inspect.signature(api.run).parameters)
+    assert documented_names == list(inspect.signature(api.run).parameters)
 
 
 def test_every_argument_is_passed_on(monkeypatch):
