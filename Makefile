@@ -28,7 +28,7 @@ help:  ## list the targets
 # Updated when one of these files has changed, or after a failed installation.
 $(READY): pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/pip install -q --disable-pip-version-check -c constraints.txt -e ".[test,dev,examples]"
+	$(BIN)/pip install -q --disable-pip-version-check -c constraints.txt -e ".[test,dev,examples,report]"
 	@touch $@
 
 # Ray Train, which the benchmarks compare with, and the libraries of their LoRA project.

@@ -1,37 +1,27 @@
-"""Lays out the HTML report's charts. Each chart shows a metric, with marks for failures and planned changes.
+"""Describes the HTML report's charts as plots (see `plots.py`), for `page.py`.
 
-This module computes the layout, and `templates/chart.html.jinja` draws it. Coordinates are percentages of the plot,
-from its top left corner. So a chart fits every width, and its text keeps its size.
-
+Each chart shows a metric, with marks for failures and planned changes.
 A *position* is a value on the horizontal axis. It is a step or, for a metric without steps, the number of a report.
 """
 
 from __future__ import annotations
 
 import itertools
-import math
 import statistics
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
 
 from raylaunch._internal.cli.report.history import FailureRecord, GenerationRecord, History
+from raylaunch._internal.cli.report.plots import Json, marks, plot
 from raylaunch._internal.plugins.reports.curves import Curve, Point, Summary
-from raylaunch._internal.text import plural, shorten
+from raylaunch._internal.text import plural
 from raylaunch.errors import EndKind
 
-#: Marks of the same kind that are nearer to each other than this percentage of the width are merged.
-MIN_MARK_DISTANCE = 2.5
-#: The percentage of a wide chart's width that one character of a mark's label needs.
-CHARACTER_WIDTH = 0.8
+#: In a chart with at most this many marks, each mark has a label and a vertical line.
+MAX_LABELED_MARKS = 8
 #: A curve with at most this many points has a dot at each point.
 MAX_DOTTED_POINTS = 40
-#: The maximum length of the tooltip of a mark.
-TOOLTIP_LENGTH = 160
-#: The maximum number of intervals between the ticks of each axis.
-X_INTERVALS = 6
-Y_INTERVALS = 5
-#: Values are clipped to this magnitude, so that the computations with them can't overflow.
-LARGEST_VALUE = 1e300
 
 
 @dataclass(frozen=True)
@@ -39,7 +29,7 @@ class Interruption:
     """A failure or a planned change, which has ended a generation."""
 
     generation: int
-    #: "failure" or "planned", which are CSS classes.
+    #: "failure" or "planned", which are keys of `plots.MARKERS`.
     kind: str
     label: str
     tooltip: str
@@ -48,16 +38,14 @@ class Interruption:
 
 
 @dataclass(frozen=True)
-class CurveMark:
-    """One interruption on a curve, or several that are close to each other."""
+class Chart:
+    """A metric's plot, and the facts for its caption."""
 
-    x: float
-    #: The height of the curve at the mark, or None if the curve has no finite value there.
-    y: float | None
-    kind: str
-    label: str
-    tooltip: str
-    count: int = 1
+    curve: Curve
+    unit: str
+    latest: str
+    non_finite_count: int
+    plot: Json
 
 
 @dataclass(frozen=True)
@@ -86,174 +74,114 @@ def metrics_section(history: History) -> Section | None:
         if has_one_position:
             values.append((curve.name, _describe_value(curve.latest)))
         else:
-            charts.append(Chart(curve, interruptions, axis_points=step_points if curve.has_steps else points))
+            charts.append(_chart(curve, interruptions, axis_points=step_points if curve.has_steps else points))
     values.extend(metrics.texts.items())
     return Section(charts=charts, values=values, metrics=metrics)
 
 
-class Chart:
-    """The layout of one curve. Paths are in the syntax of SVG, in a box of 1000 by 1000.
-
-    The horizontal axis spans the points in `axis_points`, so that the charts of a run can share their axis of steps.
-    """
-
-    def __init__(self, curve: Curve, interruptions: Sequence[Interruption], *, axis_points: Sequence[Point]) -> None:
-        points = _all_points(curve)
-        final_points, discarded = _split_at_rollbacks(curve)
-        placements = _locate_interruptions(interruptions, curve)
-
-        positions = [position for _, position in placements]
-        self._first = min([point.first for point in axis_points] + positions)
-        self._last = max([point.last for point in axis_points] + positions)
-        # A run of 1,000 steps ends at step 999. Extend such an axis by one, so that its end can get a round label.
-        if self._last % 100 == 99:
-            self._last += 1
-        self._scale = _Scale([point for point in points if point.finite])
-
-        self.name = curve.name
-        self.unit = "step" if curve.has_steps else "report"
-        #: The number of positions that are averaged into one point.
-        self.positions_per_point = curve.width
-        self.latest = _describe_value(curve.latest)
-        self.latest_position = curve.latest.last
-        self.is_logarithmic = self._scale.is_logarithmic
-        self.y_ticks = self._scale.ticks
-        self.x_ticks = self._x_ticks()
-
-        stretches = _finite_stretches(final_points)
-        self.line = "".join(self._line(stretch) for stretch in stretches)
-        has_spread = any(point.low < point.high for point in final_points)
-        #: The area between the lowest and the highest values.
-        self.band = "".join(self._band(stretch) for stretch in stretches) if has_spread else ""
-        dotted = (
-            stretches
-            if len(final_points) <= MAX_DOTTED_POINTS
-            else [stretch for stretch in stretches if len(stretch) == 1]
-        )
-        self.dots = "".join(self._line([point]) for stretch in dotted for point in stretch)
-        #: The parts of the curve that rollbacks have discarded.
-        self.discarded = "".join(self._line(stretch) for branch in discarded for stretch in _finite_stretches(branch))
-        #: The shaded columns behind the discarded parts, which mark the repeated steps.
-        self.repeated = "".join(self._column(branch[0].first, branch[-1].last) for branch in discarded)
-
-        self.non_finite_count = sum(point.non_finite for point in points)
-        self.non_finite = "".join(
-            f"M{10 * self._x(_center(point)):.0f} 1000v-40" for point in points if point.non_finite
-        )
-        self.marks = _without_overlaps(
-            self._mark(curve, interruption, position) for interruption, position in placements
-        )
-
-    def _x(self, position: float) -> float:
-        return 100 * (position - self._first) / (self._last - self._first)
-
-    def _x_ticks(self) -> list[tuple[float, str]]:
-        spacing = max(1, round(_round_spacing((self._last - self._first) / X_INTERVALS)))
-        first_tick = (self._first + spacing - 1) // spacing * spacing  # Round up to a multiple of the spacing.
-        return [(self._x(position), f"{position:,}") for position in range(first_tick, self._last + 1, spacing)]
-
-    def _vertex(self, point: Point, value: float) -> str:
-        return f"{10 * self._x(_center(point)):.0f} {10 * self._scale.y(value):.0f}"
-
-    def _line(self, points: Sequence[Point]) -> str:
-        # "h0" makes the line of a single point visible, as a dot.
-        return "M" + " ".join(self._vertex(point, point.mean) for point in points) + "h0"
-
-    def _band(self, points: Sequence[Point]) -> str:
-        upper_edge = [self._vertex(point, point.high) for point in points]
-        lower_edge = [self._vertex(point, point.low) for point in reversed(points)]
-        return "M" + " ".join(upper_edge + lower_edge) + "z"
-
-    def _column(self, first: int, last: int) -> str:
-        left = self._x(first)
-        right = self._x(min(last + 1, self._last))
-        return f"M{10 * left:.0f} 0V1000H{10 * right:.0f}V0z"
-
-    def _mark(self, curve: Curve, interruption: Interruption, position: int) -> CurveMark:
-        end = _last_point(curve, interruption.generation)
-        touches_curve = end is not None and end.finite and abs(self._x(position) - self._x(_center(end))) < 0.5
-        return CurveMark(
-            x=self._x(position),
-            y=self._scale.y(end.mean) if end is not None and touches_curve else None,
-            kind=interruption.kind,
-            label=interruption.label,
-            tooltip=f"{self.unit} {position:,}: {shorten(interruption.tooltip, TOOLTIP_LENGTH)}",
-        )
+def _chart(curve: Curve, interruptions: Sequence[Interruption], *, axis_points: Sequence[Point]) -> Chart:
+    """Return a curve's chart. The horizontal axis spans `axis_points`, so that all charts can show the same steps."""
+    unit = "step" if curve.has_steps else "report"
+    points = _all_points(curve)
+    final_points, discarded = _split_at_rollbacks(curve)
+    placements = _locate_interruptions(interruptions, curve)
+    non_finite = [
+        (_center(point), f"{unit} {_describe_positions(point)}: {point.non_finite:,} NaN or infinite")
+        for point in points
+        if point.non_finite
+    ]
+    traces = [
+        _band(final_points),
+        _repeated_columns(discarded),
+        _line(discarded, name="discarded", color="var(--bad)", unit=unit),
+        _line([final_points], name="mean", color="var(--training)", unit=unit),
+        marks("non-finite", non_finite),
+        _interruption_marks(placements, kind="failure", unit=unit),
+        _interruption_marks(placements, kind="planned", unit=unit),
+    ]
+    ends = [min(point.first for point in axis_points), max(point.last for point in axis_points)]
+    return Chart(
+        curve=curve,
+        unit=unit,
+        latest=_describe_value(curve.latest),
+        non_finite_count=sum(point.non_finite for point in points),
+        plot=plot(
+            traces,
+            xaxis={"autorangeoptions": {"include": ends}, "showgrid": False},
+            xaxis2=_label_axis(placements),
+            yaxis={"type": _axis_type(points), "exponentformat": "e", "minorloglabels": "complete", "nticks": 6},
+        ),
+    )
 
 
-class _Scale:
-    """The vertical axis. It is logarithmic if a linear axis would press most of the curve against its lower edge."""
-
-    def __init__(self, points: Sequence[Point]) -> None:
-        low = _clip(min((point.low for point in points), default=0.0))
-        high = _clip(max((point.high for point in points), default=0.0))
-        median = statistics.median_low([point.mean for point in points] or [0.0])
-        self.is_logarithmic = low > 1 / LARGEST_VALUE and high > 20 * low and high > 10 * median
-
-        if self.is_logarithmic:
-            self._low = math.log10(low)
-            self._high = math.log10(high)
-            values = _logarithmic_ticks(low, high)
-            labels = [f"{value:g}" for value in values]
-        else:
-            values = _linear_ticks(low, high)
-            self._low = values[0]
-            self._high = values[-1]
-            labels = _distinct_labels(values)
-        #: The heights and the labels of the grid's lines.
-        self.ticks = [(self.y(value), label) for value, label in zip(values, labels, strict=True)] if points else []
-
-    def y(self, value: float) -> float:
-        """Return the distance of a value from the top of the plot, in percent."""
-        value = _clip(value)
-        scaled = math.log10(value) if self.is_logarithmic else value
-        return 100 * ((self._high - scaled) / (self._high - self._low))
+def _axis_type(points: Sequence[Point]) -> str:
+    """Choose a logarithmic axis if a linear axis would press most of the curve against its lower edge."""
+    low = min((point.low for point in points if point.finite), default=0.0)
+    high = max((point.high for point in points if point.finite), default=0.0)
+    median = statistics.median_low([point.mean for point in points if point.finite] or [0.0])
+    is_logarithmic = low > 0 and high > 20 * low and high > 10 * median
+    return "log" if is_logarithmic else "linear"
 
 
-def _clip(value: float) -> float:
-    return min(max(value, -LARGEST_VALUE), LARGEST_VALUE)
+def _line(branches: Sequence[Sequence[Point]], *, name: str, color: str, unit: str) -> Json:
+    """Return a line through the means, which has a gap after each branch and wherever no value is finite."""
+    stretches = [stretch for branch in branches for stretch in _finite_stretches(branch)]
+    points = [point for stretch in stretches for point in (*stretch, None)]  # Plotly leaves a gap at None.
+    is_short = sum(map(len, branches)) <= MAX_DOTTED_POINTS
+    has_isolated_point = any(len(stretch) == 1 for stretch in stretches)
+    return {
+        "name": name,
+        "mode": "lines+markers" if is_short or has_isolated_point else "lines",
+        "x": [point and _center(point) for point in points],
+        "y": [point and point.mean for point in points],
+        "line": {"color": color, "width": 1.5},
+        "marker": {"size": 5 if is_short else 3},
+        "hovertext": [point and f"{unit} {_describe_positions(point)}<br>{_describe_mean(point)}" for point in points],
+        "hoverinfo": "text",
+    }
 
 
-def _round_spacing(minimum: float) -> float:
-    """Round `minimum` up to 1, 2 or 5 times a power of ten."""
-    power = 10.0 ** math.floor(math.log10(minimum))
-    return next(factor * power for factor in (1, 2, 5, 10, 20) if factor * power >= minimum)
+def _band(points: Sequence[Point]) -> Json:
+    """Return the area between the lowest and the highest values, which shows the spikes that a mean hides."""
+    outline: list[tuple[float | None, float | None]] = []
+    if any(point.low < point.high for point in points):
+        for stretch in _finite_stretches(points):
+            upper_edge = [(_center(point), point.high) for point in stretch]
+            lower_edge = [(_center(point), point.low) for point in reversed(stretch)]
+            outline.extend([*upper_edge, *lower_edge, (None, None)])
+    return {
+        "name": "band",
+        "mode": "lines",
+        "x": [x for x, _ in outline],
+        "y": [y for _, y in outline],
+        "fill": "toself",
+        "fillcolor": "var(--setup)",
+        "line": {"color": "var(--setup)", "width": 1},
+        "hoveron": "points",
+        "hovertemplate": "%{y:,.7~g} near %{x:,.0f}<extra></extra>",
+    }
 
 
-def _linear_ticks(low: float, high: float) -> list[float]:
-    """Return round values at equal distances, which enclose `low` and `high`."""
-    magnitude = max(abs(low), abs(high))
-    is_constant = high - low <= max(magnitude * 1e-9, 1 / LARGEST_VALUE)
-    if is_constant:
-        margin = magnitude / 10 if magnitude > 1 / LARGEST_VALUE else 1.0
-        low -= margin
-        high += margin
-    spacing = _round_spacing((high - low) / Y_INTERVALS)
-    return [index * spacing for index in range(math.floor(low / spacing), math.ceil(high / spacing) + 1)]
+def _repeated_columns(discarded: Sequence[Sequence[Point]]) -> Json:
+    return {
+        "name": "repeated",
+        "type": "bar",
+        "x": [branch[0].first for branch in discarded],
+        "y": [1] * len(discarded),
+        "yaxis": "y2",
+        "offset": 0,
+        "width": [branch[-1].last + 1 - branch[0].first for branch in discarded],
+        "marker": {"color": "var(--bad)", "opacity": 0.1},
+        "hoverinfo": "skip",
+    }
 
 
-def _logarithmic_ticks(low: float, high: float) -> list[float]:
-    """Return round values between `low` and `high`."""
-    exponents = range(math.floor(math.log10(low)), math.floor(math.log10(high)) + 1)
-    factors = [1]
-    if high < 100 * low:
-        factors = [1, 2, 5]
-    elif high < 1000 * low:
-        factors = [1, 3]
-    stride = math.ceil(len(exponents) / (Y_INTERVALS + 1))
-    values = [factor * 10.0**exponent for exponent in exponents[::stride] for factor in factors]
-    return [value for value in values if low <= value <= high]
+def _describe_positions(point: Point) -> str:
+    return f"{point.first:,}" if point.first == point.last else f"{point.first:,} to {point.last:,}"
 
 
-def _distinct_labels(values: Sequence[float]) -> list[str]:
-    """Return labels with as many digits as are needed to show the round values exactly."""
-
-    def round_values(digits: int) -> list[float]:
-        return [float(f"{value:.{digits}g}") for value in values]
-
-    exact_values = round_values(12)  # Further digits are floating-point noise.
-    digits = next(count for count in range(4, 13) if round_values(count) == exact_values)
-    return [f"{value:,.{digits}g}" for value in values]
+def _describe_mean(point: Point) -> str:
+    return f"<b>{point.mean:,.7g}</b>" + (f" ({point.low:,.7g} to {point.high:,.7g})" if point.low < point.high else "")
 
 
 def _describe_value(point: Point) -> str:
@@ -296,7 +224,7 @@ def _split_at_rollbacks(curve: Curve) -> tuple[list[Point], list[list[Point]]]:
     return final_points, discarded
 
 
-def _finite_stretches(points: Iterable[Point]) -> list[list[Point]]:
+def _finite_stretches(points: Sequence[Point]) -> list[list[Point]]:
     """Split a line where it has no finite value."""
     groups = itertools.groupby(points, key=lambda point: point.finite > 0)
     return [list(group) for is_finite, group in groups if is_finite]
@@ -365,25 +293,27 @@ def _locate_interruptions(interruptions: Sequence[Interruption], curve: Curve) -
     return placements
 
 
-def _without_overlaps(marks: Iterable[CurveMark]) -> list[CurveMark]:
-    """Merge marks that are close to each other, and remove the labels that would overlap."""
-    merged: list[CurveMark] = []
-    for mark in sorted(marks, key=lambda mark: (mark.kind, mark.x)):
-        if merged and merged[-1].kind == mark.kind and mark.x - merged[-1].x < MIN_MARK_DISTANCE:
-            count = merged[-1].count + 1
-            label = f"{count} failures" if mark.kind == "failure" else f"{count} planned changes"
-            merged[-1] = replace(merged[-1], count=count, label=label)
-        else:
-            merged.append(mark)
+def _interruption_marks(placements: Sequence[tuple[Interruption, int]], *, kind: str, unit: str) -> Json:
+    """Return the marks for one kind of interruption. Marks can cover each other, so a tooltip includes their count."""
+    counts = Counter(position for interruption, position in placements if interruption.kind == kind)
+    events = [
+        (position, f"{plural(counts[position], 'interruption')} at {unit} {position:,}: {interruption.tooltip}")
+        for interruption, position in placements
+        if interruption.kind == kind
+    ]
+    return marks(kind, events) | {"xaxis": "x2"}
 
-    # Labels are centered above their marks.
-    labeled = []
-    last_label_end = -math.inf
-    for mark in sorted(merged, key=lambda mark: mark.x):
-        half_width = CHARACTER_WIDTH * len(mark.label) / 2
-        if mark.x - half_width >= last_label_end:
-            last_label_end = mark.x + half_width
-            labeled.append(mark)
-        else:
-            labeled.append(replace(mark, label=""))
-    return labeled
+
+def _label_axis(placements: Sequence[tuple[Interruption, int]]) -> Json:
+    """Return an axis above the chart, whose ticks name the interruptions. Plotly tilts labels that would overlap."""
+    labels = {position: interruption.label for interruption, position in placements}
+    return {
+        "visible": 0 < len(labels) <= MAX_LABELED_MARKS,
+        "overlaying": "x",
+        "matches": "x",
+        "side": "top",
+        "tickvals": list(labels),
+        "ticktext": list(labels.values()),
+        "gridcolor": "var(--starting)",
+        "griddash": "3px,3px",
+    }

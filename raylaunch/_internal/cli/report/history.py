@@ -25,9 +25,6 @@ from raylaunch._internal.options import RunSpec
 from raylaunch._internal.plugins.reports.curves import Summary, decode_summary, summary_path
 from raylaunch.errors import Failure, InternalError
 
-#: The largest number of points in the curve of steps.
-CURVE_POINTS = 2000
-
 
 class Stage(str, enum.Enum):
     """The stages into which the HTML report divides the time of a run."""
@@ -128,7 +125,7 @@ class History:
         self.exclusions: list[Exclusion] = []
         #: The host names, by node id.
         self.hosts: dict[str, str] = {}
-        #: A sample of the reported steps, as pairs of a time and a step.
+        #: The reported steps, as pairs of a time and a step.
         self.curve: list[tuple[float, int]] = []
         #: The metrics from `Context.report`.
         self.metrics = Summary()
@@ -262,8 +259,6 @@ class History:
         if event.generation == generation.number and is_accepted:
             generation.step = event.step
             self.curve.append((self.ended, event.step))
-            if len(self.curve) > CURVE_POINTS:
-                del self.curve[1::2]  # Drop every second point.
 
     def _watch_failures(self) -> None:
         """Record each incident as soon as its root cause is settled."""

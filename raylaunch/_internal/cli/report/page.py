@@ -1,7 +1,6 @@
-"""Renders the HTML report of `raylaunch report`, a single page that needs no scripts or external files.
+"""Renders the HTML report of `raylaunch report`, a single page that loads nothing from the network.
 
-The page stays below about 100 KB, even after a month with hundreds of generations: similar entries are merged. The
-curve of each metric adds about 10 KB, or a few times that with many failures.
+The page embeds Plotly's script, which has about 5 MB. If Plotly isn't installed, the page has no charts.
 This module computes the contents; the markup is in `templates/`.
 """
 
@@ -21,7 +20,8 @@ import jinja2
 
 from raylaunch._internal.cli.report import charts
 from raylaunch._internal.cli.report.history import FailureRecord, GenerationRecord, History, RunRecord, Stage
-from raylaunch._internal.cli.report.timeline import Timeline
+from raylaunch._internal.cli.report.plots import plotly_script
+from raylaunch._internal.cli.report.timeline import timeline
 from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.paths import rank_folder
@@ -72,7 +72,7 @@ def page(history: History, *, ask_cluster: bool = False) -> str:
         lstrip_blocks=True,
         keep_trailing_newline=True,
     )
-    templates.filters.update(duration=duration, moment=_format_time, thousands="{:,}".format, percent="{:.2f}%".format)
+    templates.filters.update(duration=duration, moment=_format_time, thousands="{:,}".format)
     state_class, state = _state(run)
     world_sizes = sorted({record.world_size for record in history.generations if record.formed})
     reason, traceback, logs = _last_failure(history, ask_cluster)
@@ -82,11 +82,11 @@ def page(history: History, *, ask_cluster: bool = False) -> str:
         state=state,
         failed=_has_failed(run),
         figures=_figures(history, world_sizes),
-        world_sizes=world_sizes,
         section=charts.metrics_section(history),
         max_curves=MAX_CURVES,
         max_name_length=MAX_NAME_LENGTH,
-        timeline=Timeline(history),
+        timeline=timeline(history),
+        plotly_script=plotly_script(),
         legend=_legend(history),
         failures=_failure_rows(history),
         text_length=TEXT_LENGTH,

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import html
+import json
 import math
 import random
 import re
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+import plotly.graph_objects as go
 import pytest
 from simulator.long_run import write_long_run
 from simulator.schedules import Fault
@@ -70,13 +73,16 @@ def save(journal: str, summary: Summary) -> History:
 
 def charts_of(history: History) -> dict[str, Chart]:
     section = metrics_section(history)
-    return {chart.name: chart for chart in section.charts}
+    return {chart.curve.name: chart for chart in section.charts}
 
 
-def vertices(path: str) -> list[tuple[int, int]]:
-    """Return the vertices of a chart's path. They range from 0 to 1000, from the top left corner."""
-    numbers = [int(number) for number in re.findall(r"-?\d+", path.replace("h0", ""))]
-    return list(zip(numbers[::2], numbers[1::2], strict=True))
+def traces_of(chart: Chart) -> dict[str, Any]:
+    """Return a chart's traces by name. Plotly raises an error if the plot has an invalid attribute."""
+    return {trace.name: trace for trace in go.Figure(chart.plot).data}
+
+
+def without_gaps(values: Iterable[float | None]) -> list[float]:
+    return [value for value in values if value is not None]
 
 
 def test_interruptions_are_marked_at_their_steps_and_repeated_steps_are_set_apart(journal: str):
@@ -92,27 +98,43 @@ def test_interruptions_are_marked_at_their_steps_and_repeated_steps_are_set_apar
     assert list(charts) == ["loss", "rate"]
 
     loss = charts["loss"]
-    assert [mark.label for mark in loss.marks] == ["rank 3 failed", "node lost", "grew to 4 ranks"]
-    assert [mark.x for mark in loss.marks] == pytest.approx([100 * end / 6000 for end in ends[:3]])
-    assert all(mark.y is not None for mark in loss.marks)
-    assert vertices(loss.line) == sorted(vertices(loss.line))  # The line falls, and never goes back.
-    branches = [vertices(branch) for branch in loss.discarded.split("M")[1:]]
-    assert [branch[0][0] for branch in branches] == pytest.approx([1000 / 6, 2500 / 6], abs=4)
-    assert [branch[-1][0] for branch in branches] == pytest.approx([ends[0] / 6, ends[1] / 6], abs=4)
+    traces = traces_of(loss)
+    assert loss.plot["layout"]["xaxis2"]["ticktext"] == ["rank 3 failed", "node lost", "grew to 4 ranks"]
+    assert [*traces["failure"].x, *traces["planned"].x] == ends[:3]
+    assert "ValueError" in traces["failure"].hovertext[0]
+    steps = without_gaps(traces["mean"].x)
+    assert steps == sorted(steps)  # The line never goes back.
+    repeated = traces["repeated"]
+    assert repeated.x == pytest.approx([1000, 2500], abs=loss.curve.width)
+    assert repeated.width == pytest.approx([ends[0] - 1000, ends[1] - 2500], abs=loss.curve.width)
+    assert traces["discarded"].y.count(None) == 2
     assert loss.latest == "1,000"
+    assert loss.plot in [json.loads(plot) for plot in re.findall(r"data-plot='(.*?)'", page(history))]
 
+
+def test_without_plotly_the_page_has_its_tables_and_advice(journal: str, monkeypatch: pytest.MonkeyPatch):
+    history = record(journal, [report(step, {"perplexity": 0.125 * step}) for step in range(4)])
+    full_page = page(history)
+    assert "pip install plotly" not in full_page
+
+    monkeypatch.setitem(sys.modules, "plotly.offline", None)
     text = page(history)
-    assert loss.line in text
-    assert "node lost" in text
-    assert not re.search(r"<script|https?:", text)
+    assert text.count("pip install plotly") == 1
+    assert "<script" not in text
+    tables = re.findall(r"<table>.*?</table>", text, flags=re.DOTALL)
+    assert len(tables) == 3
+    assert all(table in full_page for table in tables)
+    assert re.search(r"perplexity.*0\.375", text)
 
 
 def test_a_point_has_the_mean_and_the_range_of_all_ranks(journal: str):
     reports = [report(step, {"loss": value}, rank=rank) for rank, value in enumerate([0, 2, 10]) for step in (0, 1)]
     loss = charts_of(record(journal, reports))["loss"]
     assert loss.latest == "4"
-    assert {y for _, y in vertices(loss.line)} == {600}
-    assert {y for _, y in vertices(loss.band)} == {0, 1000}
+    traces = traces_of(loss)
+    assert without_gaps(traces["mean"].y) == [4, 4]
+    assert set(without_gaps(traces["band"].y)) == {0, 10}
+    assert re.findall(r"\d+", traces["mean"].hovertext[1]) == ["1", "4", "0", "10"]
 
 
 def test_reports_without_a_step_are_counted_across_generations(journal: str):
@@ -123,17 +145,21 @@ def test_reports_without_a_step_are_counted_across_generations(journal: str):
         for _ in range(count)
     ]
     loss = charts_of(record(journal, reports))["loss"]
-    assert (loss.unit, loss.latest_position, loss.discarded) == ("report", 100, "")
-    assert [mark.x for mark in loss.marks] == [25, 50, 50]
+    traces = traces_of(loss)
+    assert (loss.unit, loss.curve.latest.last) == ("report", 100)
+    assert "discarded" not in traces
+    assert [*traces["failure"].x, *traces["planned"].x] == [25, 50, 50]
 
 
 def test_values_that_are_not_finite_interrupt_the_line_and_are_counted(journal: str):
     values = [3.0, 2.0, math.nan, math.inf, 1.0, 1.0, -math.inf]
     reports = [report(step, {"loss": value, "broken": math.nan}) for step, value in enumerate(values)]
     charts = charts_of(record(journal, reports))
-    assert charts["loss"].line.count("M") == 2
+    assert traces_of(charts["loss"])["mean"].y == (3, 2, None, 1, 1, None)
+    assert traces_of(charts["loss"])["non-finite"].x == (2, 3, 6)
     assert (charts["loss"].non_finite_count, charts["loss"].latest) == (3, "not finite")
-    assert (charts["broken"].non_finite_count, charts["broken"].line) == (7, "")
+    assert charts["broken"].non_finite_count == 7
+    assert "mean" not in traces_of(charts["broken"])
 
 
 @pytest.mark.parametrize(
@@ -151,13 +177,11 @@ def test_values_that_are_not_finite_interrupt_the_line_and_are_counted(journal: 
         [10**300, 1, 1],
     ],
 )
-def test_every_curve_fits_its_chart(journal: str, values: list[float]):
+def test_extreme_values_reach_the_chart(journal: str, values: list[float]):
     reports = [report(step, {"value": value}, rank=rank) for rank in (0, 1) for step, value in enumerate(values)]
     chart = charts_of(record(journal, reports))["value"]
-    assert len(vertices(chart.line)) == len(values)
-    assert all(0 <= x <= 1000 and 0 <= y <= 1000 for x, y in vertices(chart.line))
-    labels = [label for _, label in chart.y_ticks]
-    assert len(set(labels)) == len(labels) > 1
+    assert without_gaps(traces_of(chart)["mean"].y) == [float(value) for value in values]
+    json.dumps(chart.plot, allow_nan=False)  # A browser rejects JSON that contains NaN or Infinity.
 
 
 def test_other_values_are_listed_and_all_texts_are_escaped(journal: str):
@@ -168,10 +192,10 @@ def test_other_values_are_listed_and_all_texts_are_escaped(journal: str):
     ]
     history = record(journal, [*reports, report(3, {"train": {"loss": None}, "score": 0.25})])
     section = metrics_section(history)
-    assert [chart.name for chart in section.charts] == ["train/loss", markup]
+    assert [chart.curve.name for chart in section.charts] == ["train/loss", markup]
     assert dict(section.values) == {"score": "0.25", "phase": markup, "sizes": "[1, 2]", "?": "?"}
     text = page(history).encode().decode()
-    assert "<script" not in text
+    assert markup not in text
     assert markup in html.unescape(text)
 
 
@@ -183,10 +207,10 @@ def test_the_reports_of_a_long_run_stay_small_and_keep_their_spike(journal: str)
         summary.add(report(step, {"loss": value}, generation=1 + step // 400))
     history = save(journal, summary)
     assert Path(summary_path(journal)).stat().st_size < 100_000
-    assert len(page(history).encode()) < 60_000
     loss = charts_of(history)["loss"]
-    x, y = min(vertices(loss.band), key=lambda vertex: vertex[1])
-    assert (x, y) == (pytest.approx(654, abs=3), 0)
+    assert len(json.dumps(loss.plot)) < 100_000
+    band = traces_of(loss)["band"]
+    assert band.x[band.y.index(50.0)] == pytest.approx(130_864, abs=loss.curve.width)
     curve = history.metrics.curves["loss", True]
     assert sum(point.finite for segment in curve.segments.values() for point in segment.values()) == 200_000
 

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import html
 import json
 import os
 import random
 import shutil
+import subprocess
+import sys
 from html.parser import HTMLParser
 from pathlib import Path
+from typing import Any
 
+import plotly.graph_objects as go
 import pytest
+from plotly.offline import get_plotlyjs
 from simulator.long_run import LOAD_SECONDS, write_long_run
 from simulator.schedules import Fault
 from simulator.simulation import simulate
@@ -46,7 +52,13 @@ class Page(HTMLParser):
         self.attributes.update({name: value or "" for name, value in attrs})
 
     def handle_data(self, data: str) -> None:
-        self.text += data
+        if self.tags[-1:] != ["script"]:
+            self.text += data
+
+    def timeline(self) -> dict[str, Any]:
+        """Return the traces of the last plot by name. Plotly raises an error if the plot has an invalid attribute."""
+        figure = go.Figure(json.loads(self.attributes["data-plot"]))
+        return {trace.name: trace for trace in figure.data}
 
 
 @pytest.fixture(scope="module")
@@ -110,7 +122,7 @@ def test_a_report_does_not_overwrite_its_journal(path: str):
     assert Path(path).read_bytes() == journal
 
 
-def test_the_page_of_a_month_is_small(tmp_path: Path):
+def test_the_page_of_a_month_is_small_and_has_every_generation_and_failure(tmp_path: Path):
     rng = random.Random(1)
     kinds = ["kill", "kill", "raise_error", "exit", "lose_node", "drain", *["add_node"] * 4]
     faults = [Fault(rng.uniform(0, 30 * DAY), rng.choice(kinds), rng.randrange(64), 2.0) for _ in range(450)]
@@ -118,7 +130,35 @@ def test_the_page_of_a_month_is_small(tmp_path: Path):
     journal = write_long_run(str(tmp_path), spec, (2, 2, 2, 2), faults, int(30 * DAY), reports=DAY)
     history = History(journal)
     assert len(history.generations) > 200
-    assert len(page(history).encode()) < 100_000
+    text = page(history)
+    assert len(text) - len(get_plotlyjs()) < 400_000
+    traces = Page(text).timeline()
+    assert len(traces["failure"].x) == len(history.failures)
+    tooltips = " ".join(traces["stages"].hovertext)
+    assert all(f"generation {record.number}:" in tooltips for record in history.generations)
+
+
+def test_a_long_curve_of_steps_keeps_its_early_detail_and_its_rollback(path: str):
+    history = History(path)
+    steps = [*range(1235), *range(1001, 100_000)]
+    history.curve = [(history.began + 10 * index, step) for index, step in enumerate(steps)]
+    drawn = Page(page(history)).timeline()["steps"].y
+    assert len(drawn) < 11_000
+    assert drawn.index(1234) > 100
+    assert drawn[drawn.index(1234) + 1] == 1001
+    assert drawn[-1] == steps[-1]
+
+
+def test_the_page_contains_plotly_and_loads_nothing(path: str):
+    text = page(History(path))
+    assert get_plotlyjs() in text
+    assert not {"src", "href"} & Page(text).attributes.keys()
+    assert "default-src 'none'" in text.partition("<script")[0]
+
+
+def test_plotly_is_not_imported_before_a_page_is_written():
+    program = "import sys, raylaunch.cli, raylaunch._internal.cli.report.page; assert 'plotly' not in sys.modules"
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 def test_a_report_of_every_kind_of_run(tmp_path: Path):
@@ -147,14 +187,20 @@ def test_a_traceback_is_shown_once(tmp_path: Path):
 
 
 def test_users_texts_are_escaped(tmp_path: Path):
-    bad = "<script>alert(1)</script>"
+    bad = "'></script><script>alert(1)</script> <a href='//example.com'>%{x}</a> &lt;"
     journal = Path(write_long_run(str(tmp_path / "story"), SPEC, (4,), [Fault(100, "raise_error", 3)], 200))
     journal.write_text(journal.read_text().replace("no such column", bad))
     log = journal.parent / "generation_1" / "3" / "stderr.log"
     log.parent.mkdir(parents=True)
     log.write_text(f"the exit record {bad}")
     seen = Page(page(History(str(journal))))
-    assert "script" not in seen.tags
+    assert seen.tags.count("script") == 2  # These scripts are Plotly and plots.js.
+    assert "a" not in seen.tags
+    failures = seen.timeline()["failure"]
+    tooltip = failures.hovertext[0].replace("<br>", " ")
+    assert "<" not in tooltip
+    assert bad in html.unescape(tooltip)
+    assert failures.hovertemplate is None
     assert f"ValueError: {bad}" in seen.text
     assert f"the exit record {bad}" in seen.text
 
