@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from raylaunch._internal.cli.report.history import FailureRecord, GenerationRecord, History
-from raylaunch._internal.cli.report.plots import Json, marks, plot
-from raylaunch._internal.plugins.reports.curves import Curve, Point, Summary
+from raylaunch._internal.cli.report.plots import Json, marks, plot, tooltip
+from raylaunch._internal.plugins.reports.curves import Curve, Point
 from raylaunch._internal.text import plural
 from raylaunch.errors import EndKind
 
@@ -22,19 +22,20 @@ from raylaunch.errors import EndKind
 MAX_LABELED_MARKS = 8
 #: A curve with at most this many points has a dot at each point.
 MAX_DOTTED_POINTS = 40
+#: Drawn values are clipped to this magnitude, so that their differences can't overflow.
+LARGEST_VALUE = 1e300
 
 
 @dataclass(frozen=True)
 class Interruption:
     """A failure or a planned change, which has ended a generation."""
 
-    generation: int
     #: "failure" or "planned", which are keys of `plots.MARKERS`.
     kind: str
     label: str
     tooltip: str
-    #: The last step that the generation is known to have reached, or None.
-    step: int | None
+    #: The last position that the generation is known to have reached.
+    position: int
 
 
 @dataclass(frozen=True)
@@ -44,6 +45,7 @@ class Chart:
     curve: Curve
     unit: str
     latest: str
+    has_spread: bool
     non_finite_count: int
     plot: Json
 
@@ -55,7 +57,6 @@ class Section:
     charts: list[Chart]
     #: The names and last values of the metrics that aren't numbers, or were reported at only one position.
     values: list[tuple[str, str]]
-    metrics: Summary
 
 
 def metrics_section(history: History) -> Section | None:
@@ -63,7 +64,6 @@ def metrics_section(history: History) -> Section | None:
     metrics = history.metrics
     if not (metrics.curves or metrics.texts):
         return None
-    interruptions = _interruptions(history, metrics)
     step_points = [point for curve in metrics.curves.values() if curve.has_steps for point in _all_points(curve)]
     charts = []
     values = []
@@ -74,42 +74,48 @@ def metrics_section(history: History) -> Section | None:
         if has_one_position:
             values.append((curve.name, _describe_value(curve.latest)))
         else:
-            charts.append(_chart(curve, interruptions, axis_points=step_points if curve.has_steps else points))
+            charts.append(_chart(history, curve, axis_points=step_points if curve.has_steps else points))
     values.extend(metrics.texts.items())
-    return Section(charts=charts, values=values, metrics=metrics)
+    return Section(charts=charts, values=values)
 
 
-def _chart(curve: Curve, interruptions: Sequence[Interruption], *, axis_points: Sequence[Point]) -> Chart:
+def _chart(history: History, curve: Curve, *, axis_points: Sequence[Point]) -> Chart:
     """Return a curve's chart. The horizontal axis spans `axis_points`, so that all charts can show the same steps."""
     unit = "step" if curve.has_steps else "report"
     points = _all_points(curve)
     final_points, discarded = _split_at_rollbacks(curve)
-    placements = _locate_interruptions(interruptions, curve)
+    interruptions = _interruptions(history, curve)
     non_finite = [
         (_center(point), f"{unit} {_describe_positions(point)}: {point.non_finite:,} NaN or infinite")
         for point in points
         if point.non_finite
     ]
     traces = [
-        _band(final_points),
         _repeated_columns(discarded),
         _line(discarded, name="discarded", color="var(--bad)", unit=unit),
         _line([final_points], name="mean", color="var(--training)", unit=unit),
         marks("non-finite", non_finite),
-        _interruption_marks(placements, kind="failure", unit=unit),
-        _interruption_marks(placements, kind="planned", unit=unit),
+        _interruption_marks(interruptions, kind="failure", unit=unit),
+        _interruption_marks(interruptions, kind="planned", unit=unit),
     ]
     ends = [min(point.first for point in axis_points), max(point.last for point in axis_points)]
     return Chart(
         curve=curve,
         unit=unit,
         latest=_describe_value(curve.latest),
+        has_spread=any(point.low < point.high for point in points),
         non_finite_count=sum(point.non_finite for point in points),
         plot=plot(
             traces,
             xaxis={"autorangeoptions": {"include": ends}, "showgrid": False},
-            xaxis2=_label_axis(placements),
-            yaxis={"type": _axis_type(points), "exponentformat": "e", "minorloglabels": "complete", "nticks": 6},
+            xaxis2=_label_axis(interruptions),
+            yaxis={
+                "type": _axis_type(points),
+                "exponentformat": "e",
+                "minorloglabels": "complete",
+                "nticks": 6,
+                "visible": any(point.finite for point in points),
+            },
         ),
     )
 
@@ -119,52 +125,45 @@ def _axis_type(points: Sequence[Point]) -> str:
     low = min((point.low for point in points if point.finite), default=0.0)
     high = max((point.high for point in points if point.finite), default=0.0)
     median = statistics.median_low([point.mean for point in points if point.finite] or [0.0])
-    is_logarithmic = low > 0 and high > 20 * low and high > 10 * median
+    is_logarithmic = low > 1 / LARGEST_VALUE and high > 20 * low and high > 10 * median
     return "log" if is_logarithmic else "linear"
 
 
 def _line(branches: Sequence[Sequence[Point]], *, name: str, color: str, unit: str) -> Json:
-    """Return a line through the means, which has a gap after each branch and wherever no value is finite."""
-    stretches = [stretch for branch in branches for stretch in _finite_stretches(branch)]
-    points = [point for stretch in stretches for point in (*stretch, None)]  # Plotly leaves a gap at None.
-    is_short = sum(map(len, branches)) <= MAX_DOTTED_POINTS
-    has_isolated_point = any(len(stretch) == 1 for stretch in stretches)
+    """Return a line through the means. Error bars show the lowest and highest values, so that no spike is hidden."""
+    points: list[Point | None] = []  # Plotly leaves a gap at None.
+    for branch in branches:
+        points.extend(point if point.finite else None for point in branch)
+        points.append(None)
+    is_short = len(points) <= MAX_DOTTED_POINTS
+    has_gaps = None in points[:-1]  # A point between two gaps is invisible without a dot.
     return {
-        "name": name,
-        "mode": "lines+markers" if is_short or has_isolated_point else "lines",
+        "uid": name,
+        "mode": "lines+markers" if is_short or has_gaps else "lines",
         "x": [point and _center(point) for point in points],
-        "y": [point and point.mean for point in points],
+        "y": [point and _clip(point.mean) for point in points],
+        "error_y": {
+            "array": [point and _clip(point.high) - _clip(point.mean) for point in points],
+            "arrayminus": [point and _clip(point.mean) - _clip(point.low) for point in points],
+            "color": "var(--setup)",
+            "width": 0,
+        },
         "line": {"color": color, "width": 1.5},
-        "marker": {"size": 5 if is_short else 3},
+        "marker": {"size": 5 if is_short else 2},
         "hovertext": [point and f"{unit} {_describe_positions(point)}<br>{_describe_mean(point)}" for point in points],
         "hoverinfo": "text",
     }
 
 
-def _band(points: Sequence[Point]) -> Json:
-    """Return the area between the lowest and the highest values, which shows the spikes that a mean hides."""
-    outline: list[tuple[float | None, float | None]] = []
-    if any(point.low < point.high for point in points):
-        for stretch in _finite_stretches(points):
-            upper_edge = [(_center(point), point.high) for point in stretch]
-            lower_edge = [(_center(point), point.low) for point in reversed(stretch)]
-            outline.extend([*upper_edge, *lower_edge, (None, None)])
-    return {
-        "name": "band",
-        "mode": "lines",
-        "x": [x for x, _ in outline],
-        "y": [y for _, y in outline],
-        "fill": "toself",
-        "fillcolor": "var(--setup)",
-        "line": {"color": "var(--setup)", "width": 1},
-        "hoveron": "points",
-        "hovertemplate": "%{y:,.7~g} near %{x:,.0f}<extra></extra>",
-    }
+def _clip(value: float) -> float:
+    if abs(value) < 1 / LARGEST_VALUE:  # Plotly 7.3 fails to compute an axis for the smallest floats.
+        return 0.0
+    return min(max(value, -LARGEST_VALUE), LARGEST_VALUE)
 
 
 def _repeated_columns(discarded: Sequence[Sequence[Point]]) -> Json:
     return {
-        "name": "repeated",
+        "uid": "repeated",
         "type": "bar",
         "x": [branch[0].first for branch in discarded],
         "y": [1] * len(discarded),
@@ -202,11 +201,6 @@ def _center(point: Point) -> float:
     return (point.first + point.last) / 2
 
 
-def _last_point(curve: Curve, generation: int) -> Point | None:
-    segment = curve.segments.get(generation)
-    return segment[max(segment)] if segment else None
-
-
 def _split_at_rollbacks(curve: Curve) -> tuple[list[Point], list[list[Point]]]:
     """Return the points that remain valid, and the branches that rollbacks have discarded.
 
@@ -224,46 +218,39 @@ def _split_at_rollbacks(curve: Curve) -> tuple[list[Point], list[list[Point]]]:
     return final_points, discarded
 
 
-def _finite_stretches(points: Sequence[Point]) -> list[list[Point]]:
-    """Split a line where it has no finite value."""
-    groups = itertools.groupby(points, key=lambda point: point.finite > 0)
-    return [list(group) for is_finite, group in groups if is_finite]
-
-
 # -- the marks -------------------------------------------------------------------------------------------------------
 
 
-def _interruptions(history: History, metrics: Summary) -> list[Interruption]:
-    """Return the failures and the planned changes of a run, in their order."""
+def _interruptions(history: History, curve: Curve) -> list[Interruption]:
+    """Return the failures and the planned changes of a run, except those without a known position on the curve."""
     failures: dict[int, list[FailureRecord]] = {}
     for failure in history.failures:
         failures.setdefault(failure.generation, []).append(failure)
 
     interruptions = []
-    step = None
+    position = None
     for generation, successor in itertools.zip_longest(history.generations, history.generations[1:]):
-        if not generation.formed:
+        # If a generation failed before its first step, place its mark at the previous generation's last position.
+        position = max(_reached_positions(generation, curve), default=position)
+        if not generation.formed or position is None:
             continue
-        # If a generation failed before its first step, place its mark at the previous generation's last step.
-        step = _last_step(generation, metrics, default=step)
         for failure in failures.get(generation.number, []):
             label = _describe_failure(failure)
-            interruptions.append(
-                Interruption(generation.number, kind="failure", label=label, tooltip=failure.text, step=step)
-            )
+            interruptions.append(Interruption(kind="failure", label=label, tooltip=failure.text, position=position))
         if generation.planned:
             label = _describe_change(generation, successor)
             interruptions.append(
-                Interruption(generation.number, kind="planned", label=label, tooltip=generation.planned, step=step)
+                Interruption(kind="planned", label=label, tooltip=generation.planned, position=position)
             )
     return interruptions
 
 
-def _last_step(generation: GenerationRecord, metrics: Summary, *, default: int | None) -> int | None:
-    """Return a generation's last step. The journal may know a later step than the metrics, if reports are rare."""
-    ends = [_last_point(curve, generation.number) for curve in metrics.curves.values() if curve.has_steps]
-    step = max([generation.step, *(point.last for point in ends if point is not None)])
-    return step if step >= 0 else default
+def _reached_positions(generation: GenerationRecord, curve: Curve) -> list[int]:
+    """Return the positions of a generation. The journal may know a later step than the curve, if reports are rare."""
+    positions = [point.last for point in curve.segments.get(generation.number, {}).values()]
+    if curve.has_steps and generation.step >= 0:
+        positions.append(generation.step)
+    return positions
 
 
 def _describe_failure(failure: FailureRecord) -> str:
@@ -279,41 +266,27 @@ def _describe_change(before: GenerationRecord, after: GenerationRecord | None) -
     return f"{verb} to {plural(after.world_size, 'rank')}"
 
 
-def _locate_interruptions(interruptions: Sequence[Interruption], curve: Curve) -> list[tuple[Interruption, int]]:
-    """Return the interruptions with their positions on a curve. Those without a known position are left out."""
-    placements = []
-    position = None
-    for interruption in interruptions:
-        if curve.has_steps:
-            position = interruption.step
-        elif (end := _last_point(curve, interruption.generation)) is not None:
-            position = end.last
-        if position is not None:
-            placements.append((interruption, position))
-    return placements
-
-
-def _interruption_marks(placements: Sequence[tuple[Interruption, int]], *, kind: str, unit: str) -> Json:
+def _interruption_marks(interruptions: Sequence[Interruption], *, kind: str, unit: str) -> Json:
     """Return the marks for one kind of interruption. Marks can cover each other, so a tooltip includes their count."""
-    counts = Counter(position for interruption, position in placements if interruption.kind == kind)
+    counts = Counter(item.position for item in interruptions if item.kind == kind)
     events = [
-        (position, f"{plural(counts[position], 'interruption')} at {unit} {position:,}: {interruption.tooltip}")
-        for interruption, position in placements
-        if interruption.kind == kind
+        (item.position, f"{plural(counts[item.position], 'interruption')} at {unit} {item.position:,}: {item.tooltip}")
+        for item in interruptions
+        if item.kind == kind
     ]
     return marks(kind, events) | {"xaxis": "x2"}
 
 
-def _label_axis(placements: Sequence[tuple[Interruption, int]]) -> Json:
+def _label_axis(interruptions: Sequence[Interruption]) -> Json:
     """Return an axis above the chart, whose ticks name the interruptions. Plotly tilts labels that would overlap."""
-    labels = {position: interruption.label for interruption, position in placements}
+    labels = {interruption.position: interruption.label for interruption in interruptions}
     return {
         "visible": 0 < len(labels) <= MAX_LABELED_MARKS,
         "overlaying": "x",
         "matches": "x",
         "side": "top",
         "tickvals": list(labels),
-        "ticktext": list(labels.values()),
+        "ticktext": [tooltip(label) for label in labels.values()],
         "gridcolor": "var(--starting)",
         "griddash": "3px,3px",
     }

@@ -19,7 +19,7 @@ from typing import Any
 import jinja2
 
 from raylaunch._internal.cli.report import charts
-from raylaunch._internal.cli.report.history import FailureRecord, GenerationRecord, History, RunRecord, Stage
+from raylaunch._internal.cli.report.history import FailureRecord, GenerationRecord, History, RunRecord
 from raylaunch._internal.cli.report.plots import plotly_script
 from raylaunch._internal.cli.report.timeline import timeline
 from raylaunch._internal.core.protocol.commands import Outcome
@@ -52,13 +52,6 @@ _NON_FAILURE_STATES = {
     Outcome.SUCCEEDED: ("good", "Finished"),
     Outcome.STOPPED: ("open", "Stopped"),
 }
-_LEGEND = {
-    Stage.TRAINING: "training",
-    Stage.SETUP: "the program's set-up",
-    Stage.FORMING: "forming the group",
-    Stage.STARTING: "starting workers",
-    Stage.WAITING: "waiting for resources",
-}
 
 
 def page(history: History, *, ask_cluster: bool = False) -> str:
@@ -87,7 +80,6 @@ def page(history: History, *, ask_cluster: bool = False) -> str:
         max_name_length=MAX_NAME_LENGTH,
         timeline=timeline(history),
         plotly_script=plotly_script(),
-        legend=_legend(history),
         failures=_failure_rows(history),
         text_length=TEXT_LENGTH,
         reason=reason,
@@ -165,21 +157,6 @@ def _format_range(sizes: Sequence[int]) -> str:
 
 def _format_time(at: float) -> str:
     return time.strftime("%d %b %Y, %H:%M:%S %Z", time.localtime(at))
-
-
-def _legend(history: History) -> list[tuple[str, str, object]]:
-    """Return the timeline's legend: the CSS class, the name and the total."""
-    spent = history.spent
-    keys: list[tuple[str, str, object]] = [
-        (stage.name.lower(), name, duration(spent[stage])) for stage, name in _LEGEND.items() if spent[stage] >= 0.05
-    ]
-    if len(history.curve) > 1:
-        keys.insert(1, ("steps", "steps", f"{max(step for _, step in history.curve):,}"))
-    if history.failures:
-        keys.append(("failure", "failure", len(history.failures)))
-    if planned := sum(bool(record.planned) for record in history.generations):
-        keys.append(("planned", "planned change", planned))
-    return keys
 
 
 # -- failures --------------------------------------------------------------------------------------------------------

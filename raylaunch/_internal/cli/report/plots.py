@@ -39,7 +39,7 @@ def plotly_script() -> str | None:
     return str(get_plotlyjs())
 
 
-def plot(traces: Sequence[Json], **axes: Json) -> Json:
+def plot(traces: Sequence[Json], *, has_legend: bool = False, **axes: Json) -> Json:
     """Return a plot in the page's style. In addition to `axes`, the plot has the invisible axis "y2" for marks."""
     axis_style = {"gridcolor": "var(--line)", "zeroline": False, "automargin": True}
     return {
@@ -48,7 +48,8 @@ def plot(traces: Sequence[Json], **axes: Json) -> Json:
             **{name: axis_style | axis for name, axis in axes.items()},
             "yaxis2": {"overlaying": "y", "range": [0, 1], "fixedrange": True, "visible": False},
             "barmode": "overlay",
-            "showlegend": False,
+            "showlegend": has_legend,
+            "legend": {"orientation": "h", "yref": "container", "y": 0, "yanchor": "bottom"},
             "margin": {"l": 56, "r": 16, "t": 40, "b": 24},
             "font": {"family": "system-ui, sans-serif", "color": "var(--quiet)"},
             "paper_bgcolor": "var(--back)",
@@ -62,7 +63,8 @@ def plot(traces: Sequence[Json], **axes: Json) -> Json:
 def marks(kind: str, events: Sequence[tuple[float | str, str]]) -> Json:
     """Return a row of marks. Each event consists of a place on the horizontal axis and the text of a tooltip."""
     return {
-        "name": kind,
+        "uid": kind,
+        "name": f"{kind} <b>{len(events):,}</b>",
         "mode": "markers",
         "x": [x for x, _ in events],
         "y": [MARK_HEIGHTS[kind]] * len(events),
@@ -75,7 +77,7 @@ def marks(kind: str, events: Sequence[tuple[float | str, str]]) -> Json:
 
 
 def tooltip(text: str) -> str:
-    """Return a value for `hovertext` that shows a text literally.
+    """Return the markup with which a tooltip or a label shows a text literally.
 
     Plotly 7.3 interprets tags such as `<a href>` in all texts, but doesn't decode `&quot;`.
     Never put text from the run into a `hovertemplate`, where Plotly also expands `%{...}`.

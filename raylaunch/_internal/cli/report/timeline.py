@@ -18,7 +18,7 @@ CURVE_POINTS = 10_000
 
 
 class Bar(NamedTuple):
-    """A stage of a generation. The stages before the program starts share a bar, which shows the longest stage."""
+    """A stage of a generation."""
 
     stage: Stage
     began: float
@@ -31,21 +31,11 @@ def timeline(history: History) -> Json:
     zone = datetime.fromtimestamp(history.began).astimezone().tzinfo
     generations = history.generations
     max_ranks = max([record.world_size for record in generations if record.formed], default=1)
-    bars = [bar for record in generations for bar in _bars(record) if bar.ended > bar.began]
     steps = _thin(history.curve)
     traces = [
+        *(_stage_trace(history, stage, zone=zone, max_ranks=max_ranks) for stage in Stage),
         {
-            "name": "stages",
-            "type": "bar",
-            "x": [_date(bar.began, zone) for bar in bars],
-            "y": [bar.generation.world_size if bar.stage is Stage.TRAINING else max_ranks for bar in bars],
-            "offset": 0,
-            "width": [1000 * (bar.ended - bar.began) for bar in bars],  # An axis of dates counts milliseconds.
-            "marker": {"color": [f"var(--{bar.stage.name.lower()})" for bar in bars]},
-            "hovertext": [tooltip(_describe(bar)) for bar in bars],
-            "hoverinfo": "text",
-        },
-        {
+            "uid": "steps",
             "name": "steps",
             "mode": "lines",
             "x": [_date(at, zone) for at, _ in steps],
@@ -59,7 +49,14 @@ def timeline(history: History) -> Json:
     ]
     return plot(
         traces,
-        xaxis={"type": "date", "title": {"text": f"time ({zone})"}, "anchor": "free", "showgrid": False},
+        has_legend=True,
+        xaxis={
+            "type": "date",
+            "range": [_date(history.began, zone), _date(history.ended, zone)],
+            "title": {"text": f"time ({zone})"},
+            "anchor": "free",
+            "showgrid": False,
+        },
         yaxis={
             "title": {"text": "ranks"},
             "domain": [0.45 if steps else 0, 1],
@@ -75,10 +72,31 @@ def _date(at: float, zone: tzinfo | None) -> str:
     return datetime.fromtimestamp(at, tz=zone).strftime("%Y-%m-%d %H:%M:%S.%f")
 
 
+def _stage_trace(history: History, stage: Stage, *, zone: tzinfo | None, max_ranks: int) -> Json:
+    """Return the bars of a stage. While the ranks train, the height of a bar is the world size."""
+    all_bars = [bar for record in history.generations for bar in _bars(record)]
+    bars = [bar for bar in all_bars if bar.stage is stage and bar.ended > bar.began]
+    return {
+        "uid": stage.name.lower(),
+        "name": f"{stage.value} <b>{duration(history.spent[stage])}</b>",
+        "type": "bar",
+        "x": [_date(bar.began, zone) for bar in bars],
+        "y": [bar.generation.world_size if stage is Stage.TRAINING else max_ranks for bar in bars],
+        "offset": 0,
+        "width": [1000 * (bar.ended - bar.began) for bar in bars],  # An axis of dates counts milliseconds.
+        # Plotly 7.3 widens an opaque bar to a whole pixel, which would make a short restart look like an hour.
+        "marker": {"color": f"var(--{stage.name.lower()})", "opacity": 0.99},
+        "hovertext": [tooltip(_describe(bar)) for bar in bars],
+        "hoverinfo": "text",
+    }
+
+
 def _bars(record: GenerationRecord) -> Iterator[Bar]:
-    """Yield the bars for a generation's start, set-up and training."""
-    longest = max((Stage.STARTING, Stage.WAITING, Stage.FORMING), key=lambda stage: record.spent[stage])
-    yield Bar(stage=longest, began=record.began, ended=record.formed or record.ended, generation=record)
+    """Yield a generation's bars. The first stages can alternate, so their bars show only the total durations."""
+    began = record.began
+    for stage in (Stage.WAITING, Stage.STARTING, Stage.FORMING):
+        yield Bar(stage=stage, began=began, ended=began + record.spent[stage], generation=record)
+        began += record.spent[stage]
     if record.formed:
         yield Bar(stage=Stage.SETUP, began=record.formed, ended=record.training_began, generation=record)
         yield Bar(stage=Stage.TRAINING, began=record.training_began, ended=record.ended, generation=record)
@@ -86,11 +104,11 @@ def _bars(record: GenerationRecord) -> Iterator[Bar]:
 
 def _describe(bar: Bar) -> str:
     record = bar.generation
+    length = duration(bar.ended - bar.began)
     if bar.stage is not Stage.TRAINING:
-        return f"generation {record.number}: {bar.stage.value} for {duration(record.spent[bar.stage])}"
+        return f"generation {record.number}: {bar.stage.value} for {length}"
     steps = f", up to step {record.step:,}" if record.step >= 0 else ""
-    training_time = duration(bar.ended - bar.began)
-    return f"generation {record.number}: {plural(record.world_size, 'rank')} for {training_time}{steps}"
+    return f"generation {record.number}: {plural(record.world_size, 'rank')} for {length}{steps}"
 
 
 def _thin(curve: Sequence[tuple[float, int]]) -> list[tuple[float, int]]:

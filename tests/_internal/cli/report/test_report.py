@@ -56,9 +56,9 @@ class Page(HTMLParser):
             self.text += data
 
     def timeline(self) -> dict[str, Any]:
-        """Return the traces of the last plot by name. Plotly raises an error if the plot has an invalid attribute."""
+        """Return the traces of the last plot by id. Plotly raises an error if the plot has an invalid attribute."""
         figure = go.Figure(json.loads(self.attributes["data-plot"]))
-        return {trace.name: trace for trace in figure.data}
+        return {trace.uid: trace for trace in figure.data}
 
 
 @pytest.fixture(scope="module")
@@ -134,7 +134,7 @@ def test_the_page_of_a_month_is_small_and_has_every_generation_and_failure(tmp_p
     assert len(text) - len(get_plotlyjs()) < 400_000
     traces = Page(text).timeline()
     assert len(traces["failure"].x) == len(history.failures)
-    tooltips = " ".join(traces["stages"].hovertext)
+    tooltips = " ".join(traces["setup"].hovertext)
     assert all(f"generation {record.number}:" in tooltips for record in history.generations)
 
 

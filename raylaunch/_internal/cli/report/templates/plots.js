@@ -6,17 +6,24 @@ function resolveColor(key, value) {
   return variable ? getComputedStyle(document.body).getPropertyValue(variable[1]).trim() : value;
 }
 
+function drawPlot(element) {
+  const { data, layout } = JSON.parse(element.dataset.plot, resolveColor);
+  // On a touch screen, dragging scrolls the page until the reader presses the zoom button.
+  layout.dragmode = matchMedia("(pointer: coarse)").matches ? false : "zoom";
+  Plotly.react(element, data, layout, {
+    responsive: true,
+    doubleClick: "reset", // codespell:ignore doubleclick
+    showTips: false,
+    // By default, Plotly 7.3 links to its site, and has a button that uploads the plot to its cloud.
+    displaylogo: false,
+    modeBarButtons: [["zoom2d", "pan2d", "zoomOut2d", "resetScale2d"]],
+  });
+}
+
+// Each plot has its own task, so that the first plot appears early, and an error affects no other plot.
 function drawPlots() {
   for (const element of document.querySelectorAll("[data-plot]")) {
-    const { data, layout } = JSON.parse(element.dataset.plot, resolveColor);
-    // On a touch screen, dragging scrolls the page until the reader presses the zoom button.
-    layout.dragmode = matchMedia("(pointer: coarse)").matches ? false : "zoom";
-    Plotly.react(element, data, layout, {
-      responsive: true,
-      // By default, Plotly 7.3 links to its site, and has a button that uploads the plot to its cloud.
-      displaylogo: false,
-      modeBarButtons: [["zoom2d", "pan2d", "zoomOut2d", "resetScale2d"]],
-    });
+    setTimeout(() => drawPlot(element));
   }
 }
 
