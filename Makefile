@@ -100,11 +100,11 @@ test-cuda: $(CUDA_READY)  ## torch's CUDA build on simulated GPUs: needs gcc and
 	$(CUDA_VENV)/bin/pytest $(PARALLEL) -m "$(TIER)" tests/cuda
 
 core: $(READY)  ## only the coordinator's tests: without Ray and torch, in seconds
-	$(BIN)/pytest -p without_torch tests/_internal/core/coordinator -m "not nightly"
+	$(BIN)/pytest -p tests.helpers.without_torch tests/unit/core/coordinator -m "not nightly"
 
 SCHEDULES ?= 1000000
 soak: $(READY)  ## a million new schedules for the coordinator; SCHEDULES=100000 takes about 10 minutes on 2 cores
-	PYTHONPATH=tests $(BIN)/python -m simulator $(SCHEDULES)
+	$(BIN)/python -m tests.simulator $(SCHEDULES)
 
 proofs: $(PROOFS_READY)  ## training with Trainer and Lightning; NIGHTLY=1 adds Accelerate, DeepSpeed, trackers, Ray Data and more
 	$(PYTEST) -m "proof and $(TIER)"

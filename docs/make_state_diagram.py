@@ -1,6 +1,6 @@
 """Draw the diagram of docs/explanation/state-machine.md from the coordinator's table: `make diagram`.
 
-tests/test_docs.py checks that the page is up to date.
+tests/unit/test_docs.py checks that the page is up to date.
 """
 # ruff: noqa: INP001 - a script
 

@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import LONGEST, CommandRun, Run, cli, eventually, nothing_is_left, saves_spares
 from hypothesis import settings
-from other_runs import hiding_other_runs
-from pytest_sessions import Session
-from s3_server import Bucket, S3Server
+
+from tests.helpers.harness import LONGEST, CommandRun, Run, cli, eventually, nothing_is_left, saves_spares
+from tests.helpers.other_runs import hiding_other_runs
+from tests.helpers.pytest_sessions import Session
+from tests.helpers.s3_server import Bucket, S3Server
 
 # An example's time depends on what else runs on the machine.
 settings.register_profile("raylaunch", deadline=None)
@@ -33,7 +34,7 @@ os.environ["RAYLAUNCH_METADATA_ADDRESS"] = "127.0.0.1:1"
 
 #: The clusters, in the order in which the tests on them run.
 CLUSTERS = ("one_node", "two_nodes", "changing_nodes", "gpu_node")
-STORIES = Path(__file__).with_name("stories")
+STORIES = Path(__file__).with_name("integration")
 
 
 @pytest.hookimpl(tryfirst=True)  # The marks must exist before pytest selects tests by them.

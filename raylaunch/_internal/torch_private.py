@@ -1,6 +1,6 @@
 """Wrappers for the private torch APIs that ranks use because there is no public equivalent.
 
-A new release of torch may break any of these functions. `tests/_internal/test_torch_private.py` tests them, and
+A new release of torch may break any of these functions. `tests/unit/test_torch_private.py` tests them, and
 `make matrix` runs those tests with the oldest and the newest supported release. `bind_backend` needs CUDA, so
 `make test-cuda` tests it.
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 import json
 
 import pytest
-from command_lines import PRELUDE, CommandLine
-from harness import Run, eventually, nothing_is_left, saves_spares
-from simulated_gpus import add_gpu_node, build, missing_tool
 
 from raylaunch.testing import LocalCluster
+from tests.cuda.simulated_gpus import add_gpu_node, build, missing_tool
+from tests.helpers.command_lines import PRELUDE, CommandLine
+from tests.helpers.harness import Run, eventually, nothing_is_left, saves_spares
 
 #: The nodes with GPUs, by name, and the machine's indices of their GPUs.
 NODES = {"four": (0, 1, 2, 3), "three": (4, 5, 6), "two": (8, 9)}

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 
 import pytest
-from harness import cli, light_forks
-from simulated_gpus import gpu_in_use
 
 import raylaunch
+from tests.cuda.simulated_gpus import gpu_in_use
+from tests.helpers.harness import cli, light_forks
 
 SYSTEM_NOT_READY = 802
 

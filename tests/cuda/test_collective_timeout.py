@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 
 import pytest
-from harness import light_forks
 
 from raylaunch import Timeouts
 from raylaunch._internal import torch_private
+from tests.helpers.harness import light_forks
 
 
 def prepare_data_forever(*, is_connected):

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from command_lines import said
+
+from tests.helpers.command_lines import said
 
 pytestmark = pytest.mark.nightly
 

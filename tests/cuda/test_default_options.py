@@ -8,11 +8,11 @@ import time
 from pathlib import Path
 
 import pytest
-from harness import Run, pids_of
-from simulated_gpus import add_gpu_node, has_started_cuda
 
 import raylaunch
 from raylaunch.testing import LocalCluster
+from tests.cuda.simulated_gpus import add_gpu_node, has_started_cuda
+from tests.helpers.harness import Run, pids_of
 
 #: How long 32 actors may take to import torch on two cores, in seconds.
 PATIENCE_SECONDS = 900

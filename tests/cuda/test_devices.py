@@ -6,10 +6,10 @@ import subprocess
 import sys
 
 import pytest
-from command_lines import CommandLine, said
-from simulated_gpus import gpu_in_use
 
 import raylaunch
+from tests.cuda.simulated_gpus import gpu_in_use
+from tests.helpers.command_lines import CommandLine, said
 
 pytestmark = pytest.mark.nightly
 

@@ -6,10 +6,10 @@ import json
 
 import pytest
 import torch
-from harness import cli
-from simulated_gpus import add_gpu_node
 
 from raylaunch.testing import LocalCluster
+from tests.cuda.simulated_gpus import add_gpu_node
+from tests.helpers.harness import cli
 
 pytestmark = pytest.mark.nightly
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from harness import light_forks
 
 from raylaunch._internal.core.coordinator import root_cause
 from raylaunch._internal.core.rank import collateral, process_group
+from tests.helpers.harness import light_forks
 
 #: The texts that raylaunch knows for each kind of error. Each release of torch must have one of them.
 KINDS = {

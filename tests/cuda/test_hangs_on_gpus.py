@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 
 import pytest
-from harness import light_forks
 
 import raylaunch
 from raylaunch import Timeouts
 from raylaunch.errors import EndKind
+from tests.helpers.harness import light_forks
 
 pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("asynchronous_gpus")]
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from simulated_gpus import gpu_environment
+
+from tests.cuda.simulated_gpus import gpu_environment
 
 SUITE = """
 import pytest

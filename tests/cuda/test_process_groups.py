@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from harness import light_forks
-from simulated_gpus import gpu_in_use
 
 import raylaunch
+from tests.cuda.simulated_gpus import gpu_in_use
+from tests.helpers.harness import light_forks
 
 pytestmark = pytest.mark.nightly
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 import torch
-from harness import light_forks
+
+from tests.helpers.harness import light_forks
 
 pytestmark = pytest.mark.nightly
 

@@ -7,7 +7,8 @@ dropout and use AdamW, so the weights also depend on the GPU's generator and on 
 from __future__ import annotations
 
 import pytest
-from command_lines import said
+
+from tests.helpers.command_lines import said
 
 STEPS = 8
 DEADLY_STEP = 6

@@ -6,9 +6,10 @@ import os
 import sys
 
 import pytest
-from command_lines import PRELUDE, CommandLine, said
-from harness import nothing_is_left
-from simulated_gpus import gpu_environment
+
+from tests.cuda.simulated_gpus import gpu_environment
+from tests.helpers.command_lines import PRELUDE, CommandLine, said
+from tests.helpers.harness import nothing_is_left
 
 pytestmark = pytest.mark.nightly
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 
 import pytest
-from several_hosts import Hosts
+
+from tests.helpers.several_hosts import Hosts
 
 
 @pytest.fixture

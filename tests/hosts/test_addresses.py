@@ -8,9 +8,10 @@ import shlex
 import sys
 
 import pytest
-from advice import command_in
-from facts import facts
-from several_hosts import AS_NOBODY, Hosts
+
+from tests.helpers.advice import command_in
+from tests.helpers.messages import facts
+from tests.helpers.several_hosts import AS_NOBODY, Hosts
 
 pytestmark = pytest.mark.nightly
 

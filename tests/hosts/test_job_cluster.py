@@ -5,11 +5,12 @@ from __future__ import annotations
 import signal
 import subprocess
 
-import counted_steps
 import pytest
-from counted_steps import Progress
-from harness import eventually
-from several_hosts import Hosts
+
+from tests.helpers import counted_steps
+from tests.helpers.counted_steps import Progress
+from tests.helpers.harness import eventually
+from tests.helpers.several_hosts import Hosts
 
 pytestmark = pytest.mark.nightly
 

@@ -8,8 +8,8 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness import eventually, journal_lines
-from several_hosts import BIN, Hosts
+from tests.helpers.harness import eventually, journal_lines
+from tests.helpers.several_hosts import BIN, Hosts
 
 PROGRAM = str(Path(__file__).with_name("trains_until_told.py"))
 #: Within how many seconds after a cut the others must train again, with default settings.

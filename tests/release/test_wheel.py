@@ -12,7 +12,8 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from test_hard_dependencies import ROOT, hard_dependencies, link
+
+from tests.integration.test_hard_dependencies import ROOT, hard_dependencies, link
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import sys
 import time
 from multiprocessing import get_context
 
-from simulator.simulation import SimulationFailed, simulate
+from tests.simulator.simulation import SimulationFailed, simulate
 
 COUNT = int(sys.argv[1]) if len(sys.argv) > 1 else 1_000_000
 #: How many schedules a process simulates at a time.

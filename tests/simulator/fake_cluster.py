@@ -18,8 +18,8 @@ from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.plugins.hangs.commands import KeepStacks
 from raylaunch.errors import UNHEALTHY, Ending, EndKind
-from simulator.fake_memory import FakeMemory
-from simulator.fake_parts import (
+from tests.simulator.fake_memory import FakeMemory
+from tests.simulator.fake_parts import (
     CONNECTION_CLOSED,
     GROUP_TIMEOUT,
     KNOWABLE,
@@ -27,8 +27,8 @@ from simulator.fake_parts import (
     FakeGeneration,
     FakeWorker,
 )
-from simulator.fake_placement import FakePlacement
-from simulator.schedules import Schedule
+from tests.simulator.fake_placement import FakePlacement
+from tests.simulator.schedules import Schedule
 
 #: How long training takes, in seconds: one of these ranges is drawn for each generation.
 TRAINING_SECONDS = ((0.05, 0.5), (10.0, 40.0), (20.0, 70.0), (20.0, 70.0))

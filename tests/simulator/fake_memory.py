@@ -18,7 +18,7 @@ from raylaunch.state.candidates import (
     parts_to_free,
     snapshots_to_keep,
 )
-from simulator.fake_parts import FakeClock, FakeGeneration
+from tests.simulator.fake_parts import FakeClock, FakeGeneration
 
 #: The duration of each phase of a snapshot, in seconds.
 PHASE_SECONDS = 0.2

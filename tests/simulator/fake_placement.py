@@ -12,7 +12,7 @@ from collections.abc import Callable
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import RequestBundles
 from raylaunch._internal.options import RunSpec
-from simulator.fake_parts import FakeClock, FakeGroup, FakeNode, FakeWorker
+from tests.simulator.fake_parts import FakeClock, FakeGroup, FakeNode, FakeWorker
 
 
 class FakePlacement:

@@ -8,18 +8,17 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from specs import make_event
-
 from raylaunch._internal.core.coordinator.journal import Journal
 from raylaunch._internal.core.coordinator.machine import Coordinator
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.options import RunSpec
 from raylaunch.errors import Ending
-from simulator.fake_cluster import FakeCluster
-from simulator.fake_faults import FakeFaults
-from simulator.fake_parts import FakeGeneration, FakeWorker
-from simulator.schedules import Fault, Schedule
+from tests.helpers.specs import make_event
+from tests.simulator.fake_cluster import FakeCluster
+from tests.simulator.fake_faults import FakeFaults
+from tests.simulator.fake_parts import FakeGeneration, FakeWorker
+from tests.simulator.schedules import Fault, Schedule
 
 #: How long the ranks load before the first step, and how many seconds a step takes.
 LOAD_SECONDS, STEP_SECONDS = 20.0, 1.0

@@ -9,8 +9,8 @@ import subprocess
 import uuid
 from pathlib import Path
 
-from harness import eventually
-from several_hosts import Hosts
+from tests.helpers.harness import eventually
+from tests.helpers.several_hosts import Hosts
 
 NODES = (1, 2)
 LOGIN = 3

@@ -8,12 +8,13 @@ import re
 import sys
 from pathlib import Path
 
-import counted_steps
 import pytest
-from counted_steps import Progress
-from harness import eventually
-from real_slurm import FREEZER, LOGIN, NODES, Job, Slurm
-from several_hosts import AS_NOBODY
+
+from tests.helpers import counted_steps
+from tests.helpers.counted_steps import Progress
+from tests.helpers.harness import eventually
+from tests.helpers.several_hosts import AS_NOBODY
+from tests.slurm.real_slurm import FREEZER, LOGIN, NODES, Job, Slurm
 
 PROGRAM = counted_steps.__file__
 EXAMPLE = Path(__file__).parents[2] / "examples" / "slurm.sh"

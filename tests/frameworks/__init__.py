@@ -1,0 +1,1 @@
+"""Tests with Transformers, Lightning and other training libraries."""

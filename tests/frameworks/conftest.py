@@ -1,0 +1,30 @@
+"""The fixture of the proofs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.frameworks.launchers import NO_RANK, AsFunction, AsScript
+from tests.helpers.harness import nothing_is_left
+
+
+@pytest.fixture
+def program(one_node: Any, tmp_path: Path) -> Iterator[Callable[..., Any]]:
+    """Start programs on the module's cluster; afterwards none of their processes may be left."""
+    started = []
+
+    def start(
+        form: type[AsFunction | AsScript], name: str, *, victim: int = NO_RANK, ranks: int = 2, **more: Any
+    ) -> Any:
+        env = {"PROOF_VICTIM": str(victim)}
+        started.append(form(one_node, name, tmp_path, ranks, env, **more))
+        return started[-1]
+
+    yield start
+    for one in started:
+        one.end()
+    nothing_is_left(tmp_path / "runs")

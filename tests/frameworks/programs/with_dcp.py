@@ -1,0 +1,40 @@
+"""A training program with DistributedDataParallel, which saves with torch.distributed.checkpoint."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from tests.frameworks.programs.dcp_state import Training, resume, save
+from tests.frameworks.programs.training import BATCH, SAVE_EVERY, STEPS, Samples, as_script, in_step, summary
+
+
+def train(folder: str) -> dict[str, Any]:
+    if not dist.is_initialized():  # a function on raylaunch has a group; a script makes its own
+        dist.init_process_group("gloo")
+    torch.manual_seed(0)
+    model = DistributedDataParallel(torch.nn.Linear(4, 1))
+    training = Training(model, torch.optim.AdamW(model.parameters(), lr=0.1))
+    data = Samples(ranks=dist.get_world_size())
+    sampler = torch.utils.data.DistributedSampler(data)
+    loader = torch.utils.data.DataLoader(data, batch_size=BATCH, sampler=sampler)
+
+    resume(folder, training)
+    resumed_from = training.step
+    for inputs, targets in itertools.islice(loader, training.step, STEPS):
+        in_step(training.step + 1, folder)
+        torch.nn.functional.mse_loss(model(inputs), targets).backward()
+        training.optimizer.step()
+        training.optimizer.zero_grad()
+        training.step += 1
+        if training.step % SAVE_EVERY == 0:
+            save(folder, training)
+    return summary(dist.get_world_size(), resumed_from, training.step, model.module, data)
+
+
+if __name__ == "__main__":
+    as_script(train)

@@ -1,0 +1,234 @@
+"""`Snapshots` on several real ranks, with snapshots in memory: kills, planned changes and other world sizes."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import multiprocessing.forkserver
+import multiprocessing.resource_tracker
+import os
+import signal
+from collections import defaultdict
+
+import pytest
+
+import raylaunch
+from raylaunch._internal.core.rank.current import step_loop
+
+pytestmark = [pytest.mark.nightly, pytest.mark.proof]
+
+
+@pytest.fixture(scope="module")
+def nodes():
+    """The module of the simulated nodes. Its ranks are forks of a process that has imported Lightning."""
+    module = importlib.import_module("tests.helpers.forked_ranks")
+    multiprocessing.forkserver._forkserver._stop()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(module, "PRELOAD", [*module.PRELOAD, "raylaunch.integrations.lightning"])
+        yield module
+    multiprocessing.forkserver._forkserver._stop()
+    multiprocessing.resource_tracker._resource_tracker._stop()
+
+
+@pytest.fixture
+def cluster(nodes, tmp_path):
+    simulated = nodes.Cluster(tmp_path)
+    yield simulated
+    simulated.lose("".join(simulated.nodes))
+
+
+def train(name, folder, *, dies_at=None, leaves_at=None, options=(("overhead", 1),), **arguments):
+    """Train on one rank. Return the outcome, or the step after which the rank has left for a planned change."""
+    from tests.frameworks.programs import lightning_trainings
+
+    context = raylaunch.get_context()
+    if context._control_page is not None:
+        step_loop(context._control_page)._is_child = False  # These ranks are started by multiprocessing.
+    steps = []
+
+    def point(kind, step):
+        steps.append(step)
+        if (kind, step) == dies_at and context.rank == context.world_size - 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        if (kind, step) == ("training", leaves_at):
+            page = step_loop(context._control_page).page
+            page.leaves = 1
+            page.notice = 1
+
+    try:
+        return lightning_trainings.train(name, folder, point, options=options and dict(options), **arguments)
+    except raylaunch.PlannedExit:
+        return steps[-1]
+
+
+def samples_by_step(folder):
+    """Return the samples of all ranks for each step. A step that was trained at two world sizes has them twice."""
+    steps = defaultdict(list)
+    for file in folder.glob("notes-*"):
+        for key, value in dict(line.split("=") for line in file.read_text().splitlines()).items():
+            if key.startswith("samples"):
+                steps[int(key.split()[1])] += json.loads(value)
+    return {step: sorted(samples) for step, samples in steps.items()}
+
+
+def test_kills_change_no_bit_of_ddp(cluster, tmp_path):
+    """The scores aren't synchronized, so they differ between the ranks, as do BatchNorm's buffers."""
+    expected = cluster.run("ab", train, "Usual", tmp_path / "plain", options=None, max_epochs=3, agents=False)
+    assert isinstance(expected[0], dict), expected
+    for point in (("training", 0), ("training", 2), ("training", 5)):
+        assert cluster.run("ab", train, "Usual", tmp_path, dies_at=point, max_epochs=3)[1] is None
+    outcomes = cluster.run("ab", train, "Usual", tmp_path, max_epochs=3)
+    assert any("in memory" in message for message in cluster.messages)
+    assert outcomes == expected
+    assert samples_by_step(tmp_path) == samples_by_step(tmp_path / "plain")
+
+
+@pytest.mark.parametrize(
+    ("name", "sizes", "arguments"),
+    [
+        ("Resizable", ("ab", "a", "ab"), {}),
+        ("Resizable", ("a", "ab", "a"), {"limit_train_batches": 12, "val_check_interval": 0.5}),
+        ("Resizable", ("ab", "a", "a"), {"strategy": "ddp", "check_val_every_n_epoch": None}),
+        ("Sharded", ("ab", "a", "ab"), {}),
+    ],
+)
+def test_other_world_sizes_keep_the_steps(cluster, tmp_path, name, sizes, arguments):
+    """A single rank has no DistributedSampler, so only the order of its first epoch can be kept."""
+    first, second, third = sizes
+    if first == "a":
+        arguments = {**arguments, "max_epochs": 1}
+    expected = cluster.run(first, train, name, tmp_path / "plain", options=None, agents=False, **arguments)[0]
+    assert isinstance(expected, dict), expected
+    assert isinstance(cluster.run(first, train, name, tmp_path, leaves_at=0, **arguments)[0], int)
+    assert (tmp_path / "status").read_text() == "success"
+    assert isinstance(
+        cluster.run(second, train, name, tmp_path, leaves_at=3 if first == "a" else 4, **arguments)[0], int
+    )
+    outcome = cluster.run(third, train, name, tmp_path, **arguments)[0]
+
+    assert samples_by_step(tmp_path) == samples_by_step(tmp_path / "plain")
+    assert outcome["weights"] == pytest.approx(expected["weights"], abs=1e-5)
+    assert outcome["steps"] == expected["steps"]
+    assert outcome["counts"]["validations"] == expected["counts"]["validations"]
+
+
+@pytest.mark.parametrize(("length", "drop_last"), [(22, True), (21, False)])
+def test_a_checkpoint_of_lightning_continues_at_another_size(cluster, tmp_path, length, drop_last):
+    """Without agents, as under torchrun, `ckpt_path` is newer than State. The samples of an epoch end unevenly."""
+
+    def run(folder, **arguments):
+        from lightning.pytorch.callbacks import ModelCheckpoint
+        from torch.utils.data import DataLoader
+
+        from tests.frameworks.programs import lightning_trainings
+
+        loader = DataLoader(lightning_trainings.Samples(length), batch_size=2, shuffle=True, drop_last=drop_last)
+        lightning_trainings.Resizable.train_dataloader = lambda _: loader
+        callbacks = [ModelCheckpoint(folder, every_n_train_steps=1, save_last=True)]
+        return train("Resizable", folder, callbacks=callbacks, ckpt_path="last", max_epochs=2, **arguments)
+
+    expected = cluster.run("ab", run, tmp_path / "plain", options=None, agents=False)[0]
+    cluster.run("ab", run, tmp_path, dies_at=("training", 4), agents=False)
+    outcome = cluster.run("a", run, tmp_path, agents=False)[0]
+
+    assert outcome["steps"] == expected["steps"]
+    assert outcome["weights"] == pytest.approx(expected["weights"], abs=1e-5)
+
+
+@pytest.mark.parametrize("agents", [True, False], ids=["snapshot", "checkpoint"])
+def test_fsdp2_resumes_beside_its_own_checkpoints(cluster, tmp_path, agents):
+    """This strategy reads `ckpt_path` only after `on_fit_start`."""
+
+    def run(folder, **arguments):
+        from lightning.pytorch.callbacks import ModelCheckpoint
+
+        callbacks = [ModelCheckpoint(folder, every_n_train_steps=3, save_last=True)]
+        return train("Sharded", folder, callbacks=callbacks, ckpt_path="last", max_epochs=2, **arguments)
+
+    expected = cluster.run("ab", run, tmp_path / "plain", options=None, agents=False)[0]
+    cluster.run("ab", run, tmp_path, dies_at=("training", 7), agents=agents)
+    outcome = cluster.run("ab", run, tmp_path, agents=agents)[0]
+
+    assert samples_by_step(tmp_path) == samples_by_step(tmp_path / "plain")
+    assert outcome["weights"] == expected["weights"]
+
+
+def test_a_size_that_does_not_divide_a_step_is_announced_and_refused(cluster, tmp_path):
+    cluster.elastic = True
+    cluster.run("a", train, "Model", tmp_path, leaves_at=0)
+    assert any("world_sizes=(1,)" in message for message in cluster.messages)
+    error = next(filter(None, cluster.run("aa", train, "Model", tmp_path)))
+    assert type(error) is raylaunch.StateUsageError
+    assert "world_sizes=(1,)" in str(error)
+
+
+def test_a_program_that_sets_the_accumulation_is_refused_at_another_size(cluster, tmp_path):
+    def run(**arguments):
+        from lightning.pytorch.callbacks import LambdaCallback
+
+        def set_accumulation(trainer, _):
+            trainer.accumulate_grad_batches = 2
+
+        return train(
+            "Resizable", tmp_path, callbacks=[LambdaCallback(on_train_epoch_start=set_accumulation)], **arguments
+        )
+
+    cluster.run("ab", run, leaves_at=0)
+    (error,) = cluster.run("a", run)
+    assert type(error) is raylaunch.StateUsageError
+    assert "accumulate_grad_batches=2" in str(error)
+
+
+def test_ranks_that_would_train_alone_are_refused(cluster, tmp_path):
+    error = next(filter(None, cluster.run("aa", train, "Model", tmp_path, devices=1)))
+    assert type(error) is raylaunch.StateUsageError
+    assert "LOCAL_WORLD_SIZE" in str(error)
+
+
+def test_the_fallback_loses_no_step_to_a_planned_change(cluster, tmp_path):
+    last_step = cluster.run("ab", train, "Streaming", tmp_path, leaves_at=0, callbacks=[], max_epochs=1)[0]
+    assert isinstance(last_step, int)
+    (tmp_path / "notes-0").unlink()
+    (tmp_path / "notes-1").unlink()
+    assert isinstance(cluster.run("ab", train, "Streaming", tmp_path, callbacks=[], max_epochs=1)[0], dict)
+    assert min(samples_by_step(tmp_path)) == last_step + 1
+
+
+def test_a_diverged_training_finishes_and_keeps_its_last_finite_state(cluster, tmp_path):
+    diverging = importlib.import_module("tests.helpers.trainings").diverging
+    expected = cluster.run("a", train, "Usual", tmp_path / "plain", options=None)
+    (plain_outcome,) = cluster.run("a", diverging, train, "Usual", tmp_path / "diverged", options=None)
+    (outcome,) = cluster.run("a", diverging, train, "Usual", tmp_path / "line")
+    assert repr(outcome) == repr(plain_outcome)  # NaN isn't equal to itself.
+    assert any("NaN" in message for message in cluster.messages)
+    assert not list(tmp_path.glob("line/state/**/.committed"))
+
+    (outcome,) = cluster.run("a", train, "Usual", tmp_path / "line")
+    assert any("snapshot of step 2" in message for message in cluster.messages)
+    assert outcome["weights"] == expected[0]["weights"]
+
+
+def test_metrics_and_averages_may_differ_between_the_ranks(cluster, tmp_path):
+    expected = cluster.run("ab", train, "Averages", tmp_path / "plain", options=None, agents=False)
+    assert isinstance(expected[0], dict), expected
+    cluster.run("ab", train, "Averages", tmp_path, dies_at=("training", 3))
+    assert cluster.messages == []
+    assert cluster.run("ab", train, "Averages", tmp_path) == expected
+    assert len(cluster.messages) == 1
+    results = {(folder / "notes-0").read_text().rpartition("result=")[2] for folder in (tmp_path, tmp_path / "plain")}
+    assert len(results) == 1
+    assert cluster.run("a", train, "Averages", tmp_path, agents=False)[0]["weights"] == expected[0]["weights"]
+
+
+def test_trained_weights_that_differ_are_refused_without_advice_about_per_rank(cluster, tmp_path):
+    def run():
+        from lightning.pytorch.callbacks import LambdaCallback
+
+        def drift(trainer, model, *_):
+            model.head.bias.data += trainer.global_rank
+
+        return train("Model", tmp_path, callbacks=[LambdaCallback(on_train_batch_end=drift)])
+
+    message = str(next(filter(None, cluster.run("ab", run))))
+    assert "head.bias" in message
+    assert "per_rank" not in message

@@ -1,0 +1,1 @@
+"""The functions and scripts that the integration tests launch."""

@@ -1,0 +1,87 @@
+"""A run stops using a node that fails its health check, or that can't run a rank.
+
+test_repeated_failures.py tests the decisions, and test_health_check.py tests the check.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+import raylaunch
+from raylaunch import Timeouts
+from tests.helpers.harness import nodes_of
+from tests.integration.programs.steps import wait_for_file
+
+
+def test_a_node_is_left_only_if_it_fails_its_check(two_nodes, start, tmp_path):
+    """Both nodes pass at the start. Rank 0 fails, and its node passes. Then rank 1 fails, and its node doesn't."""
+    checks = tmp_path / "checks"
+
+    def train() -> tuple[int, int]:
+        import torch
+        import torch.distributed as dist
+
+        context = raylaunch.get_context()
+        dist.barrier()
+        if context.rank == context.generation - 1:
+            raise torch.AcceleratorError("CUDA error: an illegal memory access was encountered")
+        dist.barrier()
+        return context.generation, context.world_size
+
+    run = start(
+        train,
+        num_workers=(1, 2),
+        resources_per_worker={"CPU": 2},
+        timeouts=Timeouts(last_call=120),  # long enough for the check
+        health_check=["sh", "-c", f"echo >> {checks}; test $(wc -l < {checks}) -le 3"],
+    )
+    result = run.result()
+    assert list(result) == [(3, 1)]
+    assert "rank 1" in result.recoveries[1].cause, "the second generation had both nodes"
+    assert any("health check" in event["ending"]["message"] for event in run.events("WorkerFailed"))
+
+
+@pytest.mark.nightly
+def test_nodes_that_join_and_cannot_run_a_rank_are_excluded(two_nodes, start, gate, tmp_path, caplog):
+    """In the first generation, each of these faults would end the run: see test_what_cannot_work.py.
+
+    This story comes last, because it adds nodes.
+    """
+    other_torch = tmp_path / "other_torch"
+    (other_torch / "torch-9.9.9.dist-info").mkdir(parents=True)
+    (other_torch / "torch-9.9.9.dist-info/METADATA").write_text("Metadata-Version: 2.1\nName: torch\nVersion: 9.9.9\n")
+    no_module = tmp_path / "no_module"
+    no_module.mkdir()
+    (no_module / "sitecustomize.py").write_text("import sys; sys.modules['tabnanny'] = None")
+    run = start(
+        wait_for_file,
+        args=(gate("enough"),),
+        num_workers=(1, 2),
+        exclude_nodes=[two_nodes.nodes[1].node_id],  # One good node is enough.
+        resources_per_worker={"CPU": 2},
+        backend=None,
+        preload=("tabnanny",),
+        timeouts=Timeouts(min_generation_age=0),
+    )
+    good_nodes = nodes_of(run.running())
+
+    two_nodes.add_node(env_vars={"PYTHONPATH": str(other_torch)})
+    run.wait_until(lambda: "torch 9.9.9" in caplog.text, "the warning about the version")
+    without_module = two_nodes.add_node(env_vars={"PYTHONPATH": str(no_module)})
+    run.wait_until(lambda: without_module.node_id[:8] in caplog.text, "the warning about the node")
+    assert "tabnanny" in run.events("WorkerFailed")[-1]["ending"]["message"]
+    assert run.running().generation == 1
+
+    # The run wants only one more worker, so it grows onto the next node only if it has given up both other nodes.
+    # There, a file is in the way of the rank's directory. Missing permissions wouldn't stop root.
+    obstacle = run.journal.parent / "generation_2" / "1"
+    obstacle.parent.mkdir()
+    obstacle.touch()
+    without_logs = two_nodes.add_node()
+    assert nodes_of(run.running(generation=3)) == good_nodes
+
+    gate("enough").touch()
+    result = run.result()
+    assert result.restarts == 1
+    assert without_logs.node_id[:8] in result.recoveries[-1].cause
+    assert "logs" in result.recoveries[-1].cause

@@ -1,0 +1,59 @@
+"""raylaunch works with nothing but its hard dependencies: without Ray's extras, for example."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sysconfig
+import venv
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+ROOT = Path(__file__).parents[2]
+
+
+def hard_dependencies() -> list[metadata.Distribution]:
+    """Return the installed distributions that `pip install .` would install."""
+    listed = re.search(r"^dependencies = \[(.*?)^\]", (ROOT / "pyproject.toml").read_text(), re.MULTILINE | re.DOTALL)
+    wanted = [Requirement(text) for text in re.findall(r'^ +"(.*?)"', listed[1], re.MULTILINE)]
+    found, seen = {}, set()
+    for requirement in wanted:  # the loop also reaches the requirements that it adds
+        distribution = metadata.distribution(requirement.name)
+        found[distribution.name] = distribution
+        for extra in {"", *requirement.extras}:
+            if (distribution.name, extra) not in seen:
+                seen.add((distribution.name, extra))
+                needed = map(Requirement, distribution.requires or ())
+                wanted += [one for one in needed if not one.marker or one.marker.evaluate({"extra": extra})]
+    return list(found.values())
+
+
+def link(distribution: metadata.Distribution, site: Path) -> None:
+    """Link a distribution into `site`: regular packages as a whole, and the rest, such as namespaces, file by file."""
+    files = {file for file in distribution.files if file.parts[0] not in ("..", "__pycache__")}
+    packages = {file.parent for file in files if file.name == "__init__.py"}
+    for path in {next((folder for folder in reversed(file.parents) if folder in packages), file) for file in files}:
+        if not (site / path).exists():
+            (site / path).parent.mkdir(parents=True, exist_ok=True)
+            (site / path).symlink_to(distribution.locate_file(path))
+
+
+@pytest.mark.nightly
+@pytest.mark.story
+@pytest.mark.matrix
+def test_each_public_module_works(tmp_path):
+    folder = tmp_path / "venv"
+    venv.create(folder, symlinks=True)
+    site = Path(sysconfig.get_path("purelib", vars={"base": folder}))
+    for distribution in (*hard_dependencies(), metadata.distribution("raylaunch")):
+        link(distribution, site)
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    command = [folder / "bin" / "python", ROOT / "tests/integration/programs/uses_everything.py"]
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "finished" in done.stderr, "a program that doesn't configure logging sees raylaunch's messages"
+    assert "ERROR" not in done.stderr

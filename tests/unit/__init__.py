@@ -1,0 +1,1 @@
+"""Tests without a Ray cluster. The folders follow those of the package."""

@@ -1,0 +1,124 @@
+"""An error that a restart can't cure ends the run at once, however the rank has reported the error."""
+
+from __future__ import annotations
+
+import pytest
+
+from raylaunch import errors
+from raylaunch._internal.core.protocol import events as e
+from raylaunch._internal.core.protocol.commands import Outcome
+from raylaunch._internal.core.rank.collateral import is_collateral
+from raylaunch._internal.workers.forks.failure_report import explain_ending, write_error_file
+from raylaunch.errors import Ending, EndKind, ending_of
+from tests.helpers.scenario import CLOSED, Story
+
+EXITED = Ending(EndKind.EXITED, exit_code=1)
+LOST_PEER = RuntimeError("[/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:553] Connection closed by peer")
+
+
+class StateError(Exception):
+    """A user's class that has the same name as ours."""
+
+
+def raised(error, cause=None):
+    """Return the error with a traceback, and with a cause that has a traceback."""
+    try:
+        raise error from (None if cause is None else raised(cause))
+    except Exception as caught:
+        return caught
+
+
+def from_a_function(error, folder):
+    return ending_of(error, collateral=is_collateral(error))
+
+
+def from_our_error_file(error, folder):
+    write_error_file(error, str(folder / "error.json"), skip_frames=0)
+    return explain_ending(EXITED, str(folder / "error.json"), str(folder / "stderr.log"))
+
+
+def from_torchs_error_file(error, folder):
+    from torch.distributed.elastic.multiprocessing import errors as torch_errors
+
+    class Handler(torch_errors.ErrorHandler):
+        def initialize(self):
+            """Leave pytest's fault handler in place."""
+
+    def main():
+        raise error
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TORCHELASTIC_ERROR_FILE", str(folder / "error.json"))
+        with pytest.raises(type(error)):
+            torch_errors.record(main, Handler())()
+    return explain_ending(EXITED, str(folder / "error.json"), str(folder / "stderr.log"))
+
+
+@pytest.mark.parametrize(
+    "report",
+    [from_a_function, from_our_error_file, pytest.param(from_torchs_error_file, marks=pytest.mark.nightly)],
+)
+def test_only_errors_that_would_recur_are_fatal(report, tmp_path):
+    permanent = {
+        "plain": raised(errors.StateError("an entry is refused")),
+        "usage": raised(errors.StateUsageError("keep=0")),
+        "with a cause": raised(errors.StateError("an entry is refused"), cause=KeyError("weight")),
+        "several lines": raised(errors.StateError("entries are refused:\n  model\nadvice: add a state_dict")),
+    }
+    curable = {
+        "storage": raised(errors.CheckpointError("the disk is full")),
+        "the user's class": raised(StateError("an entry is refused")),
+        "handled": raised(OSError("the disk is full"), cause=errors.StateError("an entry is refused")),
+        "mentioned": raised(ValueError("seen before:\n  twice\nraylaunch.errors.StateError: an entry is refused")),
+        "lost peer": raised(errors.StateError(f"model doesn't accept its saved state: {LOST_PEER!r}"), cause=LOST_PEER),
+    }
+    fatal = set()
+    for name, error in {**permanent, **curable}.items():
+        (tmp_path / name).mkdir()
+        if report(error, tmp_path / name).fatal:
+            fatal.add(name)
+    assert fatal == set(permanent)
+
+
+@pytest.mark.nightly
+def test_a_script_is_restarted_if_it_has_handled_the_recorded_error(tmp_path):
+    from_torchs_error_file(raised(errors.StateError("there are no earlier weights")), tmp_path)
+    ending = explain_ending(EXITED, str(tmp_path / "error.json"), str(tmp_path / "stderr.log"), is_script=True)
+    assert not ending.fatal
+
+
+@pytest.mark.parametrize("report", [from_a_function, from_our_error_file])
+def test_a_subclass_is_as_permanent_as_its_base(report, tmp_path):
+    assert report(raised(type("Refused", (errors.StateError,), {})()), tmp_path).fatal
+    assert not report(raised(type("Outage", (errors.CheckpointError,), {})()), tmp_path).fatal
+
+
+@pytest.mark.parametrize("report", [from_a_function, from_our_error_file])
+def test_the_run_ends_without_a_restart(report, tmp_path):
+    ending = report(raised(errors.StateError("an entry is refused")), tmp_path)
+    story = Story(2, max_restarts=-1).run("a", "b").warm()
+    story.fail(1, ending)
+    story.wait(5)
+    assert (story.finish.outcome, story.finish.generation, story.finish.restarts) == (Outcome.FAILED, 1, 0)
+    assert story.finish.root_cause.ending == ending
+    assert "no_retry" not in story.finish.reason
+
+
+def test_the_run_ends_although_a_peers_error_arrives_first(tmp_path):
+    ending = from_our_error_file(raised(errors.StateError("an entry is refused")), tmp_path)
+    story = Story(2, max_restarts=-1).run("a", "b").warm()
+    script = story.rank(1)
+    story.fail(0, CLOSED)
+    story.send(e.WorkerLost, script, ending, killed=False, certain=False, after=0.05)  # The script is still exiting.
+    story.wait(5)
+    assert (story.finish.outcome, story.finish.generation) == (Outcome.FAILED, 1)
+    assert story.finish.root_cause.ending == ending
+
+
+def test_the_log_leaves_a_functions_message_to_the_error_of_the_run():
+    story = Story(2).run("a", "b").warm()
+    story.fail(1, ending_of(raised(errors.StateError("an entry is refused"))))
+    story.wait(5)
+    assert "an entry is refused" in story.finish.reason
+    assert "rank 1 raised" in story.logged()
+    assert story.finish.reason not in story.logged()

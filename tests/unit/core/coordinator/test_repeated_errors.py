@@ -1,0 +1,145 @@
+"""A bug or a NaN that returns after a restart ends the run, and the generation in between is told to save."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from raylaunch._internal.core.coordinator.state import Phase
+from raylaunch._internal.core.protocol import events as e
+from raylaunch._internal.core.protocol.commands import Outcome
+from raylaunch.errors import Ending, EndKind
+from tests.helpers.scenario import CLOSED, SIGKILL, Story
+
+
+def typo(line=7, error_type="AttributeError", message="no attribute 'evl'"):
+    frames = f'  File "train.py", line {line}, in train\n  File "module.py", line 1962, in __getattr__\n'
+    return Ending(EndKind.RAISED, error_type=error_type, message=message, traceback=frames)
+
+
+def nan(finite_step, step, kind=EndKind.RAISED, error_type="raylaunch.state.tensors.NotFiniteError"):
+    """Return the steps that State reports, and the rank's failure."""
+    steps = {"first_suspect_step": finite_step, "last_suspect_step": max(0, step - 1)}
+    return steps, Ending(kind, error_type=error_type, is_transient=True)
+
+
+def start(max_restarts=None):
+    return Story(2, max_restarts=max_restarts).run("a", "a").warm()
+
+
+def fail(story, ending, *, step):
+    """Let both ranks fail after a step. Return whether the run has restarted."""
+    generation = story.generation
+    workers = [story.rank(0), story.rank(1)]
+    story.send(e.StepReached, step, generation)
+    if isinstance(ending, tuple):
+        steps, ending = ending
+        story.send(e.StateUsed, generation, e.StateAction.DIVERGED, **steps)
+    for worker in workers:
+        story.send(e.WorkerFailed, worker, generation, ending)
+    story.wait(5)
+    if story.phase is Phase.DONE:
+        assert (story.finish.outcome, story.finish.root_cause.ending) == (Outcome.FAILED, ending)
+        return False
+    story.join()
+    story.warm()
+    return True
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "second_step", "restarts"),
+    [
+        pytest.param(typo(), typo(), 10, False, id="the same bug"),
+        pytest.param(typo(message="<A at 0x7f01>"), typo(message="<A at 0x7fa2>"), 10, False, id="another address"),
+        pytest.param(typo(), typo(), 11, True, id="progress"),
+        pytest.param(typo(), typo(line=8), 10, True, id="another line"),
+        pytest.param(*[replace(typo(), is_transient=True)] * 2, 10, True, id="not a bug"),
+        pytest.param(*[typo(error_type="KeyError")] * 2, 10, False, id="any other type"),
+        pytest.param(*[replace(typo(), kind=EndKind.EXITED)] * 2, 10, True, id="a script's bug"),
+        pytest.param(nan(4, 8), nan(6, 20), 30, False, id="the same NaN, found later"),
+        pytest.param(*[nan(4, 8, EndKind.EXITED)] * 2, 10, False, id="a script's NaN"),
+        pytest.param(*[nan(4, 8, EndKind.EXITED, "NotFiniteError")] * 2, 10, False, id="a NaN under @record"),
+        pytest.param(*[nan(4, 8, error_type="OSError")] * 2, 10, True, id="a caught NaN, and another error"),
+        pytest.param(nan(0, 0), nan(0, 0), 10, False, id="NaN from the start"),
+        pytest.param(nan(4, 8), nan(8, 9), 10, True, id="a later NaN"),
+        pytest.param(nan(4, 8), nan(1, 3), 10, True, id="a NaN in the next loop"),
+    ],
+)
+def test_only_an_error_that_returns_ends_the_run(first, second, second_step, restarts):
+    story = start()
+    assert fail(story, first, step=10)
+    assert fail(story, second, step=second_step) == restarts
+
+
+@pytest.mark.parametrize("ending", [typo(), nan(4, 8)])
+def test_neither_a_late_step_nor_another_failure_hides_the_repetition(ending):
+    story = start()
+    assert fail(story, ending, step=10)
+    story.send(e.StepReached, 11, story.generation - 1)
+    assert fail(story, SIGKILL, step=10)
+    assert story.assignment(0).follows_exception
+    assert not fail(story, ending, step=10)
+
+
+def test_ranks_are_told_to_save_only_between_an_exception_and_the_next_progress():
+    story = start()
+    told = []
+    for step, ending in enumerate([SIGKILL, CLOSED, typo(), SIGKILL]):
+        story.send(e.StepReached, step, story.generation)
+        story.fail(0, ending)
+        story.wait(60)
+        story.start()
+        story.join()
+        story.warm()
+        told.append(story.assignment(1).follows_exception)
+    assert told == [False, False, True, False]
+
+
+def test_the_run_does_not_end_before_a_generation_was_told_to_save():
+    story = start()
+    late_worker = story.rank(1)
+    story.fail(0, SIGKILL)
+    story.send(e.WorkerFailed, late_worker, 1, typo())
+    story.join()
+    story.warm()
+    assert not story.assignment(0).follows_exception
+    assert fail(story, typo(), step=0)
+    assert story.assignment(0).follows_exception
+    assert not fail(story, typo(), step=0)
+
+
+def test_the_generation_after_a_nan_checks_the_suspect_steps():
+    story = start()
+    assert fail(story, nan(4, 8), step=8)
+    assert story.assignment(0).last_suspect_step == 7
+
+
+def test_a_nan_at_the_same_steps_of_a_later_loop_is_a_new_nan():
+    story = start()
+    assert fail(story, nan(4, 8), step=8)
+    for restarts in (True, False):
+        story.send(e.StepReached, 8, story.generation, loop=1)
+        assert fail(story, nan(4, 8), step=8) == restarts
+
+
+@pytest.mark.parametrize(("ending", "restarts"), [(typo(), 3), (nan(4, 8), 1)])
+def test_a_limit_that_the_user_passes_is_obeyed_except_for_a_nan(ending, restarts):
+    story = start(max_restarts=3)
+    for _ in range(restarts):
+        assert fail(story, ending, step=10)
+    assert not fail(story, ending, step=10)
+
+
+@pytest.mark.parametrize("has_stepped", [False, True])
+def test_a_long_generation_is_progress_only_if_it_has_made_a_step(has_stepped):
+    story = start()
+    story.fail(0, typo())
+    story.join()
+    story.warm()
+    if has_stepped:
+        story.send(e.FirstStep, story.generation)
+    story.wait(60)
+    story.fail(0, typo())
+    story.wait(5)
+    assert (story.phase is not Phase.DONE) == has_stepped

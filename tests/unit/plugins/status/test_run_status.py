@@ -1,0 +1,87 @@
+"""`raylaunch status` stays short for any number of ranks."""
+
+from __future__ import annotations
+
+import json
+import time
+from dataclasses import replace
+
+from raylaunch._internal.cli.logs import LogSelection
+from raylaunch._internal.cli.status import format_details, format_table
+from raylaunch._internal.core.coordinator.journal import decode, encode
+from raylaunch._internal.core.protocol import events as e
+from raylaunch._internal.plugins.hangs.events import Collective, RankIdle
+from raylaunch._internal.plugins.status.coordinator import IdleRanks, RunStatus, StatusMessage, status_of
+from tests.helpers.scenario import SIGKILL, Story
+from tests.helpers.specs import make_status
+
+EPOCH = 1_800_000_000.0
+
+
+def large_run() -> Story:
+    """512 ranks on 64 nodes. Rank 25 was killed, and now rank 100 holds up the others."""
+    story = Story(512, spares=1).run(*[f"node-{number:03}" for number in range(64) for _ in range(8)])
+    story.send(e.StepReached, 40_000, 1, 100_000, 0, 20_000.0, after=20_000)
+    story.send(e.WorkerLost, story.rank(25), SIGKILL)
+    story.wait(5)
+    story.start()
+    story.join()
+    story.send(e.StepReached, 41_250, story.generation, 100_000, 39_900, 600.0, after=600)
+    waits = (Collective("0", 7, "all_reduce"),)
+    for rank in range(512):
+        if rank != 100:
+            story.send(RankIdle, story.rank(rank), story.generation, 70.0, "all_reduce (train.py:118)", waits)
+    return story
+
+
+def test_a_status_exists_from_the_first_event():
+    story = Story(2)
+    seen = [status_of(story.coordinator, EPOCH)]
+    story.place(1, "a", "b")
+    story.start()
+    seen.append(status_of(story.coordinator, EPOCH))
+    story.join()
+    seen.append(status_of(story.coordinator, EPOCH))
+    assert [one.state.value for one in seen] == ["waiting", "starting", "training"]
+    assert [len(one.nodes) for one in seen] == [0, 2, 2]
+    assert decode(RunStatus, json.loads(encode(seen[-1]))) == seen[-1]
+
+
+def test_512_ranks_fit_on_a_page(monkeypatch):
+    monkeypatch.setattr("tests.helpers.scenario.check", lambda _: None)  # after each event it looks at all ranks
+    story = large_run()
+    now = EPOCH + story.now
+    began = time.thread_time()
+    status = status_of(story.coordinator, EPOCH)
+    lines = format_details(status, now).splitlines()
+    list_of_runs = format_table([status] * 3, now).splitlines()
+    assert time.thread_time() - began < 1
+    assert len(lines) <= 24
+    text = "\n".join(lines)
+    assert "41250/100000 (41 %)" in text
+    assert "ranks 0-99, 101-511 waiting in all_reduce (train.py:118)" in text
+    assert "rank 100 still active" in text
+    assert "64 nodes" in text
+    assert len(list_of_runs) == 4
+    assert "rank 25" in list_of_runs[1]
+
+
+def test_many_stacks_and_messages_fit_on_a_page():
+    idle = tuple(IdleRanks((rank,), f"step_{rank} (train.py:{rank})", False, 70.0) for rank in range(500))
+    messages = tuple(StatusMessage(EPOCH, f"message {number}\nwith details") for number in range(50))
+    status = make_status("large", ranks=512, max_ranks=512, idle=idle, messages=messages)
+    assert 10 < len(format_details(status, EPOCH).splitlines()) <= 24
+
+
+def test_logs_are_those_of_the_failed_rank():
+    story = Story(4, spares=1).run("a", "a", "b", "b")
+    assert LogSelection().resolve(status_of(story.coordinator, 0.0)) == (1, [0])
+    story.send(e.WorkerLost, story.rank(2), SIGKILL)
+    assert LogSelection().resolve(status_of(story.coordinator, 0.0)) == (1, [2])
+    story.start()
+    story.join()
+    status = status_of(story.coordinator, 0.0)
+    assert LogSelection().resolve(status) == (2, [0])
+    assert LogSelection(generation=1).resolve(status) == (1, [2])
+    assert LogSelection(ranks=[3, 1]).resolve(status) == (2, [1, 3])
+    assert LogSelection().resolve(replace(status, failed=None)) == (2, [0])

@@ -1,0 +1,103 @@
+"""Checkpoints outlive releases. `formats/` has a checkpoint of the current format, which two ranks have written.
+
+To add the checkpoint of format N, run
+`torchrun --nproc-per-node=2 tests/unit/state/test_format.py tests/unit/state/formats/N`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import pickle
+import re
+import shutil
+import sys
+import zlib
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+import raylaunch
+from raylaunch.errors import CheckpointError
+from raylaunch.state import format as saved_format
+
+pytestmark = pytest.mark.filterwarnings("ignore:TypedStorage is deprecated", "ignore:torch.distributed is disabled")
+
+FORMATS = Path(__file__).with_name("formats")
+
+
+def train(path, total):
+    """Train with a gradient that doesn't depend on the world size. Return the first step and the State."""
+    model = torch.nn.Linear(1, 4, bias=False)
+    model.weight.data = torch.arange(4.0).view(4, 1)
+    if dist.is_initialized():
+        fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.5)
+    with raylaunch.State({"model": model, "optimizer": optimizer, "steps": set(), "samples": []}, path=path) as state:
+        first_step = state.step
+        batches = state.loader(range(10), global_batch_size=2, seed=7).endless()
+        for step in state.steps(total):
+            state["samples"].append(int(next(batches)[0]))
+            state["steps"].add(step)
+            model(torch.ones(1)).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    return first_step, state
+
+
+def test_training_continues_from_a_checkpoint_of_the_current_format(tmp_path):
+    shutil.copytree(FORMATS / str(saved_format.FORMAT_VERSION), tmp_path, dirs_exist_ok=True)
+    assert raylaunch.State.peek(tmp_path).world_size == 2
+    first_step, state = train(tmp_path, total=4)
+    assert first_step == 2
+    assert state["steps"] == {0, 1, 2, 3}
+    assert state["model"].weight.flatten().tolist() == [start - 3.0625 for start in range(4)]
+    assert state["samples"] == torch.randperm(10, generator=torch.Generator().manual_seed(7))[:8:2].tolist()
+
+
+def test_a_checkpoint_names_only_the_module_of_the_format(tmp_path):
+    train(tmp_path, total=1)
+    data = b"".join(file.read_bytes() for file in tmp_path.glob("*/*"))
+    assert set(re.findall(rb"raylaunch\.state\.[a-z_.]+", data)) == {b"raylaunch.state.format"}
+
+
+def test_a_new_field_gets_its_default(monkeypatch):
+    data = pickle.dumps(saved_format.Position(step=3))
+
+    @dataclasses.dataclass(frozen=True, kw_only=True)
+    class LaterPosition(saved_format.Position):
+        added: list = dataclasses.field(default_factory=list)
+
+    monkeypatch.setattr(saved_format, "Position", LaterPosition)
+    assert pickle.loads(data) == LaterPosition(step=3, added=[])
+
+
+@pytest.mark.parametrize("is_renamed", [False, True])
+@pytest.mark.parametrize("fields", [{}, {"format": saved_format.FORMAT_VERSION + 1}], ids=["older", "newer"])
+def test_another_format_is_an_error_and_is_never_deleted(tmp_path, fields, is_renamed):
+    train(tmp_path, total=1)
+    train(tmp_path, total=2)
+    older, newer = sorted(tmp_path.iterdir())
+    body = json.dumps({**fields, "step": 2}).encode()
+    (newer / ".committed").write_bytes(b"%08x\n%b" % (zlib.crc32(body), body))
+    if is_renamed:
+        newer = newer.rename(tmp_path / "best")
+
+    with pytest.raises(CheckpointError, match="checkpoint format"):
+        train(tmp_path, total=3)
+    with pytest.raises(CheckpointError, match="checkpoint format"):
+        raylaunch.State.peek(tmp_path)
+
+    raylaunch.State({}, path=tmp_path, first_step=5, keep=1).save()
+    assert not older.exists()
+    assert (newer / ".committed").exists()
+
+
+if __name__ == "__main__":
+    dist.init_process_group("gloo")
+    train(sys.argv[1], total=2)
+    dist.destroy_process_group()

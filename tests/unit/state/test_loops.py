@@ -1,0 +1,359 @@
+"""The ordinary training loops resume exactly. These tests need only one process.
+
+A failure is an exception at a chosen point of the program, after which a new State continues from the path. A call of
+`save` in each step replaces the snapshots of a run. test_loops_on_ranks.py kills real ranks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import itertools
+import random
+import threading
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+
+import raylaunch
+from raylaunch import StateError, StateUsageError
+from tests.unit.state.loops import LOOPS, Noisy, epochs_with_evaluation
+from tests.unit.state.test_entries import said
+
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:TypedStorage is deprecated"),  # in torch 2.9
+    pytest.mark.filterwarnings("ignore:.set_vital. is deprecated"),  # torchdata 0.11 calls it
+    pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning"),  # Python 3.12 forks
+]
+
+
+class InjectedError(Exception):
+    pass
+
+
+def fails_at(number):
+    """Return a function for the points of a loop, which raises an error at the point with this number."""
+    points = itertools.count()
+
+    def point(state):
+        if next(points) == number:
+            raise InjectedError
+        if state is not None:
+            state.save()
+
+    return point
+
+
+@pytest.mark.parametrize("loop", LOOPS, ids=lambda loop: loop.__name__)
+def test_a_loop_that_fails_again_and_again_equals_the_undisturbed_one(tmp_path, caplog, loop):
+    """Each attempt fails at another distance from its start, until an attempt reaches the end."""
+    expected = loop(lambda _: None, path=tmp_path / "undisturbed")
+    for number in itertools.cycle(range(8)):
+        with contextlib.suppress(InjectedError):
+            assert loop(fails_at(number), path=tmp_path / "disturbed") == expected
+            break
+    assert all("already complete" in message or "save()" in message for message in said(caplog))
+
+
+def test_a_complete_loop_is_skipped_with_a_message_unless_its_total_has_changed(tmp_path, caplog):
+    def run(path, epochs):
+        return epochs_with_evaluation(lambda _: None, path=tmp_path / path, epochs=epochs)
+
+    assert run("extended", 2) == run("extended", 2)
+    assert len(said(caplog)) == 1
+    assert run("extended", 3) == run("undisturbed", 3)
+
+
+@pytest.mark.parametrize("breaks", ["before the step", "after the step"])
+def test_a_training_continues_exactly_after_a_break_and_a_new_total(tmp_path, breaks):
+    def run(path, total, stop=None):
+        weight = nn.Parameter(torch.zeros(()))
+        optimizer = torch.optim.SGD([weight], lr=1.0)
+        with raylaunch.State({"weight": weight, "optimizer": optimizer}, path=tmp_path / path) as state:
+            for step, batch in zip(state.steps(total), state.loader(range(9), 1).endless(), strict=False):
+                if step == stop and breaks == "before the step":
+                    break
+                weight.grad = batch.sum() * (step + 1.0)
+                optimizer.step()
+                if step == stop:
+                    break
+        return state.step, weight.item()
+
+    assert run("stopped", 5, stop=2) == run("stopped", 5)
+    assert run("stopped", 6) == run("undisturbed", 6)
+
+
+@pytest.mark.parametrize("ending", ["close", "save"])
+def test_an_early_stop_in_a_shortened_epoch_is_final_and_can_be_extended(tmp_path, ending):
+    def run(path, total, *, stops):
+        weight = nn.Parameter(torch.zeros(()))
+        optimizer = torch.optim.SGD([weight], lr=1.0)
+        state = raylaunch.State({"weight": weight, "optimizer": optimizer, "steps": []}, path=tmp_path / path)
+        loader = state.loader(range(9), 1)
+        for epoch in state.epochs(total):
+            iter(loader)  # tqdm.auto does this.
+            for index, batch in loader:
+                weight.grad = batch.sum().float()
+                optimizer.step()
+                if index == 2:
+                    break
+            state["steps"].append(state.step)
+            if stops and epoch == 0:
+                break
+        getattr(state, ending)()
+        return state["steps"], weight.item()
+
+    assert run("stopped", 2, stops=True) == run("stopped", 2, stops=False)
+    assert run("stopped", 3, stops=False) == run("undisturbed", 3, stops=False)
+    assert run("stopped", 3, stops=False)[0] == [3, 6, 9]
+
+
+def saved_step(path) -> int:
+    with raylaunch.State({}, path=path) as state:
+        return state.step
+
+
+def test_a_loop_that_ends_by_itself_is_saved_without_close(tmp_path):
+    assert list(raylaunch.State({}, path=tmp_path).steps(3)) == [0, 1, 2]
+    assert saved_step(tmp_path) == 3
+
+
+def test_data_that_runs_out_is_saved_by_close_and_reported_without(tmp_path, caplog):
+    state = raylaunch.State({}, path=tmp_path)
+    assert len(list(zip(state.steps(9), range(5), strict=False))) == 5
+    del state
+    gc.collect()
+    assert "close()" in said(caplog)[0]
+    assert saved_step(tmp_path) == 0
+
+    state = raylaunch.State({}, path=tmp_path)
+    assert len(list(zip(state.steps(9), range(5), strict=False))) == 5
+    state.close()
+    assert saved_step(tmp_path) == 5
+
+
+@pytest.mark.parametrize("method", ["close", "save"])
+def test_half_a_step_is_not_saved_from_a_finally_clause(tmp_path, method):
+    def run():
+        with raylaunch.State({}, path=tmp_path) as state:
+            try:
+                for step in state.steps(9):
+                    if step == 2:
+                        raise InjectedError
+            finally:
+                getattr(state, method)()
+
+    with pytest.raises(InjectedError):
+        run()
+    assert saved_step(tmp_path) == 0
+
+
+def test_save_writes_at_the_end_of_the_step_and_after_the_loop(tmp_path):
+    with raylaunch.State({}, path=tmp_path, keep=9) as state:
+        for step in state.steps(5):
+            if step == 1:
+                state.save()
+            if step == 2:
+                assert [folder.name.split("-")[1] for folder in tmp_path.glob("step-*")] == ["000000002"]
+        state["accuracy"] = 0.9
+        state.save()
+    with raylaunch.State({}, path=tmp_path) as state:
+        assert state["accuracy"] == 0.9
+
+
+def test_close_ends_the_threads_and_the_workers(tmp_path):
+    import multiprocessing
+
+    from tests.helpers.harness import eventually
+
+    threads = set(threading.enumerate())
+    children = set(multiprocessing.active_children())
+    with raylaunch.State({}, path=tmp_path) as state:
+        batches = state.loader(range(9), 1, num_workers=1).endless()
+        for _ in state.steps(2):
+            next(batches)
+    eventually(lambda: set(threading.enumerate()) <= threads, "the threads end")
+    eventually(lambda: set(multiprocessing.active_children()) <= children, "the worker ends")
+
+
+# -- the loader ------------------------------------------------------------------------------------------------------
+
+
+def batches_of(dataset, **options):
+    with raylaunch.State({}) as state:
+        loader = state.loader(dataset, 3, **options)
+        return [batch for _ in state.epochs(2) for _, batch in loader]
+
+
+def test_augmentation_differs_by_batch_but_not_by_the_number_of_workers():
+    expected = torch.cat(batches_of(Noisy(9)))
+    assert len(expected[:, 1:].unique()) == 18 * 3
+    assert torch.equal(torch.cat(batches_of(Noisy(9), num_workers=2, persistent_workers=True)), expected)
+
+
+def test_the_loader_leaves_the_generators_of_the_training_alone():
+    def draws(*, loads):
+        for seed in (random.seed, np.random.seed, torch.manual_seed):
+            seed(0)
+        if loads:
+            batches_of(Noisy(9))
+        return random.random(), np.random.rand(), torch.rand(1).item()  # noqa: NPY002
+
+    assert draws(loads=True) == draws(loads=False)
+
+
+class Batched:
+    offset = 0
+
+    def __len__(self):
+        return 3
+
+    def __getitems__(self, indices):
+        return [index + self.offset for index in indices]
+
+
+def set_offset(_worker):
+    get_worker_info().dataset.offset += 10
+
+
+@pytest.mark.parametrize("context", ["fork", "spawn"])
+def test_the_arguments_of_a_data_loader_work(context):
+    options = {"num_workers": 1, "worker_init_fn": set_offset, "persistent_workers": True, "collate_fn": tuple}
+    assert batches_of(Batched(), shuffle=False, multiprocessing_context=context, **options) == [(10, 11, 12)] * 2
+
+
+def test_an_epoch_drops_its_incomplete_step_and_the_index_continues_after_a_resume(tmp_path):
+    def indices(fails_at=None):
+        seen = []
+        with contextlib.suppress(InjectedError), raylaunch.State({}, path=tmp_path) as state:
+            loader = state.loader(range(15), 2, batches_per_step=2)
+            assert len(loader) == 6
+            for epoch in state.epochs(2):
+                for index, _ in loader:
+                    if index == fails_at:
+                        raise InjectedError
+                    seen.append((epoch, state.step, index))
+                    state.save()
+        return seen
+
+    assert indices(fails_at=3) == [(0, 0, 0), (0, 0, 1), (0, 1, 2)]
+    assert indices()[:5] == [(0, 1, 2), (0, 1, 3), (0, 2, 4), (0, 2, 5), (1, 3, 0)]
+
+
+@pytest.mark.parametrize("change", [{"dataset": range(21)}, {"seed": 4321}, {"global_batch_size": 4}])
+def test_a_changed_loader_is_reported(tmp_path, caplog, change):
+    def samples(total, **change):
+        with raylaunch.State({}, path=tmp_path) as state:
+            batches = state.loader(**{"dataset": range(20), "global_batch_size": 2, **change}).endless()
+            return [sample for _ in state.steps(total) for sample in next(batches).tolist()]
+
+    seen = samples(2) + samples(4)
+    assert said(caplog) == []
+    seen += samples(7, **change)
+    (message,) = said(caplog)
+    assert next(iter(change)).replace("dataset", "length") in message
+    if "global_batch_size" in change:
+        assert sorted(seen) == list(range(20))
+
+
+# -- what is reported or refused -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("has_scaler", [False, True])
+def test_pending_gradients_are_reported_once(tmp_path, caplog, has_scaler):
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    scaler = torch.amp.GradScaler("cpu", enabled=has_scaler)
+    with raylaunch.State({"model": model, "optimizer": optimizer, "scaler": scaler}, path=tmp_path) as state:
+        for step in state.steps(8):
+            model(torch.ones(1)).backward()
+            if step % 4 == 3:
+                optimizer.step()
+                optimizer.zero_grad()
+    assert ["batches_per_step" in message for message in said(caplog)] == ([] if has_scaler else [True])
+
+
+def test_an_optimizer_step_before_the_last_batch_of_a_step_is_reported(tmp_path, caplog):
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with raylaunch.State({"model": model, "optimizer": optimizer}, path=tmp_path) as state:
+        loader = state.loader(range(4), 1, batches_per_step=2)
+        for _ in state.epochs(1):
+            for index, _ in loader:
+                model(torch.ones(1)).backward()
+                if index % 2 == 0:
+                    optimizer.step()
+                    optimizer.zero_grad()
+    assert ["gradients" in message for message in said(caplog)] == [True]
+
+
+def test_a_reset_above_the_inner_loop_is_reported_after_a_resume(tmp_path, caplog):
+    def run(point):
+        with raylaunch.State({"loss_sum": 0.0}, path=tmp_path) as state:
+            loader = state.loader(range(4), 1)
+            for _ in state.epochs(1):
+                state["loss_sum"] = 0.0
+                for _ in loader:
+                    state["loss_sum"] += 1
+                    point(state)
+
+    with pytest.raises(InjectedError):
+        run(fails_at(2))
+    run(lambda _: None)
+    (message,) = said(caplog)
+    assert "loss_sum" in message
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(range(4))
+
+
+def loader_of(state, **options):
+    return state.loader(range(8), 2, **options)
+
+
+def in_epochs(state, body, **options):
+    loader = loader_of(state, **options)
+    for _ in state.epochs(2):
+        body(loader)
+
+
+MISUSES = {
+    "two loops": lambda state: [state.steps(1), state.steps(2)],
+    "steps inside of epochs": lambda state: in_epochs(state, lambda _: state.steps(1)),
+    "another data set": lambda state: setattr(loader_of(state), "dataset", range(4)),
+    "a loader inside of the loop": lambda state: [loader_of(state) for _ in state.steps(1)],
+    "the loader outside of the loop": lambda state: list(loader_of(state)),
+    "the loader with steps": lambda state: list(zip(state.steps(1), loader_of(state), strict=False)),
+    "a batch before the loop": lambda state: next(loader_of(state).endless()),
+    "endless with epochs": lambda state: in_epochs(state, lambda loader: next(loader.endless())),
+    "the loader twice in an epoch": lambda state: in_epochs(state, lambda loader: [list(loader), list(loader)]),
+    "an epoch without the loader": lambda state: in_epochs(state, lambda _: None),
+    "epochs without a loader": lambda state: next(state.epochs(1)),
+    "too few samples": lambda state: in_epochs(state, list, batches_per_step=5),
+    "iterable data": lambda state: state.loader(Stream(), 2),
+    "a DataLoader": lambda state: state.loader(DataLoader(range(8)), 2),
+    "batch_size": lambda state: loader_of(state, batch_size=2),
+    "a sampler with shuffle": lambda state: loader_of(state, sampler=range(8), shuffle=True),
+    "a batch sampler with a batch size": lambda state: loader_of(state, batch_sampler=[[0]]),
+    "no batch size": lambda state: state.loader(range(8)),
+    "drop_last": lambda state: loader_of(state, drop_last=False),
+    "an unknown argument": lambda state: loader_of(state, workers=2),
+    "a loop after close": lambda state: [state.close(), state.steps(1)],
+}
+
+
+@pytest.mark.parametrize("misuse", MISUSES)
+def test_misuse_is_refused_at_once(misuse):
+    with pytest.raises(StateUsageError), raylaunch.State({}) as state:
+        MISUSES[misuse](state)
+
+
+def test_another_kind_of_loop_than_the_saved_one_is_refused(tmp_path):
+    list(raylaunch.State({}, path=tmp_path).steps(1))
+    with pytest.raises(StateError, match=r"state\.steps"), raylaunch.State({}, path=tmp_path) as state:
+        in_epochs(state, list)

@@ -1,0 +1,212 @@
+"""The ordinary training loops on several real ranks: kills, other world sizes, planned changes, and `break`."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import random
+import signal
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import raylaunch
+from raylaunch._internal.core.rank.current import step_loop
+from tests.helpers.trainings import die
+from tests.unit.state.loops import epochs_with_accumulation_and_early_stopping, epochs_with_evaluation
+from tests.unit.state.test_state import error_of
+
+
+def dies_at(number):
+    points = itertools.count()
+    return lambda _: die() if next(points) == number and dist.get_rank() == 1 else None
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    "loop", [epochs_with_evaluation, epochs_with_accumulation_and_early_stopping], ids=lambda loop: loop.__name__
+)
+def test_kills_in_steps_evaluations_and_the_export_change_no_bit(cluster, loop):
+    expected = cluster.run("ab", loop, lambda _: None, agents=False)
+    assert isinstance(expected[0], tuple), expected
+    for number in (3, 4, 2, 5):
+        cluster.run("ab", loop, dies_at(number), overhead=1.0)
+    cluster.run("ab", loop, lambda state: die() if state is None else None, overhead=1.0)
+    assert cluster.run("ab", loop, lambda _: None, overhead=1.0) == expected
+    assert "already complete" in cluster.messages[-1]
+
+
+def announce_a_planned_change():
+    """Do what the agent does before a drain. The ranks see the notice at the next boundary but one."""
+    page = step_loop(raylaunch.get_context()._control_page).page
+    page.leaves = 1
+    page.notice = 1
+
+
+def become_a_rank():
+    step_loop(raylaunch.get_context()._control_page)._is_child = False  # These ranks are started by multiprocessing.
+
+
+def test_no_sample_is_repeated_or_skipped_by_planned_changes_to_other_sizes(cluster):
+    def read(*, leaves):
+        become_a_rank()
+        seen = []
+        with contextlib.suppress(raylaunch.PlannedExit), raylaunch.State({}) as state:
+            loader = state.loader(range(25), global_batch_size=4, batches_per_step=2)
+            for epoch in state.epochs(2):
+                for _, batch in loader:
+                    seen += [(epoch, sample) for sample in batch.tolist()]
+                    if leaves:
+                        announce_a_planned_change()
+        return seen
+
+    generations = [cluster.run(ranks, read, leaves=ranks != "b") for ranks in ("aa", "aab", "b")]
+    assert all(samples for generation in generations for samples in generation)
+    seen = [sample for generation in generations for samples in generation for sample in samples]
+    assert len(set(seen)) == len(seen) == 2 * 24
+
+
+def test_a_planned_exit_saves_first_skips_the_export_and_cannot_be_swallowed(cluster, tmp_path):
+    def swallows():
+        become_a_rank()
+        states = []
+
+        def point(state):
+            assert state is not None, "the export has run"
+            states.append(state)
+            if state.step == 1:
+                announce_a_planned_change()
+
+        with pytest.raises(SystemExit) as raised:
+            epochs_with_evaluation(point, path=tmp_path / "run")
+        for call in (states[0].save, states[0].close, lambda: states[0]["evaluations"], lambda: states[0].steps(1)):
+            with pytest.raises(raylaunch.PlannedExit):
+                call()
+        return raised.value.code, states[0].step
+
+    def resumes():
+        steps = []
+        result = epochs_with_evaluation(lambda state: steps.append(state and state.step), path=tmp_path / "run")
+        return steps[0], result
+
+    assert cluster.run("aa", swallows) == [(0, 3)] * 2
+    expected = cluster.run("aa", epochs_with_evaluation, lambda _: None, agents=False)
+    assert cluster.run("aa", resumes, agents=False) == [(3, result) for result in expected]
+
+
+def test_the_ranks_of_a_tensor_parallel_group_get_the_same_batches(cluster):
+    def read():
+        from torch.distributed.device_mesh import init_device_mesh
+
+        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "tp"))
+        with raylaunch.State({}) as state:
+            loader = state.loader(range(8), global_batch_size=4, group=mesh["dp"].get_group())
+            return [sample for _ in state.epochs(1) for _, batch in loader for sample in batch.tolist()]
+
+    first, second, third, fourth = cluster.run("aaaa", read, agents=False)
+    assert (first, third) == (second, fourth)
+    assert sorted(first + third) == list(range(8))
+
+
+def test_generators_that_were_seeded_alike_stay_alike_at_another_size(cluster):
+    def draws(total):
+        random.seed(0)
+        torch.manual_seed(dist.get_rank())
+        with raylaunch.State({}) as state:
+            return [(random.random(), torch.rand(1).item()) for _ in state.steps(total)]
+
+    ((before,),) = cluster.run("a", draws, 1)
+    (first,), (second,) = cluster.run("aa", draws, 2)
+    assert before[0] != first[0] == second[0]
+    assert len({before[1], first[1], second[1]}) == 3
+
+
+def test_the_other_ranks_wait_for_an_export_between_the_break_and_close(cluster, tmp_path):
+    def exports():
+        state = raylaunch.State({}, path=tmp_path / "run")
+        for _ in state.steps(5):
+            break
+        dist.barrier()
+        if dist.get_rank() == 0:
+            time.sleep(3)  # The export takes longer than the timeout.
+        state.close(timeout=2)
+        return True
+
+    assert cluster.run("aa", exports, agents=False) == [True, True]
+
+
+def test_a_seed_that_differs_between_the_ranks_is_refused(cluster):
+    outcomes = cluster.run("aa", lambda: raylaunch.State({}).loader(range(8), 2, seed=dist.get_rank()), agents=False)
+    assert "seed" in error_of(outcomes)
+
+
+@pytest.mark.parametrize("other_rank", ["goes on", "breaks later"])
+def test_a_rank_that_breaks_alone_gets_an_error(cluster, tmp_path, other_rank):
+    def breaks():
+        state = raylaunch.State({}, path=tmp_path / "run")
+        for step in state.steps(5):
+            if (dist.get_rank(), step) == (1, 0):
+                break
+            if other_rank == "breaks later":  # It has then passed as many boundaries, but has made one step more.
+                torch.optim.SGD([torch.zeros(1)]).step()
+                break
+        state.close(timeout=1 if other_rank == "goes on" else 100)
+
+    def reports_only_state_errors():
+        try:
+            breaks()
+        except raylaunch.StateError:
+            raise
+        except RuntimeError:
+            # Rank 1's timeout closes rank 0's connection too. If rank 0 exited, rank 1 could be killed too early.
+            signal.pause()
+
+    assert "together" in error_of(cluster.run("aa", reports_only_state_errors, agents=False))
+    assert list(tmp_path.glob("run/step-*")) == []
+
+
+def test_close_destroys_the_groups_of_the_state(cluster, tmp_path):
+    def groups_after_close():
+        with raylaunch.State({}, path=tmp_path / "run") as state:
+            for _ in state.steps(2):
+                break
+        return dist.get_pg_count(), len(dist.distributed_c10d._world.pg_map)
+
+    assert cluster.run("aa", groups_after_close, agents=False) == [(4, 1)] * 2
+
+
+@pytest.mark.parametrize("place", ["before", "first step", "last step", "after", "peek"])
+def test_a_call_on_rank_0_alone_saves_or_is_named(cluster, tmp_path, place):
+    path = tmp_path / "run"
+
+    def train():
+        own_place = place if dist.get_rank() == 0 else None
+        if own_place == "peek":
+            raylaunch.State.peek(path)
+        with raylaunch.State({"weight": torch.ones(1)}, path=path) as state:
+            if own_place == "before":
+                state.save(timeout=0.5)
+            for step in state.steps(3):
+                dist.barrier()
+                if (own_place, step) in (("first step", 0), ("last step", 2)):
+                    state.save(timeout=1000)
+            if own_place == "after":
+                state.save(timeout=1000)
+
+    def train_without_collateral_errors():
+        try:
+            train()
+        except RuntimeError:
+            if dist.get_rank() == 0:
+                raise
+
+    outcome, _ = cluster.run("aa", train_without_collateral_errors)
+
+    if place == "last step":
+        assert outcome is None
+        assert raylaunch.State.peek(path).step == 3
+    else:
+        assert isinstance(outcome, raylaunch.StateError)
+        assert ("State.peek()" if place == "peek" else "state.save()") in str(outcome)

@@ -1,0 +1,676 @@
+"""Our own advice trains correctly: the code blocks of docs/how-to/state.md, its table, and the remedies in messages.
+
+Each program is interrupted in a later epoch, resumed with new objects, and compared with an undisturbed run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import dataclasses
+import itertools
+import os
+import random
+import re
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Subset, random_split
+
+import raylaunch
+from tests.unit.state.test_entries import said
+from tests.unit.state.test_loops import InjectedError, pytestmark  # noqa: F401 - the same warnings occur here
+
+GUIDE = Path(__file__).parents[3] / "docs/how-to/state.md"
+
+
+def attempt(program, folder, *, fails_at=None, epochs=3, steps=9):
+    """Run a program, with its checkpoints in `folder` and with a shorter loop. Return None if it is interrupted."""
+    states = []
+
+    class ShortState(raylaunch.State):
+        def __init__(self, entries, *, path="run", **options):
+            super().__init__(entries, path=folder / Path(path).name, **options)
+            states.append(self)
+
+        def epochs(self, total):
+            return super().epochs(min(total, epochs))
+
+        def steps(self, total):
+            return super().steps(min(total, steps))
+
+    def interrupt(*_):
+        if states[-1].step == fails_at:
+            raise InjectedError
+        if states[-1].step + 1 == fails_at:
+            states[-1].save()
+
+    training = Training()
+    with (
+        mock.patch.object(raylaunch, "State", ShortState),
+        register_optimizer_step_post_hook(interrupt),
+        contextlib.suppress(InjectedError),
+    ):
+        result = program(training)
+        return result, states[-1].step, values_of(training.model.state_dict())
+    return None
+
+
+def assert_resumes_exactly(program, folder, *, fails_at=(4,), **limits):
+    """Most programs here have three steps in an epoch, so the default failure is in the middle of the second epoch."""
+    expected = attempt(program, folder / "undisturbed", **limits)
+    for step in fails_at:
+        assert attempt(program, folder / "disturbed", fails_at=step, **limits) is None
+    assert attempt(program, folder / "disturbed", **limits) == expected
+    return expected[0]
+
+
+def values_of(state_dict):
+    return {name: tensor.tolist() for name, tensor in state_dict.items()}
+
+
+class Training:
+    """The objects that the guide takes for granted. The weights depend on every batch and every random number."""
+
+    def __init__(self):
+        torch.manual_seed(0)
+        self.model = nn.Sequential()
+        self.model.module = nn.Sequential(nn.Linear(1, 4), nn.Dropout(0.2), nn.Linear(4, 1))
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05, momentum=0.5)
+        self.entries = {"model": self.model, "optimizer": self.optimizer}
+
+    def loss(self, batch):
+        return (self.model(batch.float().sin().view(-1, 1)) - 1).square().mean()
+
+    def step(self, batch):
+        self.loss(batch).backward()
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+
+    def state(self, per_rank=None, **entries):
+        return raylaunch.State({**self.entries, **entries}, per_rank=per_rank)
+
+
+def batches_of(state):
+    loader = state.loader(range(6), 2)
+    for _ in state.epochs(3):
+        for _, batch in loader:
+            yield batch
+
+
+# -- the guide's code blocks -----------------------------------------------------------------------------------------
+
+
+def recipe(heading):
+    """Return the first code block under a heading of the guide."""
+    return re.search(rf"# {heading}\n.*?```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)[1]
+
+
+def run_recipe(code, training, **names):
+    names = {
+        **training.entries,
+        "copy": copy,
+        "torch": torch,
+        "raylaunch": raylaunch,
+        "dataset": range(3 * 512),
+        "train_step": training.step,
+        **names,
+    }
+    try:
+        exec(code, names)
+    finally:
+        # If the garbage collector frees a loader, the loader waits 5 s for each worker.
+        iterator = getattr(names.get("loader"), "_iterator", None)
+        if hasattr(iterator, "_shutdown_workers"):
+            iterator._shutdown_workers()
+    return names
+
+
+def test_the_first_program(cluster, tmp_path):
+    def program(training):
+        return values_of(run_recipe(recipe("Resume a training loop with State"), training)["model"].state_dict())
+
+    def on_ranks():
+        os.chdir(tmp_path)
+        with mock.patch.object(dist, "init_process_group"), mock.patch.object(dist, "destroy_process_group"):
+            return assert_resumes_exactly(program, tmp_path, fails_at=[20])["module.weight"]
+
+    assert cluster.run("aa", on_ranks, agents=False) == [torch.load(tmp_path / "model.pt")["weight"].tolist()] * 2
+
+
+def test_stop_early_and_keep_the_best_weights(tmp_path, monkeypatch):
+    def program(training):
+        names = run_recipe(
+            recipe("Stop early and keep the best weights").replace("num_workers=8", "num_workers=0"),
+            training,
+            dist=mock.Mock(get_rank=lambda: 0),
+            accuracy_on_all_ranks=lambda _: 0.5,
+        )
+        return names["epoch"], values_of(torch.load("best.pt"))
+
+    monkeypatch.chdir(tmp_path)
+    last_epoch, _ = assert_resumes_exactly(program, tmp_path, epochs=90)
+    assert last_epoch == 10
+
+
+#: The further names that a recipe uses, by its heading.
+RECIPES = {
+    "Count steps and accumulate gradients": lambda training: {
+        "scheduler": torch.optim.lr_scheduler.ExponentialLR(training.optimizer, 0.9),
+        "compute_loss": lambda _, batch: training.loss(batch),
+        "export": lambda _: None,
+    },
+    "Use a sampler": lambda _: {
+        "weights": [1, 2, 3] * 512,
+        "sample_losses_on_all_ranks": lambda _: torch.rand(3 * 512),
+    },
+    "Add a scheduler that needs the loader": lambda _: {},
+    "Use your own generator of batches": lambda _: {
+        "documents": ["Now is", "the winter of", "our", "discontent"],
+        "tokenize": lambda text: list(text.encode()),
+        "sequence_length": 5,
+        "rank": 0,
+        "world_size": 1,
+    },
+    "Read several datasets": lambda _: {"extra_dataset": range(300)},
+    "Change the data between epochs": lambda _: {"dataset": range(6 * 512)},
+}
+
+
+@pytest.mark.parametrize("heading", RECIPES)
+def test_a_recipe(tmp_path, caplog, heading):
+    def program(training):
+        run_recipe(recipe(heading), training, **RECIPES[heading](training))
+
+    assert_resumes_exactly(program, tmp_path, fails_at=[3, 4, 7])
+    assert said(caplog) == []
+
+
+def test_train_longer(tmp_path):
+    def program(training, epochs=4):
+        run_recipe(recipe("Train longer, or with other hyperparameters").replace("120", str(epochs)), training)
+
+    for name in ("undisturbed", "disturbed"):
+        _, _, short_weights = attempt(lambda training: program(training, epochs=2), tmp_path / name)
+    assert_resumes_exactly(program, tmp_path, fails_at=[7, 10], epochs=4)
+    assert attempt(program, tmp_path / "disturbed", epochs=4)[2] != short_weights
+
+
+def test_load_export_and_go_back(tmp_path, monkeypatch):
+    from safetensors.torch import load_file
+
+    def run(heading, training):
+        code = recipe(heading).replace("s3://bucket", str(tmp_path)).replace("40_000", "2")
+        return run_recipe(code, training, **RECIPES[first_heading](training))
+
+    monkeypatch.chdir(tmp_path)
+    first_heading = "Count steps and accumulate gradients"
+    for steps in (2, 4):
+        _, _, weights = attempt(lambda training: run(first_heading, training), tmp_path, steps=steps)
+
+    assert values_of(run("Load the weights for inference", Training())["model"].state_dict()) == weights
+    run("Export to safetensors", Training())
+    assert values_of(load_file("model.safetensors")) == weights
+
+    def goes_back(training):
+        return run("Go back before a loss spike", training)["scheduler"].last_epoch
+
+    assert assert_resumes_exactly(goes_back, tmp_path, fails_at=[6]) == 9
+
+
+@pytest.mark.nightly
+@pytest.mark.proof
+@pytest.mark.parametrize(
+    ("workers", "length"),
+    [("num_workers=0", 100), ("num_workers=2", 100), ("num_workers=1, persistent_workers=True", 128)],
+)
+def test_read_a_stream(tmp_path, workers, length):
+    """Some failures precede a worker's first batch after a resume or in an epoch. The last is at an epoch's end."""
+    import datasets
+
+    def program(training):
+        stream = datasets.Dataset.from_dict({"id": range(length)}).to_iterable_dataset(num_shards=4)
+        code = recipe("Read a stream").replace("num_workers=4", workers)
+        names = run_recipe(code, training, stream=stream, train_step=lambda batch: training.step(batch["id"]))
+        return names["state"]["stream_epoch"]
+
+    assert assert_resumes_exactly(program, tmp_path, fails_at=[5, 6, 9, 12], steps=14) == 3
+
+
+class WrappedStream(torch.utils.data.IterableDataset):
+    """Programs wrap a stream like this in order to pack its tokens."""
+
+    def __init__(self, stream):
+        self.stream = stream
+        self.set_epoch = stream.set_epoch
+
+    def __iter__(self):
+        yield from self.stream
+
+    def state_dict(self):
+        return {"streams": [self.stream.state_dict()]}
+
+    def load_state_dict(self, state):
+        self.stream.load_state_dict(state["streams"][0])
+
+
+@pytest.mark.nightly
+@pytest.mark.proof
+def test_shuffle_a_stream(tmp_path, caplog):
+    import datasets
+
+    def program(training, shuffle=None):
+        stream = datasets.Dataset.from_dict({"id": range(128)}).to_iterable_dataset(num_shards=4)
+        code = shuffle or recipe("Shuffle a stream").replace("10_000", "40")
+        code += "stream = wrap(stream)\n"
+        code += recipe("Read a stream").replace("num_workers=4", "num_workers=2")
+        run_recipe(
+            code,
+            training,
+            random=random,
+            wrap=WrappedStream,
+            stream=stream,
+            train_step=lambda batch: training.step(batch["id"]),
+        )
+
+    assert_resumes_exactly(program, tmp_path, fails_at=[5, 6])
+    assert "Shuffle a stream" not in caplog.text
+    attempt(lambda training: program(training, shuffle="stream = stream.shuffle(0).map(dict)\n"), tmp_path, steps=1)
+    assert "Shuffle a stream" in caplog.text
+
+
+def test_pause_and_continue_in_the_next_job(tmp_path):
+    def program(training, pauses_after=0):
+        steps = itertools.count(1)
+        run_recipe(
+            recipe("Pause and continue in the next job"),
+            training,
+            entries=training.entries,
+            time_is_up_on_all_ranks=lambda: next(steps) == pauses_after,
+            export=lambda _: None,
+        )
+
+    with pytest.raises(raylaunch.PlannedExit):
+        attempt(lambda training: program(training, pauses_after=4), tmp_path / "disturbed")
+    assert raylaunch.State.peek(tmp_path / "disturbed/run-7").step == 4
+    assert_resumes_exactly(program, tmp_path, fails_at=[7])
+
+
+# -- the guide's prose, and its table "What State cannot see" --------------------------------------------------------
+
+REMEDIES = []
+
+
+def remedy(program):
+    REMEDIES.append(program)
+    return program
+
+
+@remedy
+def accumulate_with_batches_per_step(training):
+    with training.state() as state:
+        loader = state.loader(range(25), 2, batches_per_step=4)
+        for _ in state.epochs(3):
+            for index, batch in loader:
+                training.loss(batch).backward()
+                if (index + 1) % 4 == 0:
+                    training.optimizer.step()
+                    training.optimizer.zero_grad()
+
+
+@remedy
+def keep_a_hidden_state_in_per_rank(training):
+    with training.state(per_rank={"hidden": torch.zeros(2)}) as state:
+        for batch in batches_of(state):
+            state["hidden"] = state["hidden"] / 2 + batch
+            training.step(state["hidden"])
+
+
+@remedy
+def prefetch_with_workers_and_count_with_the_index(training):
+    with training.state() as state:
+        loader = state.loader(range(99), 2, num_workers=1, persistent_workers=True, pin_memory=True)
+        for _ in state.epochs(3):
+            for index, batch in loader:
+                if index == 3:
+                    break
+                training.step(batch)
+
+
+@remedy
+def seed_the_split_and_pass_the_data_set_of_a_loader_with_a_seed(training):
+    subset, _ = random_split(range(9), [6, 3], generator=torch.Generator().manual_seed(0))
+    with training.state() as state:
+        batches = state.loader(DataLoader(subset).dataset, global_batch_size=2, seed=5).endless()
+        for _, batch in zip(state.steps(9), batches, strict=False):
+            training.step(batch)
+
+
+@remedy
+def add_a_buffer_that_the_state_dict_omits(training):
+    training.model.register_buffer("total", torch.zeros(2), persistent=False)
+    with training.state(total=training.model.total) as state:
+        for batch in batches_of(state):
+            training.step(training.model.total.add_(batch))
+
+
+@remedy
+def add_the_inner_optimizer(training):
+    outer = torch.optim.Optimizer(training.model.parameters(), defaults={})
+    inner = torch.optim.Adam(outer.param_groups)
+    outer.param_groups = inner.param_groups  # SAM shares the groups in this way, so that a schedule reaches `inner`.
+    training.optimizer = inner
+    with training.state(optimizer=outer, inner=inner) as state:
+        for batch in batches_of(state):
+            training.step(batch)
+            outer.param_groups[0]["lr"] *= 0.9
+
+
+@pytest.mark.nightly
+@pytest.mark.proof
+def test_make_a_metric_persistent(tmp_path):
+    import torchmetrics
+
+    def program(training):
+        metric = torchmetrics.SumMetric()
+        metric.persistent(mode=True)
+        with training.state(per_rank={"metric": metric}) as state:
+            for batch in batches_of(state):
+                metric.update(batch)
+                training.step(batch)
+        return metric.compute().item()
+
+    assert assert_resumes_exactly(program, tmp_path) == 45
+
+
+def test_set_flags_in_every_epoch(tmp_path):
+    def program(training):
+        with training.state() as state:
+            loader = state.loader(range(6), 2)
+            for epoch in state.epochs(3):
+                training.model.module[0].requires_grad_(epoch >= 2)
+                training.model.train(epoch < 1)
+                for _, batch in loader:
+                    training.step(batch)
+
+    assert_resumes_exactly(program, tmp_path, fails_at=[4, 7])
+
+
+@remedy
+def create_views_in_the_set_up(training):
+    whole = torch.zeros(4)
+    view = whole[:2]
+    with training.state(whole=whole, view=view) as state:
+        for batch in batches_of(state):
+            view += batch
+            training.step(whole)
+
+
+@remedy
+def evaluate_with_a_plain_loader_that_has_its_own_generator(training):
+    evaluation = DataLoader(range(2), num_workers=1, persistent_workers=True, generator=torch.Generator())
+    with training.state() as state:
+        for batch in batches_of(state):
+            training.step(batch)
+            list(evaluation)
+
+
+def test_put_try_around_the_block_and_name_files_after_the_step(tmp_path):
+    def run(name, failures):
+        files = {}
+
+        def program(training):
+            with contextlib.suppress(InjectedError), training.state() as state:
+                for batch in batches_of(state):
+                    files[state.step] = training.loss(batch).item()
+                    training.step(batch)
+
+        for step in failures:
+            attempt(program, tmp_path / name, fails_at=step)
+        return files
+
+    assert run("disturbed", [4, None]) == run("undisturbed", [None])
+
+
+def test_record_an_early_stop_in_an_entry_and_close_without_a_block(tmp_path):
+    def program(training):
+        state = training.state(has_stopped=False)
+        for batch in batches_of(state):
+            training.step(batch)
+            if state.step == 7:
+                state["has_stopped"] = True
+                break
+        state.close()
+        return state["has_stopped"]
+
+    assert assert_resumes_exactly(program, tmp_path)
+    assert attempt(program, tmp_path / "disturbed")[0]
+
+
+# -- the messages about the loop and the loaders ---------------------------------------------------------------------
+
+
+@remedy
+def choose_the_phase_by_the_step_after_a_first_step(training):
+    with raylaunch.State(training.entries, first_step=1) as state:
+        phases = [state.loader(data, 2).endless() for data in (range(3), range(10, 15))]
+        for step in state.steps(9):
+            training.step(next(phases[step >= 3]))
+
+
+def test_use_another_state_for_a_second_loop(tmp_path):
+    def program(training):
+        for path, total in (("first", 2), ("second", 9)):
+            with raylaunch.State(training.entries, path=path) as state:
+                for _ in state.steps(total):
+                    training.step(torch.rand(2))
+
+    assert_resumes_exactly(program, tmp_path)
+
+
+def test_pass_a_larger_total(tmp_path):
+    def program(training):
+        with training.state() as state:
+            for batch in batches_of(state):
+                training.step(batch)
+
+    attempt(program, tmp_path / "disturbed", epochs=1)
+    assert_resumes_exactly(program, tmp_path)
+
+
+@remedy
+def reset_sums_and_change_the_indices_at_the_end_of_the_epoch(training):
+    subset = Subset(range(99), list(range(6)))
+    with training.state(indices=subset.indices, total=0) as state:
+        loader = state.loader(subset, 2)
+        for _ in state.epochs(3):
+            for _, batch in loader:
+                state["total"] += int(batch.sum())
+                training.step(batch + state["total"])
+            state["total"] = 0
+            subset.indices[:] = torch.randperm(99)[: len(subset) + 2].tolist()
+
+
+@remedy
+def zip_the_shorter_loader_first_and_read_another_below_the_loop(training):
+    with training.state() as state:
+        shorter = state.loader(range(6), 2)
+        longer = state.loader(range(9), 2)
+        others = state.loader(range(9), 2).endless()
+        for _ in state.epochs(3):
+            for (_, first), (_, second) in zip(shorter, longer, strict=False):
+                training.step(first + second)
+            training.model.module[0].bias.data += next(others)[0] / 9
+
+
+class ShuffledCopy(list):
+    def __iter__(self):
+        indices = self[:]
+        random.shuffle(indices)
+        return iter(indices)
+
+
+@remedy
+def shuffle_a_copy_and_change_the_size_of_a_batch_sampler(training):
+    with training.state() as state:
+        loader = state.loader(range(9), batch_sampler=BatchSampler(ShuffledCopy(range(9)), 3, drop_last=False))
+        for epoch in state.epochs(3):
+            loader.batch_sampler.batch_size = 3 + epoch
+            for _, batch in loader:
+                training.step(batch)
+
+
+# -- the messages about entries --------------------------------------------------------------------------------------
+
+
+@dataclasses.dataclass
+class TopLevelRecord:
+    total: int = 0
+
+
+class Counter:
+    total = 0
+
+    def state_dict(self):
+        return {"total": self.total}
+
+    def load_state_dict(self, state):
+        self.total = state["total"]
+
+
+@remedy
+def use_state_dict_or_a_dataclass_or_a_dict_with_plain_keys(training):
+    counter = Counter()
+    counts = {}
+    with training.state(counter=counter, counts=counts) as state:
+        for batch in batches_of(state):
+            counter.total += 1
+            counts.setdefault(int(batch[0]), TopLevelRecord()).total += counter.total
+            training.step(batch)
+    return counts
+
+
+@remedy
+def leave_initialized_objects_in_place_and_record_their_roles(training):
+    layers = [nn.LazyBatchNorm1d(affine=False) for _ in range(3)]
+    for layer in layers:
+        layer(torch.rand(2, 1))
+    with training.state(layers=layers, active=0, in_use=3) as state:
+        for batch in batches_of(state):
+            training.step(layers[state["active"]](batch.float().view(2, 1)))
+            if state.step == 2:
+                state["in_use"] = 2
+                state["late"] = nn.Linear(1, 1).state_dict()
+            state["active"] = (state["active"] + 1) % state["in_use"]
+    return values_of(nn.ModuleList(layers).state_dict()), values_of(state["late"])
+
+
+@remedy
+def rename_a_tensor_with_an_ambiguous_name(training):
+    with training.state(sums={"loss": torch.zeros(2)}, sums_loss=torch.zeros(2)) as state:
+        for batch in batches_of(state):
+            training.step(state["sums"]["loss"].add_(batch) * state["sums_loss"].add_(1))
+
+
+@pytest.mark.filterwarnings("ignore:.*pin_memory")  # Without a GPU, torch pins nothing.
+@pytest.mark.parametrize("program", REMEDIES, ids=lambda program: program.__name__)
+def test_a_remedy(tmp_path, caplog, program):
+    assert_resumes_exactly(program, tmp_path)
+    assert said(caplog) == []
+
+
+# -- advice for several ranks ----------------------------------------------------------------------------------------
+
+
+def move_zero_to_per_rank_and_break_together(training):
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    training.model = nn.parallel.DistributedDataParallel(training.model)
+    training.optimizer = ZeroRedundancyOptimizer(training.model.parameters(), torch.optim.Adam)
+    sampler = DistributedSampler(range(6), num_replicas=1, rank=0)
+    with raylaunch.State({"model": training.model}, per_rank={"optimizer": training.optimizer}) as state:
+        batches = state.loader(range(6), 2, sampler=sampler).endless()
+        for step in state.steps(9):
+            training.step(next(batches))
+            votes = torch.tensor(int(step == 6 + dist.get_rank()))
+            dist.all_reduce(votes)
+            if votes:
+                break
+        dist.barrier()
+
+
+def pass_the_group_and_keep_reduced_dtensors_in_the_entries(training):
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.tensor import DTensor, Partial, Shard
+
+    mesh = init_device_mesh("cpu", (1, 2), mesh_dim_names=("dp", "tp"))
+    partial = DTensor.from_local(torch.ones(2), mesh["tp"], [Partial()])
+    sharded = partial.redistribute(placements=[Shard(0)])
+    with training.state(sharded=sharded, full=partial.full_tensor()) as state:
+        batches = state.loader(range(6), 2, group=mesh["dp"].get_group()).endless()
+        for _ in state.steps(9):
+            state["full"] = state["full"] + sharded.add_(1).full_tensor()
+            training.step(next(batches) + state["full"])
+
+
+def make_each_group_one_sample_or_gather_the_embeddings(training):
+    from torch.distributed.nn.functional import all_gather
+
+    training.model = nn.parallel.DistributedDataParallel(training.model)
+    groups = torch.arange(12.0).view(6, 2)
+    with training.state() as state:
+        loader = state.loader(groups, global_batch_size=2)
+        scattered_batches = state.loader(groups.view(12, 1), batch_sampler=groups.int().tolist()).endless()
+        for _ in state.epochs(3):
+            for _, batch in loader:
+                assert batch.diff().item() == 1
+                embeddings = training.model(next(scattered_batches).sin())
+                torch.cat(all_gather(embeddings)).var().backward()
+                training.step(batch)
+
+
+def wait_longer_for_a_busy_rank_and_declare_its_tensor_in_per_rank(training):
+    training.model = nn.parallel.DistributedDataParallel(training.model)
+    state = training.state(per_rank={"last": None})
+    for batch in batches_of(state):
+        training.step(batch if state["last"] is None else batch + state["last"])
+        if dist.get_rank() == 0:
+            state["last"] = batch
+        if state.step == 5:
+            state.save(timeout=600)
+        if state.step == 7:
+            break
+    state.close(timeout=600)
+    return None if state["last"] is None else state["last"].tolist()
+
+
+def name_the_stages_differently_and_pass_the_world_as_the_group(training):
+    stage = nn.ModuleDict({f"stage{dist.get_rank()}": training.model})
+    with raylaunch.State({**training.entries, "model": stage}, pipeline_stage=dist.get_rank()) as state:
+        batches = state.loader(range(6), 2, group=dist.group.WORLD).endless()
+        for _ in state.steps(9):
+            training.step(next(batches))
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    "program",
+    [
+        move_zero_to_per_rank_and_break_together,
+        pass_the_group_and_keep_reduced_dtensors_in_the_entries,
+        make_each_group_one_sample_or_gather_the_embeddings,
+        wait_longer_for_a_busy_rank_and_declare_its_tensor_in_per_rank,
+        name_the_stages_differently_and_pass_the_world_as_the_group,
+    ],
+)
+def test_a_remedy_on_ranks(cluster, tmp_path, program):
+    def on_ranks():
+        assert_resumes_exactly(program, tmp_path)
+        return True
+
+    assert cluster.run("aa", on_ranks, agents=False) == [True, True]

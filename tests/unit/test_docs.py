@@ -1,0 +1,220 @@
+"""The documentation matches the code: links, examples, the diagram, the tables of arguments, the map of the folders."""
+
+from __future__ import annotations
+
+import ast
+import dataclasses
+import functools
+import importlib.util
+import inspect
+import re
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+import raylaunch
+from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus
+
+ROOT = Path(__file__).parents[2]
+DOCS = ROOT / "docs"
+PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
+
+page = pytest.mark.parametrize("path", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
+
+
+@functools.cache
+def text_of(path: Path) -> str:
+    return path.read_text(encoding="utf-8")
+
+
+def without_code(text: str) -> str:
+    return re.sub(r"```.*?```|`[^`\n]*`", "", text, flags=re.DOTALL)
+
+
+def anchors(path: Path) -> set[str]:
+    """Return the anchors of a page's headings."""
+    headings = re.findall(r"^#+ +(.*)$", re.sub(r"```.*?```", "", text_of(path), flags=re.DOTALL), flags=re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-") for heading in headings}
+
+
+@page
+def test_links_have_a_target(path: Path) -> None:
+    """Relative links, to files and to headings."""
+    for target in re.findall(r"\]\(([^)\s]+)\)", without_code(text_of(path))):
+        if re.match(r"[a-z]+:", target):
+            continue
+        file, _, anchor = target.partition("#")
+        there = (path.parent / file).resolve() if file else path
+        assert there.exists(), f"{path.name}: {target}"
+        assert not anchor or anchor in anchors(there), f"{path.name}: {target}"
+
+
+@page
+def test_python_in_the_pages_compiles(path: Path) -> None:
+    for number, code in enumerate(re.findall(r"```python\n(.*?)```", text_of(path), flags=re.DOTALL), 1):
+        compile(code, f"{path.name}, block {number}", "exec")
+
+
+@page
+def test_calls_in_the_pages_use_existing_arguments(path: Path) -> None:
+    """Check the keywords of `raylaunch.run` and similar calls, in blocks of Python and in single lines."""
+    ours = {
+        "raylaunch.run": raylaunch.run,
+        "raylaunch.Timeouts": raylaunch.Timeouts,
+    }
+    blocks = re.findall(r"```python\n(.*?)```", text_of(path), flags=re.DOTALL)
+    lines = re.findall(r"`((?:raylaunch|launcher)\.\w+\(.*?\))`", text_of(path))
+    for code in blocks + lines:
+        for call in ast.walk(ast.parse(code)):
+            if isinstance(call, ast.Call) and (function := ours.get(ast.unparse(call.func))):
+                unknown = {word.arg for word in call.keywords} - {None, *inspect.signature(function).parameters}
+                assert not unknown, code
+
+
+def test_the_start_page_contains_its_examples() -> None:
+    """The code on the page is that of the files."""
+    start = text_of(DOCS / "tutorial/first-run.md")
+    for example in ("first_run.py", "ddp_digits.py"):
+        assert f"```python\n{text_of(ROOT / 'examples' / example).rstrip()}\n```" in start
+
+
+def generator(name: str) -> ModuleType:
+    """Return a script in docs/ as a module."""
+    path = DOCS / f"{name}.py"
+    spec = importlib.util.spec_from_file_location(name, path)
+    assert spec is not None
+    assert spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def test_the_diagram_matches_the_table() -> None:
+    """After a change of the table, run `make diagram`."""
+    drawer = generator("make_state_diagram")
+    text = text_of(drawer.PAGE)
+    assert drawer.page_with(drawer.diagram(), text) == text
+    assert "rendezvous --> forming" in text
+
+
+def test_the_page_of_commands_matches_the_parsers() -> None:
+    writer = generator("make_commands")
+    assert text_of(writer.PAGE) == writer.page(), "run `python docs/make_commands.py`"
+
+
+def rows(path: Path, heading: str) -> dict[str, list[str]]:
+    """Return the first table below a heading: the first cell, without backquotes, and the others."""
+    _, _, below = text_of(path).partition(f"\n{heading}\n")
+    assert below, f"{path.name} has no heading {heading!r}"
+    table = re.search(r"(?:^\|.*\|\n)+", below, flags=re.MULTILINE)
+    assert table is not None
+    lines = [[cell.strip() for cell in line.strip().strip("|").split("|")] for line in table[0].splitlines()[2:]]
+    return {first.strip("`"): others for first, *others in lines}
+
+
+def test_every_argument_of_run_is_documented() -> None:
+    reference = DOCS / "reference/configuration.md"
+    section, _, _ = text_of(reference).partition("\n## `raylaunch.Timeouts`\n")
+    documented = {}
+    for group in re.findall(r"^### .*$", section, flags=re.MULTILINE):
+        documented |= rows(reference, group)
+    parameters = inspect.signature(raylaunch.run).parameters
+    assert set(documented) == set(parameters)
+    for name, (meaning, default) in documented.items():
+        assert meaning
+        actual = parameters[name].default
+        if actual is inspect.Parameter.empty:
+            assert default == "required"
+        else:
+            assert default == f"`{actual!r}`", name
+
+
+def test_every_launcher_parameter_is_documented() -> None:
+    documented = rows(DOCS / "reference/elastic-launcher.md", "## Parameters")
+    parameters = inspect.signature(raylaunch.ElasticLauncher).parameters
+    assert list(documented) == list(parameters)
+    for name, (default, meaning) in documented.items():
+        assert default == f"`{parameters[name].default!r}`", name
+        assert meaning
+
+
+def test_every_launcher_property_is_documented() -> None:
+    documented = rows(DOCS / "reference/elastic-launcher.md", "## Properties")
+    named = {name for names in documented for name in re.findall(r"\w+", names)}
+    launcher = raylaunch.ElasticLauncher
+    assert named == {name for name in dir(launcher) if isinstance(getattr(launcher, name), property)}
+
+
+def test_every_timeout_is_documented_with_its_default() -> None:
+    documented = rows(DOCS / "reference/configuration.md", "## `raylaunch.Timeouts`")
+    fields = dataclasses.fields(raylaunch.Timeouts)
+    assert list(documented) == [field.name for field in fields]
+    for field in fields:
+        meaning, default = documented[field.name]
+        assert meaning
+        seconds = raylaunch.Timeouts().longest_placement if field.default is None else field.default
+        assert default == (f'`"{seconds}"`' if isinstance(seconds, str) else f"`{seconds:g}`"), field.name
+
+
+def test_the_code_names_existing_pages() -> None:
+    for path in [*(ROOT / "raylaunch").rglob("*.py"), *(ROOT / "examples").glob("*.py")]:
+        for name in re.findall(r"(?<![\w/])docs/[\w/-]+\.md", text_of(path)):
+            assert (ROOT / name).exists(), f"{path}: {name}"
+
+
+def test_cited_design_records_exist() -> None:
+    existing = {int(path.name[:4]) for path in (DOCS / "adr").glob("*.md")}
+    modules = [path for folder in ("raylaunch", "tests", "benchmarks") for path in (ROOT / folder).rglob("*.py")]
+    for path in [*PAGES, *modules]:
+        cited = {int(number) for number in re.findall(r"\bADR\s+(\d+)", text_of(path))}
+        assert cited <= existing, path
+
+
+def test_the_architecture_names_existing_files() -> None:
+    text = text_of(ROOT / "ARCHITECTURE.md")
+    named = {name.rpartition("/")[2] for name in re.findall(r"`([\w/]+\.py)`", text)} - {"script.py"}
+    assert named <= {path.name for path in (ROOT / "raylaunch").rglob("*.py")}
+
+
+def test_frameworks_are_shown_as_the_proofs_run_them() -> None:
+    """Each line of code is in the section's program, in this order, and the versions are the pinned ones."""
+    programs = ROOT / "tests" / "frameworks" / "programs"
+    page = DOCS / "how-to/frameworks.md"
+    proven = {
+        "Accelerate": "with_accelerate",
+        "Transformers": "with_trainer",
+        "Lightning": "with_lightning",
+        "DeepSpeed": "with_deepspeed",
+    }
+    sections = dict(re.findall(r"^## (.*)\n((?:(?!## ).*\n)*)", text_of(page), flags=re.MULTILINE))
+    for title, program in proven.items():
+        left = iter(text_of(programs / f"{program}.py").splitlines())
+        (code,) = re.findall(r"```python\n(.*?)```", sections[title], flags=re.DOTALL)
+        for line in filter(lambda line: line.strip() not in ("", "...", "# ..."), code.splitlines()):
+            # A signature may be shown without its return type.
+            assert any(there.startswith(line.removesuffix(":")) for there in left), f"{title}: {line}"
+    pins = text_of(ROOT / "constraints.txt")
+    tested = [version for version, _ in rows(page, "## What is tested").values()]
+    assert [version for version in tested if version.replace(" ", "==") not in pins] == []
+
+
+def test_every_option_of_the_command_is_documented() -> None:
+    from raylaunch._internal.torchrun.options import RAY, TORCH_OPTIONS, WITHOUT_EFFECT
+
+    kept = rows(DOCS / "reference/torchrun.md", "## Options")
+    del kept["--print-completion"]  # an action of the parser, like --help
+    assert list(kept) == [option.name for option in TORCH_OPTIONS]
+    assert [name for name, (fate, what) in kept.items() if not fate or not what] == []
+    without = [name for name, (fate, _) in kept.items() if fate == "without effect"]
+    assert without == [option.name for option in WITHOUT_EFFECT]
+    assert list(rows(DOCS / "reference/torchrun.md", "## Additional options")) == [option.name for option in RAY]
+
+
+def test_every_field_of_a_status_is_documented() -> None:
+    fields, states = (
+        {name for cell in rows(DOCS / "reference/status.md", heading) for name in re.findall(r"[\w-]+", cell)}
+        for heading in ("## As JSON", "## The states of a run")
+    )
+    assert fields == {field.name for field in dataclasses.fields(RunStatus)}
+    assert states == {state.value for state in Activity}

@@ -1,0 +1,283 @@
+"""A run's error is also an instance of its cause's type where that is possible, and always pickles."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import pickle
+import re
+import subprocess
+import threading
+import traceback
+import urllib.error
+
+import pytest
+
+from raylaunch.errors import (
+    MESSAGE_LIMIT,
+    TRACEBACK_LIMIT,
+    Ending,
+    EndKind,
+    Failure,
+    PlacementTimeout,
+    RunFailedError,
+    combine_with_cause,
+    ending_of,
+)
+from tests.helpers.messages import facts
+
+
+class Needy(Exception):
+    def __init__(self, one, *, two):
+        super().__init__(one)
+        self.two = two
+
+
+class PickyNew(Exception):
+    def __new__(cls, argument):
+        return super().__new__(cls, argument)
+
+    def __init__(self, argument):
+        super().__init__(argument)
+
+
+class Slotted(ValueError):
+    __slots__ = ("extra",)
+
+
+class Final(Exception):
+    def __init_subclass__(cls, **kwargs):
+        raise TypeError("no subclasses")
+
+
+FAILURE = Failure(Ending(EndKind.RAISED, error_type="X", traceback="Traceback: ..."), rank=2, node="ab" * 20, pid=7)
+
+
+def failed(cause):
+    return combine_with_cause(RunFailedError("it failed", FAILURE, {2: FAILURE}, "r1", "/j"), cause)
+
+
+@pytest.mark.parametrize(
+    "cause",
+    [
+        ValueError("no"),
+        UnicodeDecodeError("utf8", b"x", 0, 1, "bad"),
+        subprocess.CalledProcessError(3, ["x"]),
+        FileNotFoundError(2, "no such file", "name"),
+        KeyError("k"),
+        ImportError("no", name="x"),
+        Needy(1, two=2),
+        PickyNew(1),
+        Slotted("s"),
+        StopAsyncIteration.__base__("plain"),
+    ],
+    ids=lambda cause: type(cause).__name__,
+)
+def test_the_error_has_the_causes_type(cause):
+    error = failed(cause)
+    assert isinstance(error, type(cause))
+    assert isinstance(error, RunFailedError)
+    assert error.__cause__ is cause
+    assert "it failed" in str(error)
+    assert "Traceback: ..." in str(error)
+    again = pickle.loads(pickle.dumps(error))
+    assert isinstance(again, RunFailedError)
+    assert str(again) == str(error)
+    assert again.failures == {2: FAILURE}
+
+
+class Coded(Exception):
+    """Its constructor accepts its own `args`, but then computes other values."""
+
+    __slots__ = ("code",)
+    retries = 0
+
+    def __init__(self, code):
+        super().__init__(f"failed with {code}")
+        self.code = code
+        self.retries = 2
+
+    @property
+    def is_server_error(self):
+        return self.code >= 500
+
+
+class MissingShard(OSError):
+    def __init__(self, *, shard):
+        super().__init__(2, "no such shard", f"shard-{shard}")
+
+
+@dataclasses.dataclass(frozen=True)
+class Frozen(Exception):
+    step: int
+
+
+class Dynamic(Exception):
+    def __getattr__(self, name):
+        if name != "status":
+            raise AttributeError(name)
+        return self.args[0]
+
+
+class Clashing(Exception):
+    def __init__(self):
+        self.run_id = "the tracker's"
+        self.failures = 3
+
+    @property
+    def message(self):
+        return f"{self.failures} failures"
+
+    def summary(self):
+        return self.message
+
+
+@pytest.mark.parametrize(
+    ("cause", "names"),
+    [
+        (subprocess.CalledProcessError(returncode=3, cmd=["x"], output=b"text"), "returncode cmd stdout stderr"),
+        (FileNotFoundError(2, "no such file", "name"), "errno strerror filename filename2"),
+        (MissingShard(shard=7), "errno filename"),
+        (UnicodeDecodeError("utf8", b"x", 0, 1, "bad"), "object start end reason"),
+        (ImportError("no", name="x"), "name msg"),
+        (AttributeError("no", name="x", obj=threading.Lock()), "name"),
+        (Needy(1, two=2), "two"),
+        (Coded(503), "code retries is_server_error"),
+        (Frozen(step=7), "step"),
+        (Dynamic(404), "status"),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_the_error_has_the_causes_attributes(cause, names):
+    for error in (failed(cause), pickle.loads(pickle.dumps(failed(cause)))):
+        assert isinstance(error, type(cause))
+        assert str(error.__cause__) == str(cause)
+        for name in ("args", *names.split()):
+            assert getattr(error, name) == getattr(cause, name), name
+        assert not hasattr(error, "no_such_name")
+        assert "it failed" in "".join(traceback.format_exception(error))
+
+
+def test_the_errors_own_attributes_take_precedence():
+    error = failed(Clashing())
+    assert isinstance(error, Clashing)
+    assert (error.message, error.run_id, error.failures) == ("it failed", "r1", {2: FAILURE})
+    assert error.summary() == error.__cause__.message == "3 failures"
+
+
+def test_an_attribute_that_cannot_be_pickled_leaves_the_others_intact():
+    with open(__file__, "rb") as response:
+        cause = urllib.error.HTTPError("http://host/data", 503, "busy", {}, response)
+        error = pickle.loads(pickle.dumps(failed(cause)))
+    assert isinstance(error, urllib.error.HTTPError)
+    assert error.code == 503
+    assert "busy" in "".join(traceback.format_exception(error))
+
+
+def test_the_last_lines_name_the_root_cause():
+    trace = "".join(f"  File {line}\n" for line in range(100))
+    failure = Failure(
+        Ending(EndKind.RAISED, error_type="ValueError", message="no column", traceback=trace),
+        rank=2,
+        node="3f2a" * 10,
+        pid=71,
+        phase="running",
+    )
+    lines = str(RunFailedError("it failed", failure, {2: failure}, "r1", "/j")).splitlines()
+    assert lines[0] == "it failed"
+    assert re.search(facts("rank 2 ... 3f2a3f2a ... 71 ... ValueError: no column ... /j"), " ".join(lines[-3:]))
+
+
+def test_an_uncaught_error_has_the_traceback_that_the_console_has_not_shown(monkeypatch):
+    error = failed(ValueError("no"))
+    monkeypatch.setattr("sys.last_value", error, raising=False)
+    assert str(error).count("Traceback: ...") == 1
+    assert "it failed" in str(error).splitlines()[-3:]
+
+
+@pytest.mark.parametrize("cause", [SystemExit(3), KeyboardInterrupt(), StopIteration(1), StopAsyncIteration(), Final()])
+def test_unusual_types_become_the_plain_error(cause):
+    error = failed(cause)
+    assert type(error) is RunFailedError
+    assert error.__cause__ is cause
+    assert pickle.loads(pickle.dumps(error)).run_id == "r1"
+
+
+@pytest.mark.parametrize("kind", [PlacementTimeout, RunFailedError])
+def test_every_kind_of_failed_run_pickles(kind):
+    error = kind("no room", None, {}, "r1", "/j")
+    again = pickle.loads(pickle.dumps(error))
+    assert type(again) is kind
+    assert str(again) == str(error)
+
+
+def test_only_errors_of_the_system_the_devices_and_the_network_are_transient():
+    import torch
+
+    transient = [ConnectionResetError, torch.OutOfMemoryError, torch.AcceleratorError, torch.distributed.DistStoreError]
+    for kind in [*transient, KeyError, RuntimeError]:
+        assert ending_of(kind("text")).is_transient == (kind in transient)
+    wrapper = RuntimeError("no connection")
+    wrapper.__cause__ = ConnectionRefusedError()
+    assert ending_of(wrapper).is_transient
+
+
+def test_a_placement_timeout_is_a_timeout_error():
+    with pytest.raises(TimeoutError, match="no room"):
+        raise PlacementTimeout("no room")
+
+
+def test_an_unpicklable_cause_is_left_out():
+    cause = ValueError(threading.Lock())
+    again = pickle.loads(pickle.dumps(failed(cause)))
+    assert again.__cause__ is None
+    assert "it failed" in str(again)
+
+
+def test_a_long_exception_text_is_cut():
+    ending = ending_of(ValueError("x" * 10**6))
+    assert len(ending.message) <= MESSAGE_LIMIT + 50
+    assert len(ending.traceback) <= TRACEBACK_LIMIT + 50
+    assert ending.message.startswith("xxx")
+
+
+def test_an_exception_without_a_text_has_an_ending():
+    class Mute(Exception):
+        def __str__(self):
+            raise RuntimeError("no")
+
+    ending = ending_of(Mute())
+    assert ending.kind is EndKind.RAISED
+    assert "can't be shown" in ending.message
+
+
+@pytest.mark.parametrize(
+    ("code", "kind", "number"),
+    [(0, "returned", None), (None, "returned", None), (3, "exited", 3), ("text", "exited", 1)],
+)
+def test_sys_exit_is_an_ending_by_its_code(code, kind, number):
+    ending = ending_of(SystemExit(code))
+    assert (ending.kind.value, ending.exit_code) == (kind, number)
+
+
+def test_an_exit_code_is_a_plain_number():
+    """The agent can't import the user's enumerations."""
+    assert type(ending_of(SystemExit(enum.IntEnum("Code", "BAD").BAD)).exit_code) is int
+
+
+@pytest.mark.parametrize(
+    ("ending", "text"),
+    [
+        (Ending(EndKind.SIGNALED, signal=9), "SIGKILL"),
+        (Ending(EndKind.SIGNALED, signal=99), "signal 99"),
+        (Ending(EndKind.EXITED, exit_code=3), "code 3"),
+        (Ending(EndKind.RAISED, error_type="ValueError", message="no\nmore"), "ValueError: no"),
+        (
+            Ending(EndKind.RAISED, error_type="RuntimeError", message="[a/b.cc:5] gone", collateral=True),
+            "peer ... RuntimeError: gone",
+        ),
+    ],
+)
+def test_an_ending_is_described_in_one_line(ending, text):
+    (line,) = ending.describe().splitlines()
+    assert re.search(facts(text), line)

@@ -1,0 +1,171 @@
+"""What users see: the exported names, the types, and the command."""
+
+from __future__ import annotations
+
+import enum
+import json
+import os
+import pickle
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import raylaunch
+from raylaunch._internal import cli
+from raylaunch._internal.core.coordinator import journal
+from raylaunch._internal.core.coordinator.machine import Coordinator
+from raylaunch._internal.core.protocol.events import BundlesPlaced, RunRequested, Tick
+from tests.helpers.messages import facts
+from tests.helpers.specs import make_spec
+
+PACKAGE = Path(raylaunch.__file__).parent
+
+
+def test_the_exported_names_exist() -> None:
+    """Some of them are imported only when they are used."""
+    assert [name for name in raylaunch.__all__ if not hasattr(raylaunch, name)] == []
+    assert not hasattr(raylaunch, "Elastic")
+
+
+def test_types_are_shipped() -> None:
+    """Type checkers read a package's annotations only if it has this file."""
+    assert (PACKAGE / "py.typed").exists()
+
+
+def record(path: Path, *, spoilt: bool = False) -> None:
+    """Write a short journal, as the driver loop does."""
+    coordinator, book = Coordinator(), journal.Journal(str(path.parent), "r1")
+    events = [
+        RunRequested(at=10.0, spec=make_spec(num_workers=2, run_id="r1")),
+        BundlesPlaced(at=11.5, group=1, nodes=("aaaaaaaabbbb", "aaaaaaaabbbb")),
+        Tick(at=20.0),
+    ]
+    for seq, event in enumerate(events, 1):
+        book.record(seq, [event])
+        book.record(seq, [coordinator.handle(event)])
+    book.close()
+    assert book.path == str(path)
+    if spoilt:
+        lines = path.read_text(encoding="utf-8").splitlines()
+        decision = json.loads(lines[4])  # the header, an event, its decision, the next event
+        assert decision["commands"]
+        decision["commands"] = []
+        lines[4] = json.dumps(decision)
+        path.write_text("\n".join(lines) + "\n", encoding="utf-8")
+
+
+def test_replay_prints_the_events(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    path = tmp_path / "journal.jsonl"
+    record(path)
+    assert cli.main(["replay", str(path)]) == 0
+    title, first, second, *_, last = capsys.readouterr().out.splitlines()
+    assert title.startswith("r1: ")
+    number, began, name = first.split()[:3]
+    assert (number, name) == ("1", "RunRequested")
+    assert "new -> rendezvous" in first
+    assert "a run of 2 workers was requested" in first
+    number, at, *what = second.split()[:5]
+    assert (number, what) == ("2", ["BundlesPlaced", "group=1", "rendezvous"])
+    assert (float(at[6:]) - float(began[6:])) % 60 == pytest.approx(1.5, abs=0.01)  # HH:MM:SS.mmm
+    assert re.fullmatch("3 events.*reproduced", last)
+
+
+def test_replay_finds_another_decision(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    path = tmp_path / "journal.jsonl"
+    record(path, spoilt=True)
+    assert cli.main(["replay", str(path)]) == 1
+    out = capsys.readouterr().out
+    assert out.splitlines()[2].endswith("differs)")
+    assert re.search(facts("1 differ ... events 2\n"), out)
+
+
+def test_replay_of_a_run_whose_driver_was_killed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The last line is cut short, and the last event has no decision."""
+    path = tmp_path / "journal.jsonl"
+    record(path)
+    path.write_bytes(path.read_bytes()[:-20])
+    assert cli.main(["replay", str(path)]) == 0
+    assert re.search("3 events.*reproduced.*1 without", capsys.readouterr().out)
+
+
+@pytest.mark.parametrize("content", [None, "", "no journal\n", '{"seq": 1, "event": "NoSuchEvent"}\n', "{}\n", "[]\n"])
+def test_replay_refuses_what_is_no_journal(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], content: str | None
+) -> None:
+    path = tmp_path / "journal.jsonl"
+    if content is not None:
+        path.write_text(content, encoding="utf-8")
+    assert cli.main(["replay", str(path)]) == 2
+    out, err = capsys.readouterr()
+    assert not out
+    assert err.startswith("raylaunch replay: ")
+    assert str(path) in err
+
+
+def command(*arguments: str, **options: object) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(  # type: ignore[call-overload,no-any-return]
+        arguments, capture_output=True, text=True, check=False, cwd=os.sep, **options
+    )
+
+
+def test_the_command_and_the_module_are_the_same() -> None:
+    """The installed script, and `python -m raylaunch`."""
+    installed = command(str(Path(sys.executable).with_name("raylaunch")), "--version")
+    module = command(sys.executable, "-m", "raylaunch", "--version")
+    assert installed.stdout == module.stdout == f"raylaunch {raylaunch.__version__}\n"
+    assert command(sys.executable, "-m", "raylaunch").returncode == 2
+
+
+def test_replay_into_a_pipe_that_is_closed(tmp_path: Path) -> None:
+    """`raylaunch replay JOURNAL | head -1` ends without a traceback."""
+    path = tmp_path / "journal.jsonl"
+    record(path)
+    with subprocess.Popen(
+        [sys.executable, "-m", "raylaunch", "replay", str(path)], stdout=subprocess.PIPE, stderr=subprocess.PIPE
+    ) as process:
+        assert process.stdout is not None
+        assert process.stderr is not None
+        process.stdout.close()
+        assert process.stderr.read() == b""
+        assert process.wait() == 1
+
+
+@pytest.mark.nightly
+def test_type_checkers_see_the_options(tmp_path: Path) -> None:
+    """The signatures are generated, and mypy still finds the wrong name or type in each of the last lines."""
+    pytest.importorskip("mypy")
+    lines = [
+        "import raylaunch",
+        "raylaunch.run(print, num_workers=(1, 2), max_restarts=1, run_id='a').world_size",
+        "raylaunch.run(print, num_worker=2)",
+        "raylaunch.run(print, use_gpu='yes')",
+        "raylaunch.Timeouts(stopp=2)",
+    ]
+    (tmp_path / "user.py").write_text("\n".join(lines), encoding="utf-8")
+    # Of raylaunch, it reads only the modules that declare the signatures.
+    modules = "raylaunch,raylaunch.api,raylaunch._internal.options"
+    config = f"[mypy]\nfollow_imports = skip\n[mypy-{modules}]\nfollow_imports = silent"
+    (tmp_path / "mypy.ini").write_text(config, encoding="utf-8")
+    mypy = [sys.executable, "-m", "mypy", f"--config-file={tmp_path}/mypy.ini", "--cache-dir=/dev/null"]
+    found = command(*mypy, str(tmp_path / "user.py"), env={**os.environ, "MYPYPATH": str(PACKAGE.parent)}).stdout
+    assert re.findall(r"user.py:(\d+): error", found) == ["3", "4", "5"], found
+
+
+def test_the_spec_is_plain_data_without_secrets() -> None:
+    """Coordinator, journal and nodes can't import the user's classes, and must not learn the user's variables."""
+    word = enum.Enum("Word", {"PACK": "PACK", "ZONE": "zone"}, type=str)
+    two = enum.IntEnum("Number", {"TWO": 2}).TWO
+    spec = make_spec(
+        num_workers=two,
+        placement_strategy=word.PACK,
+        label_selector={word.ZONE: word.PACK},
+        preload=[word.ZONE],
+        env={"TOKEN": "secret"},
+        runtime_env={"env_vars": {"TOKEN": "secret"}},
+        health_check=["check", "secret"],
+    )
+    assert b"secret" not in pickle.dumps(spec)  # the enums, which have no importable name, would fail here
+    assert journal.decode(type(spec), json.loads(journal.encode(spec))) == spec

@@ -1,0 +1,52 @@
+"""The uses of Ray's private API that need no cluster. The others are in integration/test_ray_private.py."""
+
+from __future__ import annotations
+
+import io
+import subprocess
+import sys
+
+import pytest
+import ray
+
+from raylaunch._internal import ray_private
+
+pytestmark = pytest.mark.matrix
+
+
+def test_ray_keeps_a_sigterm_handler():
+    """Otherwise a SIGTERM while Ray starts would end the launcher with code 15, and without a message."""
+    program = """
+import os, signal, ray
+from raylaunch._internal import ray_private
+signal.signal(signal.SIGTERM, lambda *_: os._exit(143))
+ray._private.node.Node = lambda *_, **__: os.kill(os.getpid(), signal.SIGTERM)
+with ray_private.preserve_sigterm_handler():
+    ray.init(address="local")
+"""
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 143
+
+
+def test_rays_messages_can_be_switched_off():
+    notice = {"ip": "10.0.0.1", "pid": "raylet", "lines": ["a worker died"]}
+    shown = io.StringIO()
+    with ray_private.suppress_worker_death_messages():
+        ray._private.worker.print_worker_logs(notice, shown)
+    assert shown.getvalue() == ""
+    ray._private.worker.print_worker_logs(notice, shown)
+    assert "a worker died" in shown.getvalue()
+
+
+def test_the_token_mode_can_be_changed():
+    program = """
+import os
+from ray._private.authentication.authentication_utils import get_authentication_mode, get_authentication_mode_name
+from raylaunch._internal import ray_private
+for mode in ("token", "disabled"):
+    ray_private.set_auth_mode(mode)
+    assert get_authentication_mode_name(get_authentication_mode()) == mode
+    assert ray_private.token_required() == (mode == "token")
+ray_private.set_auth_mode(None)
+assert "RAY_AUTH_MODE" not in os.environ
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
