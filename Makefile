@@ -8,7 +8,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 BENCH_READY := $(VENV)/.ready-bench
-PROOFS_READY := $(VENV)/.ready-proofs
+FRAMEWORKS_READY := $(VENV)/.ready-frameworks
 DOCS_READY := $(VENV)/.ready-docs
 CUDA_VENV := .venv-cuda
 CUDA_READY := $(CUDA_VENV)/.ready
@@ -20,7 +20,7 @@ PYTEST := $(BIN)/pytest $(PARALLEL)
 # Each target runs its tests of the first tier. With NIGHTLY=1, the target also runs its tests with the mark `nightly`.
 TIER := $(if $(NIGHTLY),(nightly or not nightly),not nightly)
 
-.PHONY: help check demo examples test test-stories test-all test-hosts test-slurm slurm-packages test-cuda core soak proofs matrix bench bench-quick chaos lint types docs dist test-dist diagram recording clean
+.PHONY: help check demo examples test test-integration test-all test-hosts test-slurm slurm-packages test-cuda core soak test-frameworks matrix bench bench-quick chaos lint types docs dist test-dist diagram recording clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 12
@@ -36,9 +36,9 @@ $(BENCH_READY): $(READY)
 	$(BIN)/pip install -q --disable-pip-version-check -c constraints.txt -e ".[bench]"
 	@touch $@
 
-# The training libraries for the proofs. The other tests don't need them.
-$(PROOFS_READY): $(READY)
-	$(BIN)/pip install -q --disable-pip-version-check -c constraints.txt -e ".[proofs]"
+# The training libraries for `make test-frameworks`. The other tests don't need them.
+$(FRAMEWORKS_READY): $(READY)
+	$(BIN)/pip install -q --disable-pip-version-check -c constraints.txt -e ".[test-frameworks]"
 	@touch $@
 
 # What builds the site from docs/.
@@ -72,14 +72,14 @@ examples: $(READY)  ## the small examples
 
 check: lint types test  ## what to run before a commit: lint, types and test
 
-test: $(READY)  ## the tests without a cluster, and the stories that show the specification
-	$(PYTEST) -m "(spec or not story) and not proof and $(TIER)"
+test: $(READY)  ## the unit tests, and the integration tests of the specification
+	$(PYTEST) -m "(spec or not integration) and not frameworks and $(TIER)"
 
-test-stories: $(READY)  ## the other tests on a local cluster: each kind of failure once
-	$(PYTEST) -m "story and not spec and not proof and $(TIER)"
+test-integration: $(READY)  ## the other tests on a local cluster: each kind of failure once
+	$(PYTEST) -m "integration and not spec and not frameworks and $(TIER)"
 
 test-all:  ## both tiers of all tests, and the examples: needs root and gcc, about two hours on 2 cores
-	$(MAKE) --keep-going NIGHTLY=1 test test-stories test-dist test-hosts test-slurm test-cuda demo examples proofs
+	$(MAKE) --keep-going NIGHTLY=1 test test-integration test-dist test-hosts test-slurm test-cuda demo examples test-frameworks
 	$(BIN)/python -m benchmarks.scale --nodes 10 --json
 
 # One of these tests measures how long a recovery takes, so nothing else may run beside them.
@@ -106,8 +106,8 @@ SCHEDULES ?= 1000000
 soak: $(READY)  ## a million new schedules for the coordinator; SCHEDULES=100000 takes about 10 minutes on 2 cores
 	$(BIN)/python -m tests.simulator $(SCHEDULES)
 
-proofs: $(PROOFS_READY)  ## training with Trainer and Lightning; NIGHTLY=1 adds Accelerate, DeepSpeed, trackers, Ray Data and more
-	$(PYTEST) -m "proof and $(TIER)"
+test-frameworks: $(FRAMEWORKS_READY)  ## training with Trainer and Lightning; NIGHTLY=1 adds Accelerate, DeepSpeed, trackers, Ray Data and more
+	$(PYTEST) -m "frameworks and $(TIER)"
 
 matrix:  ## the demo and some tests on every supported Python, with old and new torch, Ray and frameworks: about an hour, downloads gigabytes
 	$(PYTHON) -m tests.matrix

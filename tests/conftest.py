@@ -34,16 +34,16 @@ os.environ["RAYLAUNCH_METADATA_ADDRESS"] = "127.0.0.1:1"
 
 #: The clusters, in the order in which the tests on them run.
 CLUSTERS = ("one_node", "two_nodes", "changing_nodes", "gpu_node")
-STORIES = Path(__file__).with_name("integration")
+INTEGRATION_TESTS = Path(__file__).with_name("integration")
 
 
 @pytest.hookimpl(tryfirst=True)  # The marks must exist before pytest selects tests by them.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests that need a cluster as stories, and run the tests on the same cluster one after another."""
+    """Mark the tests that need a cluster, and run the tests on the same cluster one after another."""
     for item in items:
         fixtures = getattr(item, "fixturenames", ())
-        if "clusters" in fixtures or STORIES in item.path.parents:
-            item.add_marker(pytest.mark.story)
+        if "clusters" in fixtures or INTEGRATION_TESTS in item.path.parents:
+            item.add_marker(pytest.mark.integration)
     items.sort(key=_cluster_order)
 
 

@@ -23,7 +23,7 @@ jobs:
       fail-fast: false
       matrix:
         # tests/unit/test_ci.py compares this list with the stages that .ci/run runs.
-        stage: [lint, types, docs, test-dist, test, test-stories, test-hosts, test-slurm, demo, test-cuda, proofs]
+        stage: [lint, types, docs, test-dist, test, test-integration, test-hosts, test-slurm, demo, test-cuda, test-frameworks]
     env:
       # By default, pip installs torch's CUDA build, which only test-cuda needs. If this repository variable names an
       # index with the CPU builds, pip prefers them. pip ignores the setting if it is empty.

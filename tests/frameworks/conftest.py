@@ -1,4 +1,4 @@
-"""The fixture of the proofs."""
+"""The fixture that launches the programs in `programs/`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def program(one_node: Any, tmp_path: Path) -> Iterator[Callable[..., Any]]:
     def start(
         form: type[AsFunction | AsScript], name: str, *, victim: int = NO_RANK, ranks: int = 2, **more: Any
     ) -> Any:
-        env = {"PROOF_VICTIM": str(victim)}
+        env = {"TEST_VICTIM": str(victim)}
         started.append(form(one_node, name, tmp_path, ranks, env, **more))
         return started[-1]
 

@@ -7,7 +7,7 @@ import pytest
 from raylaunch.testing import check_resume
 from tests.unit.state.test_recipes import assert_resumes_exactly, recipe, run_recipe
 
-pytestmark = [pytest.mark.nightly, pytest.mark.proof]
+pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
 
 SET_UP = """
 import torch, raylaunch

@@ -15,7 +15,7 @@ from raylaunch.errors import StateUsageError
 from raylaunch.integrations import calls
 
 # Lightning warns about each of the small settings that make these trainings fast.
-pytestmark = [pytest.mark.nightly, pytest.mark.proof, pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.nightly, pytest.mark.frameworks, pytest.mark.filterwarnings("ignore")]
 
 
 @pytest.fixture

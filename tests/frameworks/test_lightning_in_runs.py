@@ -14,7 +14,7 @@ import raylaunch
 from raylaunch import Timeouts
 from tests.frameworks.launchers import PATIENCE_SECONDS, PROGRAMS, AsScript
 
-pytestmark = pytest.mark.proof
+pytestmark = pytest.mark.frameworks
 
 
 def trained_samples(folder):

@@ -15,7 +15,7 @@ import pytest
 import raylaunch
 from raylaunch._internal.core.rank.current import step_loop
 
-pytestmark = [pytest.mark.nightly, pytest.mark.proof]
+pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ import pytest
 from tests.helpers.command_lines import CommandLine
 from tests.helpers.harness import eventually
 
-pytestmark = [pytest.mark.nightly, pytest.mark.proof]
+pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
 
 SHOW_SETTINGS = """
 import torch

@@ -14,7 +14,7 @@ from tests.frameworks.launchers import PATIENCE_SECONDS
 from tests.helpers.command_lines import CommandLine
 from tests.helpers.harness import eventually, nothing_is_left
 
-pytestmark = [pytest.mark.nightly, pytest.mark.proof]
+pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "finetune_lora.py"
 STEPS = 24

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.proof
+pytestmark = pytest.mark.frameworks
 
 #: Accelerate keeps its state in global variables, so the program runs in a process of its own.
 PROGRAM = """

@@ -19,7 +19,7 @@ from tests.frameworks.launchers import (
     world_size_of_accelerate,
 )
 
-pytestmark = [pytest.mark.nightly, pytest.mark.proof]
+pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
 
 #: The numbers of programs/training.py, which imports torch: 8 steps, killed in the 5th, last checkpoint after the 4th.
 STEPS, SAVED, DEADLY_STEP = 8, 4, 5

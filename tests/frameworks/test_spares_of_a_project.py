@@ -12,7 +12,7 @@ from benchmarks.scenarios import warm_spares
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from tests.frameworks.launchers import PATIENCE_SECONDS
 
-pytestmark = [pytest.mark.nightly, pytest.mark.proof]
+pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
 
 PROGRAM = """
 import json, pathlib, sys

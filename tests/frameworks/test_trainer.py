@@ -24,7 +24,7 @@ from raylaunch._internal.core.protocol.events import StateAction
 from raylaunch.errors import StateError, StateUsageError
 from tests.helpers import forked_ranks, trainings
 
-pytestmark = [pytest.mark.nightly, pytest.mark.proof]
+pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
 matrix = pytest.mark.matrix
 
 BY_STEPS = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}

@@ -9,7 +9,7 @@ import pytest
 from raylaunch import Timeouts
 from tests.frameworks.launchers import PATIENCE_SECONDS
 
-pytestmark = pytest.mark.proof
+pytestmark = pytest.mark.frameworks
 
 
 def elastic_trainer(folder):

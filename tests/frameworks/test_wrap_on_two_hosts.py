@@ -12,7 +12,7 @@ from tests.helpers.several_hosts import Hosts
 
 pytestmark = [
     pytest.mark.nightly,
-    pytest.mark.proof,
+    pytest.mark.frameworks,
     pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
 ]
 

@@ -20,7 +20,7 @@ from tests.frameworks.launchers import PATIENCE_SECONDS, PROGRAMS
 from tests.helpers.command_lines import CommandLine
 from tests.helpers.harness import eventually
 
-pytestmark = [pytest.mark.nightly, pytest.mark.proof, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.nightly, pytest.mark.frameworks, pytest.mark.timeout(1200)]
 
 #: With this recipe, LLaMA-Factory itself would begin at step 0 after a restart.
 RECIPE = {

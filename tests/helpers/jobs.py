@@ -167,7 +167,7 @@ class Job:
         for name, text in modules.items():
             (self.code / f"{name}.py").write_text(text)
         self.entrypoint = [sys.executable, "main.py", str(self.gates), str(folder / "runs"), self.run_id]
-        self.runtime_env: dict[str, Any] = {"env_vars": {"STORY_RUN": self.run_id}}
+        self.runtime_env: dict[str, Any] = {"env_vars": {"TEST_RUN": self.run_id}}
 
     def submit_by_cli(self) -> subprocess.CompletedProcess[str]:
         """Run `ray job submit`, which follows the log until the job is over."""

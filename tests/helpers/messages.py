@@ -1,8 +1,8 @@
-"""Checks the facts in a message, and not its wording."""
+"""Matches the essential parts of a message, so that tests don't depend on its wording."""
 
 import re
 
 
-def facts(text: str) -> str:
+def message_pattern(text: str) -> str:
     """Convert `text` to a regular expression. " ... " matches any text within a line."""
     return ".*".join(map(re.escape, text.split(" ... ")))

@@ -1,6 +1,6 @@
 """Drives the coordinator by hand: tests send events and read commands, without a cluster or a clock.
 
-`Story` plays the driver loop: it remembers where each worker is and what was requested. Nothing happens by itself.
+`Scenario` plays the driver loop: it remembers where each worker is and what was requested. Nothing happens by itself.
 After every event the invariants and the witness are checked.
 """
 
@@ -32,7 +32,7 @@ RAISED = Ending(EndKind.RAISED, error_type="ValueError", message="no such column
 FATAL = Ending(EndKind.RAISED, error_type="KeyError", message="'model'", fatal=True)
 
 
-class Story:
+class Scenario:
     """One run. Times are seconds since the first event."""
 
     def __init__(self, num_workers: int | tuple[int, int] = 2, **spec: Any) -> None:
@@ -54,7 +54,7 @@ class Story:
         ray_start_seconds = spec.pop("ray_start_seconds", 0.0)
         versions, latest = spec.pop("versions", {}), spec.pop("latest", ())
         job_stop_seconds = spec.pop("job_stop_seconds", None)
-        self.spec = make_spec(num_workers=num_workers, timeouts=timeouts, **{"run_id": "story", **spec})
+        self.spec = make_spec(num_workers=num_workers, timeouts=timeouts, **{"run_id": "scenario", **spec})
         self.spec = replace(self.spec, versions=versions, latest=latest, job_stop_seconds=job_stop_seconds)
         #: Whether the program asks for notices. The driver answers for one that doesn't.
         self.asks = False
@@ -137,7 +137,7 @@ class Story:
             self.send(e.WorkerJoined, self.rank(rank), self.generation)
         return self.decisions[-1]
 
-    def run(self, *nodes: str) -> Story:
+    def run(self, *nodes: str) -> Scenario:
         """Go on until the first generation is running, with the minimum on these nodes."""
         self.place(1, *nodes)
         self.start()
@@ -153,7 +153,7 @@ class Story:
         has_stepped = self.coordinator.generation.first_step_at is not None
         self.wait((SECONDS_AFTER_FIRST_STEP if has_stepped else SECONDS_WITHOUT_STEPS) + 0.1)
 
-    def warm(self) -> Story:
+    def warm(self) -> Scenario:
         """Make the spares for the next failure ready."""
         self.wait_for_spares()
         self.start()
@@ -246,24 +246,24 @@ class Story:
         return max(w for w, s in self.starts.items() if (s.group, s.bundle) == place and w != self.rank(rank))
 
 
-def in_phase(phase: Phase) -> Story:
+def in_phase(phase: Phase) -> Scenario:
     """Return a run that is in a given phase."""
     if phase is Phase.RENDEZVOUS:
-        return Story(2)
+        return Scenario(2)
     if phase is Phase.FORMING:
-        story = Story(2)
-        story.place(1, "a", "b")
-        story.start()
-        return story
-    story = Story(2, max_restarts=0 if phase is Phase.SETTLING else 3).run("a", "b")
+        scenario = Scenario(2)
+        scenario.place(1, "a", "b")
+        scenario.start()
+        return scenario
+    scenario = Scenario(2, max_restarts=0 if phase is Phase.SETTLING else 3).run("a", "b")
     if phase is Phase.PINGING:
-        story.warm()
-        story.fail(0, CLOSED)
+        scenario.warm()
+        scenario.fail(0, CLOSED)
     elif phase is Phase.SETTLING:
-        story.fail(0, CLOSED)
+        scenario.fail(0, CLOSED)
     elif phase is Phase.STOPPING:
-        story.send(e.StopRequested, "enough")
+        scenario.send(e.StopRequested, "enough")
     elif phase is Phase.DONE:
-        story.succeed()
-    assert story.phase is phase
-    return story
+        scenario.succeed()
+    assert scenario.phase is phase
+    return scenario

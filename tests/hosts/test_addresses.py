@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from tests.helpers.advice import command_in
-from tests.helpers.messages import facts
+from tests.helpers.messages import message_pattern
 from tests.helpers.several_hosts import AS_NOBODY, Hosts
 
 pytestmark = pytest.mark.nightly
@@ -66,7 +66,7 @@ def test_a_script_on_one_host_is_named(debian):
     debian.run(1, ["sh", "-c", "mkdir /tmp/mine; echo >/tmp/mine/script.py"])
     line = f"cd /tmp/mine && raylaunch run --address={debian.address(1)}:6379 --nnodes=2 script.py"
     output, _ = debian.start(1, ["sh", "-c", line], **TOKEN).communicate(timeout=120)
-    assert re.search(facts(f"on h2 ({debian.address(2)}) ... /tmp/mine/script.py"), output)
+    assert re.search(message_pattern(f"on h2 ({debian.address(2)}) ... /tmp/mine/script.py"), output)
     advice = shlex.join(command_in(output, "--runtime-env"))
     debian.run(1, ["sh", "-c", line.replace("script.py", f"{advice} ./script.py")], **TOKEN)
 

@@ -1,4 +1,4 @@
-"""The fixtures for stories that start command lines."""
+"""The fixtures for tests that start command lines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each story provokes an error that needs a cluster, and checks the advice in its message."""
+"""Each test provokes an error that needs a cluster, and checks the advice in its message."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ray's autoscaler, with its provider of local nodes. A proof, because Ray Data needs pyarrow."""
+"""Ray's autoscaler, with its provider of local nodes. It is marked `frameworks`, because Ray Data needs pyarrow."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import ray
 
 from tests.helpers.harness import LONGEST, eventually, offline_head
 
-pytestmark = [pytest.mark.nightly, pytest.mark.proof]
+pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
 
 #: By its module: Ray's wheel lacks a file that its type, "fake_multinode", needs.
 PROVIDER = "ray.autoscaler._private.fake_multi_node.node_provider.FakeMultiNodeProvider"

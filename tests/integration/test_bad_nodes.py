@@ -45,7 +45,7 @@ def test_a_node_is_left_only_if_it_fails_its_check(two_nodes, start, tmp_path):
 def test_nodes_that_join_and_cannot_run_a_rank_are_excluded(two_nodes, start, gate, tmp_path, caplog):
     """In the first generation, each of these faults would end the run: see test_what_cannot_work.py.
 
-    This story comes last, because it adds nodes.
+    This test comes last, because it adds nodes.
     """
     other_torch = tmp_path / "other_torch"
     (other_torch / "torch-9.9.9.dist-info").mkdir(parents=True)

@@ -161,7 +161,7 @@ def test_the_message_says_what_the_caller_holds(in_group):
 def test_a_callers_lost_node_leaves_nothing_reserved(gpu_node, tmp_path, gate):
     """The coordinator, which should remove the placement groups, was on the same node.
 
-    This story comes last, because it changes the cluster.
+    This test comes last, because it changes the cluster.
     """
     node = gpu_node.add_node(cpus=0, gpus=0, resources={"driver": 1})
     mark = gate("running")

@@ -88,16 +88,16 @@ def test_an_interruption_doesnt_lose_an_agent(one_node):
     link, lost = NodeLink("a", 1, Agent.remote()), []
     nodes = object.__new__(Nodes)
     nodes._links = {"a": link}
-    nodes._on_event = lambda _: nodes._links.clear()  # which ends the story
+    nodes._on_event = lambda _: nodes._links.clear()  # which ends the test
     nodes._on_agent_lost = lambda *how: lost.append(how)
 
-    async def story() -> None:
+    async def main() -> None:
         listening = asyncio.create_task(nodes._listen(link))
         await asyncio.sleep(0)  # it calls the agent
         await link.actor.__ray_ready__.remote()
         ray.kill(link.actor, no_restart=False)
         await listening
 
-    asyncio.run(story())
+    asyncio.run(main())
     assert link.last_received_event == 1
     assert not lost

@@ -18,7 +18,7 @@ import torch.distributed as dist
 import raylaunch
 from raylaunch import distutils
 from tests.helpers.harness import light_forks
-from tests.helpers.messages import facts
+from tests.helpers.messages import message_pattern
 from tests.integration.programs.distutils_checks import run_checks
 
 CONFIG = {"submit": False, "world_size": None, "cpu": True, "distributed_backend": "gloo"}
@@ -177,7 +177,7 @@ def test_setup_says_why_it_forms_no_group(no_launcher, variables, changes, error
         )
     with pytest.raises(error) as raised:
         distutils.setup({**CONFIG, **changes})
-    assert re.search(facts(told), str(raised.value))
+    assert re.search(message_pattern(told), str(raised.value))
     assert not distutils.initialized()
 
 

@@ -181,7 +181,7 @@ def step_with_children(enough: Path, pids: Path) -> tuple[int, int, int]:
 def test_two_killed_raylets_are_one_recovery_and_leave_nothing(two_nodes, start, gate):
     """One of their ranks is stopped, so it can't notice the end of its raylet.
 
-    This story comes last, because it doesn't replace the lost nodes.
+    This test comes last, because it doesn't replace the lost nodes.
     """
     two_nodes.add_node()
     lost = two_nodes.nodes[1:]

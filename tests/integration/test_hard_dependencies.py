@@ -43,7 +43,6 @@ def link(distribution: metadata.Distribution, site: Path) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.story
 @pytest.mark.matrix
 def test_each_public_module_works(tmp_path):
     folder = tmp_path / "venv"

@@ -224,7 +224,7 @@ options = dict(workers_per_node=1, resources_per_worker={"CPU": 2}, runtime_env=
 
 
 def test_nodes_keep_their_variables_unless_the_job_changes_them_and_a_lost_head_ends_the_run(cluster, tmp_path):
-    """This story destroys the module's cluster, so it must be the last one."""
+    """This test destroys the module's cluster, so it must be the last one."""
     cluster.add_node(NCCL_SOCKET_IFNAME="other,lo", HF_HOME="/other")
     job = Job(cluster, tmp_path, VARIABLES + TRAIN, library="PLACE = 'root'")
     (job.code / "first").mkdir()

@@ -80,7 +80,7 @@ def pending_groups() -> set[str]:
 def test_growth_yields_to_other_jobs_and_an_agent_stays_only_while_it_is_useful(two_nodes, occupy, start, tmp_path):
     """An early agent saves time, and an agent on a drained node would keep an autoscaler from removing that node.
 
-    This story comes last, because it doesn't replace the drained node.
+    This test comes last, because it doesn't replace the drained node.
     """
     node = two_nodes.nodes[1]
     enough = tmp_path / "enough"

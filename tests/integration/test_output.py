@@ -83,12 +83,12 @@ def test_output_goes_on_after_an_interruption(one_node, tmp_path, capfdbinary):
     nodes = object.__new__(Nodes)
     nodes._console = console
 
-    async def story() -> None:
+    async def main() -> None:
         taking = asyncio.create_task(nodes._forward_output(NodeLink("a", 1, agent)))
         await agent.__ray_ready__.remote()
         ray.kill(agent, no_restart=False)
         await taking
 
-    asyncio.run(story())
+    asyncio.run(main())
     console.close()
     assert b"text" in capfdbinary.readouterr().out

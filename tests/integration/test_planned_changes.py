@@ -1,6 +1,6 @@
 """Planned changes of a run that calls `between_steps`: no step is lost, and none is repeated.
 
-test_spot.py has the stories of evicted and preempted nodes.
+test_spot.py has the tests of evicted and preempted nodes.
 """
 
 from __future__ import annotations

@@ -28,7 +28,6 @@ def test_what_is_imported():
     assert one.outcomes() == {"test_what_is_imported": "PASSED"}, one.said()
 
 
-@pytest.mark.story
 def test_the_example_of_the_page(start_pytest):
     """The files of docs/how-to/testing.md, unchanged."""
     blocks = re.findall(r"```python\n# (\w+\.py)\n(.*?)```", PAGE.read_text(), flags=re.DOTALL)
@@ -93,7 +92,6 @@ def test_plain_run_last():
 
 
 @pytest.mark.nightly
-@pytest.mark.story
 def test_runs_with_and_without_the_fixture_report_their_ranks(start_pytest, tmp_path):
     """The modules aren't on sys.path, because of their folder and the import mode."""
     (tmp_path / "checks").mkdir()
@@ -121,7 +119,7 @@ def address_file() -> Iterator[Path]:
         yield path
 
 
-STORIES = """
+INTEGRATION_TESTS = """
 import os, subprocess, time
 from pathlib import Path
 import pytest
@@ -198,14 +196,13 @@ def test_5_is_killed(cluster):
 
 
 @pytest.mark.nightly
-@pytest.mark.story
 def test_each_test_finds_a_clean_cluster_and_a_killed_session_leaves_nothing(start_pytest, address_file, tmp_path):
     """RAY_ADDRESS names a production cluster, and the machine's address file another one.
 
     SIGTERM acts like SIGKILL, because a cluster installs no handler for it: see test_local_cluster.py.
     """
     address_file.write_text("192.0.2.2:6379")
-    one = start_pytest(STORIES, RAY_ADDRESS="192.0.2.1:6379", RAY_TMPDIR=str(address_file.parents[1]))
+    one = start_pytest(INTEGRATION_TESTS, RAY_ADDRESS="192.0.2.1:6379", RAY_TMPDIR=str(address_file.parents[1]))
 
     def is_in_the_last_test() -> bool:
         assert one.process.poll() is None, one.said()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.nightly, pytest.mark.proof]
+pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
 
 GUIDE = Path(__file__).parents[2] / "docs/how-to/migrate.md"
 #: Records the epochs of rank 1, and kills that rank once, at the beginning of its fourth epoch.

@@ -1,4 +1,4 @@
-"""`datasets` and `dataset_shard`. They are proofs, because Ray Data needs pyarrow and pandas."""
+"""`datasets` and `dataset_shard`. They are marked `frameworks`, because Ray Data needs pyarrow and pandas."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.helpers.harness import cli, eventually
 
 pytestmark = [
     pytest.mark.nightly,
-    pytest.mark.proof,
+    pytest.mark.frameworks,
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),  # Ray Data 2.60 warns about its own defaults
 ]
 

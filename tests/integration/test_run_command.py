@@ -19,7 +19,7 @@ from raylaunch._internal.core.driver.signals import DEBOUNCE_SECONDS
 from tests.helpers.advice import command_in
 from tests.helpers.command_lines import PRELUDE, SEES, CommandLine, said
 from tests.helpers.harness import eventually, runs
-from tests.helpers.messages import facts
+from tests.helpers.messages import message_pattern
 
 LAUNCH = ("raylaunch.launch",)
 
@@ -110,7 +110,7 @@ say(f"port-{RANK}", os.environ["MASTER_PORT"])
     run = command(f"{line} train.py {port}", script)
     assert run.exit_code() == 0, run.stderr
     assert said(run, "port-0") == said(run, "port-1") == str(port)
-    assert re.search(facts("rank 1 ... LookupError: no such column"), run.stderr)
+    assert re.search(message_pattern("rank 1 ... LookupError: no such column"), run.stderr)
     assert "1 recovery" in run.stderr
     assert "`raylaunch report " in run.stderr
     (journal,) = (tmp_path / "runs").glob("*/journal.jsonl")

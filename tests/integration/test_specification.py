@@ -2,8 +2,8 @@
 
 The cluster has two nodes on this machine, each with two CPUs and two fake GPUs. `start(train_fn, **options)` calls
 `raylaunch.run` in the background, and `command(line, script)` starts `raylaunch run` in another process. After each
-story, these fixtures check that no process, actor or placement group is left. `gate(name)` is the path of a file with
-which a story tells its ranks to finish. Options that a story doesn't name have the defaults that users get, so ranks
+test, these fixtures check that no process, actor or placement group is left. `gate(name)` is the path of a file with
+which a test tells its ranks to finish. Options that a test doesn't name have the defaults that users get, so ranks
 are actors, and each rank has a spare.
 """
 
@@ -32,7 +32,7 @@ ELASTIC = {"num_workers": (1, 2), "resources_per_worker": {"CPU": 2}, "timeouts"
 
 @pytest.fixture(scope="module")
 def two_nodes(clusters):
-    """The cluster of this module. A story that loses a node adds another."""
+    """The cluster of this module. A test that loses a node adds another."""
     yield clusters.take({"nodes": 2, "cpus": 2, "gpus": 2})
     clusters.give_back()
 
@@ -163,7 +163,7 @@ def test_a_run_leaves_a_drained_node_without_losing_a_step(two_nodes, start, tmp
     assert steps_made(tmp_path) == list(range(1, result[0] + 1))
 
 
-#: A script for torchrun, which knows nothing of raylaunch. `say` writes a file for the story.
+#: A script for torchrun, which knows nothing of raylaunch. `say` writes a file for the test.
 TORCHRUN_SCRIPT = """
 import torch
 import torch.distributed as dist
@@ -209,7 +209,7 @@ def train():
 
 
 def test_a_run_is_submitted_with_ray_job_submit(tmp_path):
-    cluster = JobCluster(token=False)  # This story needs Ray's job server, so it has its own cluster.
+    cluster = JobCluster(token=False)  # This test needs Ray's job server, so it has its own cluster.
     try:
         job = Job(cluster, tmp_path, JOB_SCRIPT, model=JOB_MODULE)
 

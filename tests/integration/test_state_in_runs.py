@@ -184,7 +184,7 @@ def replace_all_nodes(cluster, run, folder: Path) -> int:
 
 @pytest.mark.nightly
 def test_with_a_path_the_state_follows_a_run_to_another_node_and_is_saved_at_a_stop(one_node, start, tmp_path, caplog):
-    """This story drains the module's node, so it must be the last story on that cluster."""
+    """This test drains the module's node, so it must be the last test on that cluster."""
     path = tmp_path / "checkpoints"
     options = {**ELASTIC, "resources_per_worker": {"CPU": 4}, "max_restarts": 0}
     run = start(count_until, args=(tmp_path / "never",), kwargs={"path": path}, num_workers=(1, 2), **options)

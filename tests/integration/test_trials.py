@@ -18,7 +18,7 @@ pytestmark = pytest.mark.nightly
 QUICK = {"spares": 0, "backend": None, "preload": ()}
 
 
-@pytest.mark.proof  # Tune needs pandas and pyarrow.
+@pytest.mark.frameworks  # Tune needs pandas and pyarrow.
 def test_a_trial_that_reserves_what_the_message_says_runs_there(raylaunch_cluster_factory, tmp_path):
     from ray import tune
 

@@ -15,7 +15,7 @@ from ray.util.placement_group import placement_group, remove_placement_group
 import raylaunch
 from raylaunch import EndKind, RunFailedError, Timeouts
 from tests.helpers.harness import NO_GROUP
-from tests.helpers.messages import facts
+from tests.helpers.messages import message_pattern
 
 
 def fails_at_once(run) -> RunFailedError:
@@ -76,7 +76,7 @@ def test_a_node_with_other_versions_is_named(one_node, start, tmp_path):
     (tmp_path / "torch-9.9.9.dist-info" / "METADATA").write_text("Metadata-Version: 2.1\nName: torch\nVersion: 9.9.9\n")
     error = fails_at_once(start(os.getpid, runtime_env={"env_vars": {"PYTHONPATH": str(tmp_path)}}))
     node = one_node.nodes[0].node_id[:8]
-    assert re.search(facts(f"node {node} has torch 9.9.9 ... {metadata.version('torch')}"), str(error))
+    assert re.search(message_pattern(f"node {node} has torch 9.9.9 ... {metadata.version('torch')}"), str(error))
     assert error.root_cause.rank is None
 
 
@@ -87,14 +87,14 @@ def test_a_node_that_cannot_write_logs_is_named(one_node, start, tmp_path):
     (tmp_path / "blocks_logs.py").write_text(f"open({str(obstacle)!r}, 'w').close()")
     run = start(os.getpid, run_id="no-logs", preload=("blocks_logs",), backend=None, env={"PYTHONPATH": str(tmp_path)})
     error = fails_at_once(run)
-    assert re.search(facts(f"logs ... {tmp_path}"), str(error))
+    assert re.search(message_pattern(f"logs ... {tmp_path}"), str(error))
     assert error.root_cause.node == one_node.nodes[0].node_id
 
 
 @pytest.mark.nightly
 def test_a_missing_preload_module_is_named(one_node, start):
     error = fails_at_once(start(os.getpid, preload=("json", "no_such_module")))
-    assert re.search(facts("preload=['json', 'no_such_module'] ... import"), str(error))
+    assert re.search(message_pattern("preload=['json', 'no_such_module'] ... import"), str(error))
     assert "No module named 'no_such_module'" in str(error)
 
 

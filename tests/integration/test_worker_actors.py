@@ -204,7 +204,7 @@ def test_an_agent_that_cannot_report_is_killed(gpu_node):
     agent = Agent.remote()
     pid = ray.get(agent.pid.remote())
 
-    async def story() -> None:
+    async def main() -> None:
         lost = asyncio.Event()
         nodes = Nodes(
             WorkerConfig(**dict.fromkeys(WorkerConfig.__dataclass_fields__)), print, lambda *_: lost.set(), None
@@ -213,7 +213,7 @@ def test_an_agent_that_cannot_report_is_killed(gpu_node):
         nodes.send("node", (), {})
         await lost.wait()
 
-    asyncio.run(story())
+    asyncio.run(main())
     eventually(lambda: not runs(pid), "the agent has ended")
 
 
@@ -259,7 +259,7 @@ def test_ranks_with_pip_packages_are_actors(gpu_node, start, tmp_path):
     assert all(start(train, runtime_env={"pip": [str(wheel)]}, spares=0, max_restarts=0).result(400))
 
 
-@pytest.mark.proof
+@pytest.mark.frameworks
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # Ray Data 2.60 warns about its own defaults
 def test_ray_data_feeds_every_generation(gpu_node, start):
     """Rank 0 splits the data, so the number of parts follows the world size."""

@@ -12,7 +12,7 @@ import ray
 import raylaunch
 from raylaunch import ConfigError, Timeouts
 from raylaunch.testing import LocalCluster
-from tests.helpers.messages import facts
+from tests.helpers.messages import message_pattern
 
 
 def trains():
@@ -167,7 +167,7 @@ def refused(train_fn=trains, **arguments) -> str:
     ids=lambda value: "-".join(value) if isinstance(value, dict) else "",
 )
 def test_an_impossible_argument_is_named(arguments, words):
-    assert re.search(facts(words), refused(**arguments))
+    assert re.search(message_pattern(words), refused(**arguments))
 
 
 @pytest.mark.parametrize(
@@ -199,7 +199,7 @@ def test_a_misspelt_argument_gets_a_suggestion(arguments, words):
 def test_an_impossible_timeout_is_named(arguments, words):
     with pytest.raises(ConfigError) as caught:
         Timeouts(**arguments)
-    assert re.search(facts(words), str(caught.value))
+    assert re.search(message_pattern(words), str(caught.value))
 
 
 @pytest.mark.parametrize(
@@ -222,7 +222,7 @@ def test_an_impossible_timeout_is_named(arguments, words):
     ],
 )
 def test_an_impossible_call_is_refused_in_the_driver(train_fn, arguments, words):
-    assert re.search(facts(words), refused(train_fn, **arguments))
+    assert re.search(message_pattern(words), refused(train_fn, **arguments))
 
 
 def test_an_argument_that_does_not_pickle_is_named():
@@ -272,5 +272,5 @@ def test_options_that_ray_would_refuse_are_named(arguments):
     ],
 )
 def test_an_impossible_local_cluster_is_refused(arguments, words):
-    with pytest.raises(ConfigError, match=facts(words)):
+    with pytest.raises(ConfigError, match=message_pattern(words)):
         LocalCluster(**arguments)

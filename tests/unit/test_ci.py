@@ -39,9 +39,9 @@ def test_a_single_stage_runs_alone(tmp_path):
     assert run_ci(tmp_path, "demo") == (0, {"demo": "passed"})
 
 
-@pytest.mark.parametrize("target", ["test", ".venv-cuda/.ready", ".venv/.ready-proofs"])
+@pytest.mark.parametrize("target", ["test", ".venv-cuda/.ready", ".venv/.ready-frameworks"])
 def test_a_failure_ends_the_run_even_if_it_is_in_the_background(tmp_path, target):
     exit_code, outcomes = run_ci(tmp_path, failing_target=target)
     assert exit_code == 1
     assert outcomes[target] == "FAILED"
-    assert "proofs" not in outcomes
+    assert "test-frameworks" not in outcomes

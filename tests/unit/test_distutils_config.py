@@ -12,7 +12,7 @@ import pytest
 
 from raylaunch import ConfigError, distutils
 from raylaunch.distutils.config import Config, parse_config
-from tests.helpers.messages import facts
+from tests.helpers.messages import message_pattern
 from tests.unit.test_docs import DOCS, rows
 
 FIELDS: dict[str, Any] = {"submit": False, "world_size": 4, "cpu": True, "distributed_backend": "gloo"}
@@ -98,7 +98,7 @@ def test_all_other_fields_have_defaults():
     ],
 )
 def test_impossible_settings_are_refused_first(config, told):
-    with pytest.raises(ConfigError, match=facts(told)):
+    with pytest.raises(ConfigError, match=message_pattern(told)):
         distutils.setup(config)
     assert not distutils.initialized()
 

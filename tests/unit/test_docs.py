@@ -177,7 +177,7 @@ def test_the_architecture_names_existing_files() -> None:
     assert named <= {path.name for path in (ROOT / "raylaunch").rglob("*.py")}
 
 
-def test_frameworks_are_shown_as_the_proofs_run_them() -> None:
+def test_frameworks_are_shown_as_the_tests_run_them() -> None:
     """Each line of code is in the section's program, in this order, and the versions are the pinned ones."""
     programs = ROOT / "tests" / "frameworks" / "programs"
     page = DOCS / "how-to/frameworks.md"

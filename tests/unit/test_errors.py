@@ -24,7 +24,7 @@ from raylaunch.errors import (
     combine_with_cause,
     ending_of,
 )
-from tests.helpers.messages import facts
+from tests.helpers.messages import message_pattern
 
 
 class Needy(Exception):
@@ -185,7 +185,9 @@ def test_the_last_lines_name_the_root_cause():
     )
     lines = str(RunFailedError("it failed", failure, {2: failure}, "r1", "/j")).splitlines()
     assert lines[0] == "it failed"
-    assert re.search(facts("rank 2 ... 3f2a3f2a ... 71 ... ValueError: no column ... /j"), " ".join(lines[-3:]))
+    assert re.search(
+        message_pattern("rank 2 ... 3f2a3f2a ... 71 ... ValueError: no column ... /j"), " ".join(lines[-3:])
+    )
 
 
 def test_an_uncaught_error_has_the_traceback_that_the_console_has_not_shown(monkeypatch):
@@ -280,4 +282,4 @@ def test_an_exit_code_is_a_plain_number():
 )
 def test_an_ending_is_described_in_one_line(ending, text):
     (line,) = ending.describe().splitlines()
-    assert re.search(facts(text), line)
+    assert re.search(message_pattern(text), line)

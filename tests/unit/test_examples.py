@@ -146,7 +146,7 @@ def check_entrypoint(words: list[str], monkeypatch: pytest.MonkeyPatch) -> argpa
 
 
 @pytest.mark.nightly
-@pytest.mark.proof
+@pytest.mark.frameworks
 def test_the_sweep_survives_a_killed_rank_and_stops_a_bad_trial(tmp_path: Path) -> None:
     env = os.environ | offline_head(tmp_path)
     done = subprocess.run(

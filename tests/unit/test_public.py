@@ -18,7 +18,7 @@ from raylaunch._internal import cli
 from raylaunch._internal.core.coordinator import journal
 from raylaunch._internal.core.coordinator.machine import Coordinator
 from raylaunch._internal.core.protocol.events import BundlesPlaced, RunRequested, Tick
-from tests.helpers.messages import facts
+from tests.helpers.messages import message_pattern
 from tests.helpers.specs import make_spec
 
 PACKAGE = Path(raylaunch.__file__).parent
@@ -79,7 +79,7 @@ def test_replay_finds_another_decision(tmp_path: Path, capsys: pytest.CaptureFix
     assert cli.main(["replay", str(path)]) == 1
     out = capsys.readouterr().out
     assert out.splitlines()[2].endswith("differs)")
-    assert re.search(facts("1 differ ... events 2\n"), out)
+    assert re.search(message_pattern("1 differ ... events 2\n"), out)
 
 
 def test_replay_of_a_run_whose_driver_was_killed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

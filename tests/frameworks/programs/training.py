@@ -52,14 +52,14 @@ def in_step(step: int, folder: str) -> None:
     rank, context = os.environ["RANK"], raylaunch.get_context()
     with Path(folder, f"steps-{rank}").open("a") as file:
         file.write(f"{step}\n")
-    if step == NOTICE_STEP and os.environ["PROOF_VICTIM"] == str(CHANGED):
+    if step == NOTICE_STEP and os.environ["TEST_VICTIM"] == str(CHANGED):
         write(Path(folder, f"waits-{rank}"), "")
         while not context._loop.page.notice:
             time.sleep(0.01)
     if step != DEADLY_STEP or os.environ["TORCHELASTIC_RESTART_COUNT"] != "0":
         return
     write(Path(folder, f"in-step-{rank}"), str(os.getpid()))
-    if rank == os.environ["PROOF_VICTIM"]:  # the others go on, into a collective that can't end
+    if rank == os.environ["TEST_VICTIM"]:  # the others go on, into a collective that can't end
         time.sleep(PATIENCE_SECONDS)
         raise AssertionError(f"rank {rank} has not been killed within {PATIENCE_SECONDS:g} s")
 

@@ -1,4 +1,4 @@
-"""The training of the stories about `State`: each step adds 1 to a tensor. For functions and for scripts."""
+"""The training of the tests about `State`: each step adds 1 to a tensor. For functions and for scripts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 import raylaunch
 
-#: More steps than any story makes.
+#: More steps than any test makes.
 FOREVER = 10**6
 
 

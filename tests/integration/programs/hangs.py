@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import hashlib
 import os
-import pdb  # noqa: T100 - a rank in a debugger is one of the stories
+import pdb  # noqa: T100 - a rank in a debugger is one of the tests
 import signal
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Training functions that stories share: all ranks step together until a file exists."""
+"""Training functions that tests share: all ranks step together until a file exists."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from raylaunch import ConfigError
 from raylaunch.elastic.rank_info import split_batch
-from tests.helpers.messages import facts
+from tests.helpers.messages import message_pattern
 
 
 @given(st.lists(st.integers()), st.integers(1, 9))
@@ -32,5 +32,5 @@ def test_a_tensor_is_split_along_its_first_dimension():
     ("batch", "rank", "words"), [([1], 2, "rank=2: ... world_size=2"), (-1, 0, "batch=-1: a size")]
 )
 def test_what_cannot_be_split_is_refused(batch, rank, words):
-    with pytest.raises(ConfigError, match=facts(words)):
+    with pytest.raises(ConfigError, match=message_pattern(words)):
         split_batch(batch, rank=rank, world_size=2)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from raylaunch import ConfigError
 from raylaunch.elastic.device_strings import GRAMMAR, INDEX_LIMIT, NodeDevices, parse_devices, resolve
-from tests.helpers.messages import facts
+from tests.helpers.messages import message_pattern
 
 EIGHT = {"CPU": 16.0, "GPU": 8.0}
 FOUR = {"CPU": 4.0, "GPU": 4.0}
@@ -60,7 +60,7 @@ def test_what_is_allowed(text, kind, entries):
     ],
 )
 def test_what_is_refused_and_with_the_grammar(text, words):
-    with pytest.raises(ConfigError, match="^" + facts(f"devices={text!r}: ... {words}")) as caught:
+    with pytest.raises(ConfigError, match="^" + message_pattern(f"devices={text!r}: ... {words}")) as caught:
         parse_devices(text)
     assert GRAMMAR in str(caught.value)
 
@@ -138,7 +138,7 @@ def test_a_device_string_on_a_cluster(text, nodes, min_nodes, expected):
     ],
 )
 def test_devices_that_nodes_lack_are_refused(text, nodes, min_nodes, words):
-    with pytest.raises(ConfigError, match=facts(words)) as caught:
+    with pytest.raises(ConfigError, match=message_pattern(words)) as caught:
         resolve(parse_devices(text), nodes, min_nodes)
     assert GRAMMAR in str(caught.value)
 

@@ -15,7 +15,7 @@ from raylaunch import ConfigError, ElasticLauncher
 from raylaunch.elastic.device_strings import NodeDevices
 from raylaunch.elastic.params import IGNORED_PARAMETERS, RUN_OPTIONS, Params
 from raylaunch.elastic.rank_launch import announce_run, build_options
-from tests.helpers.messages import facts
+from tests.helpers.messages import message_pattern
 
 
 def test_the_constructor_and_the_parameters_have_the_same_defaults():
@@ -104,7 +104,7 @@ def test_unknown_parameters_are_refused_with_a_suggestion():
 )
 def test_impossible_parameters_are_refused_by_freeze(given, words):
     launcher = ElasticLauncher("cpu").update_params(given)
-    with pytest.raises(ConfigError, match=r"^.*" + facts(words)):
+    with pytest.raises(ConfigError, match=r"^.*" + message_pattern(words)):
         launcher.freeze()
     launcher.update_params({name: getattr(Params(), name) for name in given}).freeze()  # it was not frozen
 

@@ -170,7 +170,7 @@ def test_best_weights_and_an_average_that_only_rank_0_keeps(cluster, tmp_path, a
 
 
 @pytest.mark.nightly
-@pytest.mark.proof
+@pytest.mark.frameworks
 def test_the_optimizer_of_deepspeed_is_refused(cluster):
     def run():
         os.environ["LOCAL_RANK"] = "0"

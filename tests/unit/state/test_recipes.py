@@ -224,7 +224,7 @@ def test_load_export_and_go_back(tmp_path, monkeypatch):
 
 
 @pytest.mark.nightly
-@pytest.mark.proof
+@pytest.mark.frameworks
 @pytest.mark.parametrize(
     ("workers", "length"),
     [("num_workers=0", 100), ("num_workers=2", 100), ("num_workers=1, persistent_workers=True", 128)],
@@ -260,7 +260,7 @@ class WrappedStream(torch.utils.data.IterableDataset):
 
 
 @pytest.mark.nightly
-@pytest.mark.proof
+@pytest.mark.frameworks
 def test_shuffle_a_stream(tmp_path, caplog):
     import datasets
 
@@ -372,7 +372,7 @@ def add_the_inner_optimizer(training):
 
 
 @pytest.mark.nightly
-@pytest.mark.proof
+@pytest.mark.frameworks
 def test_make_a_metric_persistent(tmp_path):
     import torchmetrics
 

@@ -6,7 +6,7 @@ import re
 import sys
 
 from raylaunch._internal.torchrun.run_command import main
-from tests.helpers.messages import facts
+from tests.helpers.messages import message_pattern
 
 
 def test_an_argument_outside_utf_8_is_refused(capsys):
@@ -34,7 +34,7 @@ def test_a_closed_stderr_does_no_harm(monkeypatch):
 def test_a_missing_cluster_is_named(monkeypatch, capsys):
     monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
     assert main(["train.py"]) == 1
-    assert re.search(facts("RAY_ADDRESS=127.0.0.1:1: ... cluster"), capsys.readouterr().err)
+    assert re.search(message_pattern("RAY_ADDRESS=127.0.0.1:1: ... cluster"), capsys.readouterr().err)
 
 
 def test_a_line_that_ray_would_refuse_starts_no_ray(capsys):

@@ -13,7 +13,7 @@ from raylaunch._internal import cli
 from raylaunch._internal.torchrun import parser
 from raylaunch._internal.torchrun.options import RAY, TORCH_OPTIONS, USE_ENV, names_in_torchrun
 from raylaunch._internal.torchrun.parser import parse
-from tests.helpers.messages import facts
+from tests.helpers.messages import message_pattern
 
 #: Those that the installed torch has.
 INSTALLED = [option for option in TORCH_OPTIONS if option.name in names_in_torchrun()]
@@ -196,7 +196,7 @@ def test_a_malformed_variable_is_refused_by_name(variable, value, message, monke
     with pytest.raises(SystemExit) as left:
         parse(["train.py"])
     assert left.value.code == 2
-    assert re.search(facts(message), capsys.readouterr().err)
+    assert re.search(message_pattern(message), capsys.readouterr().err)
 
 
 def test_the_command_line_goes_before_the_variable(monkeypatch):

@@ -14,7 +14,7 @@ from raylaunch._internal.torchrun.options import WITHOUT_EFFECT
 from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import Plan, Size, plan, size_for
 from raylaunch.errors import ConfigError
-from tests.helpers.messages import facts
+from tests.helpers.messages import message_pattern
 
 
 def planned(line: str, *, launch_style: bool = False, cwd: str = "/home/me", **environ: str) -> Plan:
@@ -337,7 +337,7 @@ def test_torchrun_ignores_the_masters_port_then_too(line):
 def test_what_cannot_work_is_refused_by_name(line, message):
     with pytest.raises(ConfigError) as refused:
         planned(line)
-    assert re.search(facts(message), str(refused.value))
+    assert re.search(message_pattern(message), str(refused.value))
     assert str(refused.value).count("\n") == 0
     assert "s3cr3t" not in str(refused.value)
 

@@ -29,7 +29,7 @@ from tests.helpers.specs import make_spec
 from tests.simulator.long_run import write_long_run
 from tests.simulator.schedules import Fault
 
-RUN_ID = "story"
+RUN_ID = "scenario"
 
 
 @pytest.fixture

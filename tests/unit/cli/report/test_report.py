@@ -34,7 +34,7 @@ from tests.simulator.schedules import Fault
 from tests.simulator.simulation import simulate
 
 DAY = 86400.0
-SPEC = make_spec(num_workers=(2, 4), run_id="story", timeouts=Timeouts(last_call=10))
+SPEC = make_spec(num_workers=(2, 4), run_id="scenario", timeouts=Timeouts(last_call=10))
 
 
 class Page(HTMLParser):
@@ -65,7 +65,7 @@ class Page(HTMLParser):
 def path(tmp_path_factory: pytest.TempPathFactory) -> str:
     """The journal of a run that raises, loses a node, goes on with half of the ranks, and grows again."""
     faults = [Fault(1100, "raise_error", 3), Fault(3000, "lose_node", 1, 12.0), Fault(5000, "add_node", 0, 2)]
-    return write_long_run(str(tmp_path_factory.mktemp("logs") / "story"), SPEC, (2, 2), faults, 10_000, reports=100)
+    return write_long_run(str(tmp_path_factory.mktemp("logs") / "scenario"), SPEC, (2, 2), faults, 10_000, reports=100)
 
 
 def test_a_journal_tells_the_whole_run(path: str):
@@ -86,7 +86,7 @@ def test_a_journal_tells_the_whole_run(path: str):
     assert run.finish.recoveries == (recovery, *lost.recoveries)
     assert run.costs.repeated_steps == sum(one.repeated_steps for one in run.finish.recoveries)
     seen = Page(page(history)).text
-    for fact in ("story", "ValueError: no such column", lost.cause.node, "10,000", duration(run.costs.seconds)):
+    for fact in ("scenario", "ValueError: no such column", lost.cause.node, "10,000", duration(run.costs.seconds)):
         assert fact in seen
 
 
@@ -108,7 +108,7 @@ def test_the_curve_of_steps_is_flat_during_a_restart(path: str):
 
 
 def test_the_start_of_ray_is_part_of_the_timeline(tmp_path: Path):
-    journal = Journal(str(tmp_path), "story")
+    journal = Journal(str(tmp_path), "scenario")
     journal.record(1, [RunRequested(at=100.0, spec=SPEC, ray_start_seconds=7.0)])
     journal.close()
     history = History(journal.path)
@@ -177,7 +177,7 @@ def test_a_report_of_every_kind_of_run(tmp_path: Path):
 
 
 def test_a_traceback_is_shown_once(tmp_path: Path):
-    journal = Path(write_long_run(str(tmp_path / "story"), SPEC, (4,), [Fault(100, "raise_error", 3)], 200))
+    journal = Path(write_long_run(str(tmp_path / "scenario"), SPEC, (4,), [Fault(100, "raise_error", 3)], 200))
     journal.write_text(journal.read_text().replace('"traceback":""', '"traceback":"line 7, in load"'))
     assert Page(page(History(str(journal)))).text.count("line 7, in load") == 1
     log = journal.parent / "generation_1" / "3" / "stderr.log"
@@ -188,7 +188,7 @@ def test_a_traceback_is_shown_once(tmp_path: Path):
 
 def test_users_texts_are_escaped(tmp_path: Path):
     bad = "'></script><script>alert(1)</script> <a href='//example.com'>%{x}</a> &lt;"
-    journal = Path(write_long_run(str(tmp_path / "story"), SPEC, (4,), [Fault(100, "raise_error", 3)], 200))
+    journal = Path(write_long_run(str(tmp_path / "scenario"), SPEC, (4,), [Fault(100, "raise_error", 3)], 200))
     journal.write_text(journal.read_text().replace("no such column", bad))
     log = journal.parent / "generation_1" / "3" / "stderr.log"
     log.parent.mkdir(parents=True)
@@ -245,16 +245,16 @@ def test_a_journal_cannot_choose_a_file_to_overwrite(
 
 
 def test_a_run_is_found_by_its_id(path, empty_machine, tmp_path, monkeypatch, capsys):
-    folder = empty_machine / "ray" / "session_2026-12-18_01-00-00_1_1" / "logs" / "raylaunch" / "story"
+    folder = empty_machine / "ray" / "session_2026-12-18_01-00-00_1_1" / "logs" / "raylaunch" / "scenario"
     folder.mkdir(parents=True)
     (folder / "journal.jsonl").write_bytes(Path(path).read_bytes())
     monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")  # no cluster is there
     monkeypatch.chdir(tmp_path)
-    assert cli.main(["report", "story"]) == 0
-    assert (tmp_path / "story.html").exists()
+    assert cli.main(["report", "scenario"]) == 0
+    assert (tmp_path / "scenario.html").exists()
     capsys.readouterr()
     assert cli.main(["report"]) == 0
-    assert capsys.readouterr().out == "story.html\n"
+    assert capsys.readouterr().out == "scenario.html\n"
     assert cli.main(["report", "another"]) == 2
     error = capsys.readouterr().err
     assert "another" in error
@@ -264,18 +264,18 @@ def test_a_run_is_found_by_its_id(path, empty_machine, tmp_path, monkeypatch, ca
 def test_a_jobs_journal_is_found_after_its_node_was_wiped(path, empty_machine, capsys):
     node_directory = empty_machine / "raylaunch.node"
     ray_session_dir = node_directory / "ray" / "session_2026-12-18_1"
-    folder = ray_session_dir / "logs" / "raylaunch" / "story"
+    folder = ray_session_dir / "logs" / "raylaunch" / "scenario"
     folder.mkdir(parents=True)
     ray_session_dir.with_name("session_latest").symlink_to(ray_session_dir)
     with copying_journals(str(node_directory), log=print):
         shutil.copy(path, folder / "journal.jsonl")
         (folder / "journal.metrics.json").write_text("{}")
-    with journal_of("story") as journal:
+    with journal_of("scenario") as journal:
         assert journal == str(folder / "journal.jsonl")
     assert not capsys.readouterr().err  # The copy isn't listed as an earlier run.
 
     shutil.rmtree(node_directory)
-    with journal_of("story") as journal:
+    with journal_of("scenario") as journal:
         assert Path(journal).read_bytes() == Path(path).read_bytes()
         assert Path(journal).with_suffix(".metrics.json").exists()
 

@@ -13,49 +13,49 @@ from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import plan
 from raylaunch.errors import Ending, EndKind
 from tests.helpers.advice import keyword_in
-from tests.helpers.scenario import Story
+from tests.helpers.scenario import Scenario
 
 
 def test_a_label_selector_is_named_if_the_cluster_is_too_small():
-    story = Story(1, label_selector={"rack": "misspelt"})
-    story.send(e.ClusterMeasured, 2, False, e.Growth.NONE)
-    assert "misspelt" in story.logged()
+    scenario = Scenario(1, label_selector={"rack": "misspelt"})
+    scenario.send(e.ClusterMeasured, 2, False, e.Growth.NONE)
+    assert "misspelt" in scenario.logged()
 
 
-def no_room(story: Story) -> None:
-    story.wait(700)
+def no_room(scenario: Scenario) -> None:
+    scenario.wait(700)
 
 
-def slow_start(story: Story) -> None:
-    story.place(1, "a")
-    story.start(get_ready=False)
-    story.wait(700)
+def slow_start(scenario: Scenario) -> None:
+    scenario.place(1, "a")
+    scenario.start(get_ready=False)
+    scenario.wait(700)
 
 
-def slow_stop(story: Story) -> None:
-    story.run("a").send(e.StopRequested, "enough")
-    story.wait(700)
+def slow_stop(scenario: Scenario) -> None:
+    scenario.run("a").send(e.StopRequested, "enough")
+    scenario.wait(700)
 
 
 @pytest.mark.parametrize(("name", "waits"), [("placement", no_room), ("start", slow_start), ("stop", slow_stop)])
 def test_an_expired_timeout_can_be_raised_on_the_command_line(name, waits):
-    waits(story := Story(1, max_restarts=0))
-    assert story.phase is Phase.DONE
-    flag = re.findall(rf"timeouts\.{name}\b.*?(--[a-z-]+(?: \w+_timeout)?)", story.logged())[0]
+    waits(scenario := Scenario(1, max_restarts=0))
+    assert scenario.phase is Phase.DONE
+    flag = re.findall(rf"timeouts\.{name}\b.*?(--[a-z-]+(?: \w+_timeout)?)", scenario.logged())[0]
     asked = plan(parse([*f"{flag}=1000".split(), "train.py"]), {}, "/")
-    waits(story := Story(1, max_restarts=0, timeouts={name: getattr(asked.options.timeouts, name)}))
-    assert story.phase is not Phase.DONE
+    waits(scenario := Scenario(1, max_restarts=0, timeouts={name: getattr(asked.options.timeouts, name)}))
+    assert scenario.phase is not Phase.DONE
 
 
 def test_a_node_that_starts_nothing_can_be_excluded_by_the_name_in_the_message():
-    node, story = "0123456789abcdef", Story(1)
-    story.place(1, node)
-    while story.phase is not Phase.DONE:
-        for worker in story.due():
-            story.start(worker, get_ready=False)
-            story.lose(worker, Ending(EndKind.KILLED))
-        story.wait(1)
-    reason = story.all(c.Finish)[0].reason
+    node, scenario = "0123456789abcdef", Scenario(1)
+    scenario.place(1, node)
+    while scenario.phase is not Phase.DONE:
+        for worker in scenario.due():
+            scenario.start(worker, get_ready=False)
+            scenario.lose(worker, Ending(EndKind.KILLED))
+        scenario.wait(1)
+    reason = scenario.all(c.Finish)[0].reason
     assert keyword_in(reason, "exclude_nodes") == {"exclude_nodes": [node[:8]]}
     words = re.findall(r"--exclude-node \w+", reason)[0].split()
     assert plan(parse([*words, "train.py"]), {}, "/").options.exclude_nodes == (node[:8],)

@@ -9,119 +9,119 @@ from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.plugins.early_imports.events import VariableChanged
 from raylaunch.errors import Ending, EndKind
-from tests.helpers.scenario import SIGKILL, Story
+from tests.helpers.scenario import SIGKILL, Scenario
 
 
-def training(*nodes: str, **spec) -> Story:
+def training(*nodes: str, **spec) -> Scenario:
     """Return a run with ready spares, before its first step."""
-    story = Story(len(nodes), **spec)
-    story.place(1, *nodes)
-    story.start()
-    story.join()
-    story.wait_for_spares()
-    story.start()
-    return story
+    scenario = Scenario(len(nodes), **spec)
+    scenario.place(1, *nodes)
+    scenario.start()
+    scenario.join()
+    scenario.wait_for_spares()
+    scenario.start()
+    return scenario
 
 
-def imported(story: Story, *pinned: str) -> list[int]:
+def imported(scenario: Scenario, *pinned: str) -> list[int]:
     """Make the first step, and let the spares import."""
-    story.mark()
-    story.send(e.FirstStep, story.generation)
-    story.wait_for_spares()
-    spares = [command.worker for command in story.new(c.ImportEarly)]
+    scenario.mark()
+    scenario.send(e.FirstStep, scenario.generation)
+    scenario.wait_for_spares()
+    spares = [command.worker for command in scenario.new(c.ImportEarly)]
     for spare in spares:
-        story.send(e.WorkerReady, spare, 20_000 + spare, pinned)
+        scenario.send(e.WorkerReady, spare, 20_000 + spare, pinned)
     return spares
 
 
-def promoted(story: Story) -> list[int]:
-    return [story.rank(rank) for rank in range(story.coordinator.generation.world_size)]
+def promoted(scenario: Scenario) -> list[int]:
+    return [scenario.rank(rank) for rank in range(scenario.coordinator.generation.world_size)]
 
 
 def test_spares_import_once_after_the_first_step():
-    story = training("a", "a")
-    assert not story.all(c.ImportEarly)
-    spares = imported(story, "rank")
-    assert [command.rank for command in story.all(c.ImportEarly)] == [0, 1]
-    story.send(e.WorkerLost, story.rank(1), SIGKILL)
-    assert promoted(story) == spares
+    scenario = training("a", "a")
+    assert not scenario.all(c.ImportEarly)
+    spares = imported(scenario, "rank")
+    assert [command.rank for command in scenario.all(c.ImportEarly)] == [0, 1]
+    scenario.send(e.WorkerLost, scenario.rank(1), SIGKILL)
+    assert promoted(scenario) == spares
 
 
 def test_a_recovery_waits_for_spares_that_are_importing():
-    story = training("a", "a")
-    story.send(e.FirstStep, 1)
-    story.wait_for_spares()
-    story.send(e.WorkerLost, story.rank(1), SIGKILL)
-    assert story.coordinator.phase is Phase.RENDEZVOUS
-    for command in story.all(c.ImportEarly):
-        story.send(e.WorkerReady, command.worker, 20_000)
-    assert story.coordinator.phase is Phase.FORMING
+    scenario = training("a", "a")
+    scenario.send(e.FirstStep, 1)
+    scenario.wait_for_spares()
+    scenario.send(e.WorkerLost, scenario.rank(1), SIGKILL)
+    assert scenario.coordinator.phase is Phase.RENDEZVOUS
+    for command in scenario.all(c.ImportEarly):
+        scenario.send(e.WorkerReady, command.worker, 20_000)
+    assert scenario.coordinator.phase is Phase.FORMING
 
 
 @pytest.mark.parametrize(("pinned", "kept"), [("local_rank", True), ("rank", False)])
 def test_a_spare_whose_rank_changes_is_replaced(pinned, kept):
-    story = Story((1, 2))
-    story.place(1, "a")
-    story.place(2, "b")
-    story.start()
-    story.join()
-    story.wait_for_spares()
-    story.start()
-    _, spare = imported(story, pinned)
-    story.send(e.NodeLost, "a")
-    for ping in story.all(c.PingWorkers):
-        story.answer(*ping.workers)
-    story.wait(0.5)
-    story.start()
-    assert story.generation == 2
-    assert (promoted(story) == [spare]) == kept
+    scenario = Scenario((1, 2))
+    scenario.place(1, "a")
+    scenario.place(2, "b")
+    scenario.start()
+    scenario.join()
+    scenario.wait_for_spares()
+    scenario.start()
+    _, spare = imported(scenario, pinned)
+    scenario.send(e.NodeLost, "a")
+    for ping in scenario.all(c.PingWorkers):
+        scenario.answer(*ping.workers)
+    scenario.wait(0.5)
+    scenario.start()
+    assert scenario.generation == 2
+    assert (promoted(scenario) == [spare]) == kept
 
 
 def test_a_failed_import_is_reported_and_not_repeated():
-    story = training("a")
-    story.send(e.FirstStep, 1)
-    story.wait_for_spares()
-    (command,) = story.all(c.ImportEarly)
-    story.send(e.WorkerFailed, command.worker, 0, Ending(EndKind.CANNOT_WORK, message="importing lib raised"))
-    assert "importing lib raised" in story.all(c.Log)[-1].text
-    story.wait(1)
-    story.start()
-    assert story.all(c.ImportEarly) == [command]
-    story.send(e.WorkerLost, story.rank(0), SIGKILL)
-    assert (story.generation, story.coordinator.run.restarts.total) == (2, 1)
-    story.join()
-    story.send(e.FirstStep, 2)
-    story.warm()
-    again = story.all(c.ImportEarly)[-1]
+    scenario = training("a")
+    scenario.send(e.FirstStep, 1)
+    scenario.wait_for_spares()
+    (command,) = scenario.all(c.ImportEarly)
+    scenario.send(e.WorkerFailed, command.worker, 0, Ending(EndKind.CANNOT_WORK, message="importing lib raised"))
+    assert "importing lib raised" in scenario.all(c.Log)[-1].text
+    scenario.wait(1)
+    scenario.start()
+    assert scenario.all(c.ImportEarly) == [command]
+    scenario.send(e.WorkerLost, scenario.rank(0), SIGKILL)
+    assert (scenario.generation, scenario.coordinator.run.restarts.total) == (2, 1)
+    scenario.join()
+    scenario.send(e.FirstStep, 2)
+    scenario.warm()
+    again = scenario.all(c.ImportEarly)[-1]
     assert again != command
-    story.send(e.WorkerFailed, again.worker, 0, Ending(EndKind.CANNOT_WORK, message="importing lib raised"))
-    assert sum("importing lib raised" in log.text for log in story.all(c.Log)) == 1
+    scenario.send(e.WorkerFailed, again.worker, 0, Ending(EndKind.CANNOT_WORK, message="importing lib raised"))
+    assert sum("importing lib raised" in log.text for log in scenario.all(c.Log)) == 1
 
 
 def test_an_import_that_hangs_costs_no_restart():
-    story = training("a")
-    story.send(e.FirstStep, 1)
-    story.wait_for_spares()
-    story.send(e.WorkerLost, story.rank(0), SIGKILL)
-    story.wait(story.spec.timeouts.start * 0.6)
-    story.start()
-    assert (story.generation, story.coordinator.run.restarts.total) == (2, 1)
+    scenario = training("a")
+    scenario.send(e.FirstStep, 1)
+    scenario.wait_for_spares()
+    scenario.send(e.WorkerLost, scenario.rank(0), SIGKILL)
+    scenario.wait(scenario.spec.timeouts.start * 0.6)
+    scenario.start()
+    assert (scenario.generation, scenario.coordinator.run.restarts.total) == (2, 1)
 
 
 @pytest.mark.parametrize("has_joined", [False, True])
 def test_a_changed_variable_starts_the_generation_again_without_a_restart(has_joined):
-    story = training("a", "a", max_restarts=1)
-    imported(story)
-    story.send(e.WorkerLost, story.rank(1), SIGKILL)
+    scenario = training("a", "a", max_restarts=1)
+    imported(scenario)
+    scenario.send(e.WorkerLost, scenario.rank(1), SIGKILL)
     if has_joined:
-        story.join()
-    stale_ranks = promoted(story)
+        scenario.join()
+    stale_ranks = promoted(scenario)
 
     for _ in stale_ranks:
-        story.send(VariableChanged, generation=2, name="HF_HOME")
-    story.start()
-    story.join()
+        scenario.send(VariableChanged, generation=2, name="HF_HOME")
+    scenario.start()
+    scenario.join()
 
-    assert story.killed().issuperset(stale_ranks)
-    finish = story.succeed()
+    assert scenario.killed().issuperset(stale_ranks)
+    finish = scenario.succeed()
     assert (finish.generation, finish.restarts) == (3, 1)

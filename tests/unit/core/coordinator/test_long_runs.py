@@ -14,7 +14,7 @@ SIGKILL = Ending(EndKind.SIGNALED, signal=9)
 
 
 class LongRun:
-    """Answers every command at once. `Story` would keep and check all earlier decisions."""
+    """Answers every command at once. `Scenario` would keep and check all earlier decisions."""
 
     def __init__(self, ranks: int = 2) -> None:
         self.coordinator = Coordinator()

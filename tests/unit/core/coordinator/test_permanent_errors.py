@@ -10,7 +10,7 @@ from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.core.rank.collateral import is_collateral
 from raylaunch._internal.workers.forks.failure_report import explain_ending, write_error_file
 from raylaunch.errors import Ending, EndKind, ending_of
-from tests.helpers.scenario import CLOSED, Story
+from tests.helpers.scenario import CLOSED, Scenario
 
 EXITED = Ending(EndKind.EXITED, exit_code=1)
 LOST_PEER = RuntimeError("[/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:553] Connection closed by peer")
@@ -96,29 +96,29 @@ def test_a_subclass_is_as_permanent_as_its_base(report, tmp_path):
 @pytest.mark.parametrize("report", [from_a_function, from_our_error_file])
 def test_the_run_ends_without_a_restart(report, tmp_path):
     ending = report(raised(errors.StateError("an entry is refused")), tmp_path)
-    story = Story(2, max_restarts=-1).run("a", "b").warm()
-    story.fail(1, ending)
-    story.wait(5)
-    assert (story.finish.outcome, story.finish.generation, story.finish.restarts) == (Outcome.FAILED, 1, 0)
-    assert story.finish.root_cause.ending == ending
-    assert "no_retry" not in story.finish.reason
+    scenario = Scenario(2, max_restarts=-1).run("a", "b").warm()
+    scenario.fail(1, ending)
+    scenario.wait(5)
+    assert (scenario.finish.outcome, scenario.finish.generation, scenario.finish.restarts) == (Outcome.FAILED, 1, 0)
+    assert scenario.finish.root_cause.ending == ending
+    assert "no_retry" not in scenario.finish.reason
 
 
 def test_the_run_ends_although_a_peers_error_arrives_first(tmp_path):
     ending = from_our_error_file(raised(errors.StateError("an entry is refused")), tmp_path)
-    story = Story(2, max_restarts=-1).run("a", "b").warm()
-    script = story.rank(1)
-    story.fail(0, CLOSED)
-    story.send(e.WorkerLost, script, ending, killed=False, certain=False, after=0.05)  # The script is still exiting.
-    story.wait(5)
-    assert (story.finish.outcome, story.finish.generation) == (Outcome.FAILED, 1)
-    assert story.finish.root_cause.ending == ending
+    scenario = Scenario(2, max_restarts=-1).run("a", "b").warm()
+    script = scenario.rank(1)
+    scenario.fail(0, CLOSED)
+    scenario.send(e.WorkerLost, script, ending, killed=False, certain=False, after=0.05)  # The script is still exiting.
+    scenario.wait(5)
+    assert (scenario.finish.outcome, scenario.finish.generation) == (Outcome.FAILED, 1)
+    assert scenario.finish.root_cause.ending == ending
 
 
 def test_the_log_leaves_a_functions_message_to_the_error_of_the_run():
-    story = Story(2).run("a", "b").warm()
-    story.fail(1, ending_of(raised(errors.StateError("an entry is refused"))))
-    story.wait(5)
-    assert "an entry is refused" in story.finish.reason
-    assert "rank 1 raised" in story.logged()
-    assert story.finish.reason not in story.logged()
+    scenario = Scenario(2).run("a", "b").warm()
+    scenario.fail(1, ending_of(raised(errors.StateError("an entry is refused"))))
+    scenario.wait(5)
+    assert "an entry is refused" in scenario.finish.reason
+    assert "rank 1 raised" in scenario.logged()
+    assert scenario.finish.reason not in scenario.logged()

@@ -8,7 +8,7 @@ from raylaunch._internal.core.coordinator.cluster_state import ClusterState
 from raylaunch._internal.core.coordinator.ranks import RankOrder
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
-from tests.helpers.scenario import Story
+from tests.helpers.scenario import Scenario
 
 
 def assign(order, bundles, nodes):
@@ -88,64 +88,64 @@ def test_a_new_bundle_takes_the_rank_of_a_released_one_on_its_node():
     assert assign(order, [first, last, new], cluster.nodes) == [[first, new, last]]
 
 
-def labels(story: Story) -> list[tuple[bool, int | None, int]]:
-    found = [(start.spare, start.rank, start.world_size) for start in story.new(c.StartWorker)]
-    story.mark()
+def labels(scenario: Scenario) -> list[tuple[bool, int | None, int]]:
+    found = [(start.spare, start.rank, start.world_size) for start in scenario.new(c.StartWorker)]
+    scenario.mark()
     return found
 
 
 def test_workers_are_started_with_the_rank_that_they_will_get():
-    story = Story(3)
-    story.place(1, "a", "b", "a")
-    assert labels(story) == [(False, 0, 3), (False, 2, 3), (False, 1, 3)]
-    story.start()
-    assert [story.rank(rank) for rank in range(3)] == [1, 3, 2]
-    story.join()
-    story.wait_for_spares()
-    assert sorted(labels(story)) == [(True, 0, 3), (True, 1, 3), (True, 2, 3)]
-    story.send(e.NodeLost, "b")
-    story.wait(1)
-    assert labels(story) == [(False, None, 0)]  # Ray hasn't placed the bundle again
+    scenario = Scenario(3)
+    scenario.place(1, "a", "b", "a")
+    assert labels(scenario) == [(False, 0, 3), (False, 2, 3), (False, 1, 3)]
+    scenario.start()
+    assert [scenario.rank(rank) for rank in range(3)] == [1, 3, 2]
+    scenario.join()
+    scenario.wait_for_spares()
+    assert sorted(labels(scenario)) == [(True, 0, 3), (True, 1, 3), (True, 2, 3)]
+    scenario.send(e.NodeLost, "b")
+    scenario.wait(1)
+    assert labels(scenario) == [(False, None, 0)]  # Ray hasn't placed the bundle again
 
 
 def test_an_elastic_run_predicts_ranks_after_its_first_generation():
-    story = Story((2, 4), spares=0)
-    story.place(1, "a", "b")
-    assert labels(story) == [(False, None, 0)] * 2
-    story.start()
-    story.wait(3)
-    story.join()
-    story.fail(0)
-    assert labels(story) == [(False, 0, 2), (False, 1, 2)]
+    scenario = Scenario((2, 4), spares=0)
+    scenario.place(1, "a", "b")
+    assert labels(scenario) == [(False, None, 0)] * 2
+    scenario.start()
+    scenario.wait(3)
+    scenario.join()
+    scenario.fail(0)
+    assert labels(scenario) == [(False, 0, 2), (False, 1, 2)]
 
 
 def test_ranks_follow_the_gpus_that_ray_gave_their_actors():
-    story = Story(2, workers_per_node=2, use_gpu=True, spares=0)
-    story.place(1, "a")
+    scenario = Scenario(2, workers_per_node=2, use_gpu=True, spares=0)
+    scenario.place(1, "a")
 
     def start(gpus: dict[int, str]) -> None:
         for worker, gpu in gpus.items():
-            story.send(e.WorkerStarted, worker, "a", "host", 1000 + worker, 7, {}, ("9", "10"), (gpu,))
-        story.get_ready(*gpus)
+            scenario.send(e.WorkerStarted, worker, "a", "host", 1000 + worker, 7, {}, ("9", "10"), (gpu,))
+        scenario.get_ready(*gpus)
 
     start({1: "10", 2: "9"})
-    assert [(story.rank(rank), story.assignment(rank).own_devices) for rank in range(2)] == [(2, (0,)), (1, (1,))]
-    story.join()
-    story.fail(0)
+    assert [(scenario.rank(rank), scenario.assignment(rank).own_devices) for rank in range(2)] == [(2, (0,)), (1, (1,))]
+    scenario.join()
+    scenario.fail(0)
     start({3: "9", 4: "10"})
     for rank, worker in enumerate((3, 4)):
-        assert story.rank(rank) == worker
-        assert {process.pid for process in story.assignment(rank).predecessors} == {1001, 1002}
+        assert scenario.rank(rank) == worker
+        assert {process.pid for process in scenario.assignment(rank).predecessors} == {1001, 1002}
 
 
 @pytest.mark.parametrize("mask", [("GPU-f1", "GPU-0a", "GPU-9c", "GPU-3e"), ("3", "0", "2", "1")])
 @pytest.mark.parametrize("unit", [1, 4])
 def test_local_ranks_follow_the_order_of_the_nodes_mask(mask: tuple[str, ...], unit: int):
-    story = Story(4, workers_per_node=unit if unit > 1 else None, use_gpu=True)
-    story.place(1, *"a" * (4 // unit))
+    scenario = Scenario(4, workers_per_node=unit if unit > 1 else None, use_gpu=True)
+    scenario.place(1, *"a" * (4 // unit))
     for worker, gpu in enumerate(sorted(mask), 1):
         devices = tuple(sorted(mask)) if unit > 1 else (gpu,)
-        story.send(e.WorkerStarted, worker, "a", "host", 1000 + worker, 7, {}, devices, (), mask)
-    story.get_ready(1, 2, 3, 4)
+        scenario.send(e.WorkerStarted, worker, "a", "host", 1000 + worker, 7, {}, devices, (), mask)
+    scenario.get_ready(1, 2, 3, 4)
     for rank in range(4):
-        assert (story.assignment(rank).devices, story.assignment(rank).own_devices) == (mask, (rank,))
+        assert (scenario.assignment(rank).devices, scenario.assignment(rank).own_devices) == (mask, (rank,))

@@ -10,7 +10,7 @@ from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch.errors import Ending, EndKind
-from tests.helpers.scenario import CLOSED, SIGKILL, Story
+from tests.helpers.scenario import CLOSED, SIGKILL, Scenario
 
 
 def typo(line=7, error_type="AttributeError", message="no attribute 'evl'"):
@@ -25,25 +25,25 @@ def nan(finite_step, step, kind=EndKind.RAISED, error_type="raylaunch.state.tens
 
 
 def start(max_restarts=None):
-    return Story(2, max_restarts=max_restarts).run("a", "a").warm()
+    return Scenario(2, max_restarts=max_restarts).run("a", "a").warm()
 
 
-def fail(story, ending, *, step):
+def fail(scenario, ending, *, step):
     """Let both ranks fail after a step. Return whether the run has restarted."""
-    generation = story.generation
-    workers = [story.rank(0), story.rank(1)]
-    story.send(e.StepReached, step, generation)
+    generation = scenario.generation
+    workers = [scenario.rank(0), scenario.rank(1)]
+    scenario.send(e.StepReached, step, generation)
     if isinstance(ending, tuple):
         steps, ending = ending
-        story.send(e.StateUsed, generation, e.StateAction.DIVERGED, **steps)
+        scenario.send(e.StateUsed, generation, e.StateAction.DIVERGED, **steps)
     for worker in workers:
-        story.send(e.WorkerFailed, worker, generation, ending)
-    story.wait(5)
-    if story.phase is Phase.DONE:
-        assert (story.finish.outcome, story.finish.root_cause.ending) == (Outcome.FAILED, ending)
+        scenario.send(e.WorkerFailed, worker, generation, ending)
+    scenario.wait(5)
+    if scenario.phase is Phase.DONE:
+        assert (scenario.finish.outcome, scenario.finish.root_cause.ending) == (Outcome.FAILED, ending)
         return False
-    story.join()
-    story.warm()
+    scenario.join()
+    scenario.warm()
     return True
 
 
@@ -67,79 +67,79 @@ def fail(story, ending, *, step):
     ],
 )
 def test_only_an_error_that_returns_ends_the_run(first, second, second_step, restarts):
-    story = start()
-    assert fail(story, first, step=10)
-    assert fail(story, second, step=second_step) == restarts
+    scenario = start()
+    assert fail(scenario, first, step=10)
+    assert fail(scenario, second, step=second_step) == restarts
 
 
 @pytest.mark.parametrize("ending", [typo(), nan(4, 8)])
 def test_neither_a_late_step_nor_another_failure_hides_the_repetition(ending):
-    story = start()
-    assert fail(story, ending, step=10)
-    story.send(e.StepReached, 11, story.generation - 1)
-    assert fail(story, SIGKILL, step=10)
-    assert story.assignment(0).follows_exception
-    assert not fail(story, ending, step=10)
+    scenario = start()
+    assert fail(scenario, ending, step=10)
+    scenario.send(e.StepReached, 11, scenario.generation - 1)
+    assert fail(scenario, SIGKILL, step=10)
+    assert scenario.assignment(0).follows_exception
+    assert not fail(scenario, ending, step=10)
 
 
 def test_ranks_are_told_to_save_only_between_an_exception_and_the_next_progress():
-    story = start()
+    scenario = start()
     told = []
     for step, ending in enumerate([SIGKILL, CLOSED, typo(), SIGKILL]):
-        story.send(e.StepReached, step, story.generation)
-        story.fail(0, ending)
-        story.wait(60)
-        story.start()
-        story.join()
-        story.warm()
-        told.append(story.assignment(1).follows_exception)
+        scenario.send(e.StepReached, step, scenario.generation)
+        scenario.fail(0, ending)
+        scenario.wait(60)
+        scenario.start()
+        scenario.join()
+        scenario.warm()
+        told.append(scenario.assignment(1).follows_exception)
     assert told == [False, False, True, False]
 
 
 def test_the_run_does_not_end_before_a_generation_was_told_to_save():
-    story = start()
-    late_worker = story.rank(1)
-    story.fail(0, SIGKILL)
-    story.send(e.WorkerFailed, late_worker, 1, typo())
-    story.join()
-    story.warm()
-    assert not story.assignment(0).follows_exception
-    assert fail(story, typo(), step=0)
-    assert story.assignment(0).follows_exception
-    assert not fail(story, typo(), step=0)
+    scenario = start()
+    late_worker = scenario.rank(1)
+    scenario.fail(0, SIGKILL)
+    scenario.send(e.WorkerFailed, late_worker, 1, typo())
+    scenario.join()
+    scenario.warm()
+    assert not scenario.assignment(0).follows_exception
+    assert fail(scenario, typo(), step=0)
+    assert scenario.assignment(0).follows_exception
+    assert not fail(scenario, typo(), step=0)
 
 
 def test_the_generation_after_a_nan_checks_the_suspect_steps():
-    story = start()
-    assert fail(story, nan(4, 8), step=8)
-    assert story.assignment(0).last_suspect_step == 7
+    scenario = start()
+    assert fail(scenario, nan(4, 8), step=8)
+    assert scenario.assignment(0).last_suspect_step == 7
 
 
 def test_a_nan_at_the_same_steps_of_a_later_loop_is_a_new_nan():
-    story = start()
-    assert fail(story, nan(4, 8), step=8)
+    scenario = start()
+    assert fail(scenario, nan(4, 8), step=8)
     for restarts in (True, False):
-        story.send(e.StepReached, 8, story.generation, loop=1)
-        assert fail(story, nan(4, 8), step=8) == restarts
+        scenario.send(e.StepReached, 8, scenario.generation, loop=1)
+        assert fail(scenario, nan(4, 8), step=8) == restarts
 
 
 @pytest.mark.parametrize(("ending", "restarts"), [(typo(), 3), (nan(4, 8), 1)])
 def test_a_limit_that_the_user_passes_is_obeyed_except_for_a_nan(ending, restarts):
-    story = start(max_restarts=3)
+    scenario = start(max_restarts=3)
     for _ in range(restarts):
-        assert fail(story, ending, step=10)
-    assert not fail(story, ending, step=10)
+        assert fail(scenario, ending, step=10)
+    assert not fail(scenario, ending, step=10)
 
 
 @pytest.mark.parametrize("has_stepped", [False, True])
 def test_a_long_generation_is_progress_only_if_it_has_made_a_step(has_stepped):
-    story = start()
-    story.fail(0, typo())
-    story.join()
-    story.warm()
+    scenario = start()
+    scenario.fail(0, typo())
+    scenario.join()
+    scenario.warm()
     if has_stepped:
-        story.send(e.FirstStep, story.generation)
-    story.wait(60)
-    story.fail(0, typo())
-    story.wait(5)
-    assert (story.phase is not Phase.DONE) == has_stepped
+        scenario.send(e.FirstStep, scenario.generation)
+    scenario.wait(60)
+    scenario.fail(0, typo())
+    scenario.wait(5)
+    assert (scenario.phase is not Phase.DONE) == has_stepped

@@ -203,12 +203,12 @@ def test_without_faults_nothing_is_charged():
         assert result.outcome in (c.Outcome.SUCCEEDED, c.Outcome.NO_ROOM)
 
 
-def test_a_story_has_a_line_for_every_event():
+def test_a_transcript_has_a_line_for_every_event():
     result = simulate(3)
-    story = result.story()
-    assert len(story) == len(result.trace)
-    assert "RunRequested" in story[0]
-    assert any("Finish" in line for line in story)
+    transcript = result.transcript()
+    assert len(transcript) == len(result.trace)
+    assert "RunRequested" in transcript[0]
+    assert any("Finish" in line for line in transcript)
 
 
 # -- planted bugs ----------------------------------------------------------------------------------------------------

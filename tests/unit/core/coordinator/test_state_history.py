@@ -8,26 +8,26 @@ from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.core.protocol.events import StateAction
-from tests.helpers.scenario import SIGABRT, Story
+from tests.helpers.scenario import SIGABRT, Scenario
 
 
-def restart_after(story, *actions):
+def restart_after(scenario, *actions):
     """Let a rank die after these actions of its State, and return an assignment of the next generation."""
-    story.warm()
+    scenario.warm()
     for action in actions:
-        story.send(e.StateUsed, story.generation, action, "/run")
-    story.lose(story.rank(0))
-    story.wait(30)
-    story.join()
-    return story.assignment(1)
+        scenario.send(e.StateUsed, scenario.generation, action, "/run")
+    scenario.lose(scenario.rank(0))
+    scenario.wait(30)
+    scenario.join()
+    return scenario.assignment(1)
 
 
 def test_seeds_repeat_only_after_a_loop_and_paths_are_passed_on():
-    story = Story(2, max_restarts=-1).run("a", "a")
-    first = story.assignment(1)
-    second = restart_after(story, StateAction.OPENED)
-    third = restart_after(story, StateAction.BEGAN)
-    fourth = restart_after(story, StateAction.BEGAN, StateAction.COMPLETED)
+    scenario = Scenario(2, max_restarts=-1).run("a", "a")
+    first = scenario.assignment(1)
+    second = restart_after(scenario, StateAction.OPENED)
+    third = restart_after(scenario, StateAction.BEGAN)
+    fourth = restart_after(scenario, StateAction.BEGAN, StateAction.COMPLETED)
     assert first.seed != second.seed == third.seed == fourth.seed
     assert [one.interrupted_path for one in (second, third, fourth)] == ["", "/run", ""]
     assert fourth.state_paths == ("/run",)
@@ -35,32 +35,32 @@ def test_seeds_repeat_only_after_a_loop_and_paths_are_passed_on():
 
 @pytest.mark.parametrize("crashes", [False, True])
 def test_a_pause_stops_the_run_however_the_ranks_exit(crashes):
-    story = Story(2).run("a", "b")
-    story.asks = True
-    for worker in (story.rank(0), story.rank(1)):
-        story.send(e.StateUsed, 1, StateAction.PAUSED)
-        assert story.phase is Phase.STOPPING
+    scenario = Scenario(2).run("a", "b")
+    scenario.asks = True
+    for worker in (scenario.rank(0), scenario.rank(1)):
+        scenario.send(e.StateUsed, 1, StateAction.PAUSED)
+        assert scenario.phase is Phase.STOPPING
         if crashes:
-            story.lose(worker, SIGABRT)
+            scenario.lose(worker, SIGABRT)
         else:
-            story.send(e.WorkerReturned, worker, 1)
-            story.send(e.ResultCollected, worker, 1)
-    assert (story.finish.outcome, story.finish.is_paused, story.finish.restarts) == (Outcome.STOPPED, True, 0)
+            scenario.send(e.WorkerReturned, worker, 1)
+            scenario.send(e.ResultCollected, worker, 1)
+    assert (scenario.finish.outcome, scenario.finish.is_paused, scenario.finish.restarts) == (Outcome.STOPPED, True, 0)
 
 
 def test_a_pause_holds_if_a_failure_has_overtaken_it():
-    story = Story(2).run("a", "b")
-    story.lose(story.rank(1))
-    story.send(e.StateUsed, 1, StateAction.PAUSED)
-    assert story.finish.is_paused
+    scenario = Scenario(2).run("a", "b")
+    scenario.lose(scenario.rank(1))
+    scenario.send(e.StateUsed, 1, StateAction.PAUSED)
+    assert scenario.finish.is_paused
 
 
 def test_a_pause_does_not_replace_the_users_stop():
-    story = Story(2).run("a", "b")
-    story.send(e.StopRequested, "enough")
-    story.send(e.StateUsed, 1, StateAction.PAUSED)
-    story.wait(story.spec.stop_seconds + 1)
-    assert not story.finish.is_paused
+    scenario = Scenario(2).run("a", "b")
+    scenario.send(e.StopRequested, "enough")
+    scenario.send(e.StateUsed, 1, StateAction.PAUSED)
+    scenario.wait(scenario.spec.stop_seconds + 1)
+    assert not scenario.finish.is_paused
 
 
 def train(name):
@@ -92,30 +92,30 @@ PROGRAMS = {
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_run_succeeds_only_if_its_interrupted_trainings_were_opened_again(program):
     generations, missing = PROGRAMS[program]
-    story = Story(2, max_restarts=-1).run("a", "a")
+    scenario = Scenario(2, max_restarts=-1).run("a", "a")
     for index, uses in enumerate(generations):
         if index:
-            restart_after(story)
+            restart_after(scenario)
         for use in filter(None, uses.split(", ")):
             action, name = use.split()
             identity = {"number": int(name)} if name.isdigit() else {"path": name}
-            story.send(e.StateUsed, story.generation, StateAction(action), **identity)
-    finish = story.succeed()
+            scenario.send(e.StateUsed, scenario.generation, StateAction(action), **identity)
+    finish = scenario.succeed()
     assert finish.outcome is (Outcome.FAILED if missing else Outcome.SUCCEEDED)
     assert not missing or missing in finish.reason
 
 
 @pytest.mark.parametrize("succeeds", [False, True])
 def test_only_a_successful_run_cleans_the_directories_of_all_generations(succeeds):
-    story = Story(2, max_restarts=-1).run("a", "a")
-    restart_after(story, StateAction.BORROWED)
-    story.send(e.StateUsed, story.generation, StateAction.BORROWED, "/other")
+    scenario = Scenario(2, max_restarts=-1).run("a", "a")
+    restart_after(scenario, StateAction.BORROWED)
+    scenario.send(e.StateUsed, scenario.generation, StateAction.BORROWED, "/other")
     if succeeds:
-        for worker in (story.rank(0), story.rank(1)):
-            story.send(e.WorkerReturned, worker, story.generation)
-            story.send(e.ResultCollected, worker, story.generation)
+        for worker in (scenario.rank(0), scenario.rank(1)):
+            scenario.send(e.WorkerReturned, worker, scenario.generation)
+            scenario.send(e.ResultCollected, worker, scenario.generation)
     else:
-        story.send(e.StopRequested, "enough")
-        story.wait(story.spec.stop_seconds + 1)
-    paths = [directory.path for directory in story.finish.directories_to_clean]
+        scenario.send(e.StopRequested, "enough")
+        scenario.wait(scenario.spec.stop_seconds + 1)
+    paths = [directory.path for directory in scenario.finish.directories_to_clean]
     assert paths == (["/run", "/other"] if succeeds else [])

@@ -15,10 +15,10 @@ from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.plugins.early_imports.events import VariableChanged
 from raylaunch._internal.plugins.hangs.events import RankAbsent, RankActive, RankIdle
 from raylaunch.errors import InternalError
-from tests.helpers.scenario import KILLED, RAISED, Story, in_phase
+from tests.helpers.scenario import KILLED, RAISED, Scenario, in_phase
 from tests.helpers.specs import make_event, make_spec
 
-SPEC = Story(2).spec
+SPEC = Scenario(2).spec
 #: The fields of each event after `at`, about worker 1 and group 1, which every run has had.
 FIELDS: dict[type[e.Event], tuple[Any, ...]] = {
     e.RunRequested: (make_spec(num_workers=2, run_id="again", timeouts=SPEC.timeouts),),
@@ -60,10 +60,10 @@ def a_run(phase: Phase) -> tuple[Coordinator, float]:
     """Return a coordinator in this phase, and its time."""
     if phase is Phase.NEW:
         return Coordinator(), 0.0
-    story = in_phase(phase)
+    scenario = in_phase(phase)
     if phase is Phase.RENDEZVOUS:  # without workers there is no worker 1
-        story.place(1, "a", "b")
-    return story.coordinator, story.now
+        scenario.place(1, "a", "b")
+    return scenario.coordinator, scenario.now
 
 
 def state(machine: Coordinator) -> bytes:
@@ -141,11 +141,11 @@ def test_time_that_runs_backwards_is_refused(phase: Phase):
 
 
 def test_a_group_of_another_size_is_refused():
-    story = Story(2)
-    before = state(story.coordinator)
+    scenario = Scenario(2)
+    before = state(scenario.coordinator)
     with pytest.raises(InternalError, match="2 bundles, not 3"):
-        story.coordinator.handle(e.BundlesPlaced(at=story.now, group=1, nodes=("a", "b", "c")))
-    assert state(story.coordinator) == before
+        scenario.coordinator.handle(e.BundlesPlaced(at=scenario.now, group=1, nodes=("a", "b", "c")))
+    assert state(scenario.coordinator) == before
 
 
 @pytest.mark.parametrize("phase", [Phase.SETTLING, Phase.STOPPING, Phase.DONE], ids=lambda phase: phase.name)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.helpers.scenario import CLOSED, RAISED, Story
+from tests.helpers.scenario import CLOSED, RAISED, Scenario
 
 TIMED_OUT = replace(CLOSED, message="Timed out waiting 1800000ms for recv operation to complete")
 
@@ -21,8 +21,8 @@ TIMED_OUT = replace(CLOSED, message="Timed out waiting 1800000ms for recv operat
     ],
 )
 def test_the_option_is_named_where_it_helps(backend, ending, names_option):
-    story = Story(2, backend=backend, max_restarts=0).run("a", "b")
-    story.fail(1, ending)
-    story.wait(10)
-    assert ("Timeouts(collective=" in story.finish.reason) is names_option
-    assert ("init_process_group" in story.finish.reason) is (backend is None)
+    scenario = Scenario(2, backend=backend, max_restarts=0).run("a", "b")
+    scenario.fail(1, ending)
+    scenario.wait(10)
+    assert ("Timeouts(collective=" in scenario.finish.reason) is names_option
+    assert ("init_process_group" in scenario.finish.reason) is (backend is None)

@@ -14,121 +14,121 @@ from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.options import RunSpec
 from raylaunch.state.candidates import mirror_targets
-from tests.helpers.scenario import Story
+from tests.helpers.scenario import Scenario
 
 
-def pending_groups(story: Story) -> list[int]:
-    return [group.id for group in story.coordinator.cluster.groups.values() if not group.bundles[0].placed]
+def pending_groups(scenario: Scenario) -> list[int]:
+    return [group.id for group in scenario.coordinator.cluster.groups.values() if not group.bundles[0].placed]
 
 
-def add_bundles(story: Story, nodes: str) -> None:
+def add_bundles(scenario: Scenario, nodes: str) -> None:
     """Place one requested growth bundle on each of these nodes, and start the workers."""
     for node in nodes:
-        story.place(pending_groups(story)[0], node)
-    story.start()
+        scenario.place(pending_groups(scenario)[0], node)
+    scenario.start()
 
 
-def running(sizes: tuple[int, ...], nodes: str, **options) -> Story:
+def running(sizes: tuple[int, ...], nodes: str, **options) -> Scenario:
     """Return a run whose first generation had one bundle available for each letter of `nodes`."""
-    story = Story((sizes[0], sizes[-1]), world_sizes=sizes, **options)
-    minimum = story.spec.bounds.min_units
-    story.place(1, *nodes[:minimum])
-    add_bundles(story, nodes[minimum:])
-    story.wait(3)
-    story.join()
-    return story.warm()
+    scenario = Scenario((sizes[0], sizes[-1]), world_sizes=sizes, **options)
+    minimum = scenario.spec.bounds.min_units
+    scenario.place(1, *nodes[:minimum])
+    add_bundles(scenario, nodes[minimum:])
+    scenario.wait(3)
+    scenario.join()
+    return scenario.warm()
 
 
-def nodes_of_ranks(story: Story) -> str:
-    return "".join(node for node, *_ in story.ranks())
+def nodes_of_ranks(scenario: Scenario) -> str:
+    return "".join(node for node, *_ in scenario.ranks())
 
 
-def settle(story: Story) -> None:
+def settle(scenario: Scenario) -> None:
     """Give a recovery or a planned change the time and the workers that it needs."""
     for _ in range(3):
-        story.wait(story.spec.timeouts.stop)
-        story.start()
+        scenario.wait(scenario.spec.timeouts.stop)
+        scenario.start()
 
 
-def lose_node(story: Story, node: str) -> None:
-    story.send(e.NodeLost, node)
-    for ping in story.new(c.PingWorkers):
-        story.answer(*ping.workers)
-    story.where = {place: host for place, host in story.where.items() if host != node}
-    settle(story)
+def lose_node(scenario: Scenario, node: str) -> None:
+    scenario.send(e.NodeLost, node)
+    for ping in scenario.new(c.PingWorkers):
+        scenario.answer(*ping.workers)
+    scenario.where = {place: host for place, host in scenario.where.items() if host != node}
+    settle(scenario)
 
 
-def released(story: Story) -> set[int]:
-    return {group for command in story.new(c.ReleaseBundles) for group in command.groups}
+def released(scenario: Scenario) -> set[int]:
+    return {group for command in scenario.new(c.ReleaseBundles) for group in command.groups}
 
 
 def test_the_group_grows_only_when_a_larger_size_fits():
-    story = running((2, 4, 8), "abc")
-    settle(story)
-    assert (story.generation, nodes_of_ranks(story)) == (1, "ab")
-    assert story.logged().count("world_sizes") == 1
+    scenario = running((2, 4, 8), "abc")
+    settle(scenario)
+    assert (scenario.generation, nodes_of_ranks(scenario)) == (1, "ab")
+    assert scenario.logged().count("world_sizes") == 1
 
-    add_bundles(story, "de")
-    settle(story)
-    story.join()
-    assert (story.generation, nodes_of_ranks(story)) == (2, "abcd")
+    add_bundles(scenario, "de")
+    settle(scenario)
+    scenario.join()
+    assert (scenario.generation, nodes_of_ranks(scenario)) == (2, "abcd")
 
-    add_bundles(story, "fg")
-    settle(story)
-    assert story.generation == 2
-    assert not released(story)
+    add_bundles(scenario, "fg")
+    settle(scenario)
+    assert scenario.generation == 2
+    assert not released(scenario)
 
 
 def test_requests_for_single_nodes_add_up_to_the_next_size():
     """An autoscaler sees one pending node at a time."""
-    story = running((2, 8), "a", workers_per_node=2)
+    scenario = running((2, 8), "a", workers_per_node=2)
     for node in "bcd":
-        assert story.generation == 1
-        add_bundles(story, node)
-        settle(story)
-    assert nodes_of_ranks(story) == "aabbccdd"
+        assert scenario.generation == 1
+        add_bundles(scenario, node)
+        settle(scenario)
+    assert nodes_of_ranks(scenario) == "aabbccdd"
 
 
 def test_growth_is_cancelled_if_the_larger_size_no_longer_fits():
-    story = running((2, 4), "abc", spares=1)
-    story.lose(story.spare_of(0))
-    story.wait(1)  # The change waits for this spare's replacement.
-    story.place(pending_groups(story)[0], "d")
-    story.start(max(story.starts))
-    assert story.coordinator.generation.plan is not None
-    lose_node(story, "d")
-    assert story.generation == 1
+    scenario = running((2, 4), "abc", spares=1)
+    scenario.lose(scenario.spare_of(0))
+    scenario.wait(1)  # The change waits for this spare's replacement.
+    scenario.place(pending_groups(scenario)[0], "d")
+    scenario.start(max(scenario.starts))
+    assert scenario.coordinator.generation.plan is not None
+    lose_node(scenario, "d")
+    assert scenario.generation == 1
 
 
 @pytest.mark.parametrize(("lost", "staying"), [("a", "bd"), ("b", "ac"), ("c", "bd"), ("d", "ac")])
 def test_after_a_loss_the_nodes_with_the_snapshot_stay(lost, staying):
-    story = running((2, 4), "abcd")
-    lose_node(story, lost)
-    assert nodes_of_ranks(story) == staying
+    scenario = running((2, 4), "abcd")
+    lose_node(scenario, lost)
+    assert nodes_of_ranks(scenario) == staying
 
 
 def test_a_drain_shrinks_the_group_to_a_listed_size():
-    story = running((2, 4), "abcd")
-    story.send(e.NodeDraining, "d")
-    settle(story)
-    story.join()
-    assert nodes_of_ranks(story) == "ac"
-    assert "from 4 to 2 ranks" in story.logged()
-    assert story.succeed().restarts == 0
+    scenario = running((2, 4), "abcd")
+    scenario.send(e.NodeDraining, "d")
+    settle(scenario)
+    scenario.join()
+    assert nodes_of_ranks(scenario) == "ac"
+    assert "from 4 to 2 ranks" in scenario.logged()
+    assert scenario.succeed().restarts == 0
 
 
 def test_an_unused_node_replaces_a_lost_node():
-    story = running((2, 4), "abc")
-    lose_node(story, "a")
-    assert nodes_of_ranks(story) == "cb"
+    scenario = running((2, 4), "abc")
+    lose_node(scenario, "a")
+    assert nodes_of_ranks(scenario) == "cb"
 
 
 def test_a_warm_unused_node_does_not_displace_the_node_with_the_snapshot():
-    story = running((1, 4), "ab", spares=0)
-    story.fail(0)
-    story.wait(20)
-    story.start()
-    assert (story.generation, nodes_of_ranks(story)) == (2, "a")
+    scenario = running((1, 4), "ab", spares=0)
+    scenario.fail(0)
+    scenario.wait(20)
+    scenario.start()
+    assert (scenario.generation, nodes_of_ranks(scenario)) == (2, "a")
 
 
 @pytest.mark.parametrize(
@@ -145,10 +145,10 @@ def test_nodes_get_equal_numbers_of_ranks_if_possible(sizes, nodes, ranks_per_no
 
 
 def test_unused_bundles_are_released_for_other_jobs():
-    story = running((2, 4), "abc")
-    story.send(e.OthersWaiting, True)
-    assert story.coordinator.cluster.requested == 2
-    assert story.generation == 1
+    scenario = running((2, 4), "abc")
+    scenario.send(e.OthersWaiting, True)
+    assert scenario.coordinator.cluster.requested == 2
+    assert scenario.generation == 1
 
 
 def test_a_run_that_does_not_grow_releases_unused_bundles():
@@ -167,7 +167,7 @@ def test_half_of_the_nodes_hold_a_snapshot(size):
 
 
 def test_journals_with_and_without_the_option_can_be_read():
-    spec = Story((2, 4), world_sizes=(2, 4)).spec
+    spec = Scenario((2, 4), world_sizes=(2, 4)).spec
     fields = json.loads(encode(spec))
     assert decode(RunSpec, fields) == spec
     del fields["world_sizes"]

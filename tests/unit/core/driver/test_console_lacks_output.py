@@ -25,7 +25,7 @@ def test_output_that_the_console_lacks_is_mentioned(caplog):
     nodes = object.__new__(Nodes)
     nodes._config = SimpleNamespace(spec=SimpleNamespace(run_id="my-run"), calls_function=True)
 
-    async def story() -> None:
+    async def main() -> None:
         link = NodeLink("a", 1, Agent())
         link.output_task = asyncio.create_task(asyncio.sleep(100))  # a slow console
         await asyncio.wait(
@@ -34,5 +34,5 @@ def test_output_that_the_console_lacks_is_mentioned(caplog):
         ending.cancel()
         await asyncio.wait([ending])
 
-    asyncio.run(story())
+    asyncio.run(main())
     assert "`raylaunch logs my-run` shows the rest" in caplog.text

@@ -187,12 +187,12 @@ def test_ray_is_asked_once_where_a_group_is(monkeypatch):
     executor.hooks = ()
     executor._nodes = SimpleNamespace(send=lambda *order, **_: orders.append(order))
 
-    async def story() -> None:
+    async def main() -> None:
         executor.carry_out([RequestBundles(group=1, bundles=4, minimum=True)])
         await executor._background.finish(60)
         executor.carry_out([StartWorker(worker=worker, group=1, bundle=worker, node="a") for worker in range(4)])
         await executor._background.finish(60)
 
-    asyncio.run(story())
+    asyncio.run(main())
     assert [event.nodes for event in events] == [("a",) * 4]
     assert len(orders) == len(reads) == 1

@@ -51,7 +51,7 @@ def test_a_spare_may_die_before_its_promotion(agent, caplog):
     async def join(*_, **__):
         raise WorkerGoneError
 
-    async def story() -> None:
+    async def main() -> None:
         agent._background, agent._function, agent._failed_ranks = Background(), None, {}
         agent._deaths = NoDeaths()
         agent._config.command = SimpleNamespace(visible_gpus=0)
@@ -64,7 +64,7 @@ def test_a_spare_may_die_before_its_promotion(agent, caplog):
         del agent._workers[7]  # which was reported
         await agent._background.finish(60)
 
-    asyncio.run(story())
+    asyncio.run(main())
     assert not caplog.records
     assert not agent.emitted
 
@@ -112,12 +112,12 @@ def test_an_orphan_that_outlasts_the_cleanup_is_awaited(agent, python, tmp_path,
     monkeypatch.setattr(deaths, "find_descendants", lambda *_: [(orphan, dead_rank)])
     monkeypatch.setattr(deaths, "kill_and_wait", lambda *_: False)
 
-    async def story() -> None:
+    async def main() -> None:
         agent._deaths = deaths.DeathMonitor("token", str(tmp_path), Actors(None), on_lost=print, on_exiting=print)
         agent._deaths.watch(1, dead_rank)
         await agent._wait_for_gpu_release(predecessors=[], waiter="rank 3 on host")
 
-    asyncio.run(story())
+    asyncio.run(main())
     assert child.poll() is not None
 
 
@@ -126,7 +126,7 @@ def test_a_replaced_worker_can_be_inspected_before_its_heartbeat_ends_it(agent, 
     monkeypatch.setattr(module, "LONGEST_WINDOW", 0.01)
     process = python("while True: print(input(), flush=True)")
 
-    async def story() -> None:
+    async def main() -> None:
         lost: asyncio.Queue[int] = asyncio.Queue()
         agent._relay = SimpleNamespace(send_heartbeat=lambda _: asyncio.sleep(0, HeartbeatResult(is_replaced=True)))
         agent._deaths = deaths.DeathMonitor(
@@ -139,7 +139,7 @@ def test_a_replaced_worker_can_be_inspected_before_its_heartbeat_ends_it(agent, 
         assert await lost.get() == 1
         await agent._deaths._background.finish(60)
 
-    asyncio.run(story())
+    asyncio.run(main())
 
 
 def test_deaths_at_once_need_one_search(tmp_path, monkeypatch):
@@ -147,7 +147,7 @@ def test_deaths_at_once_need_one_search(tmp_path, monkeypatch):
     searches, lost = [], []
     monkeypatch.setattr(deaths, "find_descendants", lambda *where: searches.append(where) or [])
 
-    async def story() -> None:
+    async def main() -> None:
         watched = deaths.DeathMonitor(
             "token",
             str(tmp_path),
@@ -159,7 +159,7 @@ def test_deaths_at_once_need_one_search(tmp_path, monkeypatch):
             watched.watch(worker, Process(2**22 + 1 + worker, 1))  # no pid is that high: it has ended
         await watched._background.finish(60)
 
-    asyncio.run(story())
+    asyncio.run(main())
     assert set(lost) == set(range(5))
     assert len(searches) == 1
 
@@ -169,7 +169,7 @@ def test_a_failed_call_hides_no_exact_cause(agent, python, tmp_path):
     process = python("input()")
     known = Process(process.pid, start_time(process.pid))
 
-    async def story() -> None:
+    async def main() -> None:
         agent._workers, agent._steps = {1: SimpleNamespace(close=list)}, SimpleNamespace(forget=str)
         agent._deaths = deaths.DeathMonitor(
             "token", str(tmp_path), Actors(None), agent._report_lost, on_exiting=agent._report_exiting
@@ -180,7 +180,7 @@ def test_a_failed_call_hides_no_exact_cause(agent, python, tmp_path):
         agent._handle_call_error(1, WorkerGoneError())
         await agent._deaths._background.finish(60)
 
-    asyncio.run(story())
+    asyncio.run(main())
     assert [event.ending.signal for event in agent.emitted] == [9]
 
 
@@ -191,7 +191,7 @@ def test_the_death_of_a_reaped_process_has_a_cause(agent, python, tmp_path, monk
         monkeypatch.setattr("raylaunch._internal.core.system.linux._PIDFD_GET_INFO", 0xC040FFFF)
     process, endings = python("input()"), []
 
-    async def story() -> None:
+    async def main() -> None:
         watched = deaths.DeathMonitor(
             "token", str(tmp_path), Actors(None), lambda _, ending, __: endings.append(ending), on_exiting=print
         )
@@ -201,7 +201,7 @@ def test_the_death_of_a_reaped_process_has_a_cause(agent, python, tmp_path, monk
         watched._on_exit(1)
         await watched._background.finish(60)
 
-    asyncio.run(story())
+    asyncio.run(main())
     assert [(ending.kind, ending.signal) for ending in endings] == [(EndKind.SIGNALED, 9)]
     is_new = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) >= (6, 15)
     assert (endings[0] is deaths.NO_STATUS) == (not (kernel_keeps_status and is_new))

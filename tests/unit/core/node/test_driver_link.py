@@ -20,7 +20,7 @@ def test_batches_are_applied_once_and_in_order():
 
 
 def test_events_are_repeated_until_they_are_acknowledged():
-    async def story() -> None:
+    async def main() -> None:
         link = DriverLink(lambda *_: None)
         link.emit(FIRST)
         assert await link.next_report(0) == AgentReport(0, 1, (FIRST,))
@@ -28,4 +28,4 @@ def test_events_are_repeated_until_they_are_acknowledged():
         assert await link.next_report(0) == AgentReport(0, 1, (FIRST, SECOND))  # the first answer was lost
         assert await link.next_report(1) == AgentReport(0, 2, (SECOND,))
 
-    asyncio.run(story())
+    asyncio.run(main())

@@ -47,7 +47,7 @@ def test_the_agent_repeats_what_was_not_shown(tmp_path):
     """After a broken connection, the earlier call may still wait, and would take the next output."""
     path = tmp_path / "stdout.log"
 
-    async def story() -> None:
+    async def main() -> None:
         reader = OutputReader()
         reader.follow(Source(1, 0, "stdout"), str(path))
         earlier, again = (asyncio.create_task(reader.next(0)) for _ in range(2))
@@ -57,4 +57,4 @@ def test_the_agent_repeats_what_was_not_shown(tmp_path):
         reader.end()
         assert await reader.next(1) is None
 
-    asyncio.run(story())
+    asyncio.run(main())

@@ -8,7 +8,7 @@ import socket
 
 import pytest
 
-from tests.helpers.messages import facts
+from tests.helpers.messages import message_pattern
 
 
 def test_four_ranks_join_through_an_open_store(play):
@@ -71,7 +71,7 @@ def test_joining_is_bounded_and_says_where_it_failed(play, scenario):
     assert result["join_error"]
     assert result["collateral"]
     assert 0.5 <= result["seconds"] < 30
-    assert re.search(facts("of 2 ... join ... 127.0.0.1:"), result["text"])
+    assert re.search(message_pattern("of 2 ... join ... 127.0.0.1:"), result["text"])
     assert "GLOO_SOCKET_IFNAME='lo'" in result["text"]
 
 

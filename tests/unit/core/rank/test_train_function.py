@@ -18,7 +18,7 @@ from raylaunch._internal.core.rank.function_rank import run_function
 from raylaunch._internal.exception_pickling import EXCEPTION_LIMIT
 from raylaunch._internal.options import Options
 from raylaunch.errors import ConfigError, EndKind
-from tests.helpers.messages import facts
+from tests.helpers.messages import message_pattern
 
 dumps = ray.cloudpickle.dumps
 
@@ -168,7 +168,7 @@ def test_a_function_that_does_not_load_says_why(packed_elsewhere, then, words):
     data = packed_elsewhere(then)
     with pytest.raises(PayloadError, match=r"^train_fn.*load") as caught:
         load(io.BytesIO(data))
-    assert re.search(facts(words), str(caught.value))
+    assert re.search(message_pattern(words), str(caught.value))
     assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)
 
 

@@ -12,86 +12,91 @@ from raylaunch._internal.plugins.hangs.commands import KeepStacks
 from raylaunch._internal.plugins.hangs.events import Collective, RankAbsent, RankActive, RankIdle
 from raylaunch._internal.plugins.status.coordinator import status_of
 from raylaunch.errors import Ending, EndKind
-from tests.helpers.scenario import CLOSED, SIGKILL, Story
+from tests.helpers.scenario import CLOSED, SIGKILL, Scenario
 
 LOAD = "load (data.py:12)"
 ASKED = {"hang": 60}
 TIMED_OUT = Ending(EndKind.RAISED, message="Timed out waiting 5000ms for recv operation to complete", collateral=True)
 
 
-def idle(story: Story, rank: int, seconds: float = 60.0, place: str = LOAD, **fields: Any) -> None:
-    story.send(RankIdle, story.rank(rank), story.generation, seconds, place, **{"timeout": 1800.0, **fields})
+def idle(scenario: Scenario, rank: int, seconds: float = 60.0, place: str = LOAD, **fields: Any) -> None:
+    scenario.send(RankIdle, scenario.rank(rank), scenario.generation, seconds, place, **{"timeout": 1800.0, **fields})
 
 
 def waits(
-    story: Story, rank: int, seconds: float = 60.0, operation: str = "all_reduce", at: Any = ("0", 7), **fields: Any
+    scenario: Scenario,
+    rank: int,
+    seconds: float = 60.0,
+    operation: str = "all_reduce",
+    at: Any = ("0", 7),
+    **fields: Any,
 ) -> None:
-    idle(story, rank, seconds, f"{operation} (train.py:40)", collectives=(Collective(*at, operation),), **fields)
+    idle(scenario, rank, seconds, f"{operation} (train.py:40)", collectives=(Collective(*at, operation),), **fields)
 
 
-def recover(story: Story) -> None:
-    story.wait(5)
-    story.start()
-    story.join()
-    story.warm()
+def recover(scenario: Scenario) -> None:
+    scenario.wait(5)
+    scenario.start()
+    scenario.join()
+    scenario.warm()
 
 
-def reported(story: Story) -> str:
-    return status_of(story.coordinator, 0.0).hang
+def reported(scenario: Scenario) -> str:
+    return status_of(scenario.coordinator, 0.0).hang
 
 
-def blamed(story: Story) -> list[str]:
-    story.wait(5)
-    return list(story.coordinator.run.blame)
+def blamed(scenario: Scenario) -> list[str]:
+    scenario.wait(5)
+    return list(scenario.coordinator.run.blame)
 
 
 def test_a_hang_is_reported_first_and_ended_after_the_groups_timeout():
-    story = Story(3).run("a", "b", "c").warm()
+    scenario = Scenario(3).run("a", "b", "c").warm()
     for seconds in (60.0, 120.0, 1799.0):
-        waits(story, 0, seconds)
-        idle(story, 1, seconds)
-        waits(story, 2, seconds)
-        assert (story.phase, story.generation) == (Phase.RUNNING, 1)
-    assert story.logged().count(f"rank 1 in {LOAD}; ranks 0, 2 waiting in all_reduce") == 1
-    assert LOAD in reported(story)
-    assert [kept.generation for kept in story.all(KeepStacks)] == [1]
-    waits(story, 0, 1800.0)
-    idle(story, 1, 1800.0)
-    waits(story, 2, 1800.0)
-    assert (story.generation, reported(story), blamed(story)) == (2, "", ["b"])
-    assert "Timeouts(collective=" in story.logged()
+        waits(scenario, 0, seconds)
+        idle(scenario, 1, seconds)
+        waits(scenario, 2, seconds)
+        assert (scenario.phase, scenario.generation) == (Phase.RUNNING, 1)
+    assert scenario.logged().count(f"rank 1 in {LOAD}; ranks 0, 2 waiting in all_reduce") == 1
+    assert LOAD in reported(scenario)
+    assert [kept.generation for kept in scenario.all(KeepStacks)] == [1]
+    waits(scenario, 0, 1800.0)
+    idle(scenario, 1, 1800.0)
+    waits(scenario, 2, 1800.0)
+    assert (scenario.generation, reported(scenario), blamed(scenario)) == (2, "", ["b"])
+    assert "Timeouts(collective=" in scenario.logged()
 
 
 def test_ranks_may_wait_for_an_active_one():
-    story = Story(2, timeouts=ASKED).run("a", "b").warm()
-    idle(story, 1)
-    story.send(RankActive, story.rank(1), 1)
-    waits(story, 0, 1e6)
-    assert (story.generation, reported(story)) == (1, "")
+    scenario = Scenario(2, timeouts=ASKED).run("a", "b").warm()
+    idle(scenario, 1)
+    scenario.send(RankActive, scenario.rank(1), 1)
+    waits(scenario, 0, 1e6)
+    assert (scenario.generation, reported(scenario)) == (1, "")
 
 
 def test_a_report_ends_when_a_rank_is_active_again():
-    story = Story(1).run("a").warm()
-    idle(story, 0)
-    assert reported(story)
-    story.send(RankActive, story.rank(0), 1)
-    assert not reported(story)
+    scenario = Scenario(1).run("a").warm()
+    idle(scenario, 0)
+    assert reported(scenario)
+    scenario.send(RankActive, scenario.rank(0), 1)
+    assert not reported(scenario)
 
 
 @pytest.mark.parametrize(("timeout", "seconds"), [(7200.0, 7000.0), (None, 1e6)], ids=["the longest", "unknown"])
 def test_no_generation_is_ended_before_all_its_timeouts(timeout, seconds):
-    story = Story(2).run("a", "b").warm()
-    idle(story, 0, seconds, timeout=timeout)
-    idle(story, 1, seconds, timeout=timeout and 600.0)
-    assert story.generation == 1
-    assert reported(story)
+    scenario = Scenario(2).run("a", "b").warm()
+    idle(scenario, 0, seconds, timeout=timeout)
+    idle(scenario, 1, seconds, timeout=timeout and 600.0)
+    assert scenario.generation == 1
+    assert reported(scenario)
 
 
 def test_a_stopped_rank_is_proof():
-    story = Story(2).run("a", "b").warm()
-    idle(story, 0)
-    idle(story, 1, stopped=True, trains=False, timeout=None)
-    assert (story.generation, blamed(story)) == (2, ["b"])
+    scenario = Scenario(2).run("a", "b").warm()
+    idle(scenario, 0)
+    idle(scenario, 1, stopped=True, trains=False, timeout=None)
+    assert (scenario.generation, blamed(scenario)) == (2, ["b"])
 
 
 @pytest.mark.parametrize(
@@ -100,84 +105,84 @@ def test_a_stopped_rank_is_proof():
     ids=["the same number", "a later number", "another group", "recv"],
 )
 def test_different_operations_are_proof_only_at_one_number_of_one_group(at, proof):
-    story = Story(3).run("a", "b", "c").warm()
+    scenario = Scenario(3).run("a", "b", "c").warm()
     for rank in (0, 1):
-        waits(story, rank, at=("0", at[1] and 7))
-    waits(story, 2, operation="broadcast", at=at)
-    assert (story.generation, blamed(story)) == ((2, ["c"]) if proof else (1, []))
+        waits(scenario, rank, at=("0", at[1] and 7))
+    waits(scenario, 2, operation="broadcast", at=at)
+    assert (scenario.generation, blamed(scenario)) == ((2, ["c"]) if proof else (1, []))
 
 
 @pytest.mark.parametrize("max_restarts", [0, 1])
 def test_without_a_restart_left_a_hang_is_only_reported(max_restarts):
-    story = Story(1, max_restarts=max_restarts).run("a").warm()
-    story.send(e.StepReached, 5, 1)
+    scenario = Scenario(1, max_restarts=max_restarts).run("a").warm()
+    scenario.send(e.StepReached, 5, 1)
     if max_restarts:
-        story.send(e.WorkerLost, story.rank(0), SIGKILL)
-        recover(story)
-    idle(story, 0, 1e6, stopped=True)
-    assert story.phase is Phase.RUNNING
-    assert reported(story)
+        scenario.send(e.WorkerLost, scenario.rank(0), SIGKILL)
+        recover(scenario)
+    idle(scenario, 0, 1e6, stopped=True)
+    assert scenario.phase is Phase.RUNNING
+    assert reported(scenario)
 
 
 def test_without_proof_no_two_generations_are_ended_at_one_step():
-    story = Story(1, max_restarts=-1).run("a").warm()
+    scenario = Scenario(1, max_restarts=-1).run("a").warm()
     for step, stopped, ends in ((7, False, True), (7, False, False), (7, True, True), (8, False, True)):
-        before = story.generation
-        idle(story, 0, 1800.0, step=step, stopped=stopped)
+        before = scenario.generation
+        idle(scenario, 0, 1800.0, step=step, stopped=stopped)
         if ends:
-            recover(story)
-        assert story.generation == before + ends
+            recover(scenario)
+        assert scenario.generation == before + ends
 
 
 def test_a_hang_after_progress_is_a_new_one():
-    story = Story(1, max_restarts=-1).run("a").warm()
+    scenario = Scenario(1, max_restarts=-1).run("a").warm()
     for generation in (1, 2):
-        idle(story, 0, 1800.0)
-        recover(story)
-        assert story.generation == generation + 1
-        story.send(e.StepReached, 100 * generation, story.generation)
+        idle(scenario, 0, 1800.0)
+        recover(scenario)
+        assert scenario.generation == generation + 1
+        scenario.send(e.StepReached, 100 * generation, scenario.generation)
 
 
 def test_a_timeout_in_seconds_ends_every_hang():
-    story = Story(1, max_restarts=1, timeouts=ASKED).run("a").warm()
-    idle(story, 0, trains=False, timeout=None)
-    recover(story)
-    idle(story, 0)
-    story.wait(5)
-    assert (story.finish.generation, story.finish.root_cause.ending.kind) == (2, EndKind.HUNG)
+    scenario = Scenario(1, max_restarts=1, timeouts=ASKED).run("a").warm()
+    idle(scenario, 0, trains=False, timeout=None)
+    recover(scenario)
+    idle(scenario, 0)
+    scenario.wait(5)
+    assert (scenario.finish.generation, scenario.finish.root_cause.ending.kind) == (2, EndKind.HUNG)
 
 
 def test_idle_servers_do_not_hang():
-    story = Story(2).run("a", "b").warm()
+    scenario = Scenario(2).run("a", "b").warm()
     for rank in range(2):
-        idle(story, rank, 1e6, trains=False)
-    assert (story.generation, reported(story)) == (1, "")
+        idle(scenario, rank, 1e6, trains=False)
+    assert (scenario.generation, reported(scenario)) == (1, "")
 
 
 def test_without_reported_steps_the_same_line_is_the_same_step():
     """The optimizer's steps are counted from where the program has resumed."""
-    story = Story(1).run("a").warm()
-    idle(story, 0, 1800.0, since=1050)
-    recover(story)
-    idle(story, 0, 1800.0, since=50)
-    assert (story.generation, story.phase) == (2, Phase.RUNNING)
+    scenario = Scenario(1).run("a").warm()
+    idle(scenario, 0, 1800.0, since=1050)
+    recover(scenario)
+    idle(scenario, 0, 1800.0, since=50)
+    assert (scenario.generation, scenario.phase) == (2, Phase.RUNNING)
 
 
 @pytest.mark.parametrize("collectives", [(), (Collective("0", 7, "all_reduce"),)], ids=["for files", "for peers"])
 def test_no_node_is_blamed_if_all_wait(collectives):
-    story = Story(3, timeouts=ASKED).run("a", "b", "c").warm()
+    scenario = Scenario(3, timeouts=ASKED).run("a", "b", "c").warm()
     for rank in range(3):
-        idle(story, rank, place=LOAD if rank else "save (train.py:9)", collectives=collectives)
-    assert (story.generation, blamed(story)) == (2, [])
+        idle(scenario, rank, place=LOAD if rank else "save (train.py:9)", collectives=collectives)
+    assert (scenario.generation, blamed(scenario)) == (2, [])
 
 
 def test_ranks_hang_that_wait_for_a_returned_one():
-    story = Story(2, timeouts=ASKED).run("a", "b").warm()
-    waits(story, 0)
-    story.send(e.WorkerReturned, story.rank(1), 1)
-    assert story.phase is Phase.RUNNING, "until then rank 0 may have waited for rank 1"
-    waits(story, 0)
-    assert story.generation == 2
+    scenario = Scenario(2, timeouts=ASKED).run("a", "b").warm()
+    waits(scenario, 0)
+    scenario.send(e.WorkerReturned, scenario.rank(1), 1)
+    assert scenario.phase is Phase.RUNNING, "until then rank 0 may have waited for rank 1"
+    waits(scenario, 0)
+    assert scenario.generation == 2
 
 
 @pytest.mark.parametrize(
@@ -186,22 +191,22 @@ def test_ranks_hang_that_wait_for_a_returned_one():
     ids=["a timeout", "absent on two nodes", "no timeout", "a death"],
 )
 def test_after_torchs_timeout_the_cause_is_the_absent_rank(later, absent, cause, nodes):
-    story = Story(4).run("a", "b", "c", "d").warm()
-    workers = [story.rank(rank) for rank in range(4)]
-    story.send(e.WorkerFailed, workers[0], 1, CLOSED)
+    scenario = Scenario(4).run("a", "b", "c", "d").warm()
+    workers = [scenario.rank(rank) for rank in range(4)]
+    scenario.send(e.WorkerFailed, workers[0], 1, CLOSED)
     for rank in absent:
-        story.send(RankAbsent, workers[rank], 1, LOAD)
-    story.send(e.WorkerFailed, workers[1], 1, later)
-    assert blamed(story) == nodes
-    assert status_of(story.coordinator, 0.0).failed.rank == cause
+        scenario.send(RankAbsent, workers[rank], 1, LOAD)
+    scenario.send(e.WorkerFailed, workers[1], 1, later)
+    assert blamed(scenario) == nodes
+    assert status_of(scenario.coordinator, 0.0).failed.rank == cause
 
 
 def test_a_rank_that_has_timed_out_is_not_absent():
     """It reports its error while its agent inspects it, and is in no collective afterwards."""
-    story = Story(3).run("a", "b", "c").warm()
-    workers = [story.rank(rank) for rank in range(3)]
+    scenario = Scenario(3).run("a", "b", "c").warm()
+    workers = [scenario.rank(rank) for rank in range(3)]
     for rank in (1, 0):
-        story.send(e.WorkerFailed, workers[rank], 1, TIMED_OUT)
+        scenario.send(e.WorkerFailed, workers[rank], 1, TIMED_OUT)
     for rank in (0, 2):
-        story.send(RankAbsent, workers[rank], 1, LOAD)
-    assert blamed(story) == ["c"]
+        scenario.send(RankAbsent, workers[rank], 1, LOAD)
+    assert blamed(scenario) == ["c"]

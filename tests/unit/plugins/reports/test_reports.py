@@ -167,7 +167,7 @@ def test_an_agent_whose_driver_hangs_bounds_memory_and_disk(context, tmp_path, m
     monkeypatch.setattr(relay_module, "MIN_HOLE_BYTES", 1)
     path = tmp_path / REPORTS_FILE
 
-    async def story() -> ReportBatch:
+    async def main() -> ReportBatch:
         link = DriverLink(print)
         relay = ReportRelay(str(tmp_path), link)
         link.emit(Tick(at=0.0))
@@ -181,6 +181,6 @@ def test_an_agent_whose_driver_hangs_bounds_memory_and_disk(context, tmp_path, m
         (batch,) = (await link.next_report(1)).events
         return batch
 
-    batch = asyncio.run(asyncio.wait_for(story(), 60))
+    batch = asyncio.run(asyncio.wait_for(main(), 60))
     assert batch.dropped
     assert [one.metrics["n"] for one in delivered(batch)] == list(range(5000, MAX_WAITING + 5000))

@@ -12,36 +12,36 @@ from raylaunch._internal.core.coordinator.journal import decode, encode
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.plugins.hangs.events import Collective, RankIdle
 from raylaunch._internal.plugins.status.coordinator import IdleRanks, RunStatus, StatusMessage, status_of
-from tests.helpers.scenario import SIGKILL, Story
+from tests.helpers.scenario import SIGKILL, Scenario
 from tests.helpers.specs import make_status
 
 EPOCH = 1_800_000_000.0
 
 
-def large_run() -> Story:
+def large_run() -> Scenario:
     """512 ranks on 64 nodes. Rank 25 was killed, and now rank 100 holds up the others."""
-    story = Story(512, spares=1).run(*[f"node-{number:03}" for number in range(64) for _ in range(8)])
-    story.send(e.StepReached, 40_000, 1, 100_000, 0, 20_000.0, after=20_000)
-    story.send(e.WorkerLost, story.rank(25), SIGKILL)
-    story.wait(5)
-    story.start()
-    story.join()
-    story.send(e.StepReached, 41_250, story.generation, 100_000, 39_900, 600.0, after=600)
+    scenario = Scenario(512, spares=1).run(*[f"node-{number:03}" for number in range(64) for _ in range(8)])
+    scenario.send(e.StepReached, 40_000, 1, 100_000, 0, 20_000.0, after=20_000)
+    scenario.send(e.WorkerLost, scenario.rank(25), SIGKILL)
+    scenario.wait(5)
+    scenario.start()
+    scenario.join()
+    scenario.send(e.StepReached, 41_250, scenario.generation, 100_000, 39_900, 600.0, after=600)
     waits = (Collective("0", 7, "all_reduce"),)
     for rank in range(512):
         if rank != 100:
-            story.send(RankIdle, story.rank(rank), story.generation, 70.0, "all_reduce (train.py:118)", waits)
-    return story
+            scenario.send(RankIdle, scenario.rank(rank), scenario.generation, 70.0, "all_reduce (train.py:118)", waits)
+    return scenario
 
 
 def test_a_status_exists_from_the_first_event():
-    story = Story(2)
-    seen = [status_of(story.coordinator, EPOCH)]
-    story.place(1, "a", "b")
-    story.start()
-    seen.append(status_of(story.coordinator, EPOCH))
-    story.join()
-    seen.append(status_of(story.coordinator, EPOCH))
+    scenario = Scenario(2)
+    seen = [status_of(scenario.coordinator, EPOCH)]
+    scenario.place(1, "a", "b")
+    scenario.start()
+    seen.append(status_of(scenario.coordinator, EPOCH))
+    scenario.join()
+    seen.append(status_of(scenario.coordinator, EPOCH))
     assert [one.state.value for one in seen] == ["waiting", "starting", "training"]
     assert [len(one.nodes) for one in seen] == [0, 2, 2]
     assert decode(RunStatus, json.loads(encode(seen[-1]))) == seen[-1]
@@ -49,10 +49,10 @@ def test_a_status_exists_from_the_first_event():
 
 def test_512_ranks_fit_on_a_page(monkeypatch):
     monkeypatch.setattr("tests.helpers.scenario.check", lambda _: None)  # after each event it looks at all ranks
-    story = large_run()
-    now = EPOCH + story.now
+    scenario = large_run()
+    now = EPOCH + scenario.now
     began = time.thread_time()
-    status = status_of(story.coordinator, EPOCH)
+    status = status_of(scenario.coordinator, EPOCH)
     lines = format_details(status, now).splitlines()
     list_of_runs = format_table([status] * 3, now).splitlines()
     assert time.thread_time() - began < 1
@@ -74,13 +74,13 @@ def test_many_stacks_and_messages_fit_on_a_page():
 
 
 def test_logs_are_those_of_the_failed_rank():
-    story = Story(4, spares=1).run("a", "a", "b", "b")
-    assert LogSelection().resolve(status_of(story.coordinator, 0.0)) == (1, [0])
-    story.send(e.WorkerLost, story.rank(2), SIGKILL)
-    assert LogSelection().resolve(status_of(story.coordinator, 0.0)) == (1, [2])
-    story.start()
-    story.join()
-    status = status_of(story.coordinator, 0.0)
+    scenario = Scenario(4, spares=1).run("a", "a", "b", "b")
+    assert LogSelection().resolve(status_of(scenario.coordinator, 0.0)) == (1, [0])
+    scenario.send(e.WorkerLost, scenario.rank(2), SIGKILL)
+    assert LogSelection().resolve(status_of(scenario.coordinator, 0.0)) == (1, [2])
+    scenario.start()
+    scenario.join()
+    status = status_of(scenario.coordinator, 0.0)
     assert LogSelection().resolve(status) == (2, [0])
     assert LogSelection(generation=1).resolve(status) == (1, [2])
     assert LogSelection(ranks=[3, 1]).resolve(status) == (2, [1, 3])

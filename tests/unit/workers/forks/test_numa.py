@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raylaunch._internal.workers.forks.agent_numa import NumaBindingError, cpus_for
-from tests.helpers.messages import facts
+from tests.helpers.messages import message_pattern
 
 #: Two sockets with two NUMA nodes each, four cores of two threads on each node: CPUs n*4.. and their siblings + 16.
 NODES = {0: "0-3,16-19", 1: "4-7,20-23", 2: "8-11,24-27", 3: "12-15,28-31"}
@@ -106,7 +106,7 @@ def test_only_allowed_cpus_are_used(machine):
     ],
 )
 def test_a_failed_binding_gives_its_reason(machine, arguments, why):
-    with pytest.raises(NumaBindingError, match=facts(why)):
+    with pytest.raises(NumaBindingError, match=message_pattern(why)):
         cpus(machine, **arguments)
 
 
