@@ -20,10 +20,10 @@ PYTEST := $(BIN)/pytest $(PARALLEL)
 # Each target runs its tests of the first tier. With NIGHTLY=1, the target also runs its tests with the mark `nightly`.
 TIER := $(if $(NIGHTLY),(nightly or not nightly),not nightly)
 
-.PHONY: help check demo examples test test-integration test-all test-hosts test-slurm slurm-packages test-cuda core soak test-frameworks matrix bench bench-quick chaos lint types docs dist test-dist diagram recording clean
+.PHONY: help demo examples test test-integration test-all test-hosts test-slurm slurm-packages test-cuda soak test-frameworks matrix bench lint types docs test-dist clean
 
-help:  ## list the targets
-	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 12
+help:
+	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 18
 
 # Updated when one of these files has changed, or after a failed installation.
 $(READY): pyproject.toml constraints.txt
@@ -56,7 +56,8 @@ $(CUDA_READY): pyproject.toml constraints.txt
 demo: $(READY)  ## a training run on a local cluster loses a rank, loses a node and gains a node
 	$(BIN)/python examples/demo.py
 
-examples: $(READY)  ## the small examples
+# A part of test-all.
+examples: $(READY)
 	$(BIN)/python examples/hello_ranks.py
 	$(BIN)/python examples/ddp_digits.py
 	$(BIN)/python examples/distutils_digits.py
@@ -69,8 +70,6 @@ examples: $(READY)  ## the small examples
 	$(BIN)/python examples/elastic_launcher.py
 	$(BIN)/python examples/elastic_launcher.py --eager
 	$(BIN)/python examples/a_day.py
-
-check: lint types test  ## what to run before a commit: lint, types and test
 
 test: $(READY)  ## the unit tests, and the integration tests of the specification
 	$(PYTEST) -m "(spec or not integration) and not frameworks and $(TIER)"
@@ -99,9 +98,6 @@ slurm-packages:
 test-cuda: $(CUDA_READY)  ## torch's CUDA build on simulated GPUs: needs gcc and 6 GB of disk
 	$(CUDA_VENV)/bin/pytest $(PARALLEL) -m "$(TIER)" tests/cuda
 
-core: $(READY)  ## only the coordinator's tests: without Ray and torch, in seconds
-	$(BIN)/pytest -p tests.helpers.without_torch tests/unit/core/coordinator -m "not nightly"
-
 SCHEDULES ?= 1000000
 soak: $(READY)  ## a million new schedules for the coordinator; SCHEDULES=100000 takes about 10 minutes on 2 cores
 	$(BIN)/python -m tests.simulator $(SCHEDULES)
@@ -114,15 +110,6 @@ matrix:  ## the demo and some tests on every supported Python, with old and new 
 
 bench: $(BENCH_READY)  ## compare raylaunch with torchrun, Ray Train and mp.spawn, and rewrite the tables: about an hour on 2 idle cores
 	$(BIN)/python -m benchmarks.bench --write
-
-bench-quick: $(BENCH_READY)  ## one round of the benchmarks, to check that they work
-	$(BIN)/python -m benchmarks.bench --rounds 1
-
-MINUTES ?= 15
-SEED ?= 0
-FAULTS ?= 0
-chaos: $(READY)  ## random faults hit a training run for MINUTES=15, from SEED=0; FAULTS=100 continues until that count
-	$(BIN)/python -m benchmarks.chaos --minutes $(MINUTES) --seed $(SEED) --faults $(FAULTS)
 
 lint: $(READY)  ## style, formatting, import rules and spelling
 	$(BIN)/ruff check
@@ -138,18 +125,10 @@ docs: $(DOCS_READY)  ## the documentation as a site in build/docs; warnings are 
 	$(BIN)/sphinx-build --quiet --fail-on-warning --keep-going docs build/docs
 
 # `build` makes the wheel from the source archive, so the wheel also shows that the archive is complete.
-dist: $(READY)  ## the wheel and the source archive, in dist/
+test-dist: $(READY)  ## build the wheel in dist/, install it, and run an example outside the source tree
 	rm -f dist/raylaunch-*
 	$(BIN)/python -m build --quiet
-
-test-dist: dist  ## install the wheel, and run an example outside the source tree
 	$(BIN)/pytest tests/release
-
-diagram: $(READY)  ## redraw the diagram in docs/explanation/state-machine.md
-	$(BIN)/python docs/make_state_diagram.py
-
-recording: $(READY)  ## kill a rank, and redraw the terminal in the README
-	$(BIN)/python docs/record.py
 
 clean:  ## remove the virtual environments, caches and build outputs
 	rm -rf $(VENV) $(CUDA_VENV) .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache build dist

@@ -1,6 +1,6 @@
 """Disturb a training run with random faults for some minutes, and check that the faults did no harm.
 
-`make chaos` runs this program. README.md in this folder describes the faults and the checks.
+Run `python -m benchmarks.chaos`. README.md in this folder describes the faults and the checks.
 
 python -m benchmarks.chaos [--minutes 15] [--seed 0] [--faults 100] [--kinds rank,node]
 """

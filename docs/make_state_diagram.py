@@ -1,4 +1,4 @@
-"""Draw the diagram of docs/explanation/state-machine.md from the coordinator's table: `make diagram`.
+"""Redraws the diagram of phases in docs/explanation/state-machine.md: `python docs/make_state_diagram.py`.
 
 tests/unit/test_docs.py checks that the page is up to date.
 """

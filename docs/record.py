@@ -1,4 +1,4 @@
-"""Draw the picture in the README: `make recording` trains with four ranks, kills one, and records the terminal.
+"""Draw the picture in the README: `python docs/record.py` trains with four ranks, kills one, and records the terminal.
 
 The picture is an SVG without scripts and fonts. Its lines appear one after another; long pauses are shortened.
 Messages from before the first step are left out.

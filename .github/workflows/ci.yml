@@ -22,7 +22,6 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # tests/unit/test_ci.py compares this list with the stages that .ci/run runs.
         stage: [lint, types, docs, test-dist, test, test-integration, test-hosts, test-slurm, demo, test-cuda, test-frameworks]
     env:
       # By default, pip installs torch's CUDA build, which only test-cuda needs. If this repository variable names an

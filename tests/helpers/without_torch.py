@@ -1,4 +1,4 @@
-"""A pytest plugin that fails the session if it has imported torch or Ray. `make core` loads it."""
+"""A pytest plugin that fails the session if it has imported torch or Ray. test_imports.py loads it."""
 
 from __future__ import annotations
 

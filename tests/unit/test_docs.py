@@ -91,7 +91,7 @@ def generator(name: str) -> ModuleType:
 
 
 def test_the_diagram_matches_the_table() -> None:
-    """After a change of the table, run `make diagram`."""
+    """After a change of the table, run `python docs/make_state_diagram.py`."""
     drawer = generator("make_state_diagram")
     text = text_of(drawer.PAGE)
     assert drawer.page_with(drawer.diagram(), text) == text

@@ -67,7 +67,7 @@ assert "raylaunch._internal.workers.forks" not in sys.modules
 
 
 def test_the_coordinators_tests_load_neither_torch_nor_ray() -> None:
-    """Collecting the tests of `make core` imports their modules, the simulator and the fixtures."""
+    """Collecting these tests imports their modules, the simulator and the fixtures."""
     command = [
         sys.executable,
         "-m",

@@ -111,7 +111,7 @@ Address = tuple[str, int]
 
 def raylet_addresses() -> dict[str, Address]:
     """Return the address of each node's raylet, by node id."""
-    import ray  # Imported late, so that `make core` can test this module without Ray.
+    import ray  # Imported late, so that unit tests can use this module without Ray.
 
     return {node["NodeID"]: (node["NodeManagerAddress"], node["NodeManagerPort"]) for node in ray.nodes()}
 
