@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.test_hard_dependencies import ROOT, hard_dependencies, link
+from tests.helpers.dependencies import ROOT, hard_dependencies, link
 
 
 @pytest.fixture

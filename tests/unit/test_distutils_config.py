@@ -12,8 +12,8 @@ import pytest
 
 from raylaunch import ConfigError, distutils
 from raylaunch.distutils.config import Config, parse_config
+from tests.helpers.documentation import DOCS, rows
 from tests.helpers.messages import message_pattern
-from tests.unit.test_docs import DOCS, rows
 
 FIELDS: dict[str, Any] = {"submit": False, "world_size": 4, "cpu": True, "distributed_backend": "gloo"}
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import dataclasses
-import functools
 import importlib.util
 import inspect
 import re
@@ -15,17 +14,11 @@ import pytest
 
 import raylaunch
 from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus
+from tests.helpers.documentation import DOCS, ROOT, rows, text_of
 
-ROOT = Path(__file__).parents[2]
-DOCS = ROOT / "docs"
 PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
 
 page = pytest.mark.parametrize("path", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
-
-
-@functools.cache
-def text_of(path: Path) -> str:
-    return path.read_text(encoding="utf-8")
 
 
 def without_code(text: str) -> str:
@@ -101,16 +94,6 @@ def test_the_diagram_matches_the_table() -> None:
 def test_the_page_of_commands_matches_the_parsers() -> None:
     writer = generator("make_commands")
     assert text_of(writer.PAGE) == writer.page(), "run `python docs/make_commands.py`"
-
-
-def rows(path: Path, heading: str) -> dict[str, list[str]]:
-    """Return the first table below a heading: the first cell, without backquotes, and the others."""
-    _, _, below = text_of(path).partition(f"\n{heading}\n")
-    assert below, f"{path.name} has no heading {heading!r}"
-    table = re.search(r"(?:^\|.*\|\n)+", below, flags=re.MULTILINE)
-    assert table is not None
-    lines = [[cell.strip() for cell in line.strip().strip("|").split("|")] for line in table[0].splitlines()[2:]]
-    return {first.strip("`"): others for first, *others in lines}
 
 
 def test_every_argument_of_run_is_documented() -> None:

@@ -35,7 +35,7 @@ from raylaunch._internal.workers.forks.agent_forkserver import (
 from raylaunch._internal.workers.forks.agent_forkserver_client import ForkserverClient
 from raylaunch._internal.workers.forks.messages import ForkRequest, ImportRequest
 from raylaunch.errors import Ending
-from tests.unit.workers.forks.test_forkserver import config_for
+from tests.helpers.forkservers import config_for
 
 #: The end of each library. It notes whether the script had started.
 NOTE = """

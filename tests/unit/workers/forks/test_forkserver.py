@@ -22,12 +22,9 @@ from raylaunch._internal.core.node.helper_process import HelperError, read_log_t
 from raylaunch._internal.core.node.processes import ProcessHandle, ending_from_status, find_descendants, kill_and_wait
 from raylaunch._internal.core.node.worker import WorkerFailedError, WorkerGoneError
 from raylaunch._internal.core.protocol.commands import Process
-from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.exit_record import exit_record_path
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
-from raylaunch._internal.core.system.inheritance import Inheritance
 from raylaunch._internal.core.system.linux import start_time
-from raylaunch._internal.options import Timeouts
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.workers.forks.agent_command_worker import CommandWorker
 from raylaunch._internal.workers.forks.agent_forkserver import (
@@ -41,28 +38,8 @@ from raylaunch._internal.workers.forks.agent_sessions import RankSessions
 from raylaunch._internal.workers.forks.forkserver import DDP_MODULE
 from raylaunch._internal.workers.forks.messages import ForkRequest
 from raylaunch.errors import Ending, EndKind
+from tests.helpers.forkservers import SECONDS, config_for
 from tests.helpers.harness import eventually, runs
-from tests.helpers.specs import make_spec
-
-SECONDS = 100.0
-
-
-def config_for(directory, raylet, preload=(), entry=Entry.PROGRAM, **timeouts):
-    return WorkerConfig(
-        spec=replace(make_spec(), timeouts=Timeouts(**{"stop": 5.0, "lease": SECONDS, "start": SECONDS, **timeouts})),
-        token="token",
-        argv=(),
-        inherited=Inheritance(),
-        driver_node="node",
-        driver_user=os.getuid(),
-        env={},
-        preload=preload,
-        log_dir=str(directory.parent),
-        command=RankCommand(entry, ""),
-        directory=str(directory),
-        host="127.0.0.1",
-        raylet=Process(raylet, start_time(raylet)),
-    )
 
 
 class Client:

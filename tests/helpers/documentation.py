@@ -1,0 +1,25 @@
+"""Reads the tables and the programs of the documentation."""
+
+from __future__ import annotations
+
+import functools
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+DOCS = ROOT / "docs"
+
+
+@functools.cache
+def text_of(path: Path) -> str:
+    return path.read_text(encoding="utf-8")
+
+
+def rows(path: Path, heading: str) -> dict[str, list[str]]:
+    """Return the first table below a heading: the first cell, without backquotes, and the others."""
+    _, _, below = text_of(path).partition(f"\n{heading}\n")
+    assert below, f"{path.name} has no heading {heading!r}"
+    table = re.search(r"(?:^\|.*\|\n)+", below, flags=re.MULTILINE)
+    assert table is not None
+    lines = [[cell.strip() for cell in line.strip().strip("|").split("|")] for line in table[0].splitlines()[2:]]
+    return {first.strip("`"): others for first, *others in lines}
