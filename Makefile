@@ -59,17 +59,16 @@ demo: $(READY)  ## a training run on a local cluster loses a rank, loses a node 
 # A part of test-all.
 examples: $(READY)
 	$(BIN)/python examples/hello_ranks.py
-	$(BIN)/python examples/ddp_digits.py
-	$(BIN)/python examples/distutils_digits.py
-	$(BIN)/python examples/torchrun_api.py
+	$(BIN)/python examples/resume_function.py
+	$(BIN)/python examples/distutils_helpers.py
 	$(BIN)/python examples/health_check.py
 	folder=$$(mktemp -d) && $(BIN)/raylaunch run --standalone --nproc-per-node=2 --max-restarts=3 \
-		examples/torchrun_digits.py $$folder/digits.pt && rm -r $$folder
+		examples/plain_torchrun_script.py $$folder/digits.pt && rm -r $$folder
 	folder=$$(mktemp -d) && cd $$folder && $(CURDIR)/$(BIN)/raylaunch run --standalone --nproc-per-node=2 \
-		$(CURDIR)/examples/first_run.py && rm -r $$folder
+		$(CURDIR)/examples/resume_script.py && rm -r $$folder
 	$(BIN)/python examples/elastic_launcher.py
 	$(BIN)/python examples/elastic_launcher.py --eager
-	$(BIN)/python examples/a_day.py
+	$(BIN)/python examples/hangs_and_drains.py
 
 test: $(READY)  ## the unit tests, and the integration tests of the specification
 	$(PYTEST) -m "(spec or not integration) and not frameworks and $(TIER)"

@@ -1,6 +1,6 @@
 """`make demo`: a training run on a local Ray cluster loses a rank, loses a node and gains a node.
 
-To write your own program, copy digits.py, which contains the training function. This file is only the harness: it
+To write your own program, copy the training function in training_template.py. This file is only the harness: it
 starts the cluster, causes the failures, shows the progress and checks the result. It exits with code 1 if a check
 fails.
 
@@ -23,9 +23,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
-import digits
 import torch
 import torch.distributed as dist
+import training_template
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import TensorDataset
 
@@ -72,8 +72,8 @@ def main() -> int:
 
         screen = Screen(terminal)
         screen.print("A training run loses a rank, loses a node and gains a node. It never writes a checkpoint.")
-        screen.print(f"The training function is in {os.path.relpath(digits.__file__)}. The log is {log}.\n")
-        data = digits.load()
+        screen.print(f"The training function is in {os.path.relpath(training_template.__file__)}. The log is {log}.\n")
+        data = training_template.load()
 
         screen.narrate("Starting a Ray cluster of two nodes on this machine.")
         with LocalCluster(nodes=2, cpus=1, fast_health_checks=False) as cluster:
@@ -178,7 +178,7 @@ def train_undisturbed(data: tuple[TensorDataset, TensorDataset]) -> dict[str, An
     torch.set_num_threads(1)
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
-        return digits.train(*data, steps=STEPS)
+        return training_template.train(*data, steps=STEPS)
     finally:
         dist.destroy_process_group()
 
@@ -189,7 +189,7 @@ def train_undisturbed(data: tuple[TensorDataset, TensorDataset]) -> dict[str, An
 def train_slowly(data: tuple[TensorDataset, TensorDataset], pause_file: Path) -> dict[str, Any]:
     """Run the training function in a rank. After each step, sleep for the number of seconds in `pause_file`."""
     register_optimizer_step_post_hook(lambda *_: time.sleep(float(pause_file.read_text())))
-    return digits.train(*data, steps=STEPS, overhead=1)
+    return training_template.train(*data, steps=STEPS, overhead=1)
 
 
 class Pace:

@@ -12,7 +12,7 @@ kind: RayJob
 metadata:
   name: digits
 spec:
-  entrypoint: python /app/on_a_cluster.py --workers 2:4 --checkpoints /shared/digits
+  entrypoint: python /app/cluster_job.py --workers 2:4 --checkpoints /shared/digits
   # Deleting the RayJob stops the job and deletes its Pods at the same time. Three limits then apply, and each must be
   # longer than the previous one:
   # 1. RAY_JOB_STOP_WAIT_TIME_S, after which Ray kills the driver (3 s by default). Allow two steps and a checkpoint.

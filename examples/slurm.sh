@@ -26,7 +26,7 @@ export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1}
 # For a script of torchrun, use this line instead:
 #     srun --no-kill raylaunch run --nnodes=2:4 --nproc-per-node=8 --max-restarts=3 train.py
 srun --no-kill raylaunch cluster --nnodes=2:4 -- \
-    python -u examples/on_a_cluster.py --workers 2:4 --checkpoints "$SLURM_SUBMIT_DIR/checkpoints"
+    python -u examples/cluster_job.py --workers 2:4 --checkpoints "$SLURM_SUBMIT_DIR/checkpoints"
 code=$?
 
 # 143 means that SIGTERM has stopped the run, and 75 that the program has called state.pause(). scancel ends this script

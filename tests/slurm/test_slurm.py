@@ -37,7 +37,7 @@ def slurm(request, tmp_path):
 
 
 def example_with(program: str) -> str:
-    return re.sub(r"examples/on_a_cluster\.py --.*", program, EXAMPLE.read_text())
+    return re.sub(r"examples/cluster_job\.py --.*", program, EXAMPLE.read_text())
 
 
 def wait_for_more_steps(job: Job, progress: Progress) -> None:

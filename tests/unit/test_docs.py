@@ -16,7 +16,7 @@ import raylaunch
 from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus
 from tests.helpers.documentation import DOCS, ROOT, rows, text_of
 
-PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
+PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), ROOT / "examples/README.md"])
 
 page = pytest.mark.parametrize("path", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
 
@@ -68,7 +68,7 @@ def test_calls_in_the_pages_use_existing_arguments(path: Path) -> None:
 def test_the_start_page_contains_its_examples() -> None:
     """The code on the page is that of the files."""
     start = text_of(DOCS / "tutorial/first-run.md")
-    for example in ("first_run.py", "ddp_digits.py"):
+    for example in ("resume_script.py", "resume_function.py"):
         assert f"```python\n{text_of(ROOT / 'examples' / example).rstrip()}\n```" in start
 
 

@@ -1,7 +1,7 @@
 """Train with raylaunch.distutils: the same function runs on a Ray cluster, or in this process alone for debugging.
 
-python examples/distutils_digits.py          # two workers
-python examples/distutils_digits.py --alone  # rank 0 of 1, without Ray
+python examples/distutils_helpers.py          # two workers
+python examples/distutils_helpers.py --alone  # rank 0 of 1, without Ray
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """An ordinary torchrun script that doesn't import raylaunch. Either command runs it, and the second uses Ray.
 
-torchrun      --standalone --nproc-per-node=2 --max-restarts=3 examples/torchrun_digits.py digits.pt
-raylaunch run --standalone --nproc-per-node=2 --max-restarts=3 examples/torchrun_digits.py digits.pt
+torchrun      --standalone --nproc-per-node=2 --max-restarts=3 examples/plain_torchrun_script.py digits.pt
+raylaunch run --standalone --nproc-per-node=2 --max-restarts=3 examples/plain_torchrun_script.py digits.pt
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """A training function that survives failures, written as a template: copy it, and replace the model and the data.
 
-    result = raylaunch.run(digits.train, args=digits.load(), kwargs={"steps": 400}, num_workers=(1, 4))
+    result = raylaunch.run(train, args=load(), kwargs={"steps": 400}, num_workers=(1, 4))
 
-It trains a small network on handwritten digits with DDP. `make demo` and on_a_cluster.py run it.
+It trains a small network on handwritten digits with DDP. `make demo` and cluster_job.py run it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Elastic training as a job on a Ray cluster. Submit the job with rayjob.yaml, slurm.sh or `ray job submit`:
 
-    ray job submit --working-dir examples -- python on_a_cluster.py --workers 2:4 --checkpoints /shared/digits
+    ray job submit --working-dir examples -- python cluster_job.py --workers 2:4 --checkpoints /shared/digits
 
 The script connects as `ray.init()` does, and resumes from the latest checkpoint. The job fails if the run fails.
 """
@@ -11,7 +11,7 @@ import argparse
 import logging
 import sys
 
-import digits  # The workers find digits.py in the job's working directory, or in their container image.
+import training_template  # The workers find this module in the job's working directory, or in their container image.
 
 import raylaunch
 
@@ -37,8 +37,8 @@ def main() -> None:
     logging.getLogger("raylaunch").setLevel(logging.INFO)
 
     result = raylaunch.run(
-        digits.train,
-        args=digits.load(),
+        training_template.train,
+        args=training_template.load(),
         kwargs={"steps": options.steps, "path": options.checkpoints},
         num_workers=options.workers,
         workers_per_node=options.per_node,

@@ -1,4 +1,4 @@
-"""Simulate a day of training in half a minute, on a local Ray cluster: `python examples/a_day.py`.
+"""Simulate a day of training in half a minute, on a local Ray cluster: `python examples/hangs_and_drains.py`.
 
 A node joins, a rank hangs, a node is drained, and another node keeps failing. The run continues each time. At the end,
 the example checks that no step was repeated after a planned change, that is, after growth or a drain.
