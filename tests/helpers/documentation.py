@@ -23,3 +23,9 @@ def rows(path: Path, heading: str) -> dict[str, list[str]]:
     assert table is not None
     lines = [[cell.strip() for cell in line.strip().strip("|").split("|")] for line in table[0].splitlines()[2:]]
     return {first.strip("`"): others for first, *others in lines}
+
+
+def readme_files() -> dict[str, str]:
+    """Return the README's Python files as printed, by the name in their first line."""
+    blocks = re.findall(r"```python\n(# (\w+\.py)\n.*?)```", text_of(ROOT / "README.md"), flags=re.DOTALL)
+    return {name: code for code, name in blocks}
