@@ -27,7 +27,7 @@ QUICK = {"spares": 0, "backend": None, "preload": ()}
 @pytest.fixture(scope="module")
 def gpu_node(clusters):
     """A cluster of one node with two fake GPUs, for the module."""
-    ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])  # Ray's tasks can't import this module
+    ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])  # so that Ray's tasks needn't import pytest
     yield clusters.take({"nodes": 1, "cpus": 4, "gpus": 2})
     ray.cloudpickle.unregister_pickle_by_value(sys.modules[__name__])
     clusters.give_back()

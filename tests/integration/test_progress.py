@@ -17,7 +17,7 @@ from raylaunch.errors import EndKind
 from tests.helpers.harness import LONGEST, light_forks
 from tests.integration.programs import hangs
 
-#: What the log says about each trouble besides "rank 1".
+#: What the log says about each hang besides "rank 1".
 HANGS = {
     "sleep": "load_batch (hangs.py:",
     "spin": "load_batch (hangs.py:",

@@ -1,4 +1,4 @@
-"""`datasets` and `dataset_shard`. They are marked `frameworks`, because Ray Data needs pyarrow and pandas."""
+"""`datasets` and `dataset_shard`. These tests are marked `frameworks`, because Ray Data needs pyarrow and pandas."""
 
 from __future__ import annotations
 

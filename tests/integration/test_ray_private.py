@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.nightly, pytest.mark.matrix]
 
 
 def start_actor(**options):
-    class Actor:  # Ray's workers can't import this file
+    class Actor:  # A local class is pickled by value, so the worker needn't import pytest.
         def in_worker(self):
             return ray_private.in_worker()
 

@@ -164,14 +164,14 @@ def test_frameworks_are_shown_as_the_tests_run_them() -> None:
     """Each line of code is in the section's program, in this order, and the versions are the pinned ones."""
     programs = ROOT / "tests" / "frameworks" / "programs"
     page = DOCS / "how-to/frameworks.md"
-    proven = {
+    programs_by_title = {
         "Accelerate": "with_accelerate",
         "Transformers": "with_trainer",
         "Lightning": "with_lightning",
         "DeepSpeed": "with_deepspeed",
     }
     sections = dict(re.findall(r"^## (.*)\n((?:(?!## ).*\n)*)", text_of(page), flags=re.MULTILINE))
-    for title, program in proven.items():
+    for title, program in programs_by_title.items():
         left = iter(text_of(programs / f"{program}.py").splitlines())
         (code,) = re.findall(r"```python\n(.*?)```", sections[title], flags=re.DOTALL)
         for line in filter(lambda line: line.strip() not in ("", "...", "# ..."), code.splitlines()):

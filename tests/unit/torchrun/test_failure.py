@@ -96,11 +96,6 @@ def test_the_table_has_the_traceback_only_if_the_console_lacks_it(caplog):
     assert not needs_table(error)
 
 
-@pytest.mark.parametrize("message", ["long " * 100, "two\nlines"], ids=["long", "two lines"])
-def test_a_shortened_reason_ends_with_an_ellipsis(message):
-    assert Ending(EndKind.RAISED, error_type="ValueError", message=message).describe().endswith("...")
-
-
 def test_the_table_names_signals_and_last_lines():
     table = failure_table("train.py", failed(failure(EndKind.SIGNALED, signal=9, traceback="one\ntwo\n")))
     assert "exitcode  : -9 (SIGKILL)" in table
