@@ -140,17 +140,20 @@ def _line(branches: Sequence[Sequence[Point]], *, name: str, color: str, unit: s
     return {
         "uid": name,
         "mode": "lines+markers" if is_short or has_gaps else "lines",
-        "x": [point and _center(point) for point in points],
-        "y": [point and _clip(point.mean) for point in points],
+        "x": [None if point is None else _center(point) for point in points],
+        "y": [None if point is None else _clip(point.mean) for point in points],
         "error_y": {
-            "array": [point and _clip(point.high) - _clip(point.mean) for point in points],
-            "arrayminus": [point and _clip(point.mean) - _clip(point.low) for point in points],
+            "array": [None if point is None else _clip(point.high) - _clip(point.mean) for point in points],
+            "arrayminus": [None if point is None else _clip(point.mean) - _clip(point.low) for point in points],
             "color": "var(--setup)",
             "width": 0,
         },
         "line": {"color": color, "width": 1.5},
         "marker": {"size": 5 if is_short else 2},
-        "hovertext": [point and f"{unit} {_describe_positions(point)}<br>{_describe_mean(point)}" for point in points],
+        "hovertext": [
+            None if point is None else f"{unit} {_describe_positions(point)}<br>{_describe_mean(point)}"
+            for point in points
+        ],
         "hoverinfo": "text",
     }
 
@@ -227,11 +230,13 @@ def _interruptions(history: History, curve: Curve) -> list[Interruption]:
     for failure in history.failures:
         failures.setdefault(failure.generation, []).append(failure)
 
+    # All charts over steps share their axis, so they must mark a failure at the same step.
+    curves = [other for other in history.metrics.curves.values() if other.has_steps] if curve.has_steps else [curve]
     interruptions = []
     position = None
     for generation, successor in itertools.zip_longest(history.generations, history.generations[1:]):
         # If a generation failed before its first step, place its mark at the previous generation's last position.
-        position = max(_reached_positions(generation, curve), default=position)
+        position = max(_reached_positions(generation, curves), default=position)
         if not generation.formed or position is None:
             continue
         for failure in failures.get(generation.number, []):
@@ -245,10 +250,10 @@ def _interruptions(history: History, curve: Curve) -> list[Interruption]:
     return interruptions
 
 
-def _reached_positions(generation: GenerationRecord, curve: Curve) -> list[int]:
-    """Return the positions of a generation. The journal may know a later step than the curve, if reports are rare."""
-    positions = [point.last for point in curve.segments.get(generation.number, {}).values()]
-    if curve.has_steps and generation.step >= 0:
+def _reached_positions(generation: GenerationRecord, curves: Sequence[Curve]) -> list[int]:
+    """Return the positions of a generation. The journal may know a later step than the curves, if reports are rare."""
+    positions = [point.last for curve in curves for point in curve.segments.get(generation.number, {}).values()]
+    if curves[0].has_steps and generation.step >= 0:
         positions.append(generation.step)
     return positions
 
@@ -279,7 +284,8 @@ def _interruption_marks(interruptions: Sequence[Interruption], *, kind: str, uni
 
 def _label_axis(interruptions: Sequence[Interruption]) -> Json:
     """Return an axis above the chart, whose ticks name the interruptions. Plotly tilts labels that would overlap."""
-    labels = {interruption.position: interruption.label for interruption in interruptions}
+    failures_last = sorted(interruptions, key=lambda interruption: interruption.kind == "failure")
+    labels = {interruption.position: interruption.label for interruption in failures_last}
     return {
         "visible": 0 < len(labels) <= MAX_LABELED_MARKS,
         "overlaying": "x",

@@ -112,6 +112,13 @@ def test_interruptions_are_marked_at_their_steps_and_repeated_steps_are_set_apar
     assert loss.plot in [json.loads(plot) for plot in re.findall(r"data-plot='(.*?)'", page(history))]
 
 
+def test_all_charts_mark_a_failure_at_the_same_step(journal: str):
+    frequent_reports = [report(step, {"loss": 1.0}) for step in range(1500)]
+    rare_reports = [report(step, {"eval_loss": 1.0}) for step in (0, 500)]
+    charts = charts_of(record(journal, frequent_reports + rare_reports))
+    assert [traces_of(chart)["failure"].x[0] for chart in charts.values()] == [1499, 1499]
+
+
 def test_without_plotly_the_page_has_its_tables_and_advice(journal: str, monkeypatch: pytest.MonkeyPatch):
     history = record(journal, [report(step, {"perplexity": 0.125 * step}) for step in range(4)])
     full_page = page(history)
