@@ -176,7 +176,7 @@ def test_an_impossible_argument_is_named(arguments, words):
         ({"num_worker": 2}, "num_worker: no such argument; did you mean 'num_workers'?"),
         ({"max_failures": 2, "num_workers": 2}, "max_failures: no such argument; "),
         ({"usegpu": True}, "usegpu: no such argument; did you mean 'use_gpu'?"),
-        ({"qqq": 1}, "qqq: no such argument; the arguments are train_fn, args, kwargs, "),
+        ({"qqq": 1}, "qqq: no such argument; the arguments are train_fn, num_workers, use_gpu, "),
     ],
 )
 def test_a_misspelt_argument_gets_a_suggestion(arguments, words):

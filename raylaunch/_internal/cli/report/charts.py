@@ -284,7 +284,7 @@ def _interruption_marks(interruptions: Sequence[Interruption], *, kind: str, uni
 
 def _label_axis(interruptions: Sequence[Interruption]) -> Json:
     """Return an axis above the chart, whose ticks name the interruptions. Plotly tilts labels that would overlap."""
-    failures_last = sorted(interruptions, key=lambda interruption: interruption.kind == "failure")
+    failures_last = sorted(interruptions, key=lambda item: (item.position, item.kind == "failure"))
     labels = {interruption.position: interruption.label for interruption in failures_last}
     return {
         "visible": 0 < len(labels) <= MAX_LABELED_MARKS,
