@@ -59,18 +59,25 @@ FORMS = {
     "encodings": lambda labels: Holder(encodings=collections.UserDict(ids=[[label, 0] for label in labels])),
     "mapping": lambda labels: Holder(labels={f"{number}.png": label for number, label in enumerate(labels)}),
     "nested": lambda labels: Subset(ConcatDataset([Holder(), Holder(labels=labels)]), range(1500)),
+}
+LIBRARY_FORMS = {
     "pandas": lambda labels: Holder(frame=pytest.importorskip("pandas").DataFrame({"text": "a", "label": labels})),
     "arrow": lambda labels: arrow(ids=[[1, 2]] * 1000, label=labels).select(range(999, -1, -1)),
 }
 
 
-@pytest.mark.parametrize("create", FORMS.values(), ids=FORMS)
+@pytest.mark.parametrize(
+    "create",
+    [*FORMS.values(), *(pytest.param(form, marks=pytest.mark.frameworks) for form in LIBRARY_FORMS.values())],
+    ids=[*FORMS, *LIBRARY_FORMS],
+)
 def test_one_corrected_label_is_noticed(is_reported, create):
     saved = data_digest(create(LABELS))
     assert not is_reported(saved, create(list(LABELS)))
     assert is_reported(saved, create([*LABELS[:500], 9, *LABELS[501:]]))
 
 
+@pytest.mark.frameworks
 def test_an_arrow_table_is_identified_by_its_rows(is_reported):
     table = arrow(ids=[[number] for number in range(30)], turns=[[{"text": "a"}]] * 30)
     fold = table.select([*range(10), *range(20, 30)])
