@@ -231,7 +231,7 @@ def _interruptions(history: History, curve: Curve) -> list[Interruption]:
         failures.setdefault(failure.generation, []).append(failure)
 
     # All charts over steps share their axis, so they must mark a failure at the same step.
-    curves = [other for other in history.metrics.curves.values() if other.has_steps] if curve.has_steps else [curve]
+    curves = [item for item in history.metrics.curves.values() if item.has_steps] if curve.has_steps else [curve]
     interruptions = []
     position = None
     for generation, successor in itertools.zip_longest(history.generations, history.generations[1:]):
