@@ -27,7 +27,7 @@ def trainings():
 def saves_every_step(monkeypatch):
     from raylaunch.state.saver import Saver
 
-    monkeypatch.setattr(Saver, "save_if_due", lambda saver, *place: saver.save_now(*place, must_succeed=True))
+    monkeypatch.setattr(Saver, "save_if_due", lambda saver, *place, **_: saver.save_now(*place, must_succeed=True))
 
 
 def crash(trainings, name, folder, step, **arguments):
@@ -214,7 +214,7 @@ def test_the_newer_of_state_and_ckpt_path_continues_at_the_next_sample(trainings
 
     from raylaunch.state.saver import Saver
 
-    def save_at_one_step(saver, step, position):
+    def save_at_one_step(saver, step, position, **_):
         if step == state_step:
             saver.save_now(step, position, must_succeed=True)
 
