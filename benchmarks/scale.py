@@ -249,12 +249,13 @@ class Simulation:
 
     def _start_agent(self, own: Any, node: str, _incarnation: int) -> Handle:
         host = self.hosts[int(node, 16) % HOSTS]
-        host.start.remote(own._config_ref, node)  # noqa: SLF001
+        host.start.remote(own._remote_config_ref, node)  # noqa: SLF001
         return Handle(host, node)
 
-    def wait(self, generation: int, ranks: int, spares: int) -> None:
+    def wait(self, run: threading.Thread, *, generation: int, ranks: int, spares: int) -> None:
         """Wait until this generation has this many ranks, and this many spares are ready."""
         while True:
+            assert run.is_alive(), "the run has ended early"
             generations, there, ready = zip(*ray.get([host.counts.remote() for host in self.hosts]), strict=True)
             if min(generations) == generation and sum(there) == ranks and sum(ready) >= spares:
                 return
@@ -310,14 +311,14 @@ def measure(count: int) -> dict[str, float]:
 
     def settle(generation: int) -> None:
         """Wait until all spares are ready, after which the run is idle."""
-        simulation.wait(generation, ranks, ranks)
+        simulation.wait(run, generation=generation, ranks=ranks, spares=ranks)
         while ray.get(coordinator.status.remote()).ready_spares < ranks:
             time.sleep(1.0)
 
     figures: dict[str, float] = {"nodes": count}
     before = cpu_seconds()
     is_measuring.set()
-    simulation.wait(1, ranks, 0)
+    simulation.wait(run, generation=1, ranks=ranks, spares=0)
     figures["launch_cpu_s"] = cpu_seconds() - before
     settle(1)
     before, started = cpu_seconds(), time.monotonic()
@@ -326,7 +327,7 @@ def measure(count: int) -> dict[str, float]:
     for generation, name, others_fail in ((2, "recovery_cpu_s", False), (3, "cause_cpu_s", True)):
         before = cpu_seconds()
         ray.get([host.kill_rank.remote(others_fail) for host in simulation.hosts])
-        simulation.wait(generation, ranks, 0)
+        simulation.wait(run, generation=generation, ranks=ranks, spares=0)
         figures[name] = cpu_seconds() - before
         settle(generation)
     assert run.is_alive(), "the run has ended early"
