@@ -243,7 +243,7 @@ class Training:
             num_workers=(1, 2),
             on_report=self._on_report,
             # DDP imports torch._dynamo. New workers import it in advance, so that it doesn't delay the other ranks.
-            preload=("digits", "torch._dynamo"),
+            preload=("training_template", "torch._dynamo"),
             timeouts=raylaunch.Timeouts(last_call=30, min_generation_age=1),
             run_id="demo",
             log_dir=directory,
