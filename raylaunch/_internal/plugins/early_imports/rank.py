@@ -145,7 +145,7 @@ class EarlyImports:
         for fd, output in self._output.items():
             with contextlib.suppress(OSError), open(fd, "wb", closefd=False) as file:  # the disk may be full
                 file.write(output)
-        recorder = ImportRecorder(directory, replayed=self._replayed, script=script)
+        recorder = ImportRecorder(directory, replayed=self._replayed, script=script, library_variables=self.env_changes)
         when_imported("torch", lambda: after_each_step(recorder.stop))
         step_listeners.append(recorder.stop)
         return recorder

@@ -126,9 +126,10 @@ class ImportRecorder:
         directory: the node agent's directory.
         replayed: the record that this process has replayed as a spare. The new record begins with its imports.
         script: the path of the program's main file, if it has one.
+        library_variables: the variables that the early imports have set.
     """
 
-    def __init__(self, directory: str, replayed: Record, script: str = "") -> None:
+    def __init__(self, directory: str, *, replayed: Record, script: str, library_variables: EnvChanges) -> None:
         self._pid = os.getpid()
         rank = os.environ.get("RANK", "")
         self._path = record_path(directory, rank, os.environ.get("RAYLAUNCH_GENERATION", ""))
@@ -140,6 +141,10 @@ class ImportRecorder:
         self._unstable_variables = unstable_variables(directory)
         early_variables = [entry.variables for entry in replayed.imports]
         self._write_check = WriteCheck(directory, imports=early_variables, previous_counts=replayed.write_counts)
+        #: The variables that imports have set and the program hasn't changed, with their values.
+        self._library_variables = dict(library_variables)
+        #: The deleted library variables that may still be restored, each with whether all variables were deleted.
+        self._pending_deletions: dict[str, bool] = {}
 
         #: The environment as it would be without the program's own changes.
         self._baseline_environ = effects.copy_environ()
@@ -176,6 +181,7 @@ class ImportRecorder:
         self._undo_hooks.close()
         self._bindings = {}
         if not has_failed:  # A program that has failed may not have reached its writes.
+            self._count_pending_deletions()
             self._write_check.finish()
 
     def _is_active(self) -> bool:
@@ -185,6 +191,27 @@ class ImportRecorder:
         """Handle the change of an environment variable, unless the import of a library has made the change."""
         if not self._is_active() or self._nested_specs is not None:
             return
+
+        # Accelerate 1.15 repeatedly clears and restores the environment. After early imports, a library's variable
+        # exists sooner than before, so it is restored more often. These pairs of writes therefore don't count.
+        if name in self._library_variables and value is None:
+            self._pending_deletions[name] = False
+        elif self._pending_deletions.get(name) and value == self._library_variables[name]:
+            del self._pending_deletions[name]
+        else:
+            self._count_write(name, value)
+
+        deletes_last_variable = value is None and len(os.environb) == 1
+        if deletes_last_variable:
+            self._pending_deletions = dict.fromkeys(self._pending_deletions, True)
+
+    def _count_pending_deletions(self) -> None:
+        for name in sorted(self._pending_deletions):
+            self._count_write(name, None)
+
+    def _count_write(self, name: str, value: str | None) -> None:
+        self._pending_deletions.pop(name, None)
+        self._library_variables.pop(name, None)
         self._write("ab", name)
         self._write_check.add(name, value)
         if name in preload_readers:
@@ -249,6 +276,7 @@ class ImportRecorder:
         If a spare can repeat the import, append it to the record. Otherwise, end the record.
         """
         # Capture the conditions that the program has set up for this import.
+        self._count_pending_deletions()
         native_changes = effects.diff_environ(self._native_variables, effects.native_variables())
         state_before = effects.process_state()
         environ_before = effects.copy_environ()
@@ -299,6 +327,7 @@ class ImportRecorder:
 
         # Update the baseline, so that the library's changes are not attributed to the program later.
         set_environment(library_changes, self._baseline_environ)
+        self._library_variables.update(library_changes)
         self._native_variables = effects.native_variables()
         self._bindings = effects.bindings()
 

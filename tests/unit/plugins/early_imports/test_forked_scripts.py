@@ -188,7 +188,30 @@ class Case:
 
 
 SHOW = "\nimport lib; print(lib.VALUE)"
+#: Accelerate clears and restores the environment several times while it builds a Trainer.
+CLEAR_AND_RESTORE = "import os\nsaved = dict(os.environ)\nos.environ.clear()\nos.environ.update(saved)\n"
+SETS_DEFAULT = "import os\nos.environ.setdefault('SETTING', 'lib')"
 CASES = {
+    "a restored environment around a library that sets a session id, as MLflow does": Case(
+        f"{CLEAR_AND_RESTORE}import lib_b\n{CLEAR_AND_RESTORE}import lib\nprint(lib.VALUE == os.environ['SETTING'])",
+        more={"lib_b": "import os\nos.environ.setdefault('SETTING', str(os.getpid()))"},
+    ),
+    "a library's variable that only a restart deletes": Case(
+        "import os, lib_b\nif os.environ['RAYLAUNCH_GENERATION'] > '1':\n    del os.environ['SETTING']" + SHOW,
+        early=False,
+        more={"lib_b": SETS_DEFAULT},
+    ),
+    "a library's variable that only a restart hides during an import": Case(
+        "import os, lib_b\nif os.environ['RAYLAUNCH_GENERATION'] > '1':\n    del os.environ['SETTING']\n"
+        "import lib\nos.environ['SETTING'] = 'lib'" + SHOW,
+        early=False,
+        more={"lib_b": SETS_DEFAULT},
+    ),
+    "a library's variable that only the first generation deletes": Case(
+        "import os, lib_b\nif os.environ['RAYLAUNCH_GENERATION'] == '1':\n    del os.environ['SETTING']" + SHOW,
+        early=False,
+        more={"lib_b": SETS_DEFAULT},
+    ),
     "a literal in the head": Case("import os\nos.environ['A'] = os.environ['SETTING'] = '1'" + SHOW),
     "a default in the head": Case("import os\nos.environ.setdefault('SETTING', '1')" + SHOW),
     "a variable after the import": Case("import os, lib\nos.environ['SETTING'] = '1'" + SHOW),
