@@ -28,7 +28,7 @@ from raylaunch._internal.core.system.paths import rank_folder
 from raylaunch._internal.costs import Costs, Recovery, Saved, describe_parts
 from raylaunch._internal.plugins.reports.curves import MAX_CURVES, MAX_NAME_LENGTH
 from raylaunch._internal.text import duration, shorten
-from raylaunch.errors import EndKind, short_id
+from raylaunch.errors import EndKind, printable, short_id
 
 #: The placeholders for absent and for unknown values.
 NONE = "-"
@@ -250,7 +250,7 @@ def _log_tails(history: History, failure: FailureRecord, ask_cluster: bool) -> I
         from raylaunch._internal.cli.logs import fetch_log_tails
 
         for name, data in fetch_log_tails(run.spec.run_id, cause.generation, cause.rank or 0, LOG_LINES).items():
-            yield f"{name} of rank {cause.rank}", data[-LOG_BYTES:].decode(errors="replace").strip()
+            yield f"{name} of rank {cause.rank}", _last_lines(data[-LOG_BYTES:])
     for name in ("stdout.log", "stderr.log"):
         try:
             if directory.stat().st_mtime < run.began - MAX_CLOCK_SKEW:  # An earlier run with the same id wrote it.
@@ -258,11 +258,16 @@ def _log_tails(history: History, failure: FailureRecord, ask_cluster: bool) -> I
             with open(directory / name, "rb", opener=opener) as file:
                 size = file.seek(0, os.SEEK_END)
                 file.seek(max(0, size - LOG_BYTES))
-                text = file.read(LOG_BYTES).decode(errors="replace").strip()
+                text = _last_lines(file.read(LOG_BYTES))
         except OSError:  # The file is on another node, or was removed.
             continue
         if text:
-            yield str(directory / name), "\n".join(text.splitlines()[-LOG_LINES:])
+            yield str(directory / name), text
+
+
+def _last_lines(log: bytes) -> str:
+    lines = log.decode(errors="replace").strip().splitlines()
+    return printable("\n".join(lines[-LOG_LINES:]))
 
 
 # -- the rest --------------------------------------------------------------------------------------------------------

@@ -192,7 +192,7 @@ def test_users_texts_are_escaped(tmp_path: Path):
     journal.write_text(journal.read_text().replace("no such column", bad))
     log = journal.parent / "generation_1" / "3" / "stderr.log"
     log.parent.mkdir(parents=True)
-    log.write_text(f"the exit record {bad}")
+    log.write_text(f"the \x1b[1mexit\x1b[0m record {bad}")
     seen = Page(page(History(str(journal))))
     assert seen.tags.count("script") == 2  # These scripts are Plotly and plots.js.
     assert "a" not in seen.tags
