@@ -143,7 +143,8 @@ class ImportRecorder:
         self._write_check = WriteCheck(directory, imports=early_variables, previous_counts=replayed.write_counts)
         #: The variables that imports have set and the program hasn't changed, with their values.
         self._library_variables = dict(library_variables)
-        #: The deleted library variables that may still be restored, each with whether all variables were deleted.
+        #: The library variables whose deletion hasn't been counted yet. A value is true if the program has cleared the
+        #: whole environment, in which case restoring the variable cancels its deletion.
         self._pending_deletions: dict[str, bool] = {}
 
         #: The environment as it would be without the program's own changes.
