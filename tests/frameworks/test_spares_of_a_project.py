@@ -1,4 +1,4 @@
-"""The spares of the benchmarks' LoRA project have all of its libraries, although it loads a `.env` file first."""
+"""The spares of the benchmarks' LoRA project have all of its libraries, although it sets variables first."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ from tests.frameworks.launchers import PATIENCE_SECONDS
 pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
 
 PROGRAM = """
-import json, pathlib, sys
+import json, os, pathlib, sys
 pathlib.Path(FOLDER, "modules.json").write_text(json.dumps(list(sys.modules)))
+os.environ["ATTEMPT"] = str(os.getpid())  # No library reads this variable, although tqdm and fsspec search for others.
 from benchmarks.programs.lora.finetune import train
 train(FOLDER)
 """

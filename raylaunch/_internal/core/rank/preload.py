@@ -14,14 +14,18 @@ import sys
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from importlib.machinery import PathFinder
+from traceback import walk_stack
+from typing import Any, ClassVar
 
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
 
 #: Every worker has this variable, but no library looks it up. Its read count therefore equals the number of times that
 #: the whole environment was copied.
 _CANARY = "RAYLAUNCH_RUN_ID"
-#: The original `os.environ`. A program may replace that attribute, for example with `mock.patch`.
+#: The original `os.environ` and `os.environb`. A program may replace these attributes, for example with `mock.patch`.
 _ENVIRON = os.environ
+_BYTES_ENVIRON = os.environb
+_ENVIRON_CLASS: type[Any] = type(os.environ)
 #: Every worker of a function needs these packages.
 _WORKER_PACKAGES = ("torch", "raylaunch")
 #: The variables that the other modules in `preload` have read at the start of this process, each with such a module.
@@ -98,43 +102,70 @@ def modules_for_start(preload: Sequence[str]) -> Iterator[str]:
 def import_without_rank(name: str) -> str | None:
     """Import a module, and return the name of a rank-specific variable that it read, or None if it read none.
 
+    The result is "all variables" if the module's own package has searched the environment, as pydantic-settings does.
+
     CUDA_VISIBLE_DEVICES is ignored, because torch reads it whenever a module asks whether GPUs are available.
     """
-    watch_environ(True)
-    try:
+    with watch_environ() as reads:
         importlib.import_module(name)
-    finally:
-        variables_read = watch_environ(False)
 
-    if name.partition(".")[0] not in _WORKER_PACKAGES:
-        preload_readers.update(dict.fromkeys(variables_read, name))
+    package = name.partition(".")[0]
+    if package not in _WORKER_PACKAGES:
+        preload_readers.update(dict.fromkeys(reads.names(), name))
+        if package in reads.searchers:
+            return "all variables"
     rank_specific_variables = GENERATION_VARIABLES.union(RANK_VARIABLES) - {"CUDA_VISIBLE_DEVICES"}
-    return min(variables_read & rank_specific_variables, default=None)
+    return min(reads.names() & rank_specific_variables, default=None)
 
 
-class _WatchedEnviron(type(os.environ)):  # type: ignore[misc]
+class EnvironReads:
+    """The reads of the environment in one block of `watch_environ`."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()
+        #: The top-level packages whose import has copied the environment, or has iterated over it.
+        self.searchers: set[str] = set()
+        # An enclosing block must not count this iteration.
+        self._existing_names = set(_ENVIRON_CLASS.__iter__(_ENVIRON))
+
+    def includes(self, name: str) -> bool:
+        """Return whether a variable was looked up by name, and not merely copied together with all other variables."""
+        copies = self.counts[_CANARY] if name in self._existing_names else 0
+        return self.counts[name] > copies
+
+    def names(self) -> set[str]:
+        # Iterate over a copy, because other threads may still be adding to the counter.
+        return set(filter(self.includes, list(self.counts)))
+
+
+class _WatchedEnviron(_ENVIRON_CLASS):  # type: ignore[misc]
     """The class of `os.environ` while reads are counted (ADR 22). `get`, `in` and `os.getenv` use `__getitem__` too."""
 
-    reads: Counter[str]
+    watchers: ClassVar[list[EnvironReads]] = []
 
-    def __getitem__(self, name: str) -> str:
-        self.reads[name] += 1
-        value: str = super().__getitem__(name)
-        return value
+    def __getitem__(self, name: Any) -> Any:
+        for reads in self.watchers:
+            reads.counts[os.fsdecode(name)] += 1
+        return super().__getitem__(name)
+
+    def __iter__(self) -> Any:
+        stack = walk_stack(sys._getframe())  # noqa: SLF001 - a documented function
+        modules = (frame.f_globals.get("__name__") for frame, _ in stack if frame.f_code.co_name == "<module>")
+        package = str(next(modules, None)).partition(".")[0]
+        for reads in self.watchers:
+            reads.searchers.add(package)
+        return super().__iter__()
 
 
-def watch_environ(watch: bool) -> set[str]:
-    """Start or stop counting the reads of `os.environ`, and return the variables that were read since the last call.
-
-    Copying the whole environment doesn't count as reading its variables. For example, version 4 of the `datasets`
-    library makes such a copy, but doesn't depend on the rank.
-    """
-    reads = vars(_ENVIRON).get("reads", Counter())
-    vars(_ENVIRON)["reads"] = Counter()
-    _ENVIRON.__class__ = _WatchedEnviron if watch else _WatchedEnviron.__base__
-
-    # Iterate over a copy, because other threads may still be adding to the counter.
-    counts = [(name, count) for name, count in list(reads.items()) if isinstance(name, str)]
-    copies = reads[_CANARY]
-    # Copying reads only the variables that are set, so every read of an unset variable is deliberate.
-    return {name for name, count in counts if count > copies or os.fsencode(name) not in os.environb}
+@contextlib.contextmanager
+def watch_environ() -> Iterator[EnvironReads]:
+    """Count the reads of `os.environ` and `os.environb` in the block. Blocks may be nested."""
+    reads = EnvironReads()
+    _WatchedEnviron.watchers.append(reads)
+    _ENVIRON.__class__ = _BYTES_ENVIRON.__class__ = _WatchedEnviron
+    try:
+        yield reads
+    finally:
+        _WatchedEnviron.watchers.remove(reads)
+        if not _WatchedEnviron.watchers:
+            _ENVIRON.__class__ = _BYTES_ENVIRON.__class__ = _ENVIRON_CLASS

@@ -22,7 +22,8 @@ The coordinator also decides when spares replay a record (`core/coordinator/deci
 
     forkserver.py         runs the head of a script
     rank.py               replays a record in a spare, and starts the recording in a rank
-    rank_record.py        records the imports, and decides where the cutoff is
+    rank_record.py        the format of a record
+    rank_recorder.py      records the imports, and decides where the cutoff is
     rank_effects.py       detects the side effects of an import
     rank_variables.py     checks that a restarted program sets the variables that the early imports have seen
     rank_timing.py        tells the user which import has slowed a restart

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import functools
 import importlib.util
 import os
 import random
@@ -33,13 +34,14 @@ from typing import Any
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.core.rank.import_hooks import SpecObserver, load_within
-from raylaunch._internal.core.rank.preload import shadowed_modules, watch_environ
+from raylaunch._internal.core.rank.preload import EnvironReads, shadowed_modules, watch_environ
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
 from raylaunch._internal.plugins.early_imports.rank import EarlyImports
 from raylaunch._internal.plugins.early_imports.rank_effects import (
     FRAMEWORKS,
     EnvChanges,
     Owner,
+    named_by_user,
     owner_of,
     treat_as_frameworks,
 )
@@ -129,11 +131,12 @@ class ScriptHead:
         changes_before = dict(self._early_imports.env_changes)
         with (
             self.import_context(),
-            contextlib.closing(SpecObserver(self._on_module_found)),
-            self._watch_environ_and_seeds(),
+            watch_environ() as reads,
+            contextlib.closing(SpecObserver(functools.partial(self._on_module_found, reads))),
+            self._watch_seeds(),
         ):
             exec(code, {"__name__": "__main__", "__file__": self._path})  # noqa: S102 - an import statement
-            self._check_environ_reads()
+            self._check_environ_reads(reads)
 
         # If the library has overwritten a variable that the head assigns, each rank would undo the library's change
         # when it repeats the assignment.
@@ -148,20 +151,20 @@ class ScriptHead:
         leading_statements = parse(self._path)[: len(self._statement_dumps)]
         return [ast.dump(statement) for statement in leading_statements] != self._statement_dumps
 
-    def _check_environ_reads(self) -> None:
+    def _check_environ_reads(self, reads: EnvironReads) -> None:
         """Raise `UnshareableError` if the import has read a variable whose value is known only in a rank."""
-        if watch_environ(True) & self._unknown_variables:
+        if any(map(reads.includes, self._unknown_variables)) or named_by_user(reads.searchers):
             raise UnshareableError
 
-    def _on_module_found(self, spec: ModuleSpec) -> None:
+    def _on_module_found(self, reads: EnvironReads, spec: ModuleSpec) -> None:
         """Check the import before each nested module is loaded, and abort it as soon as it proves unshareable."""
-        self._check_environ_reads()
+        self._check_environ_reads(reads)
         if owner_of(spec) is Owner.USER:
             load_within(spec, _reject_user_code)
 
     @contextlib.contextmanager
-    def _watch_environ_and_seeds(self) -> Iterator[None]:
-        """Temporarily patch `os.environ` to track reads, and `Random.seed` to fill `random_generators` (ADR 22)."""
+    def _watch_seeds(self) -> Iterator[None]:
+        """Temporarily patch `Random.seed` to fill `random_generators` (ADR 22)."""
         original_seed = random.Random.seed
 
         def seed(generator: random.Random, a: Any = None, version: int = 2) -> None:
@@ -171,13 +174,11 @@ class ScriptHead:
                 self.random_generators.discard(generator)
             original_seed(generator, a, version)
 
-        watch_environ(True)
         random.Random.seed = seed  # type: ignore[assignment]
         try:
             yield
         finally:
             random.Random.seed = original_seed  # type: ignore[method-assign]
-            watch_environ(False)
 
     def import_context(self) -> contextlib.AbstractContextManager[None]:
         """Return a context manager in which imports behave as they would at this point of the script."""

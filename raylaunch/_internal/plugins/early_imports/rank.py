@@ -8,17 +8,19 @@ yet. So `EarlyImports` saves these effects, and applies them when the process be
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib
 import logging
 import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.rank.hooks import RankHooks
-from raylaunch._internal.core.rank.import_hooks import when_imported
-from raylaunch._internal.core.rank.preload import gc_paused
+from raylaunch._internal.core.rank.import_hooks import SpecObserver, load_within, when_imported
+from raylaunch._internal.core.rank.preload import gc_paused, watch_environ
 from raylaunch._internal.core.rank.progress import after_each_step
 from raylaunch._internal.core.rank.step_loop import step_listeners
 from raylaunch._internal.core.system import cuda_driver
@@ -27,13 +29,9 @@ from raylaunch._internal.core.system.linux import open_memory_file
 from raylaunch._internal.core.system.temporary_env import set_environment
 from raylaunch._internal.plugins.early_imports import rank_effects as effects
 from raylaunch._internal.plugins.early_imports.rank_effects import EnvChanges
-from raylaunch._internal.plugins.early_imports.rank_record import (
-    ImportRecorder,
-    Record,
-    RecordedImport,
-    modified_at,
-    read_record,
-)
+from raylaunch._internal.plugins.early_imports.rank_record import Record, RecordedImport, modified_at, read_record
+from raylaunch._internal.plugins.early_imports.rank_recorder import ImportRecorder
+from raylaunch._internal.plugins.early_imports.rank_variables import EarlyImport
 from raylaunch.errors import Ending, EndKind, ending_of
 
 
@@ -63,6 +61,7 @@ class EarlyImports:
         #: The changes that the imported libraries have made to the environment.
         self.env_changes: EnvChanges = {}
         self._replayed = Record()
+        self._observed: list[EarlyImport] = []
         #: The output of the imports to stdout and stderr, by file descriptor.
         self._output = {1: b"", 2: b""}
 
@@ -109,22 +108,20 @@ class EarlyImports:
         If an import fails, the result is an `Ending`, and this process must not become a rank.
         """
         self._replayed = read_record(record)
-        pinned: set[str] = set()
         device_count_before = cuda_driver.device_count()
 
         with gc_paused():
             for entry in self._replayed.imports:
-                if entry.module not in sys.modules:
-                    try:
-                        self._import(entry, self._replayed.rank_variables)
-                    except _ReplayError as error:
-                        return Ending(EndKind.CANNOT_WORK, message=str(error), traceback=error.traceback)
-                for name in entry.variables.names.intersection(RANK_VARIABLES):
-                    pinned.update(RANK_VARIABLES[name])
+                try:
+                    self._import(entry, self._replayed.rank_variables)
+                except _ReplayError as error:
+                    return Ending(EndKind.CANNOT_WORK, message=str(error), traceback=error.traceback)
 
+        names_read = {name for observed in self._observed for name in observed.names_read}
         # The CUDA driver reads CUDA_VISIBLE_DEVICES only once, when it is initialized.
         if cuda_driver.device_count() != device_count_before:
-            pinned.update(RANK_VARIABLES["CUDA_VISIBLE_DEVICES"])
+            names_read.add("CUDA_VISIBLE_DEVICES")
+        pinned = {field for name in names_read for field in RANK_VARIABLES.get(name, ())}
         return tuple(sorted(pinned))
 
     def is_outdated(self) -> bool:
@@ -145,7 +142,7 @@ class EarlyImports:
         for fd, output in self._output.items():
             with contextlib.suppress(OSError), open(fd, "wb", closefd=False) as file:  # the disk may be full
                 file.write(output)
-        recorder = ImportRecorder(directory, replayed=self._replayed, script=script, library_variables=self.env_changes)
+        recorder = ImportRecorder(directory, replayed=self._replayed, early_imports=self._observed, script=script)
         when_imported("torch", lambda: after_each_step(recorder.stop))
         step_listeners.append(recorder.stop)
         return recorder
@@ -157,7 +154,10 @@ class EarlyImports:
             logging.root.addHandler(handler)
         try:
             env_changes = {**rank_variables, **entry.env_changes}
-            with self.import_context(cwd=entry.cwd, path=entry.path, argv=entry.argv, env_changes=env_changes):
+            with (
+                self.import_context(cwd=entry.cwd, path=entry.path, argv=entry.argv, env_changes=env_changes),
+                self._observe(entry.module, entry=entry),
+            ):
                 importlib.import_module(entry.module)
         except BaseException as error:  # a module may raise anything, even SystemExit
             message = f"importing {entry.module} raised {type(error).__name__}: {error}"
@@ -169,6 +169,33 @@ class EarlyImports:
         # the program has already initialized CUDA, so check again here.
         if "torch" in sys.modules and sys.modules["torch"].cuda.is_initialized():
             raise _ReplayError(f"importing {entry.module} initializes CUDA")
+
+    @contextlib.contextmanager
+    def _observe(self, module: str, *, entry: RecordedImport) -> Iterator[None]:
+        """Note the variables that the block reads. The block imports the entry's module, or one of its dependencies."""
+        specs = []
+
+        def on_spec(spec: ModuleSpec) -> None:
+            specs.append(spec)
+            # If the program imports a dependency before the library, that import needs a check of its own.
+            is_imported_by_program = spec.name in self._replayed.order and spec.name != entry.module
+            if is_imported_by_program and module == entry.module:
+                load_within(spec, functools.partial(self._observe, spec.name, entry=entry))
+
+        environ = effects.native_environ()
+        children_before = effects.child_processes()
+        with contextlib.closing(SpecObserver(on_spec)), watch_environ() as reads:
+            yield
+        has_run_child = effects.child_processes() != children_before
+        written_names = effects.diff_environ(environ, effects.native_environ()).keys()
+        observed = EarlyImport(
+            module=module,
+            entry=entry,
+            environ=environ,
+            names_read=reads.names() | written_names,
+            prefixes_read=effects.hidden_reads(specs, searchers=reads.searchers, has_run_child=has_run_child),
+        )
+        self._observed.append(observed)
 
     @contextlib.contextmanager
     def _capture_output(self, fd: int) -> Iterator[None]:

@@ -20,10 +20,11 @@ import os
 import pickle
 import random
 import re
+import resource
 import sys
 import sysconfig
-from collections.abc import Iterable, Mapping
-from importlib.machinery import ModuleSpec
+from collections.abc import Iterable, Mapping, Sequence
+from importlib.machinery import ExtensionFileLoader, ModuleSpec
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -51,6 +52,25 @@ FRAMEWORKS = frozenset(
         *("requests", "httpx", "httpcore", "fsspec", "s3fs", "gcsfs", "boto3", "jinja2", "ray", "raylaunch"),
     }
 )
+_THREAD_PREFIXES = ("OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_")
+#: An extension module reads variables with getenv, which Python can't observe. These are the prefixes of such
+#: variables by package, in addition to the package's own name.
+_PREFIXES_READ_BY_C_CODE = {
+    "torch": (*_THREAD_PREFIXES, "PYTORCH_", "ATEN_", "DNNL_", "ONEDNN_", "GLOG_", "CUDA_", "HIP_", "ROCR_", "HSA_"),
+    "numpy": (*_THREAD_PREFIXES, "NPY_"),
+    "scipy": _THREAD_PREFIXES,
+    "sklearn": _THREAD_PREFIXES,
+    "pyarrow": ("ARROW_",),
+    "cv2": ("OPENCV_",),
+    "h5py": ("HDF5_",),
+    "tensorflow": ("TF_",),
+    "transformer_engine": ("NVTE_",),
+}
+#: These packages search the whole environment at their import, but only for a prefix (tqdm 4.70, fsspec 2026.9 and
+#: Numba 0.68). torch imports tqdm, so without this table any changing variable would empty the spares.
+_SEARCHED_PREFIXES = {"tqdm": "TQDM_", "fsspec": "FSSPEC_", "numba": "NUMBA_"}
+#: The empty prefix matches every variable.
+_ANY_PREFIX = ""
 #: The modules in `preload`, each with a final dot. They, their parents and their submodules count as frameworks.
 _named_prefixes: set[str] = set()
 #: torch 2.9 writes this module to a temporary directory and imports it, during the import of `torch._dynamo`.
@@ -74,6 +94,12 @@ def treat_as_frameworks(modules: Iterable[str]) -> None:
     _named_prefixes.update(f"{module}." for module in modules)
 
 
+def named_by_user(packages: Iterable[str]) -> set[str]:
+    """Return the packages among these that are in `preload`, and whose use of the environment is unknown."""
+    named_packages = {prefix.partition(".")[0] for prefix in _named_prefixes}
+    return named_packages.intersection(packages) - FRAMEWORKS - _SEARCHED_PREFIXES.keys()
+
+
 def owner_of(spec: ModuleSpec) -> Owner:
     if not (spec.has_location and spec.origin):
         return Owner.PYTHON
@@ -81,27 +107,53 @@ def owner_of(spec: ModuleSpec) -> Owner:
         return Owner.FRAMEWORK
     prefix = f"{spec.name}."
     is_named = any(prefix.startswith(named) or named.startswith(prefix) for named in _named_prefixes)
-    return Owner.FRAMEWORK if is_named else _owner_of_file(spec.origin)
+    return Owner.FRAMEWORK if is_named else owner_of_file(spec.origin)
 
 
 @functools.cache
-def _owner_of_file(path: str) -> Owner:
+def owner_of_file(path: str) -> Owner:
     if installed := _INSTALLED_PACKAGE.match(path):
         return Owner.FRAMEWORK if installed[1] in FRAMEWORKS else Owner.INSTALLED
     if path.startswith(_RAYLAUNCH_PREFIX):
         return Owner.FRAMEWORK
-    if path.startswith((*_STDLIB_PREFIXES, "<")):  # "<" begins names such as "<frozen os>"
+    if path.startswith((*_STDLIB_PREFIXES, "<frozen ")):
         return Owner.PYTHON
     return Owner.USER
 
 
+def hidden_reads(specs: Sequence[ModuleSpec], *, searchers: set[str], has_run_child: bool) -> tuple[str, ...]:
+    """Return the prefixes of the variables that an import may have read without looking them up in `os.environ`.
+
+    Args:
+        specs: The modules that the import has found.
+        searchers: The packages that have iterated over the environment.
+        has_run_child: Whether the import has run another process, which has inherited the environment.
+    """
+    prefixes = {_SEARCHED_PREFIXES.get(package, _ANY_PREFIX) for package in searchers}
+    extensions = [spec for spec in specs if isinstance(spec.loader, ExtensionFileLoader)]
+    compiled_packages = {spec.name.partition(".")[0] for spec in extensions} - sys.stdlib_module_names
+    for package in compiled_packages:
+        prefixes.update([f"{package.upper()}_", *_PREFIXES_READ_BY_C_CODE.get(package, ())])
+    if has_run_child or named_by_user(compiled_packages):
+        prefixes.add(_ANY_PREFIX)
+    return tuple(prefixes)
+
+
+def child_processes() -> tuple[object, str]:
+    """Return a value that changes when this thread starts a process, whether or not the thread waits for it."""
+    unreaped_pids = ""
+    with contextlib.suppress(OSError):  # Linux may be built without this file.
+        unreaped_pids = Path("/proc/thread-self/children").read_text()
+    return resource.getrusage(resource.RUSAGE_CHILDREN), unreaped_pids
+
+
 def copy_environ() -> dict[str, str]:
-    """Return a copy of the environment, in a way that `watch_environ` doesn't count as reading any variable."""
+    """Return a copy of the original `os.environ`, even if the program has replaced that attribute."""
     return {os.fsdecode(name): os.fsdecode(value) for name, value in os.environb.copy().items()}
 
 
-def native_variables() -> dict[str, str]:
-    """Return the environment variables that `os.putenv` or C code has set without updating `os.environ`."""
+def native_environ() -> dict[str, str]:
+    """Return the C library's environment, which also has the changes of `os.putenv` and of C code."""
     entries = ctypes.POINTER(ctypes.c_char_p).in_dll(ctypes.pythonapi, "environ")
     if not entries:
         return {}
@@ -112,9 +164,13 @@ def native_variables() -> dict[str, str]:
         if entry is None:  # libc's array ends with a null pointer
             break
         name, _, value = entry.partition(b"=")
-        if os.environb.get(name) != value:
-            variables[os.fsdecode(name)] = os.fsdecode(value)
+        variables[os.fsdecode(name)] = os.fsdecode(value)
     return variables
+
+
+def native_variables() -> dict[str, str]:
+    """Return the environment variables that `os.putenv` or C code has set without updating `os.environ`."""
+    return dict(native_environ().items() - copy_environ().items())
 
 
 def diff_environ(before: Mapping[str, str], after: Mapping[str, str]) -> EnvChanges:

@@ -1,119 +1,212 @@
-"""Checks that a restarted program sets the environment variables as its predecessor did before the early imports.
+"""Checks that each early import has seen the environment variables that the restarted program would have given it.
 
-A restarted rank can't tell when its program reaches an import, because Python finds the module in `sys.modules`. The
-rank therefore compares the program's *writes* of each variable that an early import has read with the writes of the
-previous generation. The writes that preceded the import must recur with the same values. The writes that followed the
-import may have any value, but an additional write may have preceded the import, and so counts as a change.
+When the program reaches an import that the spare has already made, the rank compares the environment with the
+environment of that import. Only the variables that the import may have read are compared. Python finds the module in
+`sys.modules` and runs no import hook, so the rank needs other signs that the program has reached the import:
 
-After a change, the rank waits until the coordinator has ended the generation. The variable is then *unstable* on this
-node, which means that a record ends before any import that reads the variable.
+1. An import statement names the module, or the module of a later import. This sign covers most imports.
+2. The program is about to repeat a write that followed the import in the previous generation. This sign covers the
+   imports without a statement, such as the import of `transformers.trainer` at the first use of `Trainer`.
+3. The program makes its first step, or ends.
+
+If the program's own code changes a variable at a new position, the write may or may not precede an import that has had
+none of these signs. Such a write therefore counts as a difference, if the import may have read the variable.
+
+After a difference, the rank waits until the coordinator has ended the generation.
 """
 
 from __future__ import annotations
 
+import builtins
 import contextlib
+import itertools
 import json
 import os
+import sys
 import threading
-from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from traceback import walk_stack
+from types import FrameType, ModuleType
 from typing import Any
 
 from raylaunch._internal.core.protocol.agent_socket import ask_agent
+from raylaunch._internal.core.rank import import_hooks
+from raylaunch._internal.core.system.env import GENERATION_VARIABLES
+from raylaunch._internal.plugins.early_imports import rank_effects as effects
+from raylaunch._internal.plugins.early_imports.rank_effects import Owner
+from raylaunch._internal.plugins.early_imports.rank_record import UNSTABLE_FILE, RecordedImport, Write
 
 #: The request with which a rank asks its agent to emit a `VariableChanged` event.
 VARIABLE_CHANGED = "variable_changed"
-#: The file in the agent's directory that lists the unstable variables.
-_UNSTABLE_FILE = "unstable-variables"
-_THREAD_PREFIXES = ("OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_")
-#: An extension module reads variables with getenv, which Python can't observe. These are the prefixes of such
-#: variables by package, in addition to the package's own name.
-_PREFIXES_READ_BY_C_CODE = {
-    "torch": (*_THREAD_PREFIXES, "PYTORCH_", "ATEN_", "DNNL_", "ONEDNN_", "GLOG_", "CUDA_", "HIP_", "ROCR_", "HSA_"),
-    "numpy": (*_THREAD_PREFIXES, "NPY_"),
-    "scipy": _THREAD_PREFIXES,
-    "sklearn": _THREAD_PREFIXES,
-    "pyarrow": ("ARROW_",),
-    "cv2": ("OPENCV_",),
-    "tensorflow": ("TF_",),
-    "transformer_engine": ("NVTE_",),
-}
-
-#: Maps each variable to its assigned values, in order. None means that the program has deleted the variable.
-Writes = Mapping[str, list[str | None]]
+#: The prefixes of the modules whose frames lie between the program and the hooks of this plugin.
+_HOOK_MODULES = ("contextlib", "importlib._bootstrap", import_hooks.__name__, __name__.rpartition(".")[0])
 
 
-@dataclass(frozen=True, kw_only=True)
-class VariablesSeen:
-    """The variables that one import has read, and the program's writes before that import."""
+@dataclass(frozen=True, kw_only=True, eq=False)
+class EarlyImport:
+    """An import that this process has made as a spare, and the variables that the import has seen."""
 
-    names: frozenset[str]
-    #: The packages whose extension modules the import has loaded.
-    compiled_packages: frozenset[str]
-    earlier_writes: Writes
+    #: The module of `entry`, or a dependency of that module which the program imports earlier.
+    module: str
+    entry: RecordedImport
+    environ: Mapping[str, str]
+    #: The variables that the import has looked up or set.
+    names_read: set[str]
+    #: The import may also have read any variable that begins with one of these prefixes.
+    prefixes_read: tuple[str, ...]
 
-    def includes(self, name: str) -> bool:
-        return name in self.names or any(
-            name.startswith((f"{package.upper()}_", *_PREFIXES_READ_BY_C_CODE.get(package, ())))
-            for package in self.compiled_packages
-        )
+    def may_read(self, name: str) -> bool:
+        return name in self.names_read or name.startswith(self.prefixes_read)
 
 
-class WriteCheck:
-    """Collects the program's writes, and compares them with the previous generation's writes.
+class VariableCheck:
+    """Compares the environment with the environment of each early import, when the program reaches that import.
 
     Args:
         directory: The node agent's directory.
-        imports: The variables of the early imports, in the order of these imports.
-        previous_counts: How often the previous generation has written each variable before its first step.
+        imports: The early imports of this process.
+        order: The indices of the events in the previous generation's record.
+        add_event: Appends an event to this generation's record.
     """
 
-    def __init__(self, directory: str, *, imports: Sequence[VariablesSeen], previous_counts: Counter[str]) -> None:
-        self.writes: Writes = defaultdict(list)
+    def __init__(
+        self,
+        directory: str,
+        *,
+        imports: Sequence[EarlyImport],
+        order: Mapping[str | Write, int],
+        add_event: Callable[[str | Write], None],
+    ) -> None:
         self._directory = directory
         self._generation = int(os.environ.get("RAYLAUNCH_GENERATION", "0"))
-        self._imports = imports
-        self._previous_counts = previous_counts
+        self._order = order
+        self._add_event = add_event
+        self._initial_environ = effects.native_environ()
+        self._early_modules = sys.modules.keys() - {"__main__"}
+        self._known_positions = {event.position for event in order if isinstance(event, Write)}
+        self._write_counts: Counter[tuple[object, str]] = Counter()
 
-    def add(self, name: str, value: str | None) -> None:
-        values = self.writes[name]
-        values.append(value)
-        required = self._required_writes(name)
-        if required is None:
-            return
-        has_other_value = any(new != old for new, old in zip(values, required, strict=False))
-        if has_other_value or len(values) > self._previous_counts[name]:
-            self._report_change(name)
+        self._imports = sorted(imports, key=lambda early: order[early.module])
+        recorded = [early for early in imports if early.module == early.entry.module]
+        self._imports_by_name = {package: early for early in recorded for package in early.entry.packages}
+        self._imports_by_name.update((early.module, early) for early in imports)
+        #: The imports that haven't been compared yet.
+        self._unchecked = set(imports)
+        #: The imports that the program's own statements have requested, and haven't requested again yet. Such an import
+        #: is compared at its statement even after another sign, because the statement may have moved.
+        self._awaited = {early for early in recorded if early.entry.importer not in self._early_modules}
+
+    def before_statement(self, modules: Collection[str]) -> None:
+        """Handle an import statement that names these modules."""
+        for name in self._imports_by_name.keys() & modules:
+            early = self._imports_by_name[name]
+            if early not in self._unchecked and early not in self._awaited:
+                continue
+            # Another library may name the module only because the module is already loaded.
+            importer = current_importer()
+            if importer == early.entry.importer or importer not in self._early_modules:
+                reached = self._imports_before(self._order[early.module] + 1)
+                self._compare(reached & (self._unchecked | self._awaited))
+                self._awaited -= reached
+
+    def before_write(self, name: str) -> None:
+        """Handle the imminent change of a variable."""
+        frames = [frame for frame in _calling_frames() if _owner_of_frame(frame) is not Owner.PYTHON]
+        program_frames = [frame for frame in frames if _owner_of_frame(frame) is not Owner.FRAMEWORK]
+        position = tuple((frame.f_code.co_filename, frame.f_lineno) for frame in program_frames)
+        write = Write(position=position, name=name, repetition=self._write_counts[position, name])
+        self._write_counts[position, name] += 1
+
+        # Only the program's own writes count as new, because a resumed program often calls a library from another
+        # line, and Accelerate 1.15 then clears and restores the environment at a new position.
+        is_own_write = frames[:1] == program_frames[:1]
+        if write in self._order:
+            self._compare(self._imports_before(self._order[write]) & self._unchecked)
+        elif is_own_write and position not in self._known_positions:
+            for early in self._imports:
+                if early in self._unchecked and early.may_read(name):
+                    self._report_difference(early, name)
+        self._add_event(write)
 
     def finish(self) -> None:
-        """Check that no write is missing. The program has made its first step, or has ended."""
-        for name in self._previous_counts:
-            if len(self.writes[name]) < len(self._required_writes(name) or ()):
-                self._report_change(name)
+        """Compare the remaining imports. The program has made its first step, or has ended."""
+        self._compare(set(self._unchecked))
 
-    def _required_writes(self, name: str) -> list[str | None] | None:
-        """Return the writes before the last early import that has read a variable, or None without such an import."""
-        readers = [seen for seen in self._imports if seen.includes(name)]
-        return readers[-1].earlier_writes.get(name, []) if readers else None
+    def _imports_before(self, index: int) -> set[EarlyImport]:
+        return {early for early in self._imports if self._order[early.module] < index}
 
-    def _report_change(self, name: str) -> None:
-        with contextlib.suppress(OSError), Path(self._directory, _UNSTABLE_FILE).open("a") as file:
-            file.write(f"{name}\n")
+    def _compare(self, imports: set[EarlyImport]) -> None:
+        if not imports:
+            return
+        self._unchecked -= imports
+        environ = effects.native_environ()
+        changed_names = effects.diff_environ(self._initial_environ, environ).keys()
+        for early in filter(imports.__contains__, self._imports):
+            # The other variables may differ for harmless reasons. For example, later imports have set their variables.
+            names = changed_names | early.entry.env_changes.keys() | (early.names_read & GENERATION_VARIABLES)
+            for name in sorted(names):
+                if environ.get(name) != early.environ.get(name) and early.may_read(name):
+                    self._report_difference(early, name)
+            self._add_event(early.module)
+
+    def _report_difference(self, early: EarlyImport, name: str) -> None:
+        with contextlib.suppress(OSError), Path(self._directory, UNSTABLE_FILE).open("a") as file:
+            file.write(f"{early.entry.module} {name}\n")
         fields = json.dumps({"generation": self._generation, "name": name})
         if ask_agent(self._directory, f"{VARIABLE_CHANGED} {fields}", seconds=None):
             threading.Event().wait()
         os._exit(1)  # Without an agent, this generation is over anyway.
 
 
-def unstable_variables(directory: str | Path) -> list[str]:
-    path = Path(directory, _UNSTABLE_FILE)
-    return path.read_text().split() if path.exists() else []
+def current_importer() -> str:
+    """Return the name of the module whose code has requested the current import."""
+    return next((_module_name(frame) for frame in _calling_frames()), "")
 
 
-def watch_writes(callback: Callable[[str, str | None], None], *, undo: contextlib.ExitStack) -> None:
-    """Call `callback` with the name and the new value whenever a variable changes, until `undo` is closed (ADR 22).
+def _calling_frames() -> Iterator[FrameType]:
+    """Yield the frames of the current thread from the innermost frame on, without the frames of import hooks."""
+    for frame, _ in walk_stack(sys._getframe()):  # noqa: SLF001 - a documented function
+        if not _module_name(frame).startswith(_HOOK_MODULES):
+            yield frame
+
+
+def _module_name(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
+
+
+def _owner_of_frame(frame: FrameType) -> Owner:
+    return effects.owner_of_file(frame.f_code.co_filename)
+
+
+@contextlib.contextmanager
+def watch_statements(callback: Callable[[set[str]], None]) -> Iterator[None]:
+    """Call `callback` before each absolute import statement, with the modules that the statement may name (ADR 22)."""
+    original = builtins.__import__
+
+    # Callers may use the keywords of `__import__`.
+    def import_statement(
+        name: str,
+        globals: Any = None,  # noqa: A002
+        locals: Any = None,  # noqa: A002
+        fromlist: Sequence[str] | None = (),
+        level: int = 0,
+    ) -> ModuleType:
+        if level == 0 and isinstance(name, str):
+            parents = itertools.accumulate(name.split("."), "{}.{}".format)
+            callback({*parents, *(f"{name}.{item}" for item in fromlist or ())})
+        return original(name, globals, locals, fromlist, level)
+
+    builtins.__import__ = import_statement
+    yield
+    if builtins.__import__ is import_statement:  # Otherwise the program's own wrapper would be lost.
+        builtins.__import__ = original
+
+
+def watch_writes(callback: Callable[[str], None], *, undo: contextlib.ExitStack) -> None:
+    """Call `callback` with the name of each variable that is about to change, until `undo` is closed (ADR 22).
 
     `os.environ` calls the two functions that are wrapped here. An audit hook would see the same calls, but can't be
     removed, and would slow down the whole training run.
@@ -121,10 +214,10 @@ def watch_writes(callback: Callable[[str, str | None], None], *, undo: contextli
 
     def wrap(original: Callable[..., None]) -> Callable[..., None]:
         def write(name: Any, *values: Any) -> None:
-            original(name, *values)
             value = os.fsencode(values[0]) if values else None
             if value != os.environb.get(os.fsencode(name)):
-                callback(os.fsdecode(name), None if value is None else os.fsdecode(value))
+                callback(os.fsdecode(name))
+            original(name, *values)
 
         return write
 

@@ -1,6 +1,6 @@
 """A script can't tell what was imported before it started: a real forkserver and small libraries, without Ray or torch.
 
-Each case runs in two generations. Its output must be that of `python -u train.py` with the same variables.
+Each case runs in three generations. Its output must be that of `python -u train.py` with the same variables.
 """
 
 from __future__ import annotations
@@ -185,13 +185,103 @@ class Case:
     early: bool = True
     pinned: tuple[str, ...] = ()
     more: dict[str, str] = field(default_factory=dict)
+    preload: tuple[str, ...] = ()
 
 
 SHOW = "\nimport lib; print(lib.VALUE)"
 #: Accelerate clears and restores the environment several times while it builds a Trainer.
 CLEAR_AND_RESTORE = "import os\nsaved = dict(os.environ)\nos.environ.clear()\nos.environ.update(saved)\n"
 SETS_DEFAULT = "import os\nos.environ.setdefault('SETTING', 'lib')"
+IF_FIRST = "import os\nif os.environ['RAYLAUNCH_GENERATION'] == '1':\n    "
+IF_RESTARTED = "import os\nif os.environ['RAYLAUNCH_GENERATION'] > '1':\n    "
+SET = "os.environ['SETTING'] = '1'\n"
+#: No import statement names `lib` here, as when Transformers loads a model's module.
+SHOW_LAZILY = "\nimport importlib; print(importlib.import_module('lib').VALUE)\n"
+SEARCHES = "import os\nVALUE = [value for name, value in os.environ.items() if name.startswith('SETT')]"
 CASES = {
+    "fsspec searches for a variable that only a restart sets": Case(
+        f"{IF_RESTARTED}os.environ['FSSPEC_S3_ENDPOINT_URL'] = 'backup'{SHOW}",
+        "from fsspec.config import conf as VALUE",
+        early=False,
+    ),
+    "fsspec ignores a changing variable": Case(
+        "import os\nos.environ['OTHER'] = str(os.getpid())" + SHOW, "import fsspec\nVALUE = 1"
+    ),
+    "a library searches for a changing variable": Case(
+        "import os\nos.environ['SETTING'] = os.environ['MASTER_PORT']" + SHOW, SEARCHES, early=False
+    ),
+    "a library searches for a constant variable": Case(f"import os\nprint()\n{SET}{SHOW}", SEARCHES),
+    "a restart sets a variable below a library that searches": Case(
+        f"print()\nimport lib\n{IF_RESTARTED}{SET}{SHOW}", SEARCHES
+    ),
+    "a library's child process reads a variable": Case(
+        IF_RESTARTED + SET + SHOW, "import os\nVALUE = os.popen('echo $SETTING').read()", early=False
+    ),
+    "a library reads bytes": Case(IF_RESTARTED + SET + SHOW, "import os\nVALUE = os.getenvb(b'SETTING')", early=False),
+    "a package in preload takes the rank from a copy of all variables": Case(
+        "import lib_named\nprint(lib_named.VALUE)",
+        early=False,
+        more={"lib_named": "import os\nVALUE = [dict(os.environ).get(name) for name in ('RANK', 'MASTER_PORT')]"},
+        preload=("lib_named",),
+    ),
+    "a write moves above the import": Case(f"{IF_RESTARTED}{SET}import lib\n{SET}{SHOW}", early=False),
+    "a write moves below the import": Case(f"{IF_FIRST}{SET}import lib\n{SET}{SHOW}", early=False),
+    "a write moves above a lazy import": Case(IF_RESTARTED + SET + SHOW_LAZILY + SET, early=False),
+    "a write moves below a lazy import": Case(IF_FIRST + SET + SHOW_LAZILY + SET, early=False),
+    "the import moves above a write": Case(f"{IF_RESTARTED}import lib\n{SET}{SHOW}", early=False),
+    "the import moves below a write": Case(f"{IF_FIRST}import lib\n{SET}{SHOW}", early=False),
+    "the import of a dependency moves below a write": Case(
+        f"{IF_FIRST}import lib_b\n{SET}{SHOW}", early=False, more={"lib_b": "import lib"}
+    ),
+    "the program imports a dependency itself, below a changing variable": Case(
+        "import os\nos.environ['SETTING'] = os.environ['MASTER_PORT']\nimport lib_dependency" + SHOW,
+        "from lib_dependency import VALUE",
+        early=False,
+        more={"lib_dependency": SETTING},
+    ),
+    "the program imports a dependency itself, above a variable": Case(
+        f"import os, lib_dependency\n{SET}{SHOW}",
+        "from lib_dependency import VALUE",
+        early=False,
+        more={"lib_dependency": SETTING},
+    ),
+    "the program imports a dependency itself, above the library's variable": Case(
+        f"import os, lib_dependency\n{SET}{SHOW}", f"import lib_dependency\n{SETTING}", more={"lib_dependency": ""}
+    ),
+    "the program imports a dependency that reads the port": Case(
+        "import lib_dependency" + SHOW,
+        "from lib_dependency import VALUE",
+        early=False,
+        more={"lib_dependency": "import os\nVALUE = os.environ['MASTER_PORT']"},
+    ),
+    "the program imports a dependency that reads the rank": Case(
+        "import lib_dependency" + SHOW,
+        "from lib_dependency import VALUE",
+        pinned=("rank",),
+        more={"lib_dependency": "import os\nVALUE = os.environ['RANK']"},
+    ),
+    "a variable around a lazy import": Case(f"import os\n{SET}{SHOW_LAZILY}del os.environ['SETTING']{SHOW}"),
+    "a variable that only a restart sets around a lazy import": Case(
+        f"{IF_RESTARTED}{SET}{SHOW_LAZILY}os.environ.pop('SETTING', None)", early=False
+    ),
+    "a library's variable that only a restart clears during an import": Case(
+        "import os, lib_b\nsaved = dict(os.environ)\n"
+        f"{IF_RESTARTED}os.environ.clear()\nimport lib\nos.environ.update(saved){SHOW}",
+        early=False,
+        more={"lib_b": SETS_DEFAULT},
+    ),
+    "a library sets a variable in a cleared environment": Case(
+        "import os\nsaved = dict(os.environ)\nos.environ.clear()\nimport lib\nos.environ.update(saved)" + SHOW,
+        SETS_DEFAULT + "\nVALUE = 1",
+    ),
+    "a resumed program calls a library from another line, as with Trainer.train": Case(
+        f"import lib_b\n{IF_RESTARTED}lib_b.train()\nelse:\n    lib_b.train()",
+        SEARCHES,
+        more={
+            "lib_b": "def train():\n"
+            + textwrap.indent(f"{CLEAR_AND_RESTORE}import lib\n{SET}print(lib.VALUE)\n", prefix="    ")
+        },
+    ),
     "a restored environment around a library that sets a session id, as MLflow does": Case(
         f"{CLEAR_AND_RESTORE}import lib_b\n{CLEAR_AND_RESTORE}import lib\nprint(lib.VALUE == os.environ['SETTING'])",
         more={"lib_b": "import os\nos.environ.setdefault('SETTING', str(os.getpid()))"},
@@ -240,7 +330,7 @@ CASES = {
     ),
     "a computed variable that no library reads": Case("import os\nos.environ['OTHER'] = str(os.getpid())" + SHOW),
     "a variable from the restart count": Case(
-        "import os\nos.environ['SETTING'] = '01'[int(os.environ['TORCHELASTIC_RESTART_COUNT'])]" + SHOW, early=False
+        "import os\nos.environ['SETTING'] = '012'[int(os.environ['TORCHELASTIC_RESTART_COUNT'])]" + SHOW, early=False
     ),
     "a variable from the pid": Case(
         "import os\nos.environ['SETTING'] = str(os.getpid())\nimport lib\nprint(lib.VALUE == str(os.getpid()))",
@@ -334,15 +424,22 @@ CASES = {
 @pytest.mark.parametrize("name", CASES)
 def test_a_script_prints_what_it_prints_in_a_new_interpreter(project, name):
     case = CASES[name]
-    made = project({"train": case.train, "lib": case.lib, **case.more})
+    made = project({"train": case.train, "lib": case.lib, **case.more}, preload=case.preload)
     assert made.fork(1, 1)[0] == made.python(1, 1)
     in_head = made.early()
     output, pinned = made.fork(1, 2)
     in_spare = made.early()
     assert output == made.python(1, 2)
-    assert not {*in_head, *in_spare} - {"lib", "lib_b"}, "the user's code has run early"
+    libraries = {"lib", "lib_b", "lib_dependency", *case.preload}
+    assert not {*in_head, *in_spare} - libraries, "the user's code has run early"
     assert "lib" in in_head + in_spare if case.early else "lib" not in in_spare
     assert tuple(pinned) == case.pinned
+
+    # The third generation replays the record of a rank that was a spare itself.
+    changes = len(made.changed)
+    assert made.fork(1, 3)[0] == made.python(1, 3)
+    assert len(made.changed) == changes
+    assert not (case.early and changes), "the generation has started again without a reason"
 
 
 #: Makes the import of a library count as slow, but only in a rank.
