@@ -41,9 +41,9 @@ from raylaunch._internal.plugins.early_imports.rank_effects import (
     FRAMEWORKS,
     EnvChanges,
     Owner,
-    named_by_user,
     owner_of,
     treat_as_frameworks,
+    unknown_searchers,
 )
 
 #: These libraries import torch and then read the rank, so the head takes only torch from them, and ends.
@@ -137,6 +137,8 @@ class ScriptHead:
         ):
             exec(code, {"__name__": "__main__", "__file__": self._path})  # noqa: S102 - an import statement
             self._check_environ_reads(reads)
+        if unknown_searchers(reads.searchers, packages=imported_packages(statement)):
+            raise UnshareableError
 
         # If the library has overwritten a variable that the head assigns, each rank would undo the library's change
         # when it repeats the assignment.
@@ -153,7 +155,7 @@ class ScriptHead:
 
     def _check_environ_reads(self, reads: EnvironReads) -> None:
         """Raise `UnshareableError` if the import has read a variable whose value is known only in a rank."""
-        if any(map(reads.includes, self._unknown_variables)) or named_by_user(reads.searchers):
+        if any(map(reads.includes, self._unknown_variables)):
             raise UnshareableError
 
     def _on_module_found(self, reads: EnvironReads, spec: ModuleSpec) -> None:

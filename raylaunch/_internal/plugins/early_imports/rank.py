@@ -178,7 +178,7 @@ class EarlyImports:
         def on_spec(spec: ModuleSpec) -> None:
             specs.append(spec)
             # If the program imports a dependency before the library, that import needs a check of its own.
-            is_imported_by_program = spec.name in self._replayed.order and spec.name != entry.module
+            is_imported_by_program = spec.name in self._replayed.importers and spec.name != entry.module
             if is_imported_by_program and module == entry.module:
                 load_within(spec, functools.partial(self._observe, spec.name, entry=entry))
 
@@ -191,6 +191,7 @@ class EarlyImports:
         observed = EarlyImport(
             module=module,
             entry=entry,
+            importer=self._replayed.importers.get(module, importlib.__name__),
             environ=environ,
             names_read=reads.names() | written_names,
             prefixes_read=effects.hidden_reads(specs, searchers=reads.searchers, has_run_child=has_run_child),

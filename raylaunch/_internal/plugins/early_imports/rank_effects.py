@@ -94,10 +94,19 @@ def treat_as_frameworks(modules: Iterable[str]) -> None:
     _named_prefixes.update(f"{module}." for module in modules)
 
 
-def named_by_user(packages: Iterable[str]) -> set[str]:
+def _named_by_user(packages: Iterable[str]) -> set[str]:
     """Return the packages among these that are in `preload`, and whose use of the environment is unknown."""
     named_packages = {prefix.partition(".")[0] for prefix in _named_prefixes}
     return named_packages.intersection(packages) - FRAMEWORKS - _SEARCHED_PREFIXES.keys()
+
+
+def unknown_searchers(searchers: set[str], *, packages: Iterable[str]) -> set[str]:
+    """Return the packages that may have found RANK or MASTER_PORT by searching the environment during an import.
+
+    The known libraries don't search for these variables, so the result is empty without a package from `preload`.
+    """
+    has_named_package = bool(_named_by_user({*packages, *searchers}))
+    return searchers - _SEARCHED_PREFIXES.keys() if has_named_package else set()
 
 
 def owner_of(spec: ModuleSpec) -> Owner:
@@ -134,7 +143,10 @@ def hidden_reads(specs: Sequence[ModuleSpec], *, searchers: set[str], has_run_ch
     compiled_packages = {spec.name.partition(".")[0] for spec in extensions} - sys.stdlib_module_names
     for package in compiled_packages:
         prefixes.update([f"{package.upper()}_", *_PREFIXES_READ_BY_C_CODE.get(package, ())])
-    if has_run_child or named_by_user(compiled_packages):
+
+    # The processes of known libraries only inspect the machine. For example, MLflow 3.18 runs `uname`.
+    has_unknown_child = has_run_child and _named_by_user(spec.name for spec in specs)
+    if has_unknown_child or _named_by_user(compiled_packages):
         prefixes.add(_ANY_PREFIX)
     return tuple(prefixes)
 

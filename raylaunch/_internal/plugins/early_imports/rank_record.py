@@ -1,11 +1,10 @@
 """The import record: a file in which a rank lists its imports of libraries, so that a spare can repeat them.
 
 The file consists of consecutive pickles. The first pickle is a dictionary of the rank's variables, such as RANK. The
-other pickles are the events of the program until its first step, in the order of their occurrence:
+other pickles describe the program until its first step:
 
 - A `RecordedImport` is an import that a spare can repeat.
-- A `Write` is a change of an environment variable.
-- A string names a module whose import the program has reached. That is an early import, or another installed package.
+- `Reached` and `Write` are events. Their order tells a restarted rank where its program is (see `rank_variables.py`).
 """
 
 from __future__ import annotations
@@ -31,8 +30,6 @@ class RecordedImport:
     """An outermost import of a library, and the conditions under which it ran."""
 
     module: str
-    #: The name of the module whose code has requested the import.
-    importer: str
     #: The top-level packages that the import has loaded.
     packages: frozenset[str]
     cwd: str
@@ -48,6 +45,14 @@ class RecordedImport:
 
     def has_loaded(self, module: str) -> bool:
         return module == self.module or module in self.packages
+
+
+class Reached(NamedTuple):
+    """The program has passed the import of a recorded library, or of another installed package."""
+
+    module: str
+    #: The name of the module whose code has requested the import.
+    importer: str
 
 
 class Write(NamedTuple):
@@ -66,8 +71,10 @@ class Record:
 
     rank_variables: dict[str, str] = field(default_factory=dict)
     imports: list[RecordedImport] = field(default_factory=list)
-    #: The index of each event. The key of an import is the name of its module.
+    #: The index of each event. The key of a `Reached` event is its module.
     order: dict[str | Write, int] = field(default_factory=dict)
+    #: The importer of each module that the program has reached.
+    importers: dict[str, str] = field(default_factory=dict)
 
 
 def record_path(directory: str, rank: int | str, generation: int | str) -> Path:
@@ -84,13 +91,21 @@ def read_record(path: Path) -> Record:
     if not pickles:
         return Record()
 
-    rank_variables, *events = pickles
     unstable = unstable_modules(path.parent)
-    imports = [event for event in events if isinstance(event, RecordedImport)]
+    imports = [entry for entry in pickles if isinstance(entry, RecordedImport)]
     stable_imports = itertools.takewhile(lambda entry: not any(map(entry.has_loaded, unstable)), imports)
-    keys = [event.module if isinstance(event, RecordedImport) else event for event in events]
-    order = {key: index for index, key in enumerate(keys)}
-    return Record(rank_variables=rank_variables, imports=list(stable_imports), order=order)
+    record = Record(rank_variables=pickles[0], imports=list(stable_imports))
+    for index, event in enumerate(pickles):
+        if isinstance(event, Write):
+            record.order[event] = index
+        elif isinstance(event, Reached):
+            record.order[event.module] = index
+            record.importers[event.module] = event.importer
+
+    # The rank may not have reached all of the imports that it has inherited from its predecessor.
+    for index, entry in enumerate(imports, start=len(pickles)):
+        record.order.setdefault(entry.module, index)
+    return record
 
 
 def unstable_modules(directory: str | Path) -> dict[str, str]:

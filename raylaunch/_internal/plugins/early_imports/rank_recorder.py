@@ -35,6 +35,7 @@ from raylaunch._internal.core.system.temporary_env import set_environment
 from raylaunch._internal.plugins.early_imports import rank_effects as effects
 from raylaunch._internal.plugins.early_imports.rank_effects import Owner, owner_of
 from raylaunch._internal.plugins.early_imports.rank_record import (
+    Reached,
     Record,
     RecordedImport,
     modified_at,
@@ -46,13 +47,12 @@ from raylaunch._internal.plugins.early_imports.rank_variables import (
     EarlyImport,
     VariableCheck,
     current_importer,
-    watch_statements,
     watch_writes,
 )
 
 #: The reasons why a record ends, each with its remedy. They continue the sentence "spares stop before MODULE, ...".
 _CHANGING_VARIABLE = "which may read {name}. Set that variable below all imports, or give it a fixed value above them"
-_SEARCH = "because {name} searches all variables, including those of a generation. Remove it from preload"
+_SEARCH = "because {name} searches all variables, including those of a generation. Import it last, or don't preload it"
 _GENERATION_VARIABLE = "which reads {name}. Import the other libraries first"
 _NATIVE_VARIABLE = "because {name} was set without os.environ. Set that variable before the launch"
 _OVERWRITTEN_VARIABLE = "which overwrites the program's {name}. Set that variable before the launch"
@@ -105,8 +105,7 @@ class ImportRecorder:
         self._undo_hooks = contextlib.ExitStack()
         self._undo_hooks.callback(SpecObserver(self._on_module_found).close)
         watch_writes(self._before_write, undo=self._undo_hooks)
-        if early_imports:
-            self._undo_hooks.enter_context(watch_statements(self._before_statement))
+        self._undo_hooks.callback(self._variable_check.stop_watching_statements)
         atexit.register(self.stop)
 
         names = (*RANK_VARIABLES, *GENERATION_VARIABLES)
@@ -126,10 +125,6 @@ class ImportRecorder:
 
     def _is_active(self) -> bool:
         return not self._is_stopped and os.getpid() == self._pid
-
-    def _before_statement(self, modules: set[str]) -> None:
-        if self._is_active():
-            self._variable_check.before_statement(modules)
 
     def _before_write(self, name: str) -> None:
         if not self._is_active():
@@ -157,12 +152,14 @@ class ImportRecorder:
             if owner is Owner.INSTALLED:
                 load_within(spec, functools.partial(self._observe_installed_import, spec))
 
-    def _observe_installed_import(self, spec: ModuleSpec) -> contextlib.AbstractContextManager[None]:
+    @contextlib.contextmanager
+    def _observe_installed_import(self, spec: ModuleSpec) -> Iterator[None]:
         """Time the import of an unknown package. A spare imports the package too if a later library depends on it."""
         package = spec.name.partition(".")[0]
+        with self._timer.measure(package, is_known=False):
+            yield
         if self._is_active() and spec.name == package:
-            self._write("ab", package)
-        return self._timer.measure(package, is_known=False)
+            self._write("ab", Reached(module=package, importer=current_importer()))
 
     @contextlib.contextmanager
     def _observe_import(self, spec: ModuleSpec) -> Iterator[None]:
@@ -203,7 +200,6 @@ class ImportRecorder:
         If a spare can repeat the import, append it to the record. Otherwise, end the record.
         """
         # Capture the conditions that the program has set up for this import.
-        importer = current_importer()
         native_changes = effects.diff_environ(self._native_variables, effects.native_variables())
         state_before = effects.process_state()
         environ_before = effects.copy_environ()
@@ -227,7 +223,7 @@ class ImportRecorder:
         new_packages = {nested.name for nested in nested_specs if "." not in nested.name and _is_library(nested)}
         culprits_by_obstacle = {
             _CHANGING_VARIABLE: [name for module, name in self._unstable_modules.items() if module in loaded_modules],
-            _SEARCH: effects.named_by_user(reads.searchers),
+            _SEARCH: effects.unknown_searchers(reads.searchers, packages=new_packages & loaded_modules),
             _GENERATION_VARIABLE: reads.names() & GENERATION_VARIABLES,
             _NATIVE_VARIABLE: native_changes.keys(),
             _OVERWRITTEN_VARIABLE: library_changes.keys() & program_changes.keys(),
@@ -256,7 +252,6 @@ class ImportRecorder:
         self._recorded_source_count = len(self._sources)
         entry = RecordedImport(
             module=spec.name,
-            importer=importer,
             packages=frozenset(new_packages & loaded_modules),
             cwd=cwd,
             path=path,
@@ -265,7 +260,7 @@ class ImportRecorder:
             logging_configured=logging_configured,
             source_mtimes=dict(new_sources),
         )
-        self._write("ab", entry)
+        self._write("ab", entry, Reached(module=spec.name, importer=current_importer()))
 
     def _write(self, mode: str, *entries: object) -> None:
         """Pickle entries into the record file. If writing fails, the record ends here."""

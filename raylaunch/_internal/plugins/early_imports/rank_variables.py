@@ -4,13 +4,13 @@ When the program reaches an import that the spare has already made, the rank com
 environment of that import. Only the variables that the import may have read are compared. Python finds the module in
 `sys.modules` and runs no import hook, so the rank needs other signs that the program has reached the import:
 
-1. An import statement names the module, or the module of a later import. This sign covers most imports.
-2. The program is about to repeat a write that followed the import in the previous generation. This sign covers the
-   imports without a statement, such as the import of `transformers.trainer` at the first use of `Trainer`.
+1. One of the program's import statements names the module, or the module of a later import.
+2. The program is about to repeat a write that followed the import in the previous generation.
 3. The program makes its first step, or ends.
 
-If the program's own code changes a variable at a new position, the write may or may not precede an import that has had
-none of these signs. Such a write therefore counts as a difference, if the import may have read the variable.
+The last two signs serve the *lazy* imports, which a library makes on demand. For example, Transformers imports
+`transformers.trainer` at the first use of `Trainer`. If a write is new in this generation, the rank can't know whether
+the write precedes such an import. The write then counts as a difference, if the import may have read the variable.
 
 After a difference, the rank waits until the coordinator has ended the generation.
 """
@@ -37,7 +37,7 @@ from raylaunch._internal.core.rank import import_hooks
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES
 from raylaunch._internal.plugins.early_imports import rank_effects as effects
 from raylaunch._internal.plugins.early_imports.rank_effects import Owner
-from raylaunch._internal.plugins.early_imports.rank_record import UNSTABLE_FILE, RecordedImport, Write
+from raylaunch._internal.plugins.early_imports.rank_record import UNSTABLE_FILE, Reached, RecordedImport, Write
 
 #: The request with which a rank asks its agent to emit a `VariableChanged` event.
 VARIABLE_CHANGED = "variable_changed"
@@ -52,6 +52,8 @@ class EarlyImport:
     #: The module of `entry`, or a dependency of that module which the program imports earlier.
     module: str
     entry: RecordedImport
+    #: The name of the module whose code has requested the import in the previous generation.
+    importer: str
     environ: Mapping[str, str]
     #: The variables that the import has looked up or set.
     names_read: set[str]
@@ -78,15 +80,18 @@ class VariableCheck:
         *,
         imports: Sequence[EarlyImport],
         order: Mapping[str | Write, int],
-        add_event: Callable[[str | Write], None],
+        add_event: Callable[[Reached | Write], None],
     ) -> None:
         self._directory = directory
+        self._pid = os.getpid()
         self._generation = int(os.environ.get("RAYLAUNCH_GENERATION", "0"))
         self._order = order
         self._add_event = add_event
         self._initial_environ = effects.native_environ()
         self._early_modules = sys.modules.keys() - {"__main__"}
-        self._known_positions = {event.position for event in order if isinstance(event, Write)}
+        previous_writes = [event for event in order if isinstance(event, Write)]
+        self._known_positions = {write.position for write in previous_writes}
+        self._known_names = {write.name for write in previous_writes} | self._initial_environ.keys()
         self._write_counts: Counter[tuple[object, str]] = Counter()
 
         self._imports = sorted(imports, key=lambda early: order[early.module])
@@ -95,22 +100,30 @@ class VariableCheck:
         self._imports_by_name.update((early.module, early) for early in imports)
         #: The imports that haven't been compared yet.
         self._unchecked = set(imports)
-        #: The imports that the program's own statements have requested, and haven't requested again yet. Such an import
-        #: is compared at its statement even after another sign, because the statement may have moved.
-        self._awaited = {early for early in recorded if early.entry.importer not in self._early_modules}
+        #: The imports for which a statement of the program is still expected. The second sign assumes that an import
+        #: hasn't moved, so these imports are compared at their statement even if they were compared before.
+        self._awaited = {early for early in imports if early.importer not in self._early_modules}
+        self._statement_hook = contextlib.ExitStack()
+        if self._awaited:
+            self._statement_hook.enter_context(_watch_statements(self._before_statement))
 
-    def before_statement(self, modules: Collection[str]) -> None:
+    def stop_watching_statements(self) -> None:
+        self._statement_hook.close()
+
+    def _before_statement(self, modules: Collection[str]) -> None:
         """Handle an import statement that names these modules."""
         for name in self._imports_by_name.keys() & modules:
             early = self._imports_by_name[name]
-            if early not in self._unchecked and early not in self._awaited:
-                continue
-            # Another library may name the module only because the module is already loaded.
-            importer = current_importer()
-            if importer == early.entry.importer or importer not in self._early_modules:
+            is_open = early in self._unchecked or early in self._awaited
+            # A library's statement is no sign, because the library may import the module only if it is already loaded.
+            if is_open and os.getpid() == self._pid and current_importer() not in self._early_modules:
                 reached = self._imports_before(self._order[early.module] + 1)
                 self._compare(reached & (self._unchecked | self._awaited))
                 self._awaited -= reached
+
+        # Remove the hook as soon as possible, because torch.compile would trace its frames.
+        if not self._awaited:
+            self.stop_watching_statements()
 
     def before_write(self, name: str) -> None:
         """Handle the imminent change of a variable."""
@@ -120,12 +133,13 @@ class VariableCheck:
         write = Write(position=position, name=name, repetition=self._write_counts[position, name])
         self._write_counts[position, name] += 1
 
-        # Only the program's own writes count as new, because a resumed program often calls a library from another
-        # line, and Accelerate 1.15 then clears and restores the environment at a new position.
+        # A new position matters only for the program's own writes, because a resumed program often calls a library from
+        # another line, and Accelerate 1.15 then clears and restores the environment at a new position.
         is_own_write = frames[:1] == program_frames[:1]
+        is_new = name not in self._known_names or (is_own_write and position not in self._known_positions)
         if write in self._order:
             self._compare(self._imports_before(self._order[write]) & self._unchecked)
-        elif is_own_write and position not in self._known_positions:
+        elif is_new:
             for early in self._imports:
                 if early in self._unchecked and early.may_read(name):
                     self._report_difference(early, name)
@@ -150,7 +164,7 @@ class VariableCheck:
             for name in sorted(names):
                 if environ.get(name) != early.environ.get(name) and early.may_read(name):
                     self._report_difference(early, name)
-            self._add_event(early.module)
+            self._add_event(Reached(module=early.module, importer=early.importer))
 
     def _report_difference(self, early: EarlyImport, name: str) -> None:
         with contextlib.suppress(OSError), Path(self._directory, UNSTABLE_FILE).open("a") as file:
@@ -182,7 +196,7 @@ def _owner_of_frame(frame: FrameType) -> Owner:
 
 
 @contextlib.contextmanager
-def watch_statements(callback: Callable[[set[str]], None]) -> Iterator[None]:
+def _watch_statements(callback: Callable[[set[str]], None]) -> Iterator[None]:
     """Call `callback` before each absolute import statement, with the modules that the statement may name (ADR 22)."""
     original = builtins.__import__
 
@@ -196,7 +210,8 @@ def watch_statements(callback: Callable[[set[str]], None]) -> Iterator[None]:
     ) -> ModuleType:
         if level == 0 and isinstance(name, str):
             parents = itertools.accumulate(name.split("."), "{}.{}".format)
-            callback({*parents, *(f"{name}.{item}" for item in fromlist or ())})
+            items = fromlist if isinstance(fromlist, (tuple, list)) else ()
+            callback({*parents, *(f"{name}.{item}" for item in items)})
         return original(name, globals, locals, fromlist, level)
 
     builtins.__import__ = import_statement

@@ -214,14 +214,29 @@ CASES = {
     "a restart sets a variable below a library that searches": Case(
         f"print()\nimport lib\n{IF_RESTARTED}{SET}{SHOW}", SEARCHES
     ),
-    "a library's child process reads a variable": Case(
-        IF_RESTARTED + SET + SHOW, "import os\nVALUE = os.popen('echo $SETTING').read()", early=False
+    "a library runs a process below a changing variable, as MLflow does after wandb.init": Case(
+        "import os\nos.environ['OTHER'] = str(os.getpid())" + SHOW, "import os\nVALUE = os.system('true')"
+    ),
+    "a package in preload runs a process that reads a variable": Case(
+        f"{IF_RESTARTED}{SET}import lib_named\nprint(lib_named.VALUE)",
+        early=False,
+        more={"lib_named": "import os\nVALUE = os.popen('echo $SETTING').read()"},
+        preload=("lib_named",),
     ),
     "a library reads bytes": Case(IF_RESTARTED + SET + SHOW, "import os\nVALUE = os.getenvb(b'SETTING')", early=False),
     "a package in preload takes the rank from a copy of all variables": Case(
         "import lib_named\nprint(lib_named.VALUE)",
         early=False,
         more={"lib_named": "import os\nVALUE = [dict(os.environ).get(name) for name in ('RANK', 'MASTER_PORT')]"},
+        preload=("lib_named",),
+    ),
+    "a package in preload has a dependency that takes the port from such a copy": Case(
+        "import lib_named\nprint(lib_named.VALUE)",
+        early=False,
+        more={
+            "lib_named": "from lib_dependency import VALUE",
+            "lib_dependency": "import os\nVALUE = dict(os.environ).get('MASTER_PORT')",
+        },
         preload=("lib_named",),
     ),
     "a write moves above the import": Case(f"{IF_RESTARTED}{SET}import lib\n{SET}{SHOW}", early=False),
@@ -264,6 +279,13 @@ CASES = {
     "a variable that only a restart sets around a lazy import": Case(
         f"{IF_RESTARTED}{SET}{SHOW_LAZILY}os.environ.pop('SETTING', None)", early=False
     ),
+    "a variable that a library sets around a lazy import, only in a restart": Case(
+        f"import lib_b\n{IF_RESTARTED}lib_b.enter(){SHOW_LAZILY}lib_b.leave()",
+        early=False,
+        more={"lib_b": f"import os\ndef enter(): {SET}def leave(): os.environ.pop('SETTING', None)"},
+    ),
+    "unusual arguments of __import__": Case("print(__import__('json.decoder', fromlist=True).__name__)" + SHOW),
+    "the program finds Python's own __import__ below its imports": Case(f"print(){SHOW}\nprint(__import__)"),
     "a library's variable that only a restart clears during an import": Case(
         "import os, lib_b\nsaved = dict(os.environ)\n"
         f"{IF_RESTARTED}os.environ.clear()\nimport lib\nos.environ.update(saved){SHOW}",
@@ -276,11 +298,8 @@ CASES = {
     ),
     "a resumed program calls a library from another line, as with Trainer.train": Case(
         f"import lib_b\n{IF_RESTARTED}lib_b.train()\nelse:\n    lib_b.train()",
-        SEARCHES,
-        more={
-            "lib_b": "def train():\n"
-            + textwrap.indent(f"{CLEAR_AND_RESTORE}import lib\n{SET}print(lib.VALUE)\n", prefix="    ")
-        },
+        more={"lib_b": "def train():\n" + textwrap.indent(f"{CLEAR_AND_RESTORE}import lib\n", prefix="    ")},
+        lib="import os\nVALUE = os.environ['PATH']",
     ),
     "a restored environment around a library that sets a session id, as MLflow does": Case(
         f"{CLEAR_AND_RESTORE}import lib_b\n{CLEAR_AND_RESTORE}import lib\nprint(lib.VALUE == os.environ['SETTING'])",
@@ -560,6 +579,13 @@ def test_touching_an_empty_module_is_no_edit(tmp_path):
     assert modified_at(str(module)) == before
     module.write_text("EDITED = True")
     assert modified_at(str(module)) != before
+
+
+def test_an_unfinished_record_is_not_taken_for_a_changed_variable(project):
+    train = f"import os\nprint()\n{SET}if os.environ['RAYLAUNCH_GENERATION'] == '2':\n    os._exit(1)"
+    made = project({"train": train + SHOW, "lib": SETTING})
+    assert [made.fork(0, generation)[0] for generation in (1, 2, 3)] == ["\n1\n", "\n", "\n1\n"]
+    assert made.changed == []
 
 
 def test_an_early_failure_is_not_taken_for_a_changed_variable(project):
