@@ -9,8 +9,9 @@ environment of that import. Only the variables that the import may have read are
 3. The program makes its first step, or ends.
 
 The last two signs serve the *lazy* imports, which a library makes on demand. For example, Transformers imports
-`transformers.trainer` at the first use of `Trainer`. If a write is new in this generation, the rank can't know whether
-the write precedes such an import. The write then counts as a difference, if the import may have read the variable.
+`transformers.trainer` at the first use of `Trainer`. The rank recognizes a write by its variable and by its *position*,
+which consists of the program's lines on the stack. A new write may or may not precede a lazy import, so it counts as a
+difference if the import may have read the variable.
 
 After a difference, the rank waits until the coordinator has ended the generation.
 """
