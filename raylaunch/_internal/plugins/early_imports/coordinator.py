@@ -19,8 +19,8 @@ def variable_changed(state: CoordinatorState, event: VariableChanged) -> None:
         state.output.ignore("the generation is over")
         return
     state.log(
-        f"starting generation {event.generation} again, because the program sets {event.name} differently than before,"
-        " and a spare has imported a library with the old value. This doesn't count as a restart",
+        f"ending generation {event.generation} and starting the ranks again, because a spare may have imported a"
+        f" library with another value of {event.name} than the program sets. This doesn't count as a restart",
         Level.WARNING,
     )
     bundles = state.generation.world_size // state.spec.bounds.unit

@@ -10,7 +10,7 @@ other pickles describe the program until its first step:
 from __future__ import annotations
 
 import contextlib
-import itertools
+import json
 import os
 import pickle
 from dataclasses import dataclass, field
@@ -20,9 +20,8 @@ from typing import NamedTuple
 from raylaunch._internal.core.system.shared_folders import opener
 from raylaunch._internal.plugins.early_imports.rank_effects import EnvChanges
 
-#: The file in the agent's directory that lists the *unstable* modules, each with a variable. The early import of such
-#: a module has seen an outdated value of that variable, so all records on the node now end before the module.
-UNSTABLE_FILE = "unstable-modules"
+#: The file in the agent's directory that lists the differences which the node's ranks have found, as lines of JSON.
+_DIFFERENCES_FILE = "variable-differences"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,9 +42,6 @@ class RecordedImport:
     #: The user's source files that have run since the previous entry, with their modification times in nanoseconds.
     source_mtimes: dict[str, int | None]
 
-    def has_loaded(self, module: str) -> bool:
-        return module == self.module or module in self.packages
-
 
 class Reached(NamedTuple):
     """The program has passed the import of a recorded library, or of another installed package."""
@@ -63,6 +59,15 @@ class Write(NamedTuple):
     name: str
     #: How often the program had changed this variable at this position before.
     repetition: int
+
+
+class Difference(NamedTuple):
+    """A variable had another value in a restarted program than during the early import of a module."""
+
+    module: str
+    name: str
+    #: The program's value, or None if the variable wasn't set.
+    value: str | None
 
 
 @dataclass
@@ -83,7 +88,7 @@ def record_path(directory: str, rank: int | str, generation: int | str) -> Path:
 
 
 def read_record(path: Path) -> Record:
-    """Read a record, without the imports from the first unstable module on. The file may be missing or incomplete."""
+    """Read a record. The file may be missing or incomplete."""
     pickles = []
     with contextlib.suppress(OSError, EOFError, pickle.UnpicklingError), open(path, "rb", opener=opener) as file:
         while True:
@@ -91,10 +96,8 @@ def read_record(path: Path) -> Record:
     if not pickles:
         return Record()
 
-    unstable = unstable_modules(path.parent)
     imports = [entry for entry in pickles if isinstance(entry, RecordedImport)]
-    stable_imports = itertools.takewhile(lambda entry: not any(map(entry.has_loaded, unstable)), imports)
-    record = Record(rank_variables=pickles[0], imports=list(stable_imports))
+    record = Record(rank_variables=pickles[0], imports=imports)
     for index, event in enumerate(pickles):
         if isinstance(event, Write):
             record.order[event] = index
@@ -108,11 +111,16 @@ def read_record(path: Path) -> Record:
     return record
 
 
-def unstable_modules(directory: str | Path) -> dict[str, str]:
-    """Return the unstable modules of a node, each with the variable that has changed."""
-    path = Path(directory, UNSTABLE_FILE)
-    lines = path.read_text().splitlines() if path.exists() else []
-    return dict(line.split(" ", maxsplit=1) for line in lines)
+def add_difference(directory: str, difference: Difference) -> None:
+    with contextlib.suppress(OSError), Path(directory, _DIFFERENCES_FILE).open("a") as file:
+        file.write(f"{json.dumps(difference)}\n")
+
+
+def read_differences(directory: str) -> list[Difference]:
+    with contextlib.suppress(OSError, ValueError):  # A full disk may have truncated a line.
+        lines = Path(directory, _DIFFERENCES_FILE).read_text().splitlines()
+        return [Difference(*json.loads(line)) for line in lines]
+    return []
 
 
 def modified_at(path: str) -> int | None:

@@ -39,8 +39,8 @@ from raylaunch._internal.plugins.early_imports.rank_record import (
     Record,
     RecordedImport,
     modified_at,
+    read_differences,
     record_path,
-    unstable_modules,
 )
 from raylaunch._internal.plugins.early_imports.rank_timing import ImportTimer
 from raylaunch._internal.plugins.early_imports.rank_variables import (
@@ -50,8 +50,8 @@ from raylaunch._internal.plugins.early_imports.rank_variables import (
     watch_writes,
 )
 
-#: The reasons why a record ends, each with its remedy. They continue the sentence "spares stop before MODULE, ...".
-_CHANGING_VARIABLE = "which may read {name}. Set that variable below all imports, or give it a fixed value above them"
+#: The reasons why a record ends, each with its remedy. They continue "spares stop importing before MODULE, ...".
+_CHANGING_VARIABLE = "which may read {name}. Give that variable a fixed value above all imports"
 _SEARCH = "because {name} searches all variables, including those of a generation. Import it last, or don't preload it"
 _GENERATION_VARIABLE = "which reads {name}. Import the other libraries first"
 _NATIVE_VARIABLE = "because {name} was set without os.environ. Set that variable before the launch"
@@ -80,7 +80,7 @@ class ImportRecorder:
                 old_record.unlink()
         self._is_cut_off = False
         self._timer = ImportTimer(directory, has_replayed=bool(replayed.rank_variables))
-        self._unstable_modules = unstable_modules(directory)
+        self._differences = read_differences(directory)
         self._variable_check = VariableCheck(
             directory, imports=early_imports, order=replayed.order, add_event=functools.partial(self._write, "ab")
         )
@@ -221,8 +221,10 @@ class ImportRecorder:
         self._state = effects.process_state()
         user_modules = {nested.name for nested in nested_specs if owner_of(nested) is Owner.USER}
         new_packages = {nested.name for nested in nested_specs if "." not in nested.name and _is_library(nested)}
+        differences = [difference for difference in self._differences if difference.module in loaded_modules]
+        changing_names = [name for _, name, value in differences if environ_before.get(name) != value]
         culprits_by_obstacle = {
-            _CHANGING_VARIABLE: [name for module, name in self._unstable_modules.items() if module in loaded_modules],
+            _CHANGING_VARIABLE: changing_names,
             _SEARCH: effects.unknown_searchers(reads.searchers, packages=new_packages & loaded_modules),
             _GENERATION_VARIABLE: reads.names() & GENERATION_VARIABLES,
             _NATIVE_VARIABLE: native_changes.keys(),
@@ -234,7 +236,8 @@ class ImportRecorder:
         for obstacle, culprits in culprits_by_obstacle.items():
             if culprits:
                 self._is_cut_off = True
-                self._timer.explanation = f"spares stop before {spec.name}, {obstacle.format(name=min(culprits))}"
+                reason = obstacle.format(name=min(culprits))
+                self._timer.explanation = f"spares stop importing before {spec.name}, {reason}"
                 return
 
         # A spare makes this import before it gets the rank's seed. The program must draw the same numbers either way.

@@ -13,7 +13,8 @@ The last two signs serve the *lazy* imports, which a library makes on demand. Fo
 which consists of the program's lines on the stack. A new write may or may not precede a lazy import, so it counts as a
 difference if the import may have read the variable.
 
-After a difference, the rank waits until the coordinator has ended the generation.
+After a difference, the rank waits until the coordinator has ended the generation. If the variable then has yet
+another value at that import, the variable keeps changing, and the node's later records end before the import.
 """
 
 from __future__ import annotations
@@ -28,7 +29,6 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from traceback import walk_stack
 from types import FrameType, ModuleType
 from typing import Any
@@ -38,7 +38,13 @@ from raylaunch._internal.core.rank import import_hooks
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES
 from raylaunch._internal.plugins.early_imports import rank_effects as effects
 from raylaunch._internal.plugins.early_imports.rank_effects import Owner
-from raylaunch._internal.plugins.early_imports.rank_record import UNSTABLE_FILE, Reached, RecordedImport, Write
+from raylaunch._internal.plugins.early_imports.rank_record import (
+    Difference,
+    Reached,
+    RecordedImport,
+    Write,
+    add_difference,
+)
 
 #: The request with which a rank asks its agent to emit a `VariableChanged` event.
 VARIABLE_CHANGED = "variable_changed"
@@ -140,10 +146,8 @@ class VariableCheck:
         is_new = name not in self._known_names or (is_own_write and position not in self._known_positions)
         if write in self._order:
             self._compare(self._imports_before(self._order[write]) & self._unchecked)
-        elif is_new:
-            for early in self._imports:
-                if early in self._unchecked and early.may_read(name):
-                    self._report_difference(early, name)
+        elif is_new and any(early.may_read(name) for early in self._unchecked - self._awaited):
+            self._report_difference(name)
         self._add_event(write)
 
     def finish(self) -> None:
@@ -164,12 +168,12 @@ class VariableCheck:
             names = changed_names | early.entry.env_changes.keys() | (early.names_read & GENERATION_VARIABLES)
             for name in sorted(names):
                 if environ.get(name) != early.environ.get(name) and early.may_read(name):
-                    self._report_difference(early, name)
+                    difference = Difference(module=early.entry.module, name=name, value=environ.get(name))
+                    add_difference(self._directory, difference)
+                    self._report_difference(name)
             self._add_event(Reached(module=early.module, importer=early.importer))
 
-    def _report_difference(self, early: EarlyImport, name: str) -> None:
-        with contextlib.suppress(OSError), Path(self._directory, UNSTABLE_FILE).open("a") as file:
-            file.write(f"{early.entry.module} {name}\n")
+    def _report_difference(self, name: str) -> None:
         fields = json.dumps({"generation": self._generation, "name": name})
         if ask_agent(self._directory, f"{VARIABLE_CHANGED} {fields}", seconds=None):
             threading.Event().wait()

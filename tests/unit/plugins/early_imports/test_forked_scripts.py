@@ -348,9 +348,6 @@ CASES = {
         "import os\nif os.environ['RAYLAUNCH_GENERATION'] > '1':\n    os.environ['SETTING'] = '1'" + SHOW, early=False
     ),
     "a computed variable that no library reads": Case("import os\nos.environ['OTHER'] = str(os.getpid())" + SHOW),
-    "a variable from the restart count": Case(
-        "import os\nos.environ['SETTING'] = '012'[int(os.environ['TORCHELASTIC_RESTART_COUNT'])]" + SHOW, early=False
-    ),
     "a variable from the pid": Case(
         "import os\nos.environ['SETTING'] = str(os.getpid())\nimport lib\nprint(lib.VALUE == str(os.getpid()))",
         early=False,
@@ -455,10 +452,8 @@ def test_a_script_prints_what_it_prints_in_a_new_interpreter(project, name):
     assert tuple(pinned) == case.pinned
 
     # The third generation replays the record of a rank that was a spare itself.
-    changes = len(made.changed)
     assert made.fork(1, 3)[0] == made.python(1, 3)
-    assert len(made.changed) == changes
-    assert not (case.early and changes), "the generation has started again without a reason"
+    assert not (case.early and made.changed), "the generation has started again without a reason"
 
 
 #: Makes the import of a library count as slow, but only in a rank.
@@ -471,16 +466,29 @@ if hasattr(sys.modules["__main__"], "__file__"):
 
 
 def test_a_changing_variable_is_named_and_costs_only_one_additional_start(project):
-    made = project(
-        {"train": "import os\nos.environ['SETTING'] = os.environ['MASTER_PORT']" + SHOW, "lib": SETTING + SLOW}
-    )
+    train = "import os\nos.environ['SETTING'] = str(os.getpid())\nimport lib\nprint(lib.VALUE == str(os.getpid()))"
+    made = project({"train": train, "lib": SETTING + SLOW})
     made.fork(1, 1)
     assert made.advice() == []  # Only a restart is worth a message.
-    assert made.fork(1, 2)[0] == "2002\n"
+    assert made.fork(1, 2)[0] == "True\n"
     (message,) = made.advice()
     assert re.search(as_frameworks("lib.*SETTING"), message)
-    assert made.fork(1, 3)[0] == "2003\n"
+    assert made.fork(1, 3)[0] == "True\n"
     assert made.changed == ["SETTING"]
+
+
+def test_later_restarts_are_fast_again_if_a_variable_has_changed_only_once(project):
+    made = project({"train": IF_RESTARTED + SET + SHOW, "lib": SETTING})
+    assert [made.fork(0, generation)[0] for generation in (1, 2, 3)] == ["None\n", "1\n", "1\n"]
+    assert made.early() == ["lib"]
+    assert made.changed == ["SETTING"]
+
+
+def test_a_variable_from_the_restart_count_costs_at_most_two_additional_starts(project):
+    train = "import os\nos.environ['SETTING'] = os.environ['TORCHELASTIC_RESTART_COUNT']"
+    made = project({"train": train + SHOW, "lib": SETTING})
+    assert [made.fork(0, generation)[0] for generation in (1, 2, 3, 4)] == ["0\n", "1\n", "2\n", "3\n"]
+    assert len(made.changed) <= 2
 
 
 @pytest.mark.parametrize("preload", [(), ("lib_slow",)])
