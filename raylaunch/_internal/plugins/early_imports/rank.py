@@ -31,7 +31,7 @@ from raylaunch._internal.plugins.early_imports import rank_effects as effects
 from raylaunch._internal.plugins.early_imports.rank_effects import EnvChanges
 from raylaunch._internal.plugins.early_imports.rank_record import Record, RecordedImport, modified_at, read_record
 from raylaunch._internal.plugins.early_imports.rank_recorder import ImportRecorder
-from raylaunch._internal.plugins.early_imports.rank_variables import EarlyImport
+from raylaunch._internal.plugins.early_imports.rank_variables import ObservedImport
 from raylaunch.errors import Ending, EndKind, ending_of
 
 
@@ -61,7 +61,7 @@ class EarlyImports:
         #: The changes that the imported libraries have made to the environment.
         self.env_changes: EnvChanges = {}
         self._replayed = Record()
-        self._observed: list[EarlyImport] = []
+        self._observed: list[ObservedImport] = []
         #: The output of the imports to stdout and stderr, by file descriptor.
         self._output = {1: b"", 2: b""}
 
@@ -188,10 +188,12 @@ class EarlyImports:
             yield
         has_run_child = effects.child_processes() != children_before
         written_names = effects.diff_environ(environ, effects.native_environ()).keys()
-        observed = EarlyImport(
+        # If the previous rank hasn't reached the import, its importer is unknown, so the import counts as lazy.
+        importer = self._replayed.importers.get(module, "importlib")
+        observed = ObservedImport(
             module=module,
             entry=entry,
-            importer=self._replayed.importers.get(module, importlib.__name__),
+            importer=importer,
             environ=environ,
             names_read=reads.names() | written_names,
             prefixes_read=effects.hidden_reads(specs, searchers=reads.searchers, has_run_child=has_run_child),

@@ -6,6 +6,8 @@ such captures:
 - `copy_environ` and `diff_environ` cover environment variables.
 - `process_state` and `changed_parts` cover random generators and CUDA.
 - `bindings` and `find_patch` cover monkey patches.
+
+`hidden_reads` and `unknown_searchers` cover the variables that an import reads without looking them up by name.
 """
 
 from __future__ import annotations

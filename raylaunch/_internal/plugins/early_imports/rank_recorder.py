@@ -44,7 +44,7 @@ from raylaunch._internal.plugins.early_imports.rank_record import (
 )
 from raylaunch._internal.plugins.early_imports.rank_timing import ImportTimer
 from raylaunch._internal.plugins.early_imports.rank_variables import (
-    EarlyImport,
+    ObservedImport,
     VariableCheck,
     current_importer,
     watch_writes,
@@ -71,7 +71,7 @@ class ImportRecorder:
         script: the path of the program's main file, if it has one.
     """
 
-    def __init__(self, directory: str, *, replayed: Record, early_imports: list[EarlyImport], script: str) -> None:
+    def __init__(self, directory: str, *, replayed: Record, early_imports: list[ObservedImport], script: str) -> None:
         self._pid = os.getpid()
         rank = os.environ.get("RANK", "")
         self._path = record_path(directory, rank, os.environ.get("RAYLAUNCH_GENERATION", ""))

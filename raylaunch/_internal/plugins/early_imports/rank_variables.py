@@ -53,7 +53,7 @@ _HOOK_MODULES = ("contextlib", "importlib._bootstrap", import_hooks.__name__, __
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class EarlyImport:
+class ObservedImport:
     """An import that this process has made as a spare, and the variables that the import has seen."""
 
     #: The module of `entry`, or a dependency of that module which the program imports earlier.
@@ -85,7 +85,7 @@ class VariableCheck:
         self,
         directory: str,
         *,
-        imports: Sequence[EarlyImport],
+        imports: Sequence[ObservedImport],
         order: Mapping[str | Write, int],
         add_event: Callable[[Reached | Write], None],
     ) -> None:
@@ -154,17 +154,18 @@ class VariableCheck:
         """Compare the remaining imports. The program has made its first step, or has ended."""
         self._compare(set(self._unchecked))
 
-    def _imports_before(self, index: int) -> set[EarlyImport]:
+    def _imports_before(self, index: int) -> set[ObservedImport]:
         return {early for early in self._imports if self._order[early.module] < index}
 
-    def _compare(self, imports: set[EarlyImport]) -> None:
+    def _compare(self, imports: set[ObservedImport]) -> None:
         if not imports:
             return
         self._unchecked -= imports
         environ = effects.native_environ()
         changed_names = effects.diff_environ(self._initial_environ, environ).keys()
-        for early in filter(imports.__contains__, self._imports):
-            # The other variables may differ for harmless reasons. For example, later imports have set their variables.
+        for early in sorted(imports, key=self._imports.index):
+            # Only the program's changes and the generation's variables are compared. The remaining variables may differ
+            # for harmless reasons. For example, the variables that later imports have set exist from the start.
             names = changed_names | early.entry.env_changes.keys() | (early.names_read & GENERATION_VARIABLES)
             for name in sorted(names):
                 if environ.get(name) != early.environ.get(name) and early.may_read(name):
