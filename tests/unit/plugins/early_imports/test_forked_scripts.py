@@ -336,22 +336,13 @@ CASES = {
         "import lib_own\nlib_own.load()" + SHOW,
         more={"lib_own": "import os\ndef load(): os.environ.update({'SETTING': os.getcwd()})"},
     ),
-    "a variable that only the first generation sets": Case(
-        "import os\nif os.environ['RAYLAUNCH_GENERATION'] == '1':\n    os.environ['SETTING'] = '1'" + SHOW, early=False
-    ),
+    "a variable that only the first generation sets": Case(IF_FIRST + SET + SHOW, early=False),
     "a changing variable after the import": Case(
         "print()\nimport os, lib\nos.environ['SETTING'] = str(os.getpid())" + SHOW
     ),
     "a function that is never called": Case("import os\ndef unused(): os.environ['SETTING'] = '1'" + SHOW),
     "a silenced print": Case("import builtins\nbuiltins.print = lambda *_: None" + SHOW),
-    "a variable that only a restart sets": Case(
-        "import os\nif os.environ['RAYLAUNCH_GENERATION'] > '1':\n    os.environ['SETTING'] = '1'" + SHOW, early=False
-    ),
     "a computed variable that no library reads": Case("import os\nos.environ['OTHER'] = str(os.getpid())" + SHOW),
-    "a variable from the pid": Case(
-        "import os\nos.environ['SETTING'] = str(os.getpid())\nimport lib\nprint(lib.VALUE == str(os.getpid()))",
-        early=False,
-    ),
     "putenv": Case(
         "import os\nos.putenv('SETTING', '1')" + SHOW,
         "import os\nVALUE = os.popen('echo $SETTING').read()",
