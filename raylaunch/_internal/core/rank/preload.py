@@ -12,7 +12,7 @@ import importlib
 import os
 import sys
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from importlib.machinery import PathFinder
 from traceback import walk_stack
 from typing import Any, ClassVar
@@ -21,7 +21,7 @@ from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIA
 
 #: Every worker has this variable, but no library looks it up. Its read count therefore equals the number of times that
 #: the whole environment was copied.
-_CANARY = "RAYLAUNCH_RUN_ID"
+CANARY = "RAYLAUNCH_RUN_ID"
 #: The original `os.environ` and `os.environb`. A program may replace these attributes, for example with `mock.patch`.
 _ENVIRON = os.environ
 _BYTES_ENVIRON = os.environb
@@ -119,9 +119,10 @@ def import_without_rank(name: str) -> str | None:
 
 
 class EnvironReads:
-    """The reads of the environment in one block of `watch_environ`."""
+    """The reads of the environment in one block of `watch_environ`. `is_counted` selects lookups by their variable."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_counted: Callable[[str], bool] = lambda _: True) -> None:
+        self.is_counted = is_counted
         self.counts: Counter[str] = Counter()
         #: The top-level packages whose import has copied the environment, or has iterated over it.
         self.searchers: set[str] = set()
@@ -130,7 +131,7 @@ class EnvironReads:
 
     def includes(self, name: str) -> bool:
         """Return whether a variable was looked up by name, and not merely copied together with all other variables."""
-        copies = self.counts[_CANARY] if name in self._existing_names else 0
+        copies = self.counts[CANARY] if name in self._existing_names else 0
         return self.counts[name] > copies
 
     def names(self) -> set[str]:
@@ -145,7 +146,8 @@ class _WatchedEnviron(_ENVIRON_CLASS):  # type: ignore[misc]
 
     def __getitem__(self, name: Any) -> Any:
         for reads in self.watchers:
-            reads.counts[os.fsdecode(name)] += 1
+            if reads.is_counted(os.fsdecode(name)):
+                reads.counts[os.fsdecode(name)] += 1
         return super().__getitem__(name)
 
     def __iter__(self) -> Any:
@@ -158,9 +160,9 @@ class _WatchedEnviron(_ENVIRON_CLASS):  # type: ignore[misc]
 
 
 @contextlib.contextmanager
-def watch_environ() -> Iterator[EnvironReads]:
+def watch_environ(reads: EnvironReads | None = None) -> Iterator[EnvironReads]:
     """Count the reads of `os.environ` and `os.environb` in the block. Blocks may be nested."""
-    reads = EnvironReads()
+    reads = reads or EnvironReads()
     _WatchedEnviron.watchers.append(reads)
     _ENVIRON.__class__ = _BYTES_ENVIRON.__class__ = _WatchedEnviron
     try:

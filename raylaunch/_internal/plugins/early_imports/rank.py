@@ -32,6 +32,7 @@ from raylaunch._internal.plugins.early_imports.rank_effects import EnvChanges
 from raylaunch._internal.plugins.early_imports.rank_record import Record, RecordedImport, modified_at, read_record
 from raylaunch._internal.plugins.early_imports.rank_recorder import ImportRecorder
 from raylaunch._internal.plugins.early_imports.rank_variables import ObservedImport
+from raylaunch._internal.plugins.early_imports.rank_watchers import watch_getcwd
 from raylaunch.errors import Ending, EndKind, ending_of
 
 
@@ -183,19 +184,21 @@ class EarlyImports:
                 load_within(spec, functools.partial(self._observe, spec.name, entry=entry))
 
         environ = effects.native_environ()
+        surroundings = effects.surroundings(module)
         children_before = effects.child_processes()
-        with contextlib.closing(SpecObserver(on_spec)), watch_environ() as reads:
+        with contextlib.closing(SpecObserver(on_spec)), watch_environ() as reads, watch_getcwd() as getcwd_callers:
             yield
         has_run_child = effects.child_processes() != children_before
-        written_names = effects.diff_environ(environ, effects.native_environ()).keys()
+        names_written = set(effects.diff_environ(environ, effects.native_environ()))
         # If the previous rank hasn't reached the import, its importer is unknown, so the import counts as lazy.
         importer = self._replayed.importers.get(module, "importlib")
         observed = ObservedImport(
             module=module,
             entry=entry,
             importer=importer,
-            environ=environ,
-            names_read=reads.names() | written_names,
+            environ=environ | surroundings,
+            names_read=reads.names() | names_written | effects.surroundings_read(specs, getcwd_callers=getcwd_callers),
+            names_written=names_written,
             prefixes_read=effects.hidden_reads(specs, searchers=reads.searchers, has_run_child=has_run_child),
         )
         self._observed.append(observed)

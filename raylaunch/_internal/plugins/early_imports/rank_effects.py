@@ -8,6 +8,7 @@ such captures:
 - `bindings` and `find_patch` cover monkey patches.
 
 `hidden_reads` and `unknown_searchers` cover the variables that an import reads without looking them up by name.
+`surroundings` and `surroundings_read` cover the other settings that a program can change between generations.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ import resource
 import sys
 import sysconfig
 from collections.abc import Iterable, Mapping, Sequence
-from importlib.machinery import ExtensionFileLoader, ModuleSpec
+from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -71,6 +72,14 @@ _PREFIXES_READ_BY_C_CODE = {
 #: These packages search the whole environment at their import, but only for a prefix (tqdm 4.70, fsspec 2026.9 and
 #: Numba 0.68). torch imports tqdm, so without this table any changing variable would empty the spares.
 _SEARCHED_PREFIXES = {"tqdm": "TQDM_", "fsspec": "FSSPEC_", "numba": "NUMBA_"}
+#: These libraries read and set variables on behalf of the program.
+CONFIGURATION_LIBRARIES = ("dotenv", "hydra", "omegaconf")
+_WORKING_DIRECTORY = "the working directory"
+#: The keys of `surroundings`.
+SURROUNDINGS = frozenset({_WORKING_DIRECTORY, "sys.argv", "sys.path"})
+#: These modules ask for the working directory during an import, but only for tracebacks, debugging or a fallback (torch
+#: 2.13, Transformers 5.1). Without this table, Hydra's new directory for each generation would empty the spares.
+_INDIFFERENT_TO_DIRECTORY = ("inspect", "tempfile", "multiprocess", "rich", "torch.", "transformers.utils.auto_doc")
 #: The empty prefix matches every variable.
 _ANY_PREFIX = ""
 #: The modules in `preload`, each with a final dot. They, their parents and their submodules count as frameworks.
@@ -151,6 +160,24 @@ def hidden_reads(specs: Sequence[ModuleSpec], *, searchers: set[str], has_run_ch
     if has_unknown_child or _named_by_user(compiled_packages):
         prefixes.add(_ANY_PREFIX)
     return tuple(prefixes)
+
+
+def surroundings(module: str) -> dict[str, str]:
+    """Return the settings besides the environment on which the import of a module may depend."""
+    # Many programs and libraries extend `sys.path`, so only its effect on the module counts.
+    spec = PathFinder.find_spec(module.partition(".")[0])
+    settings = {"sys.argv": repr(sys.argv), "sys.path": str(spec and spec.origin)}
+    with contextlib.suppress(FileNotFoundError):  # The program may have deleted the directory.
+        settings[_WORKING_DIRECTORY] = os.fsdecode(os.getcwdb())  # A spare may be watching `os.getcwd`.
+    return settings
+
+
+def surroundings_read(specs: Sequence[ModuleSpec], *, getcwd_callers: set[str]) -> frozenset[str]:
+    """Return the keys of `surroundings` on which an import may depend. `specs` are the modules that it has found."""
+    if _named_by_user(spec.name for spec in specs):
+        return SURROUNDINGS
+    uses_directory = any(not module.startswith(_INDIFFERENT_TO_DIRECTORY) for module in getcwd_callers)
+    return frozenset({_WORKING_DIRECTORY} if uses_directory else ())
 
 
 def child_processes() -> tuple[object, str]:

@@ -59,6 +59,8 @@ class Write(NamedTuple):
     name: str
     #: How often the program had changed this variable at this position before.
     repetition: int
+    #: Whether the program has chosen the value, and not a library.
+    is_own: bool
 
 
 class Difference(NamedTuple):

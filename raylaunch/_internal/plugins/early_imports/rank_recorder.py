@@ -43,15 +43,11 @@ from raylaunch._internal.plugins.early_imports.rank_record import (
     record_path,
 )
 from raylaunch._internal.plugins.early_imports.rank_timing import ImportTimer
-from raylaunch._internal.plugins.early_imports.rank_variables import (
-    ObservedImport,
-    VariableCheck,
-    current_importer,
-    watch_writes,
-)
+from raylaunch._internal.plugins.early_imports.rank_variables import ObservedImport, VariableCheck
+from raylaunch._internal.plugins.early_imports.rank_watchers import calling_module, watch_writes
 
 #: The reasons why a record ends, each with its remedy. They continue "spares stop importing before MODULE, ...".
-_CHANGING_VARIABLE = "which may read {name}. Give that variable a fixed value above all imports"
+_CHANGING_VARIABLE = "which may read {name}. Give {name} a fixed value above all imports"
 _SEARCH = "because {name} searches all variables, including those of a generation. Import it last, or don't preload it"
 _GENERATION_VARIABLE = "which reads {name}. Import the other libraries first"
 _NATIVE_VARIABLE = "because {name} was set without os.environ. Set that variable before the launch"
@@ -104,8 +100,8 @@ class ImportRecorder:
         self._is_stopped = False
         self._undo_hooks = contextlib.ExitStack()
         self._undo_hooks.callback(SpecObserver(self._on_module_found).close)
-        watch_writes(self._before_write, undo=self._undo_hooks)
-        self._undo_hooks.callback(self._variable_check.stop_watching_statements)
+        self._undo_hooks.enter_context(watch_writes(self._before_write))
+        self._undo_hooks.callback(self._variable_check.close)
         atexit.register(self.stop)
 
         names = (*RANK_VARIABLES, *GENERATION_VARIABLES)
@@ -159,7 +155,7 @@ class ImportRecorder:
         with self._timer.measure(package, is_known=False):
             yield
         if self._is_active() and spec.name == package:
-            self._write("ab", Reached(module=package, importer=current_importer()))
+            self._write("ab", Reached(module=package, importer=calling_module()))
 
     @contextlib.contextmanager
     def _observe_import(self, spec: ModuleSpec) -> Iterator[None]:
@@ -205,6 +201,7 @@ class ImportRecorder:
         environ_before = effects.copy_environ()
         logging_configured = logging.root.hasHandlers()
         program_changes = effects.diff_environ(self._baseline_environ, environ_before)
+        values_before = environ_before | effects.surroundings(spec.name) if self._differences else {}
         cwd = os.getcwd()
         path = tuple(sys.path)
         argv = tuple(sys.argv)
@@ -222,7 +219,7 @@ class ImportRecorder:
         user_modules = {nested.name for nested in nested_specs if owner_of(nested) is Owner.USER}
         new_packages = {nested.name for nested in nested_specs if "." not in nested.name and _is_library(nested)}
         differences = [difference for difference in self._differences if difference.module in loaded_modules]
-        changing_names = [name for _, name, value in differences if environ_before.get(name) != value]
+        changing_names = [name for _, name, value in differences if values_before.get(name) != value]
         culprits_by_obstacle = {
             _CHANGING_VARIABLE: changing_names,
             _SEARCH: effects.unknown_searchers(reads.searchers, packages=new_packages & loaded_modules),
@@ -263,7 +260,7 @@ class ImportRecorder:
             logging_configured=logging_configured,
             source_mtimes=dict(new_sources),
         )
-        self._write("ab", entry, Reached(module=spec.name, importer=current_importer()))
+        self._write("ab", entry, Reached(module=spec.name, importer=calling_module()))
 
     def _write(self, mode: str, *entries: object) -> None:
         """Pickle entries into the record file. If writing fails, the record ends here."""

@@ -1,17 +1,22 @@
 """Checks that each early import has seen the environment variables that the restarted program would have given it.
 
 When the program reaches an import that the spare has already made, the rank compares the environment with the
-environment of that import. Only the variables that the import may have read are compared. Python finds the module in
-`sys.modules` and runs no import hook, so the rank needs other signs that the program has reached the import:
+environment of that import. Only the variables that the import may have read are compared. The working directory,
+`sys.argv` and `sys.path` count as variables too. Python finds the module in `sys.modules` and runs no import hook, so
+the rank needs other signs that the program has reached the import:
 
-1. One of the program's import statements names the module, or the module of a later import.
+1. A *request*, which is an import statement or a call of `import_module`, names the module or a later import's module.
 2. The program is about to repeat a write that followed the import in the previous generation.
 3. The program makes its first step, or ends.
 
 The last two signs serve the *lazy* imports, which a library makes on demand. For example, Transformers imports
-`transformers.trainer` at the first use of `Trainer`. The rank recognizes a write by its variable and by its *position*,
-which consists of the program's lines on the stack. A new write may or may not precede a lazy import, so it counts as a
-difference if the import may have read the variable.
+`transformers.trainer` at the first use of `Trainer`, and makes no request if a later early import has already used that
+attribute. The rank recognizes a write by its variable and by its *position*, which consists of the program's lines on
+the stack. A new write may or may not precede a lazy import, so it counts as a difference if the import may have read
+the variable.
+
+A variable that an early import has set exists from the start of the program, because a lazy import may pass unseen. If
+the program looks that variable up before it reaches the import, that counts as a difference too.
 
 After a difference, the rank waits until the coordinator has ended the generation. If the variable then has yet
 another value at that import, the variable keeps changing, and the node's later records end before the import.
@@ -19,22 +24,18 @@ another value at that import, the variable keeps changing, and the node's later 
 
 from __future__ import annotations
 
-import builtins
 import contextlib
-import itertools
 import json
 import os
 import sys
 import threading
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from traceback import walk_stack
-from types import FrameType, ModuleType
-from typing import Any
+from types import FrameType
 
 from raylaunch._internal.core.protocol.agent_socket import ask_agent
-from raylaunch._internal.core.rank import import_hooks
+from raylaunch._internal.core.rank.preload import CANARY, EnvironReads, watch_environ
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES
 from raylaunch._internal.plugins.early_imports import rank_effects as effects
 from raylaunch._internal.plugins.early_imports.rank_effects import Owner
@@ -45,11 +46,16 @@ from raylaunch._internal.plugins.early_imports.rank_record import (
     Write,
     add_difference,
 )
+from raylaunch._internal.plugins.early_imports.rank_watchers import (
+    calling_frames,
+    calling_module,
+    module_of,
+    watch_import_requests,
+)
 
 #: The request with which a rank asks its agent to emit a `VariableChanged` event.
 VARIABLE_CHANGED = "variable_changed"
-#: The prefixes of the modules whose frames lie between the program and the hooks of this plugin.
-_HOOK_MODULES = ("contextlib", "importlib._bootstrap", import_hooks.__name__, __name__.rpartition(".")[0])
+_PROGRAM_OWNERS = (Owner.USER, Owner.INSTALLED)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -61,14 +67,21 @@ class ObservedImport:
     entry: RecordedImport
     #: The name of the module whose code has requested the import in the previous generation.
     importer: str
+    #: The variables before the import, together with the result of `effects.surroundings`.
     environ: Mapping[str, str]
-    #: The variables that the import has looked up or set.
+    #: The keys of `environ` that the import has looked up or set.
     names_read: set[str]
+    names_written: set[str]
     #: The import may also have read any variable that begins with one of these prefixes.
     prefixes_read: tuple[str, ...]
 
     def may_read(self, name: str) -> bool:
         return name in self.names_read or name.startswith(self.prefixes_read)
+
+    def is_sensitive(self, own_writes: Collection[str]) -> bool:
+        """Return whether the time of this import matters to a program that sets the variables in `own_writes`."""
+        reads_surroundings = not self.names_read.isdisjoint(effects.SURROUNDINGS)
+        return bool(self.names_written) or reads_surroundings or any(map(self.may_read, own_writes))
 
 
 class VariableCheck:
@@ -107,59 +120,84 @@ class VariableCheck:
         self._imports_by_name.update((early.module, early) for early in imports)
         #: The imports that haven't been compared yet.
         self._unchecked = set(imports)
-        #: The imports for which a statement of the program is still expected. The second sign assumes that an import
-        #: hasn't moved, so these imports are compared at their statement even if they were compared before.
-        self._awaited = {early for early in imports if early.importer not in self._early_modules}
-        self._statement_hook = contextlib.ExitStack()
+        self._lazy = {early for early in imports if early.importer in self._early_modules}
+        #: The variables that the program has set itself, in this generation or in the previous generation.
+        self._own_names = {write.name for write in previous_writes if write.is_own}
+        #: The imports whose request is still expected: the program's own imports, and the sensitive lazy imports. The
+        #: second sign assumes that an import hasn't moved, so these imports are compared again at the next other sign.
+        self._awaited = {early for early in imports if early not in self._lazy or early.is_sensitive(self._own_names)}
+        self._request_hook = contextlib.ExitStack()
         if self._awaited:
-            self._statement_hook.enter_context(_watch_statements(self._before_statement))
+            self._request_hook.enter_context(watch_import_requests(self._before_request))
 
-    def stop_watching_statements(self) -> None:
-        self._statement_hook.close()
+        library_variables = {name for early in imports for name in early.names_written}
+        self._watched_names = frozenset({CANARY, *library_variables})
+        #: The program's own lookups of the variables that the early imports have set.
+        self._lookups = EnvironReads(is_counted=self._is_own_lookup)
+        self._lookup_hook = contextlib.ExitStack()
+        if library_variables:
+            self._lookup_hook.enter_context(watch_environ(self._lookups))
 
-    def _before_statement(self, modules: Collection[str]) -> None:
-        """Handle an import statement that names these modules."""
+    def close(self) -> None:
+        self._request_hook.close()
+        self._lookup_hook.close()
+
+    def _before_request(self, modules: Collection[str]) -> None:
+        """Handle a request that names these modules."""
         for name in self._imports_by_name.keys() & modules:
             early = self._imports_by_name[name]
             is_open = early in self._unchecked or early in self._awaited
-            # A library's statement is no sign, because the library may import the module only if it is already loaded.
-            if is_open and os.getpid() == self._pid and current_importer() not in self._early_modules:
-                reached = self._imports_before(self._order[early.module] + 1)
-                self._compare(reached & (self._unchecked | self._awaited))
-                self._awaited -= reached
+            if is_open and os.getpid() == self._pid and self._is_sign(early, requester=calling_module()):
+                self._compare_finally(self._imports_before(self._order[early.module] + 1))
 
-        # Remove the hook as soon as possible, because torch.compile would trace its frames.
-        if not self._awaited:
-            self.stop_watching_statements()
+    def _is_sign(self, early: ObservedImport, *, requester: str) -> bool:
+        # Another library's request is no sign, because that library may import the module only if it is already loaded.
+        return requester == early.importer or requester not in self._early_modules
+
+    def _is_own_lookup(self, name: str) -> bool:
+        return name in self._watched_names and _is_called_by_program(libraries=self._early_modules)
 
     def before_write(self, name: str) -> None:
         """Handle the imminent change of a variable."""
-        frames = [frame for frame in _calling_frames() if _owner_of_frame(frame) is not Owner.PYTHON]
-        program_frames = [frame for frame in frames if _owner_of_frame(frame) is not Owner.FRAMEWORK]
+        program_frames = [frame for frame in calling_frames() if _owner_of_frame(frame) in _PROGRAM_OWNERS]
         position = tuple((frame.f_code.co_filename, frame.f_lineno) for frame in program_frames)
-        write = Write(position=position, name=name, repetition=self._write_counts[position, name])
+        is_own = _is_called_by_program()
+        write = Write(position=position, name=name, repetition=self._write_counts[position, name], is_own=is_own)
         self._write_counts[position, name] += 1
+        if is_own:
+            self._own_names.add(name)
 
         # A new position matters only for the program's own writes, because a resumed program often calls a library from
         # another line, and Accelerate 1.15 then clears and restores the environment at a new position.
-        is_own_write = frames[:1] == program_frames[:1]
-        is_new = name not in self._known_names or (is_own_write and position not in self._known_positions)
+        is_new = name not in self._known_names or (is_own and position not in self._known_positions)
         if write in self._order:
             self._compare(self._imports_before(self._order[write]) & self._unchecked)
-        elif is_new and any(early.may_read(name) for early in self._unchecked - self._awaited):
+        elif is_new and any(early.may_read(name) for early in self._unchecked & self._lazy):
             self._report_difference(name)
         self._add_event(write)
 
     def finish(self) -> None:
         """Compare the remaining imports. The program has made its first step, or has ended."""
-        self._compare(set(self._unchecked))
+        self._compare_finally(set(self._imports))
 
     def _imports_before(self, index: int) -> set[ObservedImport]:
         return {early for early in self._imports if self._order[early.module] < index}
 
+    def _compare_finally(self, imports: set[ObservedImport]) -> None:
+        """Compare the imports that the program has certainly reached or skipped."""
+        self._compare(imports & (self._unchecked | self._awaited))
+        self._awaited = self._awaited - imports
+
+        # Remove the hooks as soon as possible, because torch.compile would trace their frames.
+        if not self._awaited:
+            self._request_hook.close()
+        if not any(early.names_written for early in self._awaited):
+            self._lookup_hook.close()
+
     def _compare(self, imports: set[ObservedImport]) -> None:
         if not imports:
             return
+        repeated = imports - self._unchecked
         self._unchecked -= imports
         environ = effects.native_environ()
         changed_names = effects.diff_environ(self._initial_environ, environ).keys()
@@ -167,12 +205,24 @@ class VariableCheck:
             # Only the program's changes and the generation's variables are compared. The remaining variables may differ
             # for harmless reasons. For example, the variables that later imports have set exist from the start.
             names = changed_names | early.entry.env_changes.keys() | (early.names_read & GENERATION_VARIABLES)
-            for name in sorted(names):
-                if environ.get(name) != early.environ.get(name) and early.may_read(name):
-                    difference = Difference(module=early.entry.module, name=name, value=environ.get(name))
-                    add_difference(self._directory, difference)
-                    self._report_difference(name)
-            self._add_event(Reached(module=early.module, importer=early.importer))
+            # A lazy import may have passed unseen long ago, and libraries such as Accelerate set variables meanwhile.
+            if early in repeated and early in self._lazy:
+                self._compare_import(early, values=environ, names=names & self._own_names)
+            else:
+                self._compare_import(early, values=environ, names=names)
+                self._add_event(Reached(module=early.module, importer=early.importer))
+
+    def _compare_import(self, early: ObservedImport, *, values: dict[str, str], names: set[str]) -> None:
+        """Report a difference in the variables `names`, in the surroundings, or in the program's lookups."""
+        surroundings_read = early.names_read & effects.SURROUNDINGS
+        if surroundings_read:
+            values = values | effects.surroundings(early.module)
+        names_read = filter(early.may_read, names | surroundings_read)
+        differing = {name for name in names_read if values.get(name) != early.environ.get(name)}
+        seen_too_early = set(filter(self._lookups.includes, early.names_written))
+        for name in sorted(differing | seen_too_early):
+            add_difference(self._directory, Difference(module=early.entry.module, name=name, value=values.get(name)))
+            self._report_difference(name)
 
     def _report_difference(self, name: str) -> None:
         fields = json.dumps({"generation": self._generation, "name": name})
@@ -181,67 +231,18 @@ class VariableCheck:
         os._exit(1)  # Without an agent, this generation is over anyway.
 
 
-def current_importer() -> str:
-    """Return the name of the module whose code has requested the current import."""
-    return next((_module_name(frame) for frame in _calling_frames()), "")
+def _is_called_by_program(*, libraries: Collection[str] = ()) -> bool:
+    """Return whether the program has triggered the current hook, directly or through a library for configuration.
 
-
-def _calling_frames() -> Iterator[FrameType]:
-    """Yield the frames of the current thread from the innermost frame on, without the frames of import hooks."""
-    for frame, _ in walk_stack(sys._getframe()):  # noqa: SLF001 - a documented function
-        if not _module_name(frame).startswith(_HOOK_MODULES):
-            yield frame
-
-
-def _module_name(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__"))
+    An installed package counts as a part of the program, except for the modules in `libraries`.
+    """
+    for frame in calling_frames():
+        owner = _owner_of_frame(frame)
+        if owner is not Owner.PYTHON:
+            is_program = owner in _PROGRAM_OWNERS and module_of(frame) not in libraries
+            return is_program or module_of(frame).startswith(effects.CONFIGURATION_LIBRARIES)
+    return False
 
 
 def _owner_of_frame(frame: FrameType) -> Owner:
     return effects.owner_of_file(frame.f_code.co_filename)
-
-
-@contextlib.contextmanager
-def _watch_statements(callback: Callable[[set[str]], None]) -> Iterator[None]:
-    """Call `callback` before each absolute import statement, with the modules that the statement may name (ADR 22)."""
-    original = builtins.__import__
-
-    # Callers may use the keywords of `__import__`.
-    def import_statement(
-        name: str,
-        globals: Any = None,  # noqa: A002
-        locals: Any = None,  # noqa: A002
-        fromlist: Sequence[str] | None = (),
-        level: int = 0,
-    ) -> ModuleType:
-        if level == 0 and isinstance(name, str):
-            parents = itertools.accumulate(name.split("."), "{}.{}".format)
-            items = fromlist if isinstance(fromlist, (tuple, list)) else ()
-            callback({*parents, *(f"{name}.{item}" for item in items)})
-        return original(name, globals, locals, fromlist, level)
-
-    builtins.__import__ = import_statement
-    yield
-    if builtins.__import__ is import_statement:  # Otherwise the program's own wrapper would be lost.
-        builtins.__import__ = original
-
-
-def watch_writes(callback: Callable[[str], None], *, undo: contextlib.ExitStack) -> None:
-    """Call `callback` with the name of each variable that is about to change, until `undo` is closed (ADR 22).
-
-    `os.environ` calls the two functions that are wrapped here. An audit hook would see the same calls, but can't be
-    removed, and would slow down the whole training run.
-    """
-
-    def wrap(original: Callable[..., None]) -> Callable[..., None]:
-        def write(name: Any, *values: Any) -> None:
-            value = os.fsencode(values[0]) if values else None
-            if value != os.environb.get(os.fsencode(name)):
-                callback(os.fsdecode(name))
-            original(name, *values)
-
-        return write
-
-    for function_name in ("putenv", "unsetenv"):
-        undo.callback(setattr, os, function_name, getattr(os, function_name))
-        setattr(os, function_name, wrap(getattr(os, function_name)))

@@ -192,13 +192,101 @@ SHOW = "\nimport lib; print(lib.VALUE)"
 #: Accelerate clears and restores the environment several times while it builds a Trainer.
 CLEAR_AND_RESTORE = "import os\nsaved = dict(os.environ)\nos.environ.clear()\nos.environ.update(saved)\n"
 SETS_DEFAULT = "import os\nos.environ.setdefault('SETTING', 'lib')"
+GETS_DEFAULT = "import os\nVALUE = os.environ.setdefault('SETTING', 'lib')"
+SHOW_NAMED = "\nimport lib_named; print(lib_named.VALUE)"
+#: Transformers caches its lazy attributes in this way, so only the first use of an attribute requests an import.
+CACHES_ATTRIBUTE = """
+def __getattr__(name):
+    if name != "VALUE":
+        raise AttributeError(name)
+    global VALUE
+    from lib import VALUE
+    return VALUE
+"""
 IF_FIRST = "import os\nif os.environ['RAYLAUNCH_GENERATION'] == '1':\n    "
 IF_RESTARTED = "import os\nif os.environ['RAYLAUNCH_GENERATION'] > '1':\n    "
 SET = "os.environ['SETTING'] = '1'\n"
 #: No import statement names `lib` here, as when Transformers loads a model's module.
 SHOW_LAZILY = "\nimport importlib; print(importlib.import_module('lib').VALUE)\n"
 SEARCHES = "import os\nVALUE = [value for name, value in os.environ.items() if name.startswith('SETT')]"
+CALL = "lib_b.load()\n"
+#: The library imports `lib` on demand, as torch imports `torch._dynamo` for the first optimizer.
+LOADS_ON_DEMAND = {"lib_b": "def load():\n    import lib\n    print(lib.VALUE)"}
+NEW_FOLDER = "import os\nfolder = os.environ['MASTER_PORT']\nos.makedirs(folder, exist_ok=True)\n"
 CASES = {
+    "only a restart sets a default for a library's variable": Case(
+        f"{IF_RESTARTED}os.environ.setdefault('SETTING', 'own'){SHOW}", GETS_DEFAULT, early=False
+    ),
+    "only a restart loads the variable of a lazy import with dotenv": Case(
+        f"import dotenv, io, lib_b\n{IF_RESTARTED}dotenv.load_dotenv(stream=io.StringIO('SETTING=own'))\n{CALL}",
+        GETS_DEFAULT,
+        early=False,
+        more=LOADS_ON_DEMAND,
+    ),
+    "the program reads a library's variable above the import": Case(
+        "import os\nprint(os.getenv('SETTING'))" + SHOW, GETS_DEFAULT, early=False
+    ),
+    "the program copies all variables above a lazy import, and reads the library's variable below": Case(
+        f"import os, lib_b\nsaved = dict(os.environ)\n{CALL}print(os.environ['SETTING'], type(os.environ))",
+        GETS_DEFAULT,
+        more=LOADS_ON_DEMAND,
+    ),
+    "a library keeps a changing working directory": Case(
+        f"{NEW_FOLDER}os.chdir(folder){SHOW}", "import os\nVALUE = os.path.abspath('cache')", early=False
+    ),
+    "a library ignores a changing working directory, as below Hydra's chdir": Case(
+        f"{NEW_FOLDER}os.chdir(folder)\nimport lib_dependency{SHOW}",
+        "import lib_dependency, tempfile\nVALUE = tempfile.gettempdir()",
+        more={"lib_dependency": ""},
+    ),
+    "the working directory changes below a lazy import": Case(
+        f"import lib_b\n{CALL}{NEW_FOLDER}os.chdir(folder)", "import os\nVALUE = os.getcwd()", more=LOADS_ON_DEMAND
+    ),
+    "a package in preload reads a file in a changing working directory": Case(
+        f"{NEW_FOLDER}os.chdir(folder)\nprint(folder, file=open('name', 'w'), flush=True){SHOW_NAMED}",
+        early=False,
+        more={"lib_named": "VALUE = open('name').read()"},
+        preload=("lib_named",),
+    ),
+    "a package in preload reads an argument that only a restart adds": Case(
+        f"import sys\n{IF_RESTARTED}sys.argv.append('--resume'){SHOW_NAMED}",
+        early=False,
+        more={"lib_named": "import sys\nVALUE = list(sys.argv)"},
+        preload=("lib_named",),
+    ),
+    "each generation has its own copy of a package in preload": Case(
+        f"{NEW_FOLDER}print('VALUE =', folder, file=open(folder + '/lib_named.py', 'w'), flush=True)\n"
+        f"import sys\nsys.path.insert(0, os.path.abspath(folder)){SHOW_NAMED}",
+        early=False,
+        more={"lib_named": ""},
+        preload=("lib_named",),
+    ),
+    "a call of import_module moves below a write": Case(
+        f"import importlib\n{IF_FIRST}importlib.import_module('lib')\n{SET}{SHOW_LAZILY}", early=False
+    ),
+    "a lazy import moves below a write": Case(
+        f"import lib_b\n{IF_FIRST}{CALL}{SET}{CALL}", early=False, more=LOADS_ON_DEMAND
+    ),
+    "a lazy import moves above a write": Case(
+        f"import lib_b\n{IF_RESTARTED}{CALL}{SET}{CALL}", early=False, more=LOADS_ON_DEMAND
+    ),
+    "a cached lazy attribute moves below a write": Case(
+        f"import lib_b\n{IF_FIRST}lib_b.VALUE\n{SET}print(lib_b.VALUE)\nimport lib_c",
+        early=False,
+        more={"lib_b": CACHES_ATTRIBUTE, "lib_c": "from lib_b import VALUE"},
+    ),
+    "only a restart sets a variable around a cached lazy attribute": Case(
+        f"import lib_b\n{IF_RESTARTED}{SET}print(lib_b.VALUE)\nos.environ.pop('SETTING', None)\nimport lib_c",
+        f"{SETTING}\nos.environ['OTHER'] = 'lib'",
+        early=False,
+        more={"lib_b": CACHES_ATTRIBUTE, "lib_c": "from lib_b import VALUE"},
+    ),
+    "a library sets a variable below a cached lazy attribute": Case(
+        "import lib_b\nprint(lib_b.VALUE)\nlib_b.configure()\nimport lib_c",
+        f"{SETTING}\nos.environ['OTHER'] = 'lib'",
+        more={"lib_b": f"{CACHES_ATTRIBUTE}import os\ndef configure(): {SET}", "lib_c": "from lib_b import VALUE"},
+    ),
+    "a constant write below a lazy import": Case(f"import os, lib_b\n{CALL}{SET}{CALL}", more=LOADS_ON_DEMAND),
     "fsspec searches for a variable that only a restart sets": Case(
         f"{IF_RESTARTED}os.environ['FSSPEC_S3_ENDPOINT_URL'] = 'backup'{SHOW}",
         "from fsspec.config import conf as VALUE",
@@ -437,7 +525,7 @@ def test_a_script_prints_what_it_prints_in_a_new_interpreter(project, name):
     output, pinned = made.fork(1, 2)
     in_spare = made.early()
     assert output == made.python(1, 2)
-    libraries = {"lib", "lib_b", "lib_dependency", *case.preload}
+    libraries = {"lib", "lib_b", "lib_c", "lib_dependency", *case.preload}
     assert not {*in_head, *in_spare} - libraries, "the user's code has run early"
     assert "lib" in in_head + in_spare if case.early else "lib" not in in_spare
     assert tuple(pinned) == case.pinned
