@@ -12,7 +12,7 @@ import importlib
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from importlib.machinery import PathFinder
 from traceback import walk_stack
 from typing import Any, ClassVar
@@ -21,7 +21,7 @@ from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIA
 
 #: Every worker has this variable, but no library looks it up. Its read count therefore equals the number of times that
 #: the whole environment was copied.
-CANARY = "RAYLAUNCH_RUN_ID"
+_CANARY = "RAYLAUNCH_RUN_ID"
 #: The original `os.environ` and `os.environb`. A program may replace these attributes, for example with `mock.patch`.
 _ENVIRON = os.environ
 _BYTES_ENVIRON = os.environb
@@ -119,19 +119,27 @@ def import_without_rank(name: str) -> str | None:
 
 
 class EnvironReads:
-    """The reads of the environment in one block of `watch_environ`. `is_counted` selects lookups by their variable."""
+    """The reads of the environment in one block of `watch_environ`."""
 
-    def __init__(self, is_counted: Callable[[str], bool] = lambda _: True) -> None:
-        self.is_counted = is_counted
+    def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
         #: The top-level packages whose import has copied the environment, or has iterated over it.
         self.searchers: set[str] = set()
         # An enclosing block must not count this iteration.
         self._existing_names = set(_ENVIRON_CLASS.__iter__(_ENVIRON))
 
+    def add_lookup(self, name: str | bytes) -> None:
+        self.counts[os.fsdecode(name)] += 1
+
+    def add_search(self, names: Sequence[str | bytes]) -> None:  # noqa: ARG002 - for subclasses
+        """Note an iteration over the environment, which is about to yield `names`."""
+        stack = walk_stack(sys._getframe())  # noqa: SLF001 - a documented function
+        modules = (frame.f_globals.get("__name__") for frame, _ in stack if frame.f_code.co_name == "<module>")
+        self.searchers.add(str(next(modules, None)).partition(".")[0])
+
     def includes(self, name: str) -> bool:
         """Return whether a variable was looked up by name, and not merely copied together with all other variables."""
-        copies = self.counts[CANARY] if name in self._existing_names else 0
+        copies = self.counts[_CANARY] if name in self._existing_names else 0
         return self.counts[name] > copies
 
     def names(self) -> set[str]:
@@ -146,17 +154,14 @@ class _WatchedEnviron(_ENVIRON_CLASS):  # type: ignore[misc]
 
     def __getitem__(self, name: Any) -> Any:
         for reads in self.watchers:
-            if reads.is_counted(os.fsdecode(name)):
-                reads.counts[os.fsdecode(name)] += 1
+            reads.add_lookup(name)
         return super().__getitem__(name)
 
     def __iter__(self) -> Any:
-        stack = walk_stack(sys._getframe())  # noqa: SLF001 - a documented function
-        modules = (frame.f_globals.get("__name__") for frame, _ in stack if frame.f_code.co_name == "<module>")
-        package = str(next(modules, None)).partition(".")[0]
+        names = list(super().__iter__())
         for reads in self.watchers:
-            reads.searchers.add(package)
-        return super().__iter__()
+            reads.add_search(names)
+        return iter(names)
 
 
 @contextlib.contextmanager

@@ -29,7 +29,13 @@ from raylaunch._internal.core.system.linux import open_memory_file
 from raylaunch._internal.core.system.temporary_env import set_environment
 from raylaunch._internal.plugins.early_imports import rank_effects as effects
 from raylaunch._internal.plugins.early_imports.rank_effects import EnvChanges
-from raylaunch._internal.plugins.early_imports.rank_record import Record, RecordedImport, modified_at, read_record
+from raylaunch._internal.plugins.early_imports.rank_record import (
+    Caller,
+    Record,
+    RecordedImport,
+    modified_at,
+    read_record,
+)
 from raylaunch._internal.plugins.early_imports.rank_recorder import ImportRecorder
 from raylaunch._internal.plugins.early_imports.rank_variables import ObservedImport
 from raylaunch._internal.plugins.early_imports.rank_watchers import watch_getcwd
@@ -190,12 +196,10 @@ class EarlyImports:
             yield
         has_run_child = effects.child_processes() != children_before
         names_written = set(effects.diff_environ(environ, effects.native_environ()))
-        # If the previous rank hasn't reached the import, its importer is unknown, so the import counts as lazy.
-        importer = self._replayed.importers.get(module, "importlib")
         observed = ObservedImport(
             module=module,
             entry=entry,
-            importer=importer,
+            importer=self._replayed.importers.get(module, Caller()),
             environ=environ | surroundings,
             names_read=reads.names() | names_written | effects.surroundings_read(specs, getcwd_callers=getcwd_callers),
             names_written=names_written,

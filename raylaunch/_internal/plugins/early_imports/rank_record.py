@@ -43,12 +43,18 @@ class RecordedImport:
     source_mtimes: dict[str, int | None]
 
 
+class Caller(NamedTuple):
+    """The code that has requested an import. By default, that code is unknown, so the import counts as lazy."""
+
+    module: str = "importlib"
+    function: str = ""
+
+
 class Reached(NamedTuple):
     """The program has passed the import of a recorded library, or of another installed package."""
 
     module: str
-    #: The name of the module whose code has requested the import.
-    importer: str
+    importer: Caller
 
 
 class Write(NamedTuple):
@@ -70,6 +76,8 @@ class Difference(NamedTuple):
     name: str
     #: The program's value, or None if the variable wasn't set.
     value: str | None
+    #: Whether the value is the module's own value instead, which the program has looked up above the import.
+    is_lookup: bool = False
 
 
 @dataclass
@@ -81,7 +89,7 @@ class Record:
     #: The index of each event. The key of a `Reached` event is its module.
     order: dict[str | Write, int] = field(default_factory=dict)
     #: The importer of each module that the program has reached.
-    importers: dict[str, str] = field(default_factory=dict)
+    importers: dict[str, Caller] = field(default_factory=dict)
 
 
 def record_path(directory: str, rank: int | str, generation: int | str) -> Path:

@@ -44,10 +44,11 @@ from raylaunch._internal.plugins.early_imports.rank_record import (
 )
 from raylaunch._internal.plugins.early_imports.rank_timing import ImportTimer
 from raylaunch._internal.plugins.early_imports.rank_variables import ObservedImport, VariableCheck
-from raylaunch._internal.plugins.early_imports.rank_watchers import calling_module, watch_writes
+from raylaunch._internal.plugins.early_imports.rank_watchers import calling_function, watch_writes
 
 #: The reasons why a record ends, each with its remedy. They continue "spares stop importing before MODULE, ...".
 _CHANGING_VARIABLE = "which may read {name}. Give {name} a fixed value above all imports"
+_EARLY_LOOKUP = "which sets {name}, a variable that the program reads. Set that variable before the launch"
 _SEARCH = "because {name} searches all variables, including those of a generation. Import it last, or don't preload it"
 _GENERATION_VARIABLE = "which reads {name}. Import the other libraries first"
 _NATIVE_VARIABLE = "because {name} was set without os.environ. Set that variable before the launch"
@@ -155,7 +156,7 @@ class ImportRecorder:
         with self._timer.measure(package, is_known=False):
             yield
         if self._is_active() and spec.name == package:
-            self._write("ab", Reached(module=package, importer=calling_module()))
+            self._write("ab", Reached(module=package, importer=calling_function()))
 
     @contextlib.contextmanager
     def _observe_import(self, spec: ModuleSpec) -> Iterator[None]:
@@ -219,9 +220,12 @@ class ImportRecorder:
         user_modules = {nested.name for nested in nested_specs if owner_of(nested) is Owner.USER}
         new_packages = {nested.name for nested in nested_specs if "." not in nested.name and _is_library(nested)}
         differences = [difference for difference in self._differences if difference.module in loaded_modules]
-        changing_names = [name for _, name, value in differences if values_before.get(name) != value]
+        early_lookups = {difference.name for difference in differences if difference.is_lookup}
+        reported_values = [(name, value) for _, name, value, is_lookup in differences if not is_lookup]
+        changing_names = [name for name, value in reported_values if values_before.get(name) != value]
         culprits_by_obstacle = {
             _CHANGING_VARIABLE: changing_names,
+            _EARLY_LOOKUP: early_lookups & library_changes.keys(),
             _SEARCH: effects.unknown_searchers(reads.searchers, packages=new_packages & loaded_modules),
             _GENERATION_VARIABLE: reads.names() & GENERATION_VARIABLES,
             _NATIVE_VARIABLE: native_changes.keys(),
@@ -260,7 +264,7 @@ class ImportRecorder:
             logging_configured=logging_configured,
             source_mtimes=dict(new_sources),
         )
-        self._write("ab", entry, Reached(module=spec.name, importer=calling_module()))
+        self._write("ab", entry, Reached(module=spec.name, importer=calling_function()))
 
     def _write(self, mode: str, *entries: object) -> None:
         """Pickle entries into the record file. If writing fails, the record ends here."""

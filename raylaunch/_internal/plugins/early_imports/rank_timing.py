@@ -56,4 +56,5 @@ class ImportTimer:
             f" --preload={name}, or preload=('torch', '{name}') for a function"
         )
         explanation = self.explanation if is_known else unknown_package
-        return f"imports have slowed this restart by {self._total:.0f} s or more, above all {name}: {explanation}"
+        delay = f"imports have slowed this restart by {self._total:.0f} s or more"
+        return f"{delay}, and the slowest import is {name}: {explanation}"

@@ -19,7 +19,8 @@ A variable that an early import has set exists from the start of the program, be
 the program looks that variable up before it reaches the import, that counts as a difference too.
 
 After a difference, the rank waits until the coordinator has ended the generation. If the variable then has yet
-another value at that import, the variable keeps changing, and the node's later records end before the import.
+another value at that import, the variable keeps changing, and the node's later records end before the import. After a
+lookup, the records end there if the import still sets the variable.
 """
 
 from __future__ import annotations
@@ -35,11 +36,12 @@ from dataclasses import dataclass
 from types import FrameType
 
 from raylaunch._internal.core.protocol.agent_socket import ask_agent
-from raylaunch._internal.core.rank.preload import CANARY, EnvironReads, watch_environ
+from raylaunch._internal.core.rank.preload import EnvironReads, watch_environ
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES
 from raylaunch._internal.plugins.early_imports import rank_effects as effects
 from raylaunch._internal.plugins.early_imports.rank_effects import Owner
 from raylaunch._internal.plugins.early_imports.rank_record import (
+    Caller,
     Difference,
     Reached,
     RecordedImport,
@@ -48,7 +50,7 @@ from raylaunch._internal.plugins.early_imports.rank_record import (
 )
 from raylaunch._internal.plugins.early_imports.rank_watchers import (
     calling_frames,
-    calling_module,
+    calling_function,
     module_of,
     watch_import_requests,
 )
@@ -65,8 +67,8 @@ class ObservedImport:
     #: The module of `entry`, or a dependency of that module which the program imports earlier.
     module: str
     entry: RecordedImport
-    #: The name of the module whose code has requested the import in the previous generation.
-    importer: str
+    #: The code that has requested the import in the previous generation.
+    importer: Caller
     #: The variables before the import, together with the result of `effects.surroundings`.
     environ: Mapping[str, str]
     #: The keys of `environ` that the import has looked up or set.
@@ -120,20 +122,17 @@ class VariableCheck:
         self._imports_by_name.update((early.module, early) for early in imports)
         #: The imports that haven't been compared yet.
         self._unchecked = set(imports)
-        self._lazy = {early for early in imports if early.importer in self._early_modules}
-        #: The variables that the program has set itself, in this generation or in the previous generation.
-        self._own_names = {write.name for write in previous_writes if write.is_own}
+        self._lazy = {early for early in imports if early.importer.module in self._early_modules}
+        own_writes = {write.name for write in previous_writes if write.is_own}
         #: The imports whose request is still expected: the program's own imports, and the sensitive lazy imports. The
-        #: second sign assumes that an import hasn't moved, so these imports are compared again at the next other sign.
-        self._awaited = {early for early in imports if early not in self._lazy or early.is_sensitive(self._own_names)}
+        #: second sign assumes that an import hasn't moved, so such an import is compared again at its request.
+        self._awaited = {early for early in imports if early not in self._lazy or early.is_sensitive(own_writes)}
         self._request_hook = contextlib.ExitStack()
         if self._awaited:
             self._request_hook.enter_context(watch_import_requests(self._before_request))
 
         library_variables = {name for early in imports for name in early.names_written}
-        self._watched_names = frozenset({CANARY, *library_variables})
-        #: The program's own lookups of the variables that the early imports have set.
-        self._lookups = EnvironReads(is_counted=self._is_own_lookup)
+        self._lookups = _OwnLookups(library_variables, libraries=self._early_modules)
         self._lookup_hook = contextlib.ExitStack()
         if library_variables:
             self._lookup_hook.enter_context(watch_environ(self._lookups))
@@ -147,15 +146,12 @@ class VariableCheck:
         for name in self._imports_by_name.keys() & modules:
             early = self._imports_by_name[name]
             is_open = early in self._unchecked or early in self._awaited
-            if is_open and os.getpid() == self._pid and self._is_sign(early, requester=calling_module()):
-                self._compare_finally(self._imports_before(self._order[early.module] + 1))
+            if is_open and os.getpid() == self._pid and self._is_sign(early, requester=calling_function()):
+                self._compare_finally(self._imports_before(self._order[early.module]), requested={early})
 
-    def _is_sign(self, early: ObservedImport, *, requester: str) -> bool:
+    def _is_sign(self, early: ObservedImport, *, requester: Caller) -> bool:
         # Another library's request is no sign, because that library may import the module only if it is already loaded.
-        return requester == early.importer or requester not in self._early_modules
-
-    def _is_own_lookup(self, name: str) -> bool:
-        return name in self._watched_names and _is_called_by_program(libraries=self._early_modules)
+        return requester == early.importer or requester.module not in self._early_modules
 
     def before_write(self, name: str) -> None:
         """Handle the imminent change of a variable."""
@@ -164,8 +160,6 @@ class VariableCheck:
         is_own = _is_called_by_program()
         write = Write(position=position, name=name, repetition=self._write_counts[position, name], is_own=is_own)
         self._write_counts[position, name] += 1
-        if is_own:
-            self._own_names.add(name)
 
         # A new position matters only for the program's own writes, because a resumed program often calls a library from
         # another line, and Accelerate 1.15 then clears and restores the environment at a new position.
@@ -178,15 +172,17 @@ class VariableCheck:
 
     def finish(self) -> None:
         """Compare the remaining imports. The program has made its first step, or has ended."""
-        self._compare_finally(set(self._imports))
+        self._compare_finally(set(self._imports), requested=set())
 
     def _imports_before(self, index: int) -> set[ObservedImport]:
         return {early for early in self._imports if self._order[early.module] < index}
 
-    def _compare_finally(self, imports: set[ObservedImport]) -> None:
-        """Compare the imports that the program has certainly reached or skipped."""
-        self._compare(imports & (self._unchecked | self._awaited))
-        self._awaited = self._awaited - imports
+    def _compare_finally(self, passed: set[ObservedImport], *, requested: set[ObservedImport]) -> None:
+        """Compare the imports that the program is requesting, and the imports that the program has passed."""
+        # A lazy import without a request has passed unseen, so the comparison at the second sign remains valid.
+        open_imports = self._unchecked | (self._awaited - self._lazy)
+        self._compare(requested | (passed & open_imports))
+        self._awaited = self._awaited - passed - requested
 
         # Remove the hooks as soon as possible, because torch.compile would trace their frames.
         if not self._awaited:
@@ -197,7 +193,6 @@ class VariableCheck:
     def _compare(self, imports: set[ObservedImport]) -> None:
         if not imports:
             return
-        repeated = imports - self._unchecked
         self._unchecked -= imports
         environ = effects.native_environ()
         changed_names = effects.diff_environ(self._initial_environ, environ).keys()
@@ -205,12 +200,8 @@ class VariableCheck:
             # Only the program's changes and the generation's variables are compared. The remaining variables may differ
             # for harmless reasons. For example, the variables that later imports have set exist from the start.
             names = changed_names | early.entry.env_changes.keys() | (early.names_read & GENERATION_VARIABLES)
-            # A lazy import may have passed unseen long ago, and libraries such as Accelerate set variables meanwhile.
-            if early in repeated and early in self._lazy:
-                self._compare_import(early, values=environ, names=names & self._own_names)
-            else:
-                self._compare_import(early, values=environ, names=names)
-                self._add_event(Reached(module=early.module, importer=early.importer))
+            self._compare_import(early, values=environ, names=names)
+            self._add_event(Reached(module=early.module, importer=early.importer))
 
     def _compare_import(self, early: ObservedImport, *, values: dict[str, str], names: set[str]) -> None:
         """Report a difference in the variables `names`, in the surroundings, or in the program's lookups."""
@@ -221,7 +212,9 @@ class VariableCheck:
         differing = {name for name in names_read if values.get(name) != early.environ.get(name)}
         seen_too_early = set(filter(self._lookups.includes, early.names_written))
         for name in sorted(differing | seen_too_early):
-            add_difference(self._directory, Difference(module=early.entry.module, name=name, value=values.get(name)))
+            is_lookup = name not in differing
+            difference = Difference(module=early.entry.module, name=name, value=values.get(name), is_lookup=is_lookup)
+            add_difference(self._directory, difference)
             self._report_difference(name)
 
     def _report_difference(self, name: str) -> None:
@@ -229,6 +222,26 @@ class VariableCheck:
         if ask_agent(self._directory, f"{VARIABLE_CHANGED} {fields}", seconds=None):
             threading.Event().wait()
         os._exit(1)  # Without an agent, this generation is over anyway.
+
+
+class _OwnLookups(EnvironReads):
+    """Counts how often the program looks up the variables in `names`. The modules in `libraries` aren't the program."""
+
+    def __init__(self, names: Collection[str], *, libraries: Collection[str]) -> None:
+        super().__init__()
+        self._names = names
+        self._libraries = libraries
+        #: The strings that iterations have yielded, by their identity. A lookup with such a string only copies or logs
+        #: the environment.
+        self._yielded_names: dict[int, str] = {}
+
+    def add_lookup(self, name: str | bytes) -> None:
+        is_watched = isinstance(name, str) and name in self._names
+        if is_watched and id(name) not in self._yielded_names and _is_called_by_program(libraries=self._libraries):
+            super().add_lookup(name)
+
+    def add_search(self, names: Sequence[str | bytes]) -> None:
+        self._yielded_names.update((id(name), name) for name in names if isinstance(name, str) and name in self._names)
 
 
 def _is_called_by_program(*, libraries: Collection[str] = ()) -> bool:

@@ -14,6 +14,7 @@ from types import FrameType
 from typing import Any
 
 from raylaunch._internal.core.rank import import_hooks, preload
+from raylaunch._internal.plugins.early_imports.rank_record import Caller
 
 #: The prefixes of the modules whose frames lie between a caller and the hooks of this plugin.
 _HOOK_MODULES = ("contextlib", "importlib", import_hooks.__name__, preload.__name__, __name__.rpartition(".")[0])
@@ -30,10 +31,10 @@ def module_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
-def calling_module(*, skip: tuple[str, ...] = ()) -> str:
-    """Return the name of the module whose code has triggered the current hook. `skip` has prefixes of other modules."""
-    modules = map(module_of, calling_frames())
-    return next((module for module in modules if not module.startswith(skip)), "")
+def calling_function() -> Caller:
+    """Return the function whose code has triggered the current hook."""
+    callers = (Caller(module=module_of(frame), function=frame.f_code.co_name) for frame in calling_frames())
+    return next(callers, Caller())
 
 
 @contextlib.contextmanager
@@ -89,7 +90,12 @@ def watch_import_requests(callback: Callable[[set[str]], None]) -> Iterator[None
 def watch_getcwd() -> Iterator[set[str]]:
     """Collect the names of the modules that ask for the working directory, or that make a relative path absolute."""
     modules: set[str] = set()
-    with _before_calls(os, "getcwd", lambda: modules.add(calling_module(skip=("posixpath", "pathlib")))):
+
+    def before_getcwd() -> None:
+        callers = map(module_of, calling_frames())
+        modules.add(next((module for module in callers if not module.startswith(("posixpath", "pathlib"))), ""))
+
+    with _before_calls(os, "getcwd", before_getcwd):
         yield modules
 
 

@@ -215,7 +215,9 @@ LOADS_ON_DEMAND = {"lib_b": "def load():\n    import lib\n    print(lib.VALUE)"}
 NEW_FOLDER = "import os\nfolder = os.environ['MASTER_PORT']\nos.makedirs(folder, exist_ok=True)\n"
 CASES = {
     "only a restart sets a default for a library's variable": Case(
-        f"{IF_RESTARTED}os.environ.setdefault('SETTING', 'own'){SHOW}", GETS_DEFAULT, early=False
+        f"{IF_RESTARTED}os.environ.setdefault('SETTING', os.environ['RAYLAUNCH_RUN_ID']){SHOW}",
+        GETS_DEFAULT,
+        early=False,
     ),
     "only a restart loads the variable of a lazy import with dotenv": Case(
         f"import dotenv, io, lib_b\n{IF_RESTARTED}dotenv.load_dotenv(stream=io.StringIO('SETTING=own'))\n{CALL}",
@@ -223,11 +225,9 @@ CASES = {
         early=False,
         more=LOADS_ON_DEMAND,
     ),
-    "the program reads a library's variable above the import": Case(
-        "import os\nprint(os.getenv('SETTING'))" + SHOW, GETS_DEFAULT, early=False
-    ),
-    "the program copies all variables above a lazy import, and reads the library's variable below": Case(
-        f"import os, lib_b\nsaved = dict(os.environ)\n{CALL}print(os.environ['SETTING'], type(os.environ))",
+    "the program searches the variables above a lazy import, and reads the library's variable below": Case(
+        f"import os, lib_b\nsaved = {{name: os.getenv(name) for name in os.environ if 'SET' in name}}\n"
+        f"{CALL}print(os.environ['SETTING'], type(os.environ))",
         GETS_DEFAULT,
         more=LOADS_ON_DEMAND,
     ),
@@ -270,21 +270,15 @@ CASES = {
     "a lazy import moves above a write": Case(
         f"import lib_b\n{IF_RESTARTED}{CALL}{SET}{CALL}", early=False, more=LOADS_ON_DEMAND
     ),
-    "a cached lazy attribute moves below a write": Case(
-        f"import lib_b\n{IF_FIRST}lib_b.VALUE\n{SET}print(lib_b.VALUE)\nimport lib_c",
-        early=False,
-        more={"lib_b": CACHES_ATTRIBUTE, "lib_c": "from lib_b import VALUE"},
-    ),
     "only a restart sets a variable around a cached lazy attribute": Case(
         f"import lib_b\n{IF_RESTARTED}{SET}print(lib_b.VALUE)\nos.environ.pop('SETTING', None)\nimport lib_c",
         f"{SETTING}\nos.environ['OTHER'] = 'lib'",
         early=False,
         more={"lib_b": CACHES_ATTRIBUTE, "lib_c": "from lib_b import VALUE"},
     ),
-    "a library sets a variable below a cached lazy attribute": Case(
-        "import lib_b\nprint(lib_b.VALUE)\nlib_b.configure()\nimport lib_c",
-        f"{SETTING}\nos.environ['OTHER'] = 'lib'",
-        more={"lib_b": f"{CACHES_ATTRIBUTE}import os\ndef configure(): {SET}", "lib_c": "from lib_b import VALUE"},
+    "a constant write below a cached lazy attribute, as below numpy.random.seed": Case(
+        f"import os, lib_b\nprint(lib_b.VALUE)\n{SET}lib_b.load()\nimport lib_c",
+        more={"lib_b": CACHES_ATTRIBUTE + LOADS_ON_DEMAND["lib_b"], "lib_c": "from lib_b import VALUE"},
     ),
     "a constant write below a lazy import": Case(f"import os, lib_b\n{CALL}{SET}{CALL}", more=LOADS_ON_DEMAND),
     "fsspec searches for a variable that only a restart sets": Case(
@@ -556,11 +550,22 @@ def test_a_changing_variable_is_named_and_costs_only_one_additional_start(projec
     assert made.changed == ["SETTING"]
 
 
-def test_later_restarts_are_fast_again_if_a_variable_has_changed_only_once(project):
-    made = project({"train": IF_RESTARTED + SET + SHOW, "lib": SETTING})
-    assert [made.fork(0, generation)[0] for generation in (1, 2, 3)] == ["None\n", "1\n", "1\n"]
+@pytest.mark.parametrize("write", [SET, "os.environ.setdefault('SETTING', '1')"], ids=["assignment", "default"])
+def test_later_restarts_are_fast_again_if_a_variable_has_changed_only_once(project, write):
+    made = project({"train": IF_RESTARTED + write + SHOW, "lib": GETS_DEFAULT})
+    assert [made.fork(0, generation)[0] for generation in (1, 2, 3)] == [as_frameworks("lib\n"), "1\n", "1\n"]
     assert made.early() == ["lib"]
     assert made.changed == ["SETTING"]
+
+
+@pytest.mark.parametrize("follows_advice", [False, True])
+def test_a_lookup_above_the_import_is_named_and_costs_only_one_additional_start(project, follows_advice):
+    made = project({"train": "import os\nprint(os.getenv('SETTING'))\nimport lib", "lib": GETS_DEFAULT + SLOW})
+    if follows_advice:
+        made.env["SETTING"] = "own"
+    assert [made.fork(0, generation)[0] for generation in (1, 2, 3)] == [made.python(0, 1)] * 3
+    assert made.changed == ([] if follows_advice else ["SETTING"])
+    assert any("SETTING" in message for message in made.advice()) != follows_advice
 
 
 def test_a_variable_from_the_restart_count_costs_at_most_two_additional_starts(project):
@@ -598,6 +603,22 @@ def test_a_module_that_torch_generates_does_not_count_as_the_users_code(project)
     made = project({"train": "import torch.distributed.nn\nimport lib", "lib": ""})
     made.fork(0, 1)
     assert made.early() == ["lib"]
+
+
+@pytest.mark.matrix
+def test_the_lazy_imports_of_an_optimizer_tolerate_a_new_directory_and_notice_a_new_cache(project):
+    train = """
+        import os, tempfile, torch
+        os.chdir(tempfile.mkdtemp(dir="."))
+        if os.environ["RAYLAUNCH_GENERATION"] == "3":
+            os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", os.path.abspath("../cache"))
+        torch.optim.SGD([torch.ones(1)])
+        print(os.path.basename(os.environ["TORCHINDUCTOR_CACHE_DIR"]) == "cache")
+    """
+    made = project({"train": train})
+    assert [made.fork(0, generation)[0].splitlines()[0] for generation in (1, 2)] == ["False", "False"]
+    assert made.changed == []
+    assert made.fork(0, 3)[0].splitlines()[0] == "True"
 
 
 def test_forks_draw_other_numbers_from_a_librarys_generator_unless_it_has_a_seed(project):
