@@ -30,7 +30,7 @@ from raylaunch._internal.core.system.temporary_env import set_environment
 from raylaunch._internal.plugins.early_imports import rank_effects as effects
 from raylaunch._internal.plugins.early_imports.rank_effects import EnvChanges
 from raylaunch._internal.plugins.early_imports.rank_record import (
-    Caller,
+    Importer,
     Record,
     RecordedImport,
     modified_at,
@@ -199,7 +199,7 @@ class EarlyImports:
         observed = ObservedImport(
             module=module,
             entry=entry,
-            importer=self._replayed.importers.get(module, Caller()),
+            importer=self._replayed.importers.get(module, Importer()),
             environ=environ | surroundings,
             names_read=reads.names() | names_written | effects.surroundings_read(specs, getcwd_callers=getcwd_callers),
             names_written=names_written,

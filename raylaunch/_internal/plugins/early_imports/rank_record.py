@@ -43,18 +43,19 @@ class RecordedImport:
     source_mtimes: dict[str, int | None]
 
 
-class Caller(NamedTuple):
-    """The code that has requested an import. By default, that code is unknown, so the import counts as lazy."""
+class Importer(NamedTuple):
+    """The code that has requested an import. The defaults describe unknown code."""
 
-    module: str = "importlib"
-    function: str = ""
+    module: str = ""
+    #: Whether a restarted rank can count on seeing the request. A `__getattr__` usually caches its result instead.
+    is_visible: bool = False
 
 
 class Reached(NamedTuple):
     """The program has passed the import of a recorded library, or of another installed package."""
 
     module: str
-    importer: Caller
+    importer: Importer
 
 
 class Write(NamedTuple):
@@ -67,6 +68,8 @@ class Write(NamedTuple):
     repetition: int
     #: Whether the program has chosen the value, and not a library.
     is_own: bool
+    #: The program's new value. A library's value is left out, because Accelerate restores variables such as the port.
+    own_value: str | None
 
 
 class Difference(NamedTuple):
@@ -89,7 +92,7 @@ class Record:
     #: The index of each event. The key of a `Reached` event is its module.
     order: dict[str | Write, int] = field(default_factory=dict)
     #: The importer of each module that the program has reached.
-    importers: dict[str, Caller] = field(default_factory=dict)
+    importers: dict[str, Importer] = field(default_factory=dict)
 
 
 def record_path(directory: str, rank: int | str, generation: int | str) -> Path:

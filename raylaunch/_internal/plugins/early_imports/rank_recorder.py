@@ -44,7 +44,7 @@ from raylaunch._internal.plugins.early_imports.rank_record import (
 )
 from raylaunch._internal.plugins.early_imports.rank_timing import ImportTimer
 from raylaunch._internal.plugins.early_imports.rank_variables import ObservedImport, VariableCheck
-from raylaunch._internal.plugins.early_imports.rank_watchers import calling_function, watch_writes
+from raylaunch._internal.plugins.early_imports.rank_watchers import current_importer, watch_writes
 
 #: The reasons why a record ends, each with its remedy. They continue "spares stop importing before MODULE, ...".
 _CHANGING_VARIABLE = "which may read {name}. Give {name} a fixed value above all imports"
@@ -123,10 +123,10 @@ class ImportRecorder:
     def _is_active(self) -> bool:
         return not self._is_stopped and os.getpid() == self._pid
 
-    def _before_write(self, name: str) -> None:
+    def _before_write(self, name: str, value: str | None) -> None:
         if not self._is_active():
             return
-        self._variable_check.before_write(name)
+        self._variable_check.before_write(name, value=value)
         if name in preload_readers and self._nested_specs is None:
             warning = (
                 f"preload: {preload_readers[name]} has read {name} before the function has set that variable. Pass the"
@@ -156,7 +156,7 @@ class ImportRecorder:
         with self._timer.measure(package, is_known=False):
             yield
         if self._is_active() and spec.name == package:
-            self._write("ab", Reached(module=package, importer=calling_function()))
+            self._write("ab", Reached(module=package, importer=current_importer()))
 
     @contextlib.contextmanager
     def _observe_import(self, spec: ModuleSpec) -> Iterator[None]:
@@ -264,7 +264,7 @@ class ImportRecorder:
             logging_configured=logging_configured,
             source_mtimes=dict(new_sources),
         )
-        self._write("ab", entry, Reached(module=spec.name, importer=calling_function()))
+        self._write("ab", entry, Reached(module=spec.name, importer=current_importer()))
 
     def _write(self, mode: str, *entries: object) -> None:
         """Pickle entries into the record file. If writing fails, the record ends here."""

@@ -9,11 +9,12 @@ the rank needs other signs that the program has reached the import:
 2. The program is about to repeat a write that followed the import in the previous generation.
 3. The program makes its first step, or ends.
 
-The last two signs serve the *lazy* imports, which a library makes on demand. For example, Transformers imports
-`transformers.trainer` at the first use of `Trainer`, and makes no request if a later early import has already used that
-attribute. The rank recognizes a write by its variable and by its *position*, which consists of the program's lines on
-the stack. A new write may or may not precede a lazy import, so it counts as a difference if the import may have read
-the variable.
+An import is *confirmed* once a request has named its own module. Without that request, the program has either skipped
+the import, or has made the import unseen. For example, Transformers imports `transformers.trainer` *lazily*, at the
+first use of the attribute `Trainer`, and makes no request if a later early import has already used that attribute.
+A skipped import may still follow at any time. So if the program makes another write than in the previous generation,
+that write counts as a difference for each unconfirmed import that may have read the variable. The rank recognizes a
+write by its variable, by its value and by its *position*, which consists of the program's lines on the stack.
 
 A variable that an early import has set exists from the start of the program, because a lazy import may pass unseen. If
 the program looks that variable up before it reaches the import, that counts as a difference too.
@@ -41,8 +42,8 @@ from raylaunch._internal.core.system.env import GENERATION_VARIABLES
 from raylaunch._internal.plugins.early_imports import rank_effects as effects
 from raylaunch._internal.plugins.early_imports.rank_effects import Owner
 from raylaunch._internal.plugins.early_imports.rank_record import (
-    Caller,
     Difference,
+    Importer,
     Reached,
     RecordedImport,
     Write,
@@ -50,7 +51,7 @@ from raylaunch._internal.plugins.early_imports.rank_record import (
 )
 from raylaunch._internal.plugins.early_imports.rank_watchers import (
     calling_frames,
-    calling_function,
+    current_importer,
     module_of,
     watch_import_requests,
 )
@@ -68,7 +69,7 @@ class ObservedImport:
     module: str
     entry: RecordedImport
     #: The code that has requested the import in the previous generation.
-    importer: Caller
+    importer: Importer
     #: The variables before the import, together with the result of `effects.surroundings`.
     environ: Mapping[str, str]
     #: The keys of `environ` that the import has looked up or set.
@@ -112,7 +113,6 @@ class VariableCheck:
         self._initial_environ = effects.native_environ()
         self._early_modules = sys.modules.keys() - {"__main__"}
         previous_writes = [event for event in order if isinstance(event, Write)]
-        self._known_positions = {write.position for write in previous_writes}
         self._known_names = {write.name for write in previous_writes} | self._initial_environ.keys()
         self._write_counts: Counter[tuple[object, str]] = Counter()
 
@@ -122,11 +122,13 @@ class VariableCheck:
         self._imports_by_name.update((early.module, early) for early in imports)
         #: The imports that haven't been compared yet.
         self._unchecked = set(imports)
-        self._lazy = {early for early in imports if early.importer.module in self._early_modules}
+        self._unconfirmed = set(imports)
+        self._visible = {early for early in imports if early.importer.is_visible}
         own_writes = {write.name for write in previous_writes if write.is_own}
-        #: The imports whose request is still expected: the program's own imports, and the sensitive lazy imports. The
-        #: second sign assumes that an import hasn't moved, so such an import is compared again at its request.
-        self._awaited = {early for early in imports if early not in self._lazy or early.is_sensitive(own_writes)}
+        self._sensitive = {early for early in imports if early.is_sensitive(own_writes)}
+        own_imports = {early for early in self._visible if early.importer.module not in self._early_modules}
+        #: The imports for whose requests the hooks stay in place.
+        self._awaited = own_imports | self._sensitive
         self._request_hook = contextlib.ExitStack()
         if self._awaited:
             self._request_hook.enter_context(watch_import_requests(self._before_request))
@@ -141,54 +143,84 @@ class VariableCheck:
         self._request_hook.close()
         self._lookup_hook.close()
 
+    def finish(self) -> None:
+        """Compare the remaining imports. The program has made its first step, or has ended."""
+        self._compare(self._unchecked | self._expected())
+        self._unconfirmed.clear()
+
+    def _expected(self) -> set[ObservedImport]:
+        """Return the imports that the program certainly hasn't requested yet."""
+        return self._awaited & self._visible
+
     def _before_request(self, modules: Collection[str]) -> None:
         """Handle a request that names these modules."""
         for name in self._imports_by_name.keys() & modules:
             early = self._imports_by_name[name]
-            is_open = early in self._unchecked or early in self._awaited
-            if is_open and os.getpid() == self._pid and self._is_sign(early, requester=calling_function()):
-                self._compare_finally(self._imports_before(self._order[early.module]), requested={early})
+            if early in self._unconfirmed and os.getpid() == self._pid and self._is_sign(early):
+                self._reach(early, is_confirmed=name == early.module)
 
-    def _is_sign(self, early: ObservedImport, *, requester: Caller) -> bool:
-        # Another library's request is no sign, because that library may import the module only if it is already loaded.
-        return requester == early.importer or requester.module not in self._early_modules
+    def _is_sign(self, early: ObservedImport) -> bool:
+        # An untimely request by another library is no sign, because that library may import the module only if the
+        # module is already loaded.
+        requester = current_importer().module
+        is_untimely = early in self._unchecked and requester != early.importer.module
+        return requester not in self._early_modules or not is_untimely
 
-    def before_write(self, name: str) -> None:
-        """Handle the imminent change of a variable."""
-        program_frames = [frame for frame in calling_frames() if _owner_of_frame(frame) in _PROGRAM_OWNERS]
-        position = tuple((frame.f_code.co_filename, frame.f_lineno) for frame in program_frames)
-        is_own = _is_called_by_program()
-        write = Write(position=position, name=name, repetition=self._write_counts[position, name], is_own=is_own)
-        self._write_counts[position, name] += 1
-
-        # A new position matters only for the program's own writes, because a resumed program often calls a library from
-        # another line, and Accelerate 1.15 then clears and restores the environment at a new position.
-        is_new = name not in self._known_names or (is_own and position not in self._known_positions)
-        if write in self._order:
-            self._compare(self._imports_before(self._order[write]) & self._unchecked)
-        elif is_new and any(early.may_read(name) for early in self._unchecked & self._lazy):
-            self._report_difference(name)
-        self._add_event(write)
-
-    def finish(self) -> None:
-        """Compare the remaining imports. The program has made its first step, or has ended."""
-        self._compare_finally(set(self._imports), requested=set())
-
-    def _imports_before(self, index: int) -> set[ObservedImport]:
-        return {early for early in self._imports if self._order[early.module] < index}
-
-    def _compare_finally(self, passed: set[ObservedImport], *, requested: set[ObservedImport]) -> None:
-        """Compare the imports that the program is requesting, and the imports that the program has passed."""
-        # A lazy import without a request has passed unseen, so the comparison at the second sign remains valid.
-        open_imports = self._unchecked | (self._awaited - self._lazy)
-        self._compare(requested | (passed & open_imports))
-        self._awaited = self._awaited - passed - requested
+    def _reach(self, early: ObservedImport, *, is_confirmed: bool) -> None:
+        """Handle a request for an import's own module, which confirms the import, or for one of its dependencies."""
+        passed = self._imports_before(self._order[early.module])
+        # The program may have skipped a passed import, so an expected import is compared again at its own request.
+        self._compare((passed & self._unchecked) | ({early} & (self._unchecked | self._expected())))
+        self._awaited -= (passed | {early}) - (self._sensitive & self._visible)
+        if is_confirmed:
+            self._unconfirmed.discard(early)
+            self._awaited.discard(early)
 
         # Remove the hooks as soon as possible, because torch.compile would trace their frames.
         if not self._awaited:
             self._request_hook.close()
-        if not any(early.names_written for early in self._awaited):
+        if not any(awaited.names_written for awaited in self._awaited):
             self._lookup_hook.close()
+
+    def before_write(self, name: str, *, value: str | None) -> None:
+        """Handle the imminent change of a variable. The value None means that the variable is removed."""
+        program_frames = [frame for frame in calling_frames() if _owner_of_frame(frame) in _PROGRAM_OWNERS]
+        position = tuple((frame.f_code.co_filename, frame.f_lineno) for frame in program_frames)
+        is_own = _is_called_by_program()
+        write = Write(
+            position=position,
+            name=name,
+            repetition=self._write_counts[position, name],
+            is_own=is_own,
+            own_value=value if is_own else None,
+        )
+        self._write_counts[position, name] += 1
+
+        if write in self._order:
+            self._compare(self._imports_before(self._order[write]) & self._unchecked)
+        readers = [early for early in self._imports_in_doubt(write) if early.may_read(name)]
+        for early in readers:
+            add_difference(self._directory, Difference(module=early.entry.module, name=name, value=value))
+        if readers:
+            self._report_difference(name)
+        self._add_event(write)
+
+    def _imports_in_doubt(self, write: Write) -> set[ObservedImport]:
+        """Return the imports that may follow a write, although no later comparison would show that."""
+        passed = self._unconfirmed - self._unchecked
+        upcoming = self._unchecked - self._expected()
+        if not write.is_own:
+            # Only a new variable counts, because a resumed program often calls a library from another line, and
+            # Accelerate 1.15 then clears and restores the environment at a new position.
+            return set() if write.name in self._known_names else upcoming
+        if write in self._order:
+            # An invisible import is taken to have kept its place, because many programs set a constant variable below
+            # `numpy.random.seed` or `torch._dynamo.config`.
+            return passed & self._expected()
+        return passed | upcoming
+
+    def _imports_before(self, index: int) -> set[ObservedImport]:
+        return {early for early in self._imports if self._order[early.module] < index}
 
     def _compare(self, imports: set[ObservedImport]) -> None:
         if not imports:
@@ -210,7 +242,7 @@ class VariableCheck:
             values = values | effects.surroundings(early.module)
         names_read = filter(early.may_read, names | surroundings_read)
         differing = {name for name in names_read if values.get(name) != early.environ.get(name)}
-        seen_too_early = set(filter(self._lookups.includes, early.names_written))
+        seen_too_early = early.names_written & self._lookups.counts.keys()
         for name in sorted(differing | seen_too_early):
             is_lookup = name not in differing
             difference = Difference(module=early.entry.module, name=name, value=values.get(name), is_lookup=is_lookup)
@@ -236,6 +268,7 @@ class _OwnLookups(EnvironReads):
         self._yielded_names: dict[int, str] = {}
 
     def add_lookup(self, name: str | bytes) -> None:
+        # raylaunch itself reads `os.environb` before each write, so bytes don't count.
         is_watched = isinstance(name, str) and name in self._names
         if is_watched and id(name) not in self._yielded_names and _is_called_by_program(libraries=self._libraries):
             super().add_lookup(name)

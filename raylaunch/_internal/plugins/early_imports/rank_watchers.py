@@ -14,7 +14,7 @@ from types import FrameType
 from typing import Any
 
 from raylaunch._internal.core.rank import import_hooks, preload
-from raylaunch._internal.plugins.early_imports.rank_record import Caller
+from raylaunch._internal.plugins.early_imports.rank_record import Importer
 
 #: The prefixes of the modules whose frames lie between a caller and the hooks of this plugin.
 _HOOK_MODULES = ("contextlib", "importlib", import_hooks.__name__, preload.__name__, __name__.rpartition(".")[0])
@@ -31,15 +31,16 @@ def module_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
-def calling_function() -> Caller:
-    """Return the function whose code has triggered the current hook."""
-    callers = (Caller(module=module_of(frame), function=frame.f_code.co_name) for frame in calling_frames())
-    return next(callers, Caller())
+def current_importer() -> Importer:
+    """Return the code that has requested the current import."""
+    frames = list(calling_frames())
+    is_for_attribute = any(frame.f_code.co_name == "__getattr__" for frame in frames)
+    return Importer(module=module_of(frames[0]), is_visible=not is_for_attribute) if frames else Importer()
 
 
 @contextlib.contextmanager
-def watch_writes(callback: Callable[[str], None]) -> Iterator[None]:
-    """Call `callback` with the name of each variable that is about to change.
+def watch_writes(callback: Callable[[str, str | None], None]) -> Iterator[None]:
+    """Call `callback` with the name and the new value of each variable that is about to change.
 
     `os.environ` calls the two functions that are wrapped here. An audit hook would see the same calls, but can't be
     removed, and would slow down the whole training run.
@@ -48,7 +49,7 @@ def watch_writes(callback: Callable[[str], None]) -> Iterator[None]:
     def before_write(name: Any, value: Any = None) -> None:
         new_value = None if value is None else os.fsencode(value)
         if new_value != os.environb.get(os.fsencode(name)):
-            callback(os.fsdecode(name))
+            callback(os.fsdecode(name), None if value is None else os.fsdecode(value))
 
     with _before_calls(os, "putenv", before_write), _before_calls(os, "unsetenv", before_write):
         yield

@@ -213,7 +213,47 @@ CALL = "lib_b.load()\n"
 #: The library imports `lib` on demand, as torch imports `torch._dynamo` for the first optimizer.
 LOADS_ON_DEMAND = {"lib_b": "def load():\n    import lib\n    print(lib.VALUE)"}
 NEW_FOLDER = "import os\nfolder = os.environ['MASTER_PORT']\nos.makedirs(folder, exist_ok=True)\n"
+SET_PORT = "os.environ['SETTING'] = os.environ['MASTER_PORT']\n"
+#: A resumed program skips the first import of `lib`, but reaches a later import.
+SKIPS = f"print()\n{IF_FIRST}import lib\nimport lib_c\n"
 CASES = {
+    "a skipped import, and a variable that only a restart sets": Case(
+        SKIPS + IF_RESTARTED + SET + SHOW, early=False, more={"lib_c": ""}
+    ),
+    "a skipped import, the import of its dependency, and a variable that only a restart sets": Case(
+        f"print()\n{IF_FIRST}import lib\nimport lib_b\n{IF_RESTARTED}{SET}{SHOW}",
+        f"import lib_b\n{SETTING}",
+        early=False,
+        more={"lib_b": ""},
+    ),
+    "a skipped import, and a constant variable above the library that depends on it": Case(
+        f"{SKIPS}{SET}from lib_b import VALUE\nprint(VALUE)",
+        early=False,
+        more={"lib_b": "from lib import VALUE", "lib_c": ""},
+    ),
+    "a skipped import, and a default that only a restart sets": Case(
+        f"{SKIPS}{IF_RESTARTED}os.environ.setdefault('SETTING', 'own'){SHOW}",
+        GETS_DEFAULT,
+        early=False,
+        more={"lib_c": ""},
+    ),
+    "a skipped import, and a changing working directory": Case(
+        f"{SKIPS}{NEW_FOLDER}os.chdir(folder){SHOW}", "import os\nVALUE = os.getcwd()", early=False, more={"lib_c": ""}
+    ),
+    "a skipped import, and an unrelated variable": Case(
+        f"{SKIPS}os.environ['OTHER'] = str(os.getpid())\nprint(__import__)", more={"lib_c": ""}
+    ),
+    "a skipped lazy attribute, and a changing variable": Case(
+        f"import lib_b\n{IF_FIRST}lib_b.VALUE\nimport lib_c\n{SET_PORT}print(lib_b.VALUE)",
+        early=False,
+        more={"lib_b": CACHES_ATTRIBUTE, "lib_c": ""},
+    ),
+    "a skipped lazy import, a shared write, and a variable that only a restart sets": Case(
+        f"import lib_b\n{IF_FIRST}{CALL}os.environ['OTHER'] = '1'\n{IF_RESTARTED}{SET}{CALL}",
+        early=False,
+        more=LOADS_ON_DEMAND,
+    ),
+    "a changing variable below a lazy import": Case(f"import os, lib_b\n{CALL}{SET_PORT}{CALL}", more=LOADS_ON_DEMAND),
     "only a restart sets a default for a library's variable": Case(
         f"{IF_RESTARTED}os.environ.setdefault('SETTING', os.environ['RAYLAUNCH_RUN_ID']){SHOW}",
         GETS_DEFAULT,
@@ -277,7 +317,7 @@ CASES = {
         more={"lib_b": CACHES_ATTRIBUTE, "lib_c": "from lib_b import VALUE"},
     ),
     "a constant write below a cached lazy attribute, as below numpy.random.seed": Case(
-        f"import os, lib_b\nprint(lib_b.VALUE)\n{SET}lib_b.load()\nimport lib_c",
+        f"import os, lib_b\nprint(lib_b.VALUE)\n{SET}lib_b.load(){SHOW}\nimport lib_c",
         more={"lib_b": CACHES_ATTRIBUTE + LOADS_ON_DEMAND["lib_b"], "lib_c": "from lib_b import VALUE"},
     ),
     "a constant write below a lazy import": Case(f"import os, lib_b\n{CALL}{SET}{CALL}", more=LOADS_ON_DEMAND),
