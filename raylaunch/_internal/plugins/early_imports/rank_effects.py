@@ -74,9 +74,9 @@ _PREFIXES_READ_BY_C_CODE = {
 _SEARCHED_PREFIXES = {"tqdm": "TQDM_", "fsspec": "FSSPEC_", "numba": "NUMBA_"}
 #: These libraries read and set variables on behalf of the program.
 CONFIGURATION_LIBRARIES = ("dotenv", "hydra", "omegaconf")
-_WORKING_DIRECTORY = "the working directory"
+WORKING_DIRECTORY = "the working directory"
 #: The keys of `surroundings`.
-SURROUNDINGS = frozenset({_WORKING_DIRECTORY, "sys.argv", "sys.path"})
+SURROUNDINGS = frozenset({WORKING_DIRECTORY, "sys.argv", "sys.path"})
 #: These modules ask for the working directory during an import, but only for tracebacks, debugging or a fallback (torch
 #: 2.13, Transformers 5.1). Without this table, Hydra's new directory for each generation would empty the spares.
 _INDIFFERENT_TO_DIRECTORY = ("inspect", "tempfile", "multiprocess", "rich", "torch.", "transformers.utils.auto_doc")
@@ -168,7 +168,7 @@ def surroundings(module: str) -> dict[str, str]:
     spec = PathFinder.find_spec(module.partition(".")[0])
     settings = {"sys.argv": repr(sys.argv), "sys.path": str(spec and spec.origin)}
     with contextlib.suppress(FileNotFoundError):  # The program may have deleted the directory.
-        settings[_WORKING_DIRECTORY] = os.fsdecode(os.getcwdb())  # A spare may be watching `os.getcwd`.
+        settings[WORKING_DIRECTORY] = os.fsdecode(os.getcwdb())  # A spare may be watching `os.getcwd`.
     return settings
 
 
@@ -177,7 +177,7 @@ def surroundings_read(specs: Sequence[ModuleSpec], *, getcwd_callers: set[str]) 
     if _named_by_user(spec.name for spec in specs):
         return SURROUNDINGS
     uses_directory = any(not module.startswith(_INDIFFERENT_TO_DIRECTORY) for module in getcwd_callers)
-    return frozenset({_WORKING_DIRECTORY} if uses_directory else ())
+    return frozenset({WORKING_DIRECTORY} if uses_directory else ())
 
 
 def child_processes() -> tuple[object, str]:

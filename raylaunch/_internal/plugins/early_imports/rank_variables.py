@@ -12,7 +12,7 @@ the rank needs other signs that the program has reached the import:
 An import is *confirmed* once a request has named its own module. Without that request, the program has either skipped
 the import, or has made the import unseen. For example, Transformers imports `transformers.trainer` *lazily*, at the
 first use of the attribute `Trainer`, and makes no request if a later early import has already used that attribute.
-A skipped import may still follow at any time. So if the program makes another write than in the previous generation,
+A skipped import may still follow at any time. So if the program makes a write that the previous generation lacked,
 that write counts as a difference for each unconfirmed import that may have read the variable. The rank recognizes a
 write by its variable, by its value and by its *position*, which consists of the program's lines on the stack.
 
@@ -79,7 +79,8 @@ class ObservedImport:
     prefixes_read: tuple[str, ...]
 
     def may_read(self, name: str) -> bool:
-        return name in self.names_read or name.startswith(self.prefixes_read)
+        has_prefix = name.startswith(self.prefixes_read) and name not in effects.SURROUNDINGS
+        return name in self.names_read or has_prefix
 
     def is_sensitive(self, own_writes: Collection[str]) -> bool:
         """Return whether the time of this import matters to a program that sets the variables in `own_writes`."""
@@ -113,6 +114,7 @@ class VariableCheck:
         self._initial_environ = effects.native_environ()
         self._early_modules = sys.modules.keys() - {"__main__"}
         previous_writes = [event for event in order if isinstance(event, Write)]
+        self._known_positions = {write.position for write in previous_writes}
         self._known_names = {write.name for write in previous_writes} | self._initial_environ.keys()
         self._write_counts: Counter[tuple[object, str]] = Counter()
 
@@ -122,6 +124,7 @@ class VariableCheck:
         self._imports_by_name.update((early.module, early) for early in imports)
         #: The imports that haven't been compared yet.
         self._unchecked = set(imports)
+        #: The imports whose own module no request has named yet.
         self._unconfirmed = set(imports)
         self._visible = {early for early in imports if early.importer.is_visible}
         own_writes = {write.name for write in previous_writes if write.is_own}
@@ -217,7 +220,13 @@ class VariableCheck:
             # An invisible import is taken to have kept its place, because many programs set a constant variable below
             # `numpy.random.seed` or `torch._dynamo.config`.
             return passed & self._expected()
-        return passed | upcoming
+        # `mock.patch.dict` clears and restores all variables, including the new port and the libraries' variables.
+        clears_or_restores = write.own_value in (None, self._initial_environ.get(write.name))
+        if clears_or_restores and write.position in self._known_positions:
+            return set()
+        # The program may undo this write before an expected request, but a library may need the module meanwhile.
+        saw_other_value = {early for early in self._unchecked if early.environ.get(write.name) != write.own_value}
+        return passed | upcoming | saw_other_value
 
     def _imports_before(self, index: int) -> set[ObservedImport]:
         return {early for early in self._imports if self._order[early.module] < index}

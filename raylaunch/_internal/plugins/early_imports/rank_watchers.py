@@ -14,6 +14,7 @@ from types import FrameType
 from typing import Any
 
 from raylaunch._internal.core.rank import import_hooks, preload
+from raylaunch._internal.plugins.early_imports.rank_effects import WORKING_DIRECTORY
 from raylaunch._internal.plugins.early_imports.rank_record import Importer
 
 #: The prefixes of the modules whose frames lie between a caller and the hooks of this plugin.
@@ -42,8 +43,8 @@ def current_importer() -> Importer:
 def watch_writes(callback: Callable[[str, str | None], None]) -> Iterator[None]:
     """Call `callback` with the name and the new value of each variable that is about to change.
 
-    `os.environ` calls the two functions that are wrapped here. An audit hook would see the same calls, but can't be
-    removed, and would slow down the whole training run.
+    The working directory counts as a variable. `os.environ` calls `putenv` and `unsetenv`, so these functions are
+    wrapped. An audit hook would see the same calls, but can't be removed, and would slow down the whole training run.
     """
 
     def before_write(name: Any, value: Any = None) -> None:
@@ -51,7 +52,16 @@ def watch_writes(callback: Callable[[str, str | None], None]) -> Iterator[None]:
         if new_value != os.environb.get(os.fsencode(name)):
             callback(os.fsdecode(name), None if value is None else os.fsdecode(value))
 
-    with _before_calls(os, "putenv", before_write), _before_calls(os, "unsetenv", before_write):
+    def before_chdir(path: Any) -> None:
+        with contextlib.suppress(OSError, TypeError, ValueError):  # `os.chdir` reports an invalid path itself.
+            directory = f"/proc/self/fd/{path}" if isinstance(path, int) else os.fsdecode(path)
+            callback(WORKING_DIRECTORY, os.path.realpath(directory))
+
+    with (
+        _before_calls(os, "putenv", before_write),
+        _before_calls(os, "unsetenv", before_write),
+        _before_calls(os, "chdir", before_chdir),
+    ):
         yield
 
 

@@ -240,6 +240,26 @@ CASES = {
     "a skipped import, and a changing working directory": Case(
         f"{SKIPS}{NEW_FOLDER}os.chdir(folder){SHOW}", "import os\nVALUE = os.getcwd()", early=False, more={"lib_c": ""}
     ),
+    "a skipped lazy attribute, and a changing working directory": Case(
+        f"import lib_b\n{IF_FIRST}lib_b.VALUE\nimport lib_c\n{NEW_FOLDER}os.chdir(folder){SHOW}",
+        "import os\nVALUE = os.getcwd()",
+        early=False,
+        more={"lib_b": CACHES_ATTRIBUTE, "lib_c": ""},
+    ),
+    "a constant working directory below a cached lazy attribute": Case(
+        "import os, lib_b\nprint(lib_b.VALUE)\nos.chdir('..')\nimport lib_c",
+        "import os\nVALUE = os.getcwd()",
+        more={"lib_b": CACHES_ATTRIBUTE, "lib_c": "from lib_b import VALUE"},
+    ),
+    "a library that searches ignores a changing working directory": Case(
+        f"{NEW_FOLDER}os.chdir(folder){SHOW_LAZILY}", SEARCHES
+    ),
+    "a skipped import, and a temporary variable around a lazy import": Case(
+        f"import lib_b\n{IF_FIRST}import lib\n{IF_RESTARTED}{SET}{CALL}os.environ.pop('SETTING', None)",
+        early=False,
+        more=LOADS_ON_DEMAND,
+    ),
+    "a resumed program sets the same value from another line": Case(f"{IF_FIRST}{SET}else:\n    {SET}{SHOW}"),
     "a skipped import, and an unrelated variable": Case(
         f"{SKIPS}os.environ['OTHER'] = str(os.getpid())\nprint(__import__)", more={"lib_c": ""}
     ),
