@@ -15,8 +15,9 @@ SLOW_SECONDS = 2.0
 #: The same limit for other ranks. It is higher, so that a mistake in the first step rarely adds this message.
 SLOW_SECONDS_WITHOUT_SPARE = 5.0
 _NO_SPARE = (
-    "no spare had imported it. Spares import after the first step on their node, unless spares=0 or --no-preload is"
-    " set. If the program has no torch optimizer, call raylaunch.get_context().progress(step) in its loop"
+    "no spare had imported it, which is normal after an early failure or a changed variable. Spares import after the"
+    " first step on their node, unless spares=0 or --no-preload is set. If the program has no torch optimizer, call"
+    " raylaunch.get_context().progress(step) in its loop"
 )
 _NOT_RECORDED = "the previous generation didn't import it before its first step. Import it at the top of the program"
 
