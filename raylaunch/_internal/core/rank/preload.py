@@ -166,7 +166,7 @@ class _WatchedEnviron(_ENVIRON_CLASS):  # type: ignore[misc]
 
 @contextlib.contextmanager
 def watch_environ(reads: EnvironReads | None = None) -> Iterator[EnvironReads]:
-    """Count the reads of `os.environ` and `os.environb` in the block. Blocks may be nested."""
+    """Count the reads of `os.environ` and `os.environb` in the block, in `reads` if given. Blocks may be nested."""
     reads = reads or EnvironReads()
     _WatchedEnviron.watchers.append(reads)
     _ENVIRON.__class__ = _BYTES_ENVIRON.__class__ = _WatchedEnviron

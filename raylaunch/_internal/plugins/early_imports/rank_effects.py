@@ -77,9 +77,17 @@ CONFIGURATION_LIBRARIES = ("dotenv", "hydra", "omegaconf")
 WORKING_DIRECTORY = "the working directory"
 #: The keys of `surroundings`.
 SURROUNDINGS = frozenset({WORKING_DIRECTORY, "sys.argv", "sys.path"})
-#: These modules ask for the working directory during an import, but only for tracebacks, debugging or a fallback (torch
-#: 2.13, Transformers 5.1). Without this table, Hydra's new directory for each generation would empty the spares.
-_INDIFFERENT_TO_DIRECTORY = ("inspect", "tempfile", "multiprocess", "rich", "torch.", "transformers.utils.auto_doc")
+#: The prefixes of the modules that ask for the working directory during an import, but only for tracebacks, debugging
+#: or a fallback (torch 2.13, Transformers 5.23). Without this table, Hydra's new directory for each generation would
+#: empty the spares.
+_INDIFFERENT_TO_DIRECTORY = (
+    "inspect",
+    "tempfile",
+    "multiprocess",
+    "rich",
+    "torch.",
+    "transformers.utils.auto_docstring",
+)
 #: The empty prefix matches every variable.
 _ANY_PREFIX = ""
 #: The modules in `preload`, each with a final dot. They, their parents and their submodules count as frameworks.

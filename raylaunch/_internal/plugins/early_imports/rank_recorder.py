@@ -202,7 +202,7 @@ class ImportRecorder:
         environ_before = effects.copy_environ()
         logging_configured = logging.root.hasHandlers()
         program_changes = effects.diff_environ(self._baseline_environ, environ_before)
-        values_before = environ_before | effects.surroundings(spec.name) if self._differences else {}
+        values_before = (environ_before | effects.surroundings(spec.name)) if self._differences else {}
         cwd = os.getcwd()
         path = tuple(sys.path)
         argv = tuple(sys.argv)

@@ -126,6 +126,7 @@ class VariableCheck:
         self._unchecked = set(imports)
         #: The imports whose own module no request has named yet.
         self._unconfirmed = set(imports)
+        #: The imports that can't take place without a request.
         self._visible = {early for early in imports if early.importer.is_visible}
         own_writes = {write.name for write in previous_writes if write.is_own}
         self._sensitive = {early for early in imports if early.is_sensitive(own_writes)}
@@ -149,7 +150,7 @@ class VariableCheck:
     def finish(self) -> None:
         """Compare the remaining imports. The program has made its first step, or has ended."""
         self._compare(self._unchecked | self._expected())
-        self._unconfirmed.clear()
+        self._unconfirmed.clear()  # The request hook survives if the program has wrapped `__import__` itself.
 
     def _expected(self) -> set[ObservedImport]:
         """Return the imports that the program certainly hasn't requested yet."""
@@ -211,11 +212,11 @@ class VariableCheck:
     def _imports_in_doubt(self, write: Write) -> set[ObservedImport]:
         """Return the imports that may follow a write, although no later comparison would show that."""
         passed = self._unconfirmed - self._unchecked
-        upcoming = self._unchecked - self._expected()
+        may_come_unseen = self._unchecked - self._expected()
         if not write.is_own:
             # Only a new variable counts, because a resumed program often calls a library from another line, and
             # Accelerate 1.15 then clears and restores the environment at a new position.
-            return set() if write.name in self._known_names else upcoming
+            return set() if write.name in self._known_names else may_come_unseen
         if write in self._order:
             # An invisible import is taken to have kept its place, because many programs set a constant variable below
             # `numpy.random.seed` or `torch._dynamo.config`.
@@ -226,7 +227,7 @@ class VariableCheck:
             return set()
         # The program may undo this write before an expected request, but a library may need the module meanwhile.
         saw_other_value = {early for early in self._unchecked if early.environ.get(write.name) != write.own_value}
-        return passed | upcoming | saw_other_value
+        return passed | may_come_unseen | saw_other_value
 
     def _imports_before(self, index: int) -> set[ObservedImport]:
         return {early for early in self._imports if self._order[early.module] < index}
