@@ -35,6 +35,8 @@ OPTIONS: dict[str, Any] = {"num_workers": NODES, "workers_per_node": 1, "max_res
 TIMEOUT = 600.0
 #: The shortest and the longest outage of the storage, in seconds. A checkpoint becomes due during each outage.
 OUTAGE_SECONDS = (2 * SAVE_EVERY, 4 * SAVE_EVERY)
+#: The shortest and the longest freeze, in seconds. The run waits for 50 s by default, and Ray for 62 s.
+FREEZE_SECONDS = (5.0, 40.0)
 #: The memory is compared only after this many faults, because the first faults import modules and fill caches.
 WARM_UP_FAULTS = 15
 #: The memory at the beginning and at the end is the median of this many samples. A sample follows each recovery.
@@ -195,6 +197,26 @@ class Chaos:
             if self.has_resumed():
                 raise AssertionError("training resumed during the outage, so the ranks didn't need the storage")
 
+    def freeze_node(self) -> None:
+        """Stop all processes of a node for less than the run's limit."""
+        raylet = self.find_actor(self.choose_node(), "NodeAgent").parent()
+        self.count("frozen-node")
+        self.freeze(raylet, *raylet.children(recursive=True))
+
+    def freeze_control_store(self) -> None:
+        (store,) = [child for child in psutil.Process().children() if child.name() == "gcs_server"]
+        self.count("stalled-store")
+        self.freeze(store)
+
+    def freeze(self, *processes: psutil.Process) -> None:
+        for process in processes:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.suspend()
+        time.sleep(self.random.uniform(*FREEZE_SECONDS))
+        for process in processes:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.resume()
+
     def inject_nan(self) -> None:
         request = self.files.nan_request(rank=self.random.randrange(NODES))
         self.count("nan")
@@ -307,6 +329,8 @@ KINDS = {
     "node": Kind(Chaos.kill_node, restarts=1),
     "drain": Kind(Chaos.drain_node, restarts=0),
     "write-outage": Kind(Chaos.interrupt_writing, restarts=0),
+    "frozen-node": Kind(Chaos.freeze_node, restarts=0),
+    "stalled-store": Kind(Chaos.freeze_control_store, restarts=0),
     # Each generation that begins during the outage may fail.
     "read-outage": Kind(Chaos.interrupt_reading, restarts=3, can_hit_recovery=False),
     "nan": Kind(Chaos.inject_nan, restarts=1, can_hit_recovery=False),
@@ -406,7 +430,7 @@ def main() -> None:
     os.environ.update(RAY_SETTINGS)
     narrate(f"seed {options.seed}; the journal, the ranks' output and the checkpoints are in {directory}")
 
-    with LocalCluster(nodes=NODES, cpus=1) as cluster:
+    with LocalCluster(nodes=NODES, cpus=1, fast_health_checks=False) as cluster:
         chaos = Chaos(cluster, Files(directory), seed=options.seed)
         assert len(processes_of_runs()) > 2 * NODES, "the search for remaining processes misses ranks or agents"
         try:

@@ -61,7 +61,11 @@ class SimulatedAgent:
         self._node = node
         self._versions = found
         self._relay = HeartbeatRelay(
-            config.coordinator, config.coordinator_node, config.spec.timeouts.unreachable, lambda _: None
+            config.coordinator,
+            node=node,
+            address=config.coordinator_node,
+            unreachable_timeout=config.spec.unreachable_seconds,
+            kill_workers=lambda _: None,
         )
         self._driver = DriverLink(self._execute)
         self._workers: dict[int, asyncio.Task[None]] = {}
@@ -88,6 +92,7 @@ class SimulatedAgent:
 
     def _carry_out(self, command: do.Command) -> None:
         if isinstance(command, do.StartWorker):
+            self._relay.start()
             worker = command.worker
             self._workers[worker] = asyncio.get_running_loop().create_task(self._live(worker))
             asyncio.get_running_loop().call_later(PROCESS_SECONDS, self._start, worker)
@@ -97,9 +102,6 @@ class SimulatedAgent:
                 self.ranks[assignment.rank] = worker
                 self.ready -= 1
                 self._emit_later(e.WorkerJoined(at=0.0, worker=worker, generation=self.generation))
-        elif isinstance(command, do.PingWorkers):
-            for worker in command.workers:
-                self.emit(e.WorkerAnswered(at=0.0, worker=worker, ping=command.ping))
         elif isinstance(command, do.KillWorkers):
             for worker in command.workers:
                 if worker in self._workers:

@@ -104,8 +104,8 @@ class Context:
         """Return whether this process still belongs to the current generation of the run.
 
         Call this method before you commit a checkpoint, so that a rank that has been replaced doesn't overwrite the
-        work of its successor. The call queries the coordinator, which takes a few milliseconds, or longer while the
-        coordinator restarts.
+        work of its successor. The call queries the coordinator, which takes a few milliseconds. During an outage,
+        the call waits.
 
         Example:
             Commit a checkpoint by renaming it::
@@ -115,7 +115,7 @@ class Context:
                     os.replace(temporary_path, checkpoint_path)
 
         Returns:
-            False if the generation has been replaced, or if the coordinator was unreachable for `timeouts.lease`.
+            False if the generation has been replaced, or if an outage has lasted longer than the run waits.
         """
         return self._is_current()
 

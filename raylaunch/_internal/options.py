@@ -50,6 +50,17 @@ PLACEMENT_STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 BACKENDS = ("gloo", "nccl", "mpi", "ucc", "xccl")
 #: The clouds whose preemption notices `plugins/spot/` can read.
 SPOT_CLOUDS = ("aws", "gcp", "azure")
+#: The defaults of `timeouts.unreachable` in seconds (ADR 57). The long limit is below NCCL's default timeout of 600 s.
+#: With its default settings, Ray 2.60 declares a silent node dead after 62 s.
+ELASTIC_OUTAGE_SECONDS = 9.0
+EXISTING_CLUSTER_OUTAGE_SECONDS = 50.0
+LONG_OUTAGE_SECONDS = 300.0
+#: The shortest lease in seconds. A busy node may stall for many seconds, and so may the coordinator.
+MIN_LEASE_SECONDS = 50.0
+#: After its lease has expired, a worker tries for this many seconds more, because it may merely have been suspended.
+LEASE_RETRY_SECONDS = 10.0
+#: The longest pause between two retransmissions of Linux's TCP, in seconds.
+MAX_RETRANSMISSION_SECONDS = 120.0
 #: The syntax of a run id.
 RUN_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
@@ -117,13 +128,11 @@ class Timeouts:
     #: The grace period between SIGTERM and SIGKILL. For comparison, torchrun allows 30 s. In a Ray job, a stop waits
     #: for RAY_JOB_STOP_WAIT_TIME_S if that is longer, and `ray job stop` never waits longer than that variable.
     stop: float = 10.0
-    #: A worker exits if it can't reach the coordinator for this long. The default is well above the 1.7 s that Ray
-    #: needs to restart the coordinator.
-    lease: float = 30.0
-    #: If a node is unreachable for this long, its ranks exit. One second later, the remaining nodes form a new process
-    #: group.
-    unreachable: float = 9.0
-    #: A worker is considered failed if it sends no heartbeat for this long.
+    #: How long the run waits for a node that is cut off. The node's ranks then exit, and one second later the run
+    #: treats the node as lost. With None, an elastic run that may restart waits for 9 s, because it can go on without
+    #: the node. Any other run waits for 300 s, or for 50 s on a cluster that raylaunch hasn't started.
+    unreachable: float | None = None
+    #: A worker is considered failed if it sends no heartbeat for this long, although its node answers.
     unresponsive: float = 300.0
     #: A generation is considered hung, and fails, if all of its ranks are idle for this long. With "auto", raylaunch
     #: warns once the ranks have been idle for five times the longest pause between two steps, but for at least 60 s. It
@@ -142,7 +151,7 @@ class Timeouts:
         for timeout_field in fields(self):
             name = timeout_field.name
             value = getattr(self, name)
-            if value is None and name in ("placement", "hang"):
+            if value is None and name in ("placement", "unreachable", "hang"):
                 continue
             if value == "auto" and name == "hang":
                 continue
@@ -156,6 +165,16 @@ class Timeouts:
 
 
 Timeouts.__init__ = with_argument_hints(Timeouts.__init__)  # type: ignore[method-assign]
+
+
+def longest_silence(outage_seconds: float) -> float:
+    """Return for how many seconds an outage of the given length can silence a connection, with a margin.
+
+    TCP doubles its pause after each lost packet. So when the outage ends, the next attempt may be as far away as the
+    outage was long.
+    """
+    backoff_seconds = min(outage_seconds, MAX_RETRANSMISSION_SECONDS)
+    return max(MIN_LEASE_SECONDS, outage_seconds + backoff_seconds + LEASE_RETRY_SECONDS)
 
 
 def _check_timeout(name: str, value: Any) -> None:
@@ -506,6 +525,8 @@ class RunSpec(SharedOptions):
     plugins: tuple[str, ...] = ()
     #: The time from the signal of `ray job stop` until Ray kills the driver, or None outside a Ray job.
     job_stop_seconds: int | None = None
+    #: Whether the Ray cluster exists for this run or job, so that Ray outlasts any outage that the run outlasts.
+    has_own_ray: bool = False
 
     # The following options are declared again, because their resolved values have narrower types.
     num_workers: tuple[int, int] = field()
@@ -527,6 +548,21 @@ class RunSpec(SharedOptions):
     def stop_seconds(self) -> float:
         """How long a stop waits for the ranks. In a Ray job, raylaunch never kills the ranks sooner than Ray would."""
         return max(self.timeouts.stop, self.job_stop_seconds or 0)
+
+    @property
+    def unreachable_seconds(self) -> float:
+        """The value of `timeouts.unreachable`, or its default. All other limits for outages derive from this value."""
+        if self.timeouts.unreachable is not None:
+            return self.timeouts.unreachable
+        can_go_on_without_node = self.bounds.min_workers < self.bounds.max_workers and self.max_restarts != 0
+        if can_go_on_without_node:
+            return ELASTIC_OUTAGE_SECONDS
+        return LONG_OUTAGE_SECONDS if self.has_own_ray else EXISTING_CLUSTER_OUTAGE_SECONDS
+
+    @property
+    def lease_seconds(self) -> float:
+        """How long a process of the run waits for an answer from another node. A worker exits after this time."""
+        return longest_silence(self.unreachable_seconds)
 
     @property
     def collective_advice(self) -> str:

@@ -82,6 +82,7 @@ class LaunchConfig(torch_api.LaunchConfig):  # type: ignore[misc] # torch's type
             each rank.
         preload: The modules that each node imports in advance. By default, torch is preloaded for a function, and no
             additional module is preloaded for a script.
+        unreachable_timeout: How many seconds to wait for a node that is cut off. See `Timeouts.unreachable`.
     """
 
     signals_to_handle: str = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
@@ -98,6 +99,7 @@ class LaunchConfig(torch_api.LaunchConfig):  # type: ignore[misc] # torch's type
     runtime_env: Mapping[str, Any] | None = None
     spares: int | str = "auto"
     preload: Sequence[str] | None = None
+    unreachable_timeout: float | None = None
 
 
 #: These fields exist in both `LaunchConfig` and `Options`, but `plan_from_config` must convert their values.
@@ -302,7 +304,8 @@ def _log_settings(config: Any) -> Logs:
 def _timeouts(config: Any) -> Timeouts:
     stop_timeout = shutdown_seconds(_field_value(config, "shutdown_timeout"), os.environ)
     rdzv_configs = dict(item for item in config.rdzv_configs.items() if item != _DEFAULT_RDZV_TIMEOUT)
-    return Timeouts(stop=stop_timeout, **parse_timeouts(rdzv_configs, "rdzv_configs "))
+    unreachable_timeout = _field_value(config, "unreachable_timeout")
+    return Timeouts(stop=stop_timeout, unreachable=unreachable_timeout, **parse_timeouts(rdzv_configs, "rdzv_configs "))
 
 
 def child_failed_error(name: str, error: RunFailedError) -> ChildFailedError | None:

@@ -58,6 +58,10 @@ class Scenario:
         self.spec = replace(self.spec, versions=versions, latest=latest, job_stop_seconds=job_stop_seconds)
         #: Whether the program asks for notices. The driver answers for one that doesn't.
         self.asks = False
+        #: The nodes whose raylet has exited. A probe reports these nodes.
+        self.refusing: set[str] = set()
+        #: If this is false, the test calls `probe` itself.
+        self.probes_at_once = True
         self.send(e.RunRequested, self.spec, ray_start_seconds=ray_start_seconds)
 
     # -- events ------------------------------------------------------------------------------------------------------
@@ -77,7 +81,15 @@ class Scenario:
         check(self.coordinator)
         if not self.asks and any(isinstance(x, c.Notify) for x in decision.commands):
             return self.send(e.NoticeIgnored, self.generation)
+        if self.probes_at_once and self.coordinator.awaits_probe and decision.before is not Phase.RENDEZVOUS:
+            self.probe()
         return decision
+
+    def probe(self) -> None:
+        """Answer the request for a probe of all nodes, as the coordinator's actor does."""
+        for node in sorted(self.refusing):
+            self.send(e.NodeUnreachable, node, 0.0, refused=True)
+        self.send(e.NodesProbed, self.generation)
 
     def wait(self, seconds: float) -> None:
         """Let time pass, and wake the coordinator when it has asked for that."""
@@ -176,13 +188,6 @@ class Scenario:
         """Report how a rank of the newest generation failed."""
         return self.send(e.WorkerFailed, self.rank(rank), self.generation, ending, after=after)
 
-    def answer(self, *workers: int) -> Decision:
-        """Let these workers answer the newest ping."""
-        call = self.all(c.PingWorkers)[-1]
-        for worker in workers:
-            self.send(e.WorkerAnswered, worker, call.ping, after=0.01)
-        return self.decisions[-1]
-
     # -- results -----------------------------------------------------------------------------------------------------
 
     @property
@@ -256,10 +261,7 @@ def in_phase(phase: Phase) -> Scenario:
         scenario.start()
         return scenario
     scenario = Scenario(2, max_restarts=0 if phase is Phase.SETTLING else 3).run("a", "b")
-    if phase is Phase.PINGING:
-        scenario.warm()
-        scenario.fail(0, CLOSED)
-    elif phase is Phase.SETTLING:
+    if phase is Phase.SETTLING:
         scenario.fail(0, CLOSED)
     elif phase is Phase.STOPPING:
         scenario.send(e.StopRequested, "enough")

@@ -95,7 +95,7 @@ def test_a_host_falls_silent_returns_and_dies(hosts, tmp_path):
     late = [run.group(3)["h3"] for run in runs]
 
     cluster.cut(3)
-    time.sleep(6)  # `timeouts.unreachable` is 9 s, and the healing can take two seconds on a busy machine.
+    time.sleep(6)  # An elastic run waits for 9 s, and the healing can take two seconds on a busy machine.
     cluster.heal(3)
     healed = time.monotonic()
     for run, rank in zip(runs, late, strict=True):

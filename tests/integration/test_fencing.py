@@ -48,11 +48,11 @@ def answer_and_wait(question: Path, answer: Path, enough: Path) -> None:
 
 
 def test_a_stopped_rank_is_replaced_only_if_it_stays_silent(two_nodes, start, gate, caplog):
-    timeouts = Timeouts(lease=SILENCE, unresponsive=2 * SILENCE)
+    timeouts = Timeouts(unresponsive=2 * SILENCE)
     run = start(answer_and_wait, args=(gate("question"), gate("answer"), gate("enough")), timeouts=timeouts)
     run.running()
 
-    # The rank's lease expires while the rank is stopped, but its generation is still the live one.
+    # The rank is silent for a while, but its generation is still the live one.
     stopped = two_nodes.pause_worker(run, 0)
     try:
         run.wait_until(lambda: re.search("rank 0.*no heartbeat", caplog.text), "a warning about the rank")
@@ -71,7 +71,7 @@ def test_a_stopped_rank_is_replaced_only_if_it_stays_silent(two_nodes, start, ga
 @pytest.mark.nightly
 def test_a_rank_ends_if_its_agent_or_its_coordinator_is_stopped(two_nodes, start, gate, monkeypatch):
     monkeypatch.setattr(coordinator_link, "REPLY_TIMEOUT", 600)  # The driver must not replace the coordinator first.
-    run = start(wait_for_file, args=(gate("enough"),), timeouts=Timeouts(lease=SILENCE), **NO_GROUP)
+    run = start(wait_for_file, args=(gate("enough"),), timeouts=Timeouts(unreachable=SILENCE), **NO_GROUP)
     rank = run.running().members[0]
     agent = agent_pid(two_nodes, rank.node)
     os.kill(agent, signal.SIGSTOP)

@@ -63,7 +63,6 @@ class FakeCluster:
             c.ReleaseBundles: self._release,
             c.StartWorker: self._start,
             c.ImportEarly: self._import_early,
-            c.PingWorkers: self._ping,
             c.Promote: self._promote,
             c.CollectResult: self._collect,
             c.Notify: self._notify,
@@ -192,14 +191,6 @@ class FakeCluster:
     def _imported(self, worker: FakeWorker) -> None:
         pinned = self.clock.rng.choice([(), ("rank",), ("world_size",)])
         self.say(worker, e.WorkerReady, worker.id, 20_000 + worker.id, pinned)
-
-    def _ping(self, command: c.PingWorkers) -> None:
-        for number in command.workers:
-            worker = self.workers[number]
-            self.act(worker, self.clock.any(0.004, 0.036), self._answer, command.ping)
-
-    def _answer(self, worker: FakeWorker, ping: int) -> None:
-        self.say(worker, e.WorkerAnswered, worker.id, ping)
 
     def _promote(self, command: c.Promote) -> None:
         number = command.first.generation

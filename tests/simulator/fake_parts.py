@@ -26,7 +26,7 @@ KNOWABLE = frozenset({EndKind.SIGNALED, EndKind.EXITED, EndKind.OUT_OF_MEMORY, E
 class FakeNode:
     """One node. `alive` is the truth; Ray learns of a death later."""
 
-    __slots__ = ("alive", "corpses", "doomed", "draining", "free", "frozen", "host", "known_dead", "name")
+    __slots__ = ("alive", "corpses", "cut_at", "doomed", "draining", "free", "frozen", "host", "known_dead", "name")
 
     def __init__(self, name: str, host: str, free: list[int]) -> None:
         self.name = name
@@ -36,6 +36,8 @@ class FakeNode:
         self.known_dead = False
         self.draining = False
         self.frozen = False
+        #: When its cable was cut, or None if the cable is whole.
+        self.cut_at: float | None = None
         #: Workers that were queued on it after its death and before Ray knew.
         self.doomed: list[FakeWorker] = []
         #: Workers that went with it.

@@ -188,7 +188,7 @@ def test_a_misspelt_argument_gets_a_suggestion(arguments, words):
     [
         ({"placment": 3}, "placment: no such argument; did you mean 'placement'?"),
         ({"placement": -1}, "timeouts.placement=-1: ... 0"),
-        ({"lease": 0}, "timeouts.lease=0: must be above 0"),
+        ({"unreachable": 0}, "timeouts.unreachable=0: must be above 0"),
         ({"stop": float("inf")}, "timeouts.stop=inf: ... finite"),
         ({"stop": float("nan")}, "timeouts.stop=nan: ... finite"),
         ({"start": "10"}, "timeouts.start='10': ... finite"),

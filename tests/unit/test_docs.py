@@ -13,6 +13,8 @@ from types import ModuleType
 import pytest
 
 import raylaunch
+from raylaunch._internal.core.system import own_ray
+from raylaunch._internal.options import LONG_OUTAGE_SECONDS
 from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus
 from tests.helpers.documentation import DOCS, ROOT, rows, text_of
 
@@ -133,10 +135,11 @@ def test_every_timeout_is_documented_with_its_default() -> None:
     documented = rows(DOCS / "reference/configuration.md", "## `raylaunch.Timeouts`")
     fields = dataclasses.fields(raylaunch.Timeouts)
     assert list(documented) == [field.name for field in fields]
+    resolved = {"placement": raylaunch.Timeouts().longest_placement, "unreachable": LONG_OUTAGE_SECONDS}
     for field in fields:
         meaning, default = documented[field.name]
         assert meaning
-        seconds = raylaunch.Timeouts().longest_placement if field.default is None else field.default
+        seconds = resolved.get(field.name, field.default)
         assert default == (f'`"{seconds}"`' if isinstance(seconds, str) else f"`{seconds:g}`"), field.name
 
 
@@ -201,3 +204,8 @@ def test_every_field_of_a_status_is_documented() -> None:
     )
     assert fields == {field.name for field in dataclasses.fields(RunStatus)}
     assert states == {state.value for state in Activity}
+
+
+def test_the_guide_raises_rays_limits_as_raylaunch_does() -> None:
+    exported = dict(re.findall(r"^export (RAY_\w+)=(\d+)$", (DOCS / "how-to/clusters.md").read_text(), re.MULTILINE))
+    assert own_ray.outage_variables(own_ray.outage_seconds(300)).items() <= exported.items()

@@ -29,8 +29,6 @@ from raylaunch.errors import ConfigError, signal_name
 POLL_INTERVAL = 0.5
 #: How long a follower tries to connect to the address in the head's invitation, in seconds.
 CONNECT_TIMEOUT = 10.0
-#: How long requests to the head may fail, in seconds. After 60 s, Ray 2.60 gives up on the head's GCS.
-HEAD_TIMEOUT = 45.0
 
 
 def follow(job: Job, invitation: Invitation, signals: deque[int], log: Callable[[str], None]) -> int:
@@ -150,12 +148,14 @@ def _wait_for_end(job: Job, board: Board, node: RayNode, *, signals: deque[int],
     while True:
         try:
             record = board.read_job()
+            if silence_deadline != math.inf:
+                log(f"the job's head at {job.endpoint} answers again")
             silence_deadline = math.inf
         except ConnectionError:
             record = None
             if silence_deadline == math.inf:
-                silence_deadline = time.monotonic() + HEAD_TIMEOUT
-                log(f"the job's head at {job.endpoint} doesn't answer")
+                silence_deadline = time.monotonic() + job.outage_seconds
+                log(f"the job's head at {job.endpoint} doesn't answer; waiting for up to {job.outage_seconds:.0f} s")
         if record is not None and record.exit_code is not None:
             return record.exit_code
 

@@ -101,6 +101,8 @@ class Job:
     join_seconds: float
     #: How long a follower stays after a stop signal, so that its ranks can save, in seconds.
     stop_seconds: float
+    #: How long the launchers and their Ray nodes wait for a host that is silent, in seconds.
+    outage_seconds: float
     stop_signals: tuple[signal.Signals, ...]
     #: The position of this node in the order of the ranks, or None for any position.
     node_rank: int | None = None

@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 
+from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.job_cluster import slurm
 from raylaunch._internal.job_cluster.job import Job, NodeEndedError
 from raylaunch._internal.job_cluster.waiting import POLL_INTERVAL, StoppedBeforeStart, Wait, record_signals
@@ -33,7 +34,8 @@ def take_part(job: Job, log: Callable[[str], None]) -> int:
         ConfigError: The token is missing or wrong, or the endpoint belongs to another job.
         ConnectionError: Ray has failed to start or has ended, or the other launchers haven't arrived.
     """
-    for name, value in _VARIABLES.items():
+    # The launcher and the program are clients of Ray's control store, so they need the same limits as the nodes.
+    for name, value in (_VARIABLES | own_ray.outage_variables(job.outage_seconds)).items():
         os.environ.setdefault(name, value)
 
     with record_signals(job.stop_signals) as signals, socket.socket(socket.AF_UNIX) as claim:

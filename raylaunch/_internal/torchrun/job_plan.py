@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from raylaunch._internal.core.driver import discovery
+from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.env import JOB_DIRECTORY
 from raylaunch._internal.job_cluster import slurm
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
@@ -26,7 +27,13 @@ from raylaunch._internal.job_cluster.job import Endpoint, Job
 from raylaunch._internal.options import Timeouts
 from raylaunch._internal.torchrun import rendezvous_options
 from raylaunch._internal.torchrun.options import DEFAULT_STOP_SIGNALS, DefaultNumber, DefaultText
-from raylaunch._internal.torchrun.plan import Plan, parse_bounds, parse_signals, shutdown_seconds
+from raylaunch._internal.torchrun.plan import (
+    Plan,
+    parse_bounds,
+    parse_signals,
+    parse_unreachable_timeout,
+    shutdown_seconds,
+)
 from raylaunch.errors import ConfigError
 
 #: torchrun's default for --master-port.
@@ -190,6 +197,7 @@ def _job(
         expected_nodes=None,
         join_seconds=JOIN_SECONDS,
         stop_seconds=shutdown_seconds(args.shutdown_timeout, environ),
+        outage_seconds=own_ray.outage_seconds(parse_unreachable_timeout(args.unreachable_timeout)),
         stop_signals=parse_signals(DEFAULT_STOP_SIGNALS),
         local_address=args.local_addr,
     )

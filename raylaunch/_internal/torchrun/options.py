@@ -390,6 +390,12 @@ RAY = (
         metavar="SECONDS",
     ),
     Option(
+        ("--unreachable-timeout",),
+        help="seconds to wait for a node that is cut off (default: 9 for an elastic run that may restart, and otherwise"
+        " 300, or 50 on an existing Ray cluster)",
+        metavar="SECONDS",
+    ),
+    Option(
         ("--runtime-env",),
         help="Ray runtime environment, as JSON or as the path of a JSON or YAML file",
         metavar="ENV",

@@ -418,7 +418,11 @@ def _parse_timeouts(args: argparse.Namespace, environ: Mapping[str, str]) -> Tim
     if hang_timeout != "auto":
         # On the command line, 0 disables hang detection. `Timeouts` uses None for that.
         hang_timeout = values.parse_seconds("--hang-timeout", hang_timeout) or None
-    return Timeouts(hang=hang_timeout, **timeouts)
+    return Timeouts(hang=hang_timeout, unreachable=parse_unreachable_timeout(args.unreachable_timeout), **timeouts)
+
+
+def parse_unreachable_timeout(text: str | None) -> float | None:
+    return None if text is None else values.parse_seconds("--unreachable-timeout", text)
 
 
 def shutdown_seconds(shutdown_timeout: int | None, environ: Mapping[str, str]) -> float:

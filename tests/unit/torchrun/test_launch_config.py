@@ -51,6 +51,10 @@ def test_calls_with_one_run_id_are_compared_by_their_entrypoint_and_arguments():
     assert len(set(different_calls)) == len(different_calls)
 
 
+def test_the_limit_for_outages():
+    assert plan_from_config(config(unreachable_timeout=900), train, ()).options.timeouts.unreachable == 900
+
+
 def test_it_has_torchs_names():
     assert raylaunch.torchrun.ChildFailedError is ChildFailedError
     assert raylaunch.torchrun.record is record

@@ -54,6 +54,10 @@ def test_the_limit_for_hangs(line, limit):
     assert spec(f"--no-use-gpu {line} t.py").timeouts.hang == limit
 
 
+def test_the_limit_for_outages():
+    assert spec("--no-use-gpu --unreachable-timeout=900 t.py").unreachable_seconds == 900
+
+
 def test_a_health_check_is_a_command():
     asked = plan(parse(["--no-use-gpu", "--health-check=python 'my check.py'", "t.py"]), {}, "/home/me")
     assert asked.options.health_check == ("python", "my check.py")

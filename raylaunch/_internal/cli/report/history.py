@@ -39,7 +39,6 @@ class Stage(str, enum.Enum):
 
 _STAGES = {
     Phase.RENDEZVOUS: Stage.STARTING,
-    Phase.PINGING: Stage.STARTING,
     Phase.FORMING: Stage.FORMING,
     Phase.RUNNING: Stage.TRAINING,
     Phase.STOPPING: Stage.ENDING,
@@ -226,8 +225,8 @@ class History:
         if coordinator.phase is Phase.RENDEZVOUS and coordinator.rendezvous.shortage is Shortage.CAPACITY:
             self._stage = Stage.WAITING
         number = coordinator.generation.number
-        if coordinator.phase in (Phase.RENDEZVOUS, Phase.PINGING):
-            number += 1  # These phases prepare the next generation.
+        if coordinator.phase is Phase.RENDEZVOUS:
+            number += 1  # This phase prepares the next generation.
         if not self.generations or self.generations[-1].number != number:
             incident = coordinator.run.incidents.newest
             failed = incident is not None and incident.generation == number - 1

@@ -36,7 +36,7 @@ from raylaunch._internal.core.coordinator.cluster_state import WorkerState
 from raylaunch._internal.core.coordinator.liveness import HeartbeatMonitor, Reachability
 from raylaunch._internal.core.coordinator.machine import Coordinator, Decision
 from raylaunch._internal.core.protocol.commands import Process
-from raylaunch._internal.core.protocol.events import Event
+from raylaunch._internal.core.protocol.events import Event, NodesProbed
 from raylaunch._internal.core.system.linux import open_pidfd
 from raylaunch._internal.options import Timeouts
 from raylaunch.errors import InternalError, RunInUseError
@@ -45,6 +45,9 @@ NAMESPACE = "raylaunch"
 #: The number of allocations that triggers Python's garbage collector. With Python 3.10's default of 700, a run with
 #: thousands of ranks would spend a quarter of its decision time on garbage collection.
 GC_ALLOCATIONS = 50_000
+#: The pause in seconds before the probe that follows a failure. A dying raylet may not have closed its port yet, and
+#: the report of the root cause may still be on its way.
+PROBE_DELAY = 0.05
 
 
 @dataclass(frozen=True)
@@ -114,6 +117,8 @@ class CoordinatorActor:
         #: The number of nodes with bundles at the last poll.
         self._node_count = 0
         self._reachability = Reachability()
+        #: Set while a rendezvous waits for `NodesProbed`, so that the next poll begins at once.
+        self._probe_needed = asyncio.Event()
         self._stop_requests: asyncio.Queue[bool] = asyncio.Queue()
         if not owns_job:
             self._watch_driver(driver_pid)
@@ -152,6 +157,8 @@ class CoordinatorActor:
             self._cached_decisions.clear()
         elif self._seq > 0:  # The driver's first call contains no events.
             self._state_ready.set()
+        if self._machine.awaits_probe:
+            self._probe_needed.set()
         return decisions
 
     async def dump_state(self) -> tuple[int, bytes]:
@@ -163,9 +170,9 @@ class CoordinatorActor:
         self._machine = pickle.loads(state)  # noqa: S301 - the data comes from `dump_state`
         self._seq = seq
 
-    async def heartbeat(self, workers: list[int]) -> HeartbeatReply:
-        """Record that the given workers are alive. A node's agent calls this for all of its workers."""
-        self._heartbeats.record(workers, time.monotonic())
+    async def heartbeat(self, node: str, workers: list[int]) -> HeartbeatReply:
+        """Record that a node and the given workers are alive. The node's agent calls this method periodically."""
+        self._heartbeats.record(node, workers, time.monotonic())
         if not self._state_ready.is_set():
             return HeartbeatReply(interval=self._heartbeats.interval(nodes=0), ended=())
 
@@ -225,26 +232,34 @@ class CoordinatorActor:
     async def next_silent(self) -> list[Event]:
         """Long-poll for workers that have missed heartbeats, and for unreachable nodes.
 
-        A worker is reported twice: after `timeouts.lease` and after `timeouts.unresponsive`. Nodes are probed if their
-        heartbeat is overdue or an incident suspects them, and are reported at every poll while they are unreachable.
+        Nodes are probed if their heartbeat is overdue, if an incident suspects them, or if a rendezvous waits for a
+        probe. They are reported at every poll while they don't answer.
         """
         await self._state_ready.wait()
         while True:
-            await asyncio.sleep(self._heartbeats.poll_interval(self._node_count))
-            cluster = self._machine.cluster
-            now = time.monotonic()
-            silent_workers = self._heartbeats.poll_silent_workers(cluster.workers, now)
+            with contextlib.suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self._probe_needed.wait(), self._heartbeats.poll_interval(self._node_count))
+                await asyncio.sleep(PROBE_DELAY)
+            self._probe_needed.clear()
+            if events := await self._poll_liveness():
+                return events
 
-            last_seen = self._heartbeats.last_seen_by_node(cluster.workers)
-            cutoff = now - self._heartbeats.interval(self._node_count)
-            self._node_count = sum(1 for node in cluster.nodes.values() if node.bundles)
-            overdue_nodes = {node for node, seen_at in last_seen.items() if seen_at < cutoff}
-            suspect_nodes = overdue_nodes | self._machine.run.incidents.suspect_nodes()
-            loop = asyncio.get_running_loop()
-            unreachable_nodes = await loop.run_in_executor(None, self._reachability.check, last_seen, suspect_nodes)
+    async def _poll_liveness(self) -> list[Event]:
+        machine = self._machine
+        now = time.monotonic()
+        silent_workers = self._heartbeats.poll_silent_workers(machine.cluster.workers, now)
 
-            if silent_workers or unreachable_nodes:
-                return [*silent_workers, *unreachable_nodes]
+        cutoff = now - self._heartbeats.interval(self._node_count)
+        self._node_count = sum(1 for node in machine.cluster.nodes.values() if node.bundles)
+        overdue_seconds = {node: cutoff - seen_at for node, seen_at in self._heartbeats.last_seen.items()}
+        suspect_nodes = machine.run.incidents.suspect_nodes()
+        confirmations = []
+        if machine.awaits_probe:
+            suspect_nodes.update(overdue_seconds)
+            confirmations.append(NodesProbed(generation=machine.generation.number))
+
+        unreachable_nodes = await asyncio.to_thread(self._reachability.check, overdue_seconds, suspect_nodes)
+        return [*silent_workers, *unreachable_nodes, *confirmations]
 
     def _watch_driver(self, pid: int) -> None:
         """Start a thread that removes the run's placement groups and kills this actor when the driver dies.

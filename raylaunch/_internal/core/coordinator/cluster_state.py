@@ -42,7 +42,6 @@ class WorkerState(str, enum.Enum):
     STARTING = "starting"  # The worker was requested, but its process hasn't reported yet.
     WARMING = "warming"  # The process is importing modules.
     READY = "ready"  # The worker is a spare that can be promoted.
-    SILENT = "silent"  # The worker is a spare whose node didn't answer a ping.
     JOINING = "joining"  # The worker was promoted. It loads train_fn and joins the process group.
     RUNNING = "running"  # The worker is executing train_fn.
     RETURNED = "returned"  # train_fn has returned, but the driver hasn't fetched the return value yet.
@@ -99,9 +98,6 @@ class Worker:
     generation: int = 0
     rank: int | None = None
     local_rank: int | None = None
-    #: The number of the ping that the worker has yet to answer, if any.
-    ping: int | None = None
-    silent_since: float = 0.0
     #: Whether the worker runs the user's health check before it reports that it is ready.
     runs_health_check: bool = False
     #: A `WorkerReady` event that arrived before `WorkerStarted`, and is handled after it.
@@ -210,6 +206,8 @@ class Node:
     id: str
     #: The number of nodes that the run had seen before this node.
     order: int
+    #: The name of the node's host, once a worker has started there.
+    hostname: str = ""
     #: The position in the order of the ranks that the node's launcher has requested, or None for any position.
     requested_rank: int | None = None
     #: The number of CPUs that the node's processes may use, or None if the number is unknown.
@@ -242,8 +240,24 @@ class Node:
         """Whether a rank of the live generation runs on the node."""
         return any(bundle.occupied for bundle in self.bundles.values())
 
+    @property
+    def may_have_ranks(self) -> bool:
+        """Whether the node has a live rank, or a killed rank whose exit isn't confirmed."""
+        return self.occupied or any(worker.generation for slot in self.slots() for worker in slot.predecessors)
+
     def slots(self) -> list[Slot]:
         return [slot for bundle in self.bundles.values() for slot in bundle.slots]
+
+
+class Outage(NamedTuple):
+    """The state of a node that doesn't answer. See `decisions/outages.py`."""
+
+    #: When the node counts as reachable again, unless another report arrives.
+    ends_at: float
+    #: When the run gives up the node, whose workers have exited by then.
+    deadline: float
+    #: Whether ranks may be running on the node, where no command can reach them.
+    cuts_off_ranks: bool
 
 
 class _SlotTimer(NamedTuple):
@@ -269,11 +283,13 @@ class ClusterState:
         self.last_group = 0
 
         self.usable_bundles: dict[BundleKey, Bundle] = {}
-        self.silent_spares: dict[int, Worker] = {}
         self.draining_nodes: set[str] = set()
         self.unhealthy_nodes: set[str] = set()
-        #: The nodes that were recently reported as unreachable, and when each of them counts as reachable again.
-        self.unreachable_until: dict[str, float] = {}
+        #: The outages of the nodes that were recently reported as unreachable, by node id.
+        self.outages: dict[str, Outage] = {}
+        #: When an outage was last reported, and when the user was last told. `decisions/outages.py` sets these fields.
+        self.outage_reported_at = -math.inf
+        self.outage_logged_at = -math.inf
         #: All nodes that Ray has declared dead. A delayed `BundlesPlaced` event may still refer to them.
         self.dead_nodes: set[str] = set()
         #: Whether the run's nodes or their health have changed since the last call of `clear_nodes_changed`.
@@ -373,7 +389,7 @@ class ClusterState:
         if not bundle.placed:
             return BundleState.PENDING
         node = self.nodes.get(bundle.node)
-        if node is not None and (not node.accepts_ranks or node.id in self.unreachable_until):
+        if node is not None and (not node.accepts_ranks or node.id in self.outages):
             return BundleState.BLOCKED
 
         for slot in bundle.slots:  # A plain loop is faster than all(), and this runs for most events.
@@ -382,10 +398,6 @@ class ClusterState:
         else:
             return BundleState.USABLE
 
-        if self.silent_spares:
-            for slot in bundle.slots:
-                if slot.spare is not None and slot.spare.id in self.silent_spares:
-                    return BundleState.BLOCKED
         if node is not None and node.suspect:
             return BundleState.BLOCKED
         return BundleState.STARTING
@@ -434,13 +446,15 @@ class ClusterState:
             record.suspect = suspect
             self._refresh_bundles(record)
 
-    def set_unreachable(self, node: Node, *, until: float) -> None:
-        """Keep the bundles of a node out of new generations until the given time."""
-        self.unreachable_until[node.id] = until
+    def set_outage(self, node: Node, outage: Outage) -> None:
+        """Keep the bundles of a node out of new generations until `end_outage` is called."""
+        self.outages[node.id] = outage
         self._refresh_bundles(node)
 
-    def set_reachable(self, node: Node) -> None:
-        del self.unreachable_until[node.id]
+    def end_outage(self, node: Node) -> None:
+        del self.outages[node.id]
+        if not self.outages:
+            self.outage_logged_at = -math.inf
         self._refresh_bundles(node)
 
     def set_unhealthy(self, node: Node, reason: str, until: float = math.inf) -> None:
@@ -498,12 +512,9 @@ class ClusterState:
         """Set a worker's state and its role in its slot, without recomputing the state of the bundle."""
         slot = worker.slot
         worker.state = state
-        self.silent_spares.pop(worker.id, None)
         if slot.spare is worker and state is not WorkerState.WARMING:
             slot.due_at = None
-        if state is WorkerState.SILENT:
-            self.silent_spares[worker.id] = worker
-        elif state in MEMBER_STATES:
+        if state in MEMBER_STATES:
             if slot.spare is worker:
                 slot.spare = None
             slot.member = worker

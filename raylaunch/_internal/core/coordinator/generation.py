@@ -16,6 +16,8 @@ from raylaunch._internal.core.coordinator.hooks import PluginState
 FIRST_REMINDER_SECONDS = 10.0
 #: The intervals double this many times, which makes the longest interval about ten minutes.
 MAX_REMINDER_DOUBLINGS = 6
+#: How long a rendezvous waits for a probe of the nodes, in seconds. A probe normally takes milliseconds.
+PROBE_SECONDS = 3.0
 
 
 @dataclass(slots=True, eq=False)
@@ -68,11 +70,20 @@ class Rendezvous:
         #: Ray's error message, if Ray has rejected or removed the minimum group.
         self.refusal: str | None = None
         self.growth_requested_at = -math.inf
+        #: Until this time, the rendezvous waits for `NodesProbed`.
+        self.probe_deadline = -math.inf
         self.reminder = Reminder(due_at=began_at + FIRST_REMINDER_SECONDS)
         self._last_start_failure: str | None = None
 
     def expect(self, bundles: int) -> None:
         self.expected_bundles = max(self.expected_bundles, bundles)
+
+    def require_probe(self, now: float) -> None:
+        """Wait for a probe of the nodes. Ray takes seconds to report a lost node, whose spares seem ready meanwhile."""
+        self.probe_deadline = now + PROBE_SECONDS
+
+    def record_probe(self) -> None:
+        self.probe_deadline = -math.inf
 
     def record_minimum_ready(self, now: float) -> float:
         """Record that enough bundles for the minimum size are ready, and return the time when they became ready."""

@@ -32,25 +32,34 @@ from raylaunch._internal.options import Timeouts
 SECONDS_PER_NODE = 0.0075
 #: The lower bound of the heartbeat interval, in seconds.
 MIN_INTERVAL = 1.0
+#: A silent worker is first reported after this many seconds, or after half of `timeouts.unresponsive` if that is less.
+SILENT_WORKER_SECONDS = 30.0
+#: A node that accepts connections is reported once its heartbeat has been overdue for this many seconds.
+SILENT_NODE_SECONDS = 10.0
 #: Workers in these states send no heartbeats.
 _WITHOUT_HEARTBEATS = frozenset({WorkerState.STARTING, WorkerState.DYING})
+
+
+def silent_worker_seconds(timeouts: Timeouts) -> float:
+    """Return the silence in seconds after which a ready spare is replaced, and the user is warned about a rank."""
+    return min(SILENT_WORKER_SECONDS, timeouts.unresponsive / 2)
 
 
 class HeartbeatMonitor:
     """Records heartbeats and detects timeouts. Times are from the coordinator's monotonic clock."""
 
     def __init__(self, timeouts: Timeouts) -> None:
-        self._thresholds = (timeouts.lease, timeouts.unresponsive)
-        self._shortest_timeout = min(self._thresholds)
-        self._last_seen: dict[int, float] = {}
+        self._shortest_timeout = silent_worker_seconds(timeouts)
+        self._thresholds = (self._shortest_timeout, timeouts.unresponsive)
+        #: For each worker, the seconds for which its node has sent heartbeats without that worker.
+        self._silent_seconds: dict[int, float] = {}
+        #: The time of the last heartbeat from each node on which a worker's process may exist.
+        self.last_seen: dict[str, float] = {}
         self._polled_at = math.inf
-        #: How many of the two timeouts have already been reported for each silent worker.
-        self._reported_thresholds: dict[int, int] = {}
 
-    def record(self, workers: list[int], now: float) -> None:
-        for worker in workers:
-            self._last_seen[worker] = now
-            self._reported_thresholds.pop(worker, None)
+    def record(self, node: str, workers: list[int], now: float) -> None:
+        self.last_seen[node] = now
+        self._silent_seconds.update(dict.fromkeys(workers, 0.0))
 
     def interval(self, nodes: int) -> float:
         """Return the heartbeat interval in seconds for a run with the given number of nodes."""
@@ -63,40 +72,36 @@ class HeartbeatMonitor:
         return min(preferred_interval, self._shortest_timeout / 4)
 
     def poll_silent_workers(self, workers: Mapping[int, Worker], now: float) -> list[HeartbeatMissed]:
-        """Return the workers whose silence has newly exceeded `timeouts.lease` or `timeouts.unresponsive`."""
-        # If this process was suspended, for example by `docker pause`, the workers may have been suspended too.
-        was_suspended = now - self._polled_at > self._shortest_timeout / 2
-        if was_suspended:
-            self.record(list(self._last_seen), now)
+        """Return the workers whose silence has newly exceeded `silent_worker_seconds` or `timeouts.unresponsive`.
+
+        A worker's silence doesn't count while its whole node is silent, because an outage has a limit of its own.
+        """
+        elapsed = max(0.0, now - self._polled_at)
         self._polled_at = now
+        # If this process was suspended, for example by `docker pause`, the nodes may have been suspended too.
+        was_suspended = elapsed > self._shortest_timeout / 2
+        if was_suspended:
+            self.last_seen = {}
+            elapsed = 0.0
 
-        # Start tracking new workers, and stop tracking workers that were killed.
-        self._last_seen = {
-            worker_id: self._last_seen.get(worker_id, now)
-            for worker_id, worker in workers.items()
-            if worker.state not in _WITHOUT_HEARTBEATS
-        }
+        # A node is tracked until the exit of its workers is confirmed. A starting worker has no node yet.
+        nodes = {worker.node for worker in workers.values() if worker.node}
+        self.last_seen = {node: self.last_seen.get(node, now) for node in nodes}
+        cutoff = now - 2 * self.interval(len(nodes))
 
+        earlier_seconds = self._silent_seconds
+        self._silent_seconds = {}
         silent_workers = []
-        for worker_id, seen_at in self._last_seen.items():
-            seconds = now - seen_at
-            if seconds < self._shortest_timeout:
+        for worker_id, worker in workers.items():
+            if worker.state in _WITHOUT_HEARTBEATS:
                 continue
-            exceeded_count = sum(1 for threshold in self._thresholds if seconds >= threshold)
-            if exceeded_count > self._reported_thresholds.get(worker_id, 0):
-                self._reported_thresholds[worker_id] = exceeded_count
+            before = earlier_seconds.get(worker_id, 0.0)
+            is_node_silent = self.last_seen[worker.node] < cutoff
+            seconds = before if is_node_silent else before + elapsed
+            self._silent_seconds[worker_id] = seconds
+            if any(before < limit <= seconds for limit in self._thresholds):
                 silent_workers.append(HeartbeatMissed(worker=worker_id, silent=seconds))
         return silent_workers
-
-    def last_seen_by_node(self, workers: Mapping[int, Worker]) -> dict[str, float]:
-        """Return the time of the last heartbeat from each node that has workers."""
-        last_seen: dict[str, float] = {}
-        for worker_id, seen_at in self._last_seen.items():
-            worker = workers.get(worker_id)
-            if worker is not None and worker.state not in _WITHOUT_HEARTBEATS:
-                last_seen[worker.node] = max(seen_at, last_seen.get(worker.node, seen_at))
-        last_seen.pop("", None)  # A worker's node id is empty until its process has started.
-        return last_seen
 
 
 #: The connect timeout in seconds. A node's kernel accepts connections even if all its processes are busy.
@@ -159,12 +164,17 @@ class Reachability:
         #: When a node first failed to accept a connection, in seconds of the monotonic clock.
         self._failed_at: dict[str, float] = {}
 
-    def check(self, nodes: Collection[str], suspects: Collection[str]) -> list[NodeUnreachable]:
-        """Probe the suspect nodes, and return those that are unreachable.
+    def check(self, overdue_seconds: Mapping[str, float], suspects: Collection[str]) -> list[NodeUnreachable]:
+        """Probe the nodes that are overdue or suspect, and return the nodes that don't answer.
 
-        This also makes a first connection to any of `nodes` that is new. It blocks for at most twice `CONNECT_TIMEOUT`.
+        This also makes a first connection to each new node. It blocks for at most twice `CONNECT_TIMEOUT`.
+
+        Args:
+            overdue_seconds: How long ago the heartbeat of each node was due. A negative value means that it isn't due.
+            suspects: Further nodes to probe.
         """
-        new_nodes = [node for node in nodes if node not in suspects and self._needs_first_connection(node)]
+        suspects = {*suspects, *(node for node, seconds in overdue_seconds.items() if seconds > 0)}
+        new_nodes = [node for node in overdue_seconds if node not in suspects and self._needs_first_connection(node)]
         if new_nodes:
             self._make_first_connections(new_nodes)
 
@@ -175,10 +185,14 @@ class Reachability:
         self._failed_at = {node: self._failed_at.get(node, started_at) for node in probed_nodes if error_by_node[node]}
 
         now = time.monotonic()
-        return [
+        unreachable_nodes = [
             NodeUnreachable(node=node, seconds=now - failed_at, refused=error_by_node[node] == errno.ECONNREFUSED)
             for node, failed_at in self._failed_at.items()
         ]
+        for node, seconds in overdue_seconds.items():
+            if seconds >= SILENT_NODE_SECONDS and node not in self._failed_at:
+                unreachable_nodes.append(NodeUnreachable(node=node, seconds=seconds, accepted=True))
+        return unreachable_nodes
 
     def _needs_first_connection(self, node: str) -> bool:
         return node not in self._addresses and self._attempts[node] < CONNECT_ATTEMPTS

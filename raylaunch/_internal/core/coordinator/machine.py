@@ -23,9 +23,8 @@ A run without failures passes through these phases:
 
     NEW -> RENDEZVOUS -> FORMING -> RUNNING -> DONE
 
-A failure or a change of size leads back to RENDEZVOUS, by way of PINGING if a whole node may have been lost. A run
-that can't be restarted passes through SETTLING, and a run that is stopped while it has ranks passes through STOPPING.
-`TABLE`, at the end of this file, lists all transitions.
+A failure or a change of size leads back to RENDEZVOUS. A run that can't be restarted passes through SETTLING, and a
+run that is stopped while it has ranks passes through STOPPING. `TABLE`, at the end of this file, lists all transitions.
 
 Processing an event
 -------------------
@@ -53,7 +52,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import pairwise
 
-from raylaunch._internal.core.coordinator.decisions import exclusion, handlers, latest_checkpoint, recovery, transitions
+from raylaunch._internal.core.coordinator.decisions import (
+    exclusion,
+    handlers,
+    latest_checkpoint,
+    outages,
+    recovery,
+    transitions,
+)
 from raylaunch._internal.core.coordinator.hooks import Handler
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Output, Phase
 from raylaunch._internal.core.protocol import events
@@ -195,7 +201,6 @@ HANDLERS: dict[type[events.Event], Handler[CoordinatorState]] = {
     events.BundlesLost: handlers.bundles_lost,
     events.WorkerStarted: handlers.worker_started,
     events.WorkerReady: handlers.worker_ready,
-    events.WorkerAnswered: handlers.worker_answered,
     events.WorkerJoined: handlers.worker_joined,
     events.LatestFound: latest_checkpoint.latest_found,
     events.WorkerReturned: handlers.worker_returned,
@@ -204,7 +209,8 @@ HANDLERS: dict[type[events.Event], Handler[CoordinatorState]] = {
     events.WorkerLost: handlers.worker_lost,
     events.DomainsFound: handlers.domains_found,
     events.NodeLost: handlers.node_lost,
-    events.NodeUnreachable: handlers.node_unreachable,
+    events.NodeUnreachable: outages.node_unreachable,
+    events.NodesProbed: outages.nodes_probed,
     events.NodeDraining: handlers.node_draining,
     events.PreemptionAnnounced: handlers.preemption_announced,
     events.NoticeIgnored: handlers.notice_ignored,
@@ -227,12 +233,8 @@ _END_PHASES = frozenset({Phase.SETTLING, Phase.DONE})
 TABLE: dict[Phase, PhaseRule] = {
     Phase.NEW: PhaseRule(transitions.stay, frozenset({Phase.RENDEZVOUS})),
     Phase.RENDEZVOUS: PhaseRule(transitions.rendezvous, _END_PHASES | {Phase.FORMING}),
-    Phase.PINGING: PhaseRule(transitions.pinging, _END_PHASES | {Phase.RENDEZVOUS}),
-    Phase.FORMING: PhaseRule(
-        transitions.forming,
-        _END_PHASES | {Phase.RUNNING, Phase.PINGING, Phase.RENDEZVOUS, Phase.STOPPING},
-    ),
-    Phase.RUNNING: PhaseRule(transitions.running, _END_PHASES | {Phase.PINGING, Phase.RENDEZVOUS, Phase.STOPPING}),
+    Phase.FORMING: PhaseRule(transitions.forming, _END_PHASES | {Phase.RUNNING, Phase.RENDEZVOUS, Phase.STOPPING}),
+    Phase.RUNNING: PhaseRule(transitions.running, _END_PHASES | {Phase.RENDEZVOUS, Phase.STOPPING}),
     Phase.SETTLING: PhaseRule(transitions.settling, frozenset({Phase.DONE})),
     Phase.STOPPING: PhaseRule(transitions.stopping, frozenset({Phase.DONE})),
     Phase.DONE: PhaseRule(transitions.stay, frozenset()),

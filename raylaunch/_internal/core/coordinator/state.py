@@ -5,7 +5,7 @@ The state is divided into parts according to how long each part lives:
     part               contents                                     lifetime       defined in
     cluster            placement groups, slots, workers and nodes   the run        cluster_state.py
     rank_order         the rank of each slot                        the run        ranks.py
-    placement, pings   requests to Ray, and pings of spares         the run        this module
+    placement          the requests to Ray                          the run        this module
     run                progress, restarts, incidents and outcome    the run        run.py
     rendezvous         the timers of the wait for workers           a rendezvous   generation.py
     generation         the ranks, and any planned change            a generation   generation.py
@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -42,7 +42,6 @@ from raylaunch._internal.core.protocol.commands import (
     KillWorkers,
     Level,
     Log,
-    PingWorkers,
     Process,
     Promote,
     ReleaseBundles,
@@ -53,13 +52,10 @@ from raylaunch._internal.core.protocol.events import ClusterMeasured, OthersWait
 from raylaunch._internal.options import RunSpec
 from raylaunch.errors import Ending
 
-#: The timeout of a ping, in seconds. The slowest measured ping took 40 ms.
-PING_SECONDS = 0.15
-#: The timeout is extended by this many seconds for each node that is pinged.
-PING_SECONDS_PER_NODE = 0.001
 #: The fraction of `timeouts.start` after which a worker without a process may be replaced. The value is chosen: it
-#: gives 30 s by default, whereas an actor's process starts in about 2 s.
+#: gives 30 s by default, whereas an actor's process starts in about 2 s. A shorter timeout keeps those 30 s.
 FIRST_ATTEMPT_FRACTION = 0.1
+MIN_FIRST_ATTEMPT_SECONDS = 30.0
 
 
 class NodeConstraints(NamedTuple):
@@ -76,7 +72,6 @@ class Phase(str, enum.Enum):
 
     NEW = "new"  # No event has arrived yet.
     RENDEZVOUS = "rendezvous"  # The run waits until enough spares are ready.
-    PINGING = "pinging"  # A node may have been lost, so the run checks which spares still answer.
     FORMING = "forming"  # The promoted workers load train_fn and join the process group.
     RUNNING = "running"  # Every rank is executing train_fn, or has returned from it.
     SETTLING = "settling"  # The run has failed, and waits until the root cause is known.
@@ -154,44 +149,6 @@ class PlacementState:
         self.capacity = event
 
 
-@dataclass(slots=True, eq=False)
-class Pings:
-    """Tracks the pings that check whether spares are alive before a rendezvous relies on them.
-
-    Ray takes seconds to report a lost node. Without a ping, the next generation could include that node's spares.
-    """
-
-    #: Whether the next rendezvous needs a ping, because a lost node may have ended the last generation.
-    needed: bool = False
-    #: The pinged workers that haven't answered yet, as a mapping from node id to worker id.
-    unanswered: dict[str, int] = field(default_factory=dict)
-    deadline: float = 0.0
-    _round: int = 0
-
-    def require(self, needed: bool) -> None:
-        self.needed = needed
-
-    def start(self, spares: Sequence[Worker], now: float) -> PingWorkers:
-        """Start a round of pings, and return the command for it. Only the first spare on each node is pinged."""
-        self._round += 1
-        spare_by_node = {spare.node: spare for spare in reversed(spares)}
-        for spare in spare_by_node.values():
-            spare.ping = self._round
-        self.unanswered = {node_id: spare.id for node_id, spare in spare_by_node.items()}
-        self.deadline = now + PING_SECONDS + len(spare_by_node) * PING_SECONDS_PER_NODE
-        return PingWorkers(workers=tuple(self.unanswered.values()), ping=self._round)
-
-    def record_answer(self, spare: Worker) -> None:
-        spare.ping = None
-        self.unanswered.pop(spare.node, None)
-
-    def discard(self, workers: Collection[int]) -> None:
-        self.unanswered = {node: spare for node, spare in self.unanswered.items() if spare not in workers}
-
-    def cancel(self) -> None:
-        self.unanswered = {}
-
-
 class CoordinatorState:
     """The state of a run. The module's docstring describes its parts."""
 
@@ -206,7 +163,6 @@ class CoordinatorState:
         self.hooks: tuple[CoordinatorHooks[CoordinatorState], ...] = ()
         self.rank_order = RankOrder()
         self.placement = PlacementState()
-        self.pings = Pings()
         self._notice_count = 0
         self.run = Run()
         self.rendezvous = Rendezvous(began_at=0.0)
@@ -217,6 +173,11 @@ class CoordinatorState:
     def is_current(self, generation: int) -> bool:
         """Return whether a generation is the live one, which may commit checkpoints."""
         return generation == self.generation.number and bool(self.generation.members) and self.phase in LIVE_PHASES
+
+    @property
+    def awaits_probe(self) -> bool:
+        """Whether the coordinator's actor should probe all nodes now, and then report `NodesProbed`."""
+        return self.phase is Phase.RENDEZVOUS and self.now < self.rendezvous.probe_deadline
 
     def members(self) -> list[Worker]:
         """Return the ranks of the live generation in rank order, except for those that are known to have exited."""
@@ -273,7 +234,6 @@ class CoordinatorState:
         """Fence the live generation and kill its workers. See `kill` for `cause`."""
         members = self.members()
         self.generation = self.generation.summary()
-        self.pings.cancel()
         self.kill(members, cause=cause)
 
     def enter(self, phase: Phase) -> None:
@@ -332,8 +292,7 @@ class CoordinatorState:
         # other processes, a second attempt is better than a long wait. That attempt gets all of `timeouts.start`.
         node_has_started_process = bundle.placed and self.cluster.nodes[bundle.node].cpus is not None
         if node_has_started_process and not slot.failed_starts:
-            timeouts = self.spec.timeouts
-            seconds = max(timeouts.lease, timeouts.start * FIRST_ATTEMPT_FRACTION)
+            seconds = max(MIN_FIRST_ATTEMPT_SECONDS, self.spec.timeouts.start * FIRST_ATTEMPT_FRACTION)
             self.cluster.set_due(slot, min(self.now + seconds, worker.start_deadline))
 
         # The health check needs exclusive use of the bundle's GPUs, so it waits until earlier workers have exited.
@@ -343,7 +302,7 @@ class CoordinatorState:
             for bundle_slot in bundle.slots:
                 predecessors += [earlier.process for earlier in bundle_slot.predecessors if earlier.process is not None]
 
-        is_needed_now = self.phase in (Phase.RENDEZVOUS, Phase.PINGING)
+        is_needed_now = self.phase is Phase.RENDEZVOUS
         rank, world_size = self.rank_order.rank_and_world_size(slot)
         self.output.add(
             StartWorker(
@@ -366,7 +325,6 @@ class CoordinatorState:
             return
         worker_ids = tuple(worker.id for worker in live_workers)
         self.cluster.set_states(live_workers, WorkerState.DYING)
-        self.pings.discard(set(worker_ids))
         root_cause_is_unknown = cause is not None and cause.collateral
         self.output.add(
             KillWorkers(workers=worker_ids, collect_errors=root_cause_is_unknown, after_failure=cause is not None)

@@ -325,10 +325,11 @@ def _start_private_ray(spec: RunSpec, init_options: Mapping[str, Any]) -> None:
     global _unreported_start_seconds  # noqa: PLW0603 - a process has only one connection to Ray
     started_at = time.monotonic()
     auth_token.provide_token(has_followers=False)
+    outage_variables = own_ray.outage_variables(own_ray.outage_seconds(spec.timeouts.unreachable))
 
     def start() -> None:
         with (
-            own_ray.starting(),
+            own_ray.starting(own_ray.VARIABLES | outage_variables),
             ray_private.start_ray_in_new_sessions(),
             ray_private.supervise_raylet_start(),
             ray_private.without_uv_upload(),

@@ -32,13 +32,12 @@ from raylaunch.errors import ConfigError, EndKind
 
 logger = logging.getLogger("raylaunch")
 
-#: How long the coordinator may be unavailable before the run fails, in seconds. Ray restarts it in 1.7 s.
-UNAVAILABLE_TIMEOUT = 60.0
 #: If the coordinator doesn't reply within this many seconds, the driver kills it so that Ray restarts it.
 REPLY_TIMEOUT = 15.0
 #: The run fails if the coordinator hangs this many times in a row. Hangs are in a row unless the coordinator has worked
-#: for `UNAVAILABLE_TIMEOUT` between them. The value is chosen, not measured.
+#: for `HEALTHY_SECONDS` between them. The values are chosen, not measured.
 MAX_HANGS = 4
+HEALTHY_SECONDS = 60.0
 #: When the history grows beyond this many events, it is replaced by a backup of the coordinator's state.
 MAX_HISTORY_EVENTS = 20_000
 #: How many events are replayed in one call. The coordinator must be able to serve heartbeats between the calls.
@@ -56,13 +55,20 @@ class CoordinatorLink:
     """Sends events to the coordinator, and returns its decisions. Runs on the driver's loop."""
 
     def __init__(
-        self, actor: Any, local_raylet: tuple[str, int], start_timeout: float, without_secrets: Callable[[str], str]
+        self,
+        actor: Any,
+        local_raylet: tuple[str, int],
+        start_timeout: float,
+        outage_timeout: float,
+        without_secrets: Callable[[str], str],
     ) -> None:
         self._actor = actor
         #: The address of the raylet on the driver's node.
         self._local_raylet = local_raylet
         #: How long the coordinator may still take to start. This is 0 once the coordinator has answered.
         self._start_timeout = start_timeout
+        #: How long the coordinator may be unavailable. Ray restarts it in 1.7 s, but only if the control store answers.
+        self._outage_timeout = outage_timeout
         self._without_secrets = without_secrets
         self._backup = _StateBackup(event_count=0, state=b"")
         #: The events that came after the backup.
@@ -119,9 +125,9 @@ class CoordinatorLink:
                     raise ConfigError(f"the coordinator can't be started on the driver's node: {reason}") from None
                 if not ray.is_initialized():
                     raise
-                if waited_seconds > UNAVAILABLE_TIMEOUT:
+                if waited_seconds > self._outage_timeout:
                     raise ConnectionError(
-                        f"the coordinator has not answered for {UNAVAILABLE_TIMEOUT:g} s: the driver's node may be"
+                        f"the coordinator has not answered for {self._outage_timeout:g} s: the driver's node may be"
                         " overloaded or out of memory, or cut off from the cluster's head"
                     ) from error
                 self._check_local_raylet()
@@ -132,7 +138,7 @@ class CoordinatorLink:
 
     def _restart_after_hang(self, *, silent_since: float) -> None:
         """Kill a hung coordinator so that Ray restarts it, or raise `ConnectionError` if restarts haven't helped."""
-        if silent_since - self._last_hang_at > UNAVAILABLE_TIMEOUT:
+        if silent_since - self._last_hang_at > HEALTHY_SECONDS:
             self._consecutive_hangs = 0
         self._consecutive_hangs += 1
         self._last_hang_at = time.monotonic()

@@ -63,7 +63,7 @@ SURVEY_INTERVAL = 1.0
 #: A large cluster is polled less often, so that the driver fetches at most this many node records per second.
 SURVEY_NODES_PER_SECOND = 200
 #: The longest interval between two calls to the coordinator, in seconds. The loop calls it even if there are no events,
-#: because a hung coordinator must be detected and replaced before the ranks' lease (30 s) expires.
+#: because a hung coordinator must be detected and replaced before the ranks' lease expires.
 MAX_CALL_INTERVAL = 5.0
 #: After each call to the coordinator, the loop sleeps for this many seconds per node (50 ms for 1,000 nodes) to let
 #: events accumulate. Batching saves CPU time, because a call costs much more than an event.
@@ -74,7 +74,7 @@ TICK_INTERVAL = 60.0
 RESOURCE_QUERY_TIMEOUT = 5.0
 #: In these phases the driver doesn't back up the coordinator's state. A backup takes half a second with 8,000 ranks,
 #: which would delay the next generation.
-PHASES_WITHOUT_BACKUP = frozenset({Phase.RENDEZVOUS, Phase.PINGING, Phase.FORMING, Phase.DONE})
+PHASES_WITHOUT_BACKUP = frozenset({Phase.RENDEZVOUS, Phase.FORMING, Phase.DONE})
 #: How long the loop waits for cancelled asyncio tasks, in seconds.
 CANCEL_TIMEOUT = 1.0
 #: `DriverLoop.start` waits up to this many seconds for the background thread to create the first agents. Otherwise the
@@ -124,6 +124,7 @@ class DriverLoop:
             actor=config.coordinator,
             local_raylet=config.coordinator_node,
             start_timeout=config.spec.timeouts.start,
+            outage_timeout=config.spec.lease_seconds,
             without_secrets=self._executor.without_secrets,
         )
         #: The handlers for commands that don't involve Ray. The executor handles all other commands.

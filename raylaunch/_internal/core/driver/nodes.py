@@ -38,11 +38,9 @@ logger = logging.getLogger("raylaunch")
 
 #: During shutdown, the user is warned if processes are still running after this many seconds.
 SLOW_EXIT_WARNING_DELAY = 3.0
-#: If a batch remains unacknowledged for this many seconds, the driver asks the agent which batch it applied last.
+#: If a batch remains unacknowledged for this many seconds, the driver asks the agent which batch it applied last. The
+#: driver waits equally long for the reply, and then asks again.
 ACK_TIMEOUT = 5.0
-#: How long the agent may take to reply to that question, in seconds. The value allows for a network partition of 10 s,
-#: after which TCP takes another 3 s to retransmit.
-REPLY_TIMEOUT = 15.0
 #: Retry interval for calls to an unreachable agent, in seconds.
 RETRY_INTERVAL = 0.2
 #: During shutdown, an agent waits up to this many seconds for its processes to exit after SIGKILL.
@@ -305,13 +303,15 @@ class Nodes:
         """Resend the batches that an agent has missed. Declare the agent lost if it hangs on a reachable node."""
         try:
             answer = asyncio.wrap_future(link.actor.last_applied.remote().future())
-            last_applied = await asyncio.wait_for(answer, REPLY_TIMEOUT)
+            last_applied = await asyncio.wait_for(answer, ACK_TIMEOUT)
             self._acknowledge(link, last_applied)
             _resend(link)
         except ray.exceptions.RayError:
             return  # `_listen` handles the death of the agent.
         except asyncio.TimeoutError:
-            if await self._is_reachable(link.node):
+            # A shorter silence may be an outage, after which the agent's workers continue.
+            has_lease_expired = time.monotonic() - link.waiting_since > self._config.spec.lease_seconds
+            if has_lease_expired and await self._is_reachable(link.node):
                 logger.warning("the agent on node %s doesn't answer; starting another", short_id(link.node))
                 self._declare_lost(link, AGENT_LOST)
 

@@ -112,7 +112,8 @@ def execute_run(
     connect(options)
 
     spec = replace(fit_private_ray(options.spec(run_id)), versions=versions(), plugins=plugins)
-    spec = replace(spec, job_stop_seconds=ray_private.job_stop_seconds())
+    has_own_ray = ray_private.has_private_ray() or JOB_DIRECTORY in os.environ
+    spec = replace(spec, job_stop_seconds=ray_private.job_stop_seconds(), has_own_ray=has_own_ray)
     placement.check_topology_label(spec)
     for node in placement.unknown_node_names(spec.exclude_nodes):
         logger.warning("exclude_nodes: no node is called %s; one that joins later will not be used", node)
@@ -146,7 +147,7 @@ def execute_run(
 
         log_directory = prepare_log_directory(ray_session_directory(), config.log_dir or log_root(), spec.run_id)
         journal = Journal(log_directory, spec.run_id, config.command.target)
-        _log_connection(spec.run_id, journal.path)
+        _log_connection(spec, journal.path)
 
         future: futures.Future[RunResult] = futures.Future()
         loop = DriverLoop(config, options, journal, caller, future=future)
@@ -228,14 +229,13 @@ def _wait_for_shutdown(loop: DriverLoop, timeout: float) -> None:
         loop.wait(STOP_SLACK_SECONDS)
 
 
-def _log_connection(run_id: str, journal_path: str) -> None:
+def _log_connection(spec: RunSpec, journal_path: str) -> None:
     """Tell the user which cluster the run uses, and how to inspect the run, if the cluster existed before."""
-    is_own_cluster = ray_private.has_private_ray() or JOB_DIRECTORY in os.environ
     logger.log(
-        logging.DEBUG if is_own_cluster else logging.INFO,
+        logging.DEBUG if spec.has_own_ray else logging.INFO,
         "connected to Ray at %s (see `raylaunch status %s` or `raylaunch report %s`)",
         ray.get_runtime_context().gcs_address,
-        run_id,
+        spec.run_id,
         short_name(journal_path),
     )
     logger.debug("journal: %s", journal_path)

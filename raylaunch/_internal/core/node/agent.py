@@ -12,7 +12,6 @@ Each stage begins with a command, and the agent reports its outcome with events:
     command        the agent ...                              events
     StartWorker    starts a process, which imports torch      WorkerStarted, WorkerReady
     ImportEarly    lets the spare import more libraries       WorkerReady
-    PingWorkers    checks that the spare still responds       WorkerAnswered
     Promote        turns the spare into a rank, and runs it   WorkerJoined, WorkerReturned
     Notify         asks the rank to save, and perhaps exit    NoticeIgnored, if the rank doesn't poll for notices
     StopWorkers    sends the rank a signal such as SIGTERM
@@ -78,7 +77,6 @@ from raylaunch._internal.core.protocol.commands import (
     ImportEarly,
     KillWorkers,
     Notify,
-    PingWorkers,
     Process,
     Promote,
     StartWorker,
@@ -89,7 +87,6 @@ from raylaunch._internal.core.protocol.control_page import control_page_path, wr
 from raylaunch._internal.core.protocol.events import (
     CudaDelayed,
     NoticeIgnored,
-    WorkerAnswered,
     WorkerFailed,
     WorkerJoined,
     WorkerLost,
@@ -186,14 +183,14 @@ class NodeAgent:
                 if reaper.exception() is not None:  # Without a reaper, nothing else would remove the directory.
                     shutil.rmtree(self._directory, ignore_errors=True)
 
-        timeouts = config.spec.timeouts
         self._deaths = DeathMonitor(
             config.token, self._directory, self._worker_kind, on_lost=self._report_lost, on_exiting=self._report_exiting
         )
         self._relay = HeartbeatRelay(
             coordinator,
+            node=node,
             address=config.coordinator_node,
-            unreachable_timeout=timeouts.unreachable,
+            unreachable_timeout=config.spec.unreachable_seconds,
             kill_workers=self._deaths.kill_all_with_reason,
         )
         self._device_probes = DeviceProbes(config.spec.bundle_resources.get("GPU", 0.0))
@@ -206,13 +203,12 @@ class NodeAgent:
         #: See `CommandBatch.function`.
         self._function: Any = None
         after_poll = [plugin.steps_polled for plugin in self._plugins if plugin.steps_polled is not None]
-        self._steps = StepMonitor(timeouts.hang, self._emit, after_poll)
+        self._steps = StepMonitor(config.spec.timeouts.hang, self._emit, after_poll)
         self._background = Background()
 
         self._handlers: dict[type[Command], Callable[[Any, CommandBatch], None]] = {
             StartWorker: self._start_worker,
             ImportEarly: self._import_early,
-            PingWorkers: self._ping_workers,
             Promote: self._promote,
             Notify: self._notify,
             StopWorkers: self._stop_workers,
@@ -390,6 +386,7 @@ class NodeAgent:
 
     def _register_process(self, worker_id: int, worker: NodeWorker, process: Process, devices: tuple[str, ...]) -> None:
         self._deaths.watch(worker_id, process)
+        self._relay.start()
         event = WorkerStarted(
             worker=worker_id,
             node=self._node,
@@ -402,6 +399,7 @@ class NodeAgent:
             device_order=device_order(self._initial_env) if devices else (),
             cpus=usable_cpus(),
             node_rank=requested_node_rank(self._initial_env),
+            hostname=socket.gethostname(),
         )
         self._emit(event)
 
@@ -493,19 +491,6 @@ class NodeAgent:
             await asyncio.sleep(CUDA_RETRY_SECONDS)
             error_code = await asyncio.to_thread(cuda_driver.probe, environ)
         return error_code
-
-    def _ping_workers(self, command: PingWorkers, _: CommandBatch) -> None:
-        for worker_id in command.workers:
-            if worker_id in self._workers:
-                self._background.start(self._await_ping_reply(worker_id, command.ping))
-
-    async def _await_ping_reply(self, worker_id: int, ping: int) -> None:
-        try:
-            await self._workers[worker_id].ping()
-        except Exception as error:
-            self._handle_call_error(worker_id, error)
-        else:
-            self._emit(WorkerAnswered(worker=worker_id, ping=ping))
 
     def _promote(self, command: Promote, batch: CommandBatch) -> None:
         """Turn spares into the ranks of a new generation, and discard the exceptions and logs of old generations."""

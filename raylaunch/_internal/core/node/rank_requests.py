@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import fcntl
 import json
 import os
@@ -48,7 +49,7 @@ class RequestServer:
         plugin_handlers: Mapping[str, Callable[[Any], bool]],
     ) -> None:
         self._coordinator = coordinator
-        self._lease = config.spec.timeouts.lease
+        self._lease = config.spec.lease_seconds
         self._emit = emit
         self._plugin_handlers = plugin_handlers
         self._handlers: dict[str, Callable[[Any], Awaitable[bool]]] = {
@@ -95,7 +96,7 @@ class RequestServer:
     async def _is_current(self, generation: int) -> bool:
         """Ask the coordinator whether a generation is still the current one.
 
-        Retry while the coordinator restarts, and return False if there is no reply within `timeouts.lease`.
+        Retry while the coordinator restarts, and return False if there is no reply within the length of a lease.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._lease
@@ -145,6 +146,7 @@ class HeartbeatRelay:
 
     Args:
         coordinator: The handle of the coordinator's actor.
+        node: Ray's id of this node.
         address: The address of the raylet on the coordinator's node.
         unreachable_timeout: How many seconds that raylet may be unreachable before the workers are killed.
         kill_workers: Kills all workers on this node. Its argument is the reason.
@@ -153,11 +155,14 @@ class HeartbeatRelay:
     def __init__(
         self,
         coordinator: Any,
+        *,
+        node: str,
         address: Address,
         unreachable_timeout: float,
         kill_workers: Callable[[str], None],
     ) -> None:
         self._coordinator = coordinator
+        self._node = node
         self._address = address
         self._unreachable_timeout = unreachable_timeout
         self._kill_workers = kill_workers
@@ -167,28 +172,32 @@ class HeartbeatRelay:
         self._queued: dict[int, asyncio.Future[HeartbeatResult]] = {}
         self._tasks: list[asyncio.Task[None]] = []
 
+    def start(self) -> None:
+        """Begin to call the coordinator, if that hasn't happened yet."""
+        if not self._tasks:
+            self._tasks = [asyncio.create_task(self._send_batches()), asyncio.create_task(self._monitor_connection())]
+
     async def send_heartbeat(self, worker: int) -> HeartbeatResult:
         """Add a worker's heartbeat to the next call to the coordinator, and wait for the result."""
-        loop = asyncio.get_running_loop()
-        if not self._tasks:
-            self._tasks = [loop.create_task(self._send_batches()), loop.create_task(self._monitor_connection())]
         # A heartbeat is already queued if the worker's previous request has timed out.
         if worker not in self._queued:
-            self._queued[worker] = loop.create_future()
+            self._queued[worker] = asyncio.get_running_loop().create_future()
         return await asyncio.shield(self._queued[worker])
 
     async def _send_batches(self) -> None:
-        """Send the queued heartbeats periodically, at the interval that the coordinator requests."""
+        """Send the queued heartbeats periodically, at the interval that the coordinator requests.
+
+        An empty batch is sent too, so that the coordinator can tell a silent worker from a silent node.
+        """
         interval = MIN_INTERVAL
         while True:
             batch = self._queued
             self._queued = {}
             try:
-                if batch:
-                    reply: HeartbeatReply = await self._coordinator.heartbeat.remote(list(batch))
-                    interval = reply.interval
-                    for worker, future in batch.items():
-                        future.set_result(HeartbeatResult(is_replaced=worker in reply.ended))
+                reply: HeartbeatReply = await self._coordinator.heartbeat.remote(self._node, list(batch))
+                interval = reply.interval
+                for worker, future in batch.items():
+                    future.set_result(HeartbeatResult(is_replaced=worker in reply.ended))
                 self._reply_due_at = time.monotonic() + interval
             except ray.exceptions.RayError:
                 # The coordinator may be restarting. If it is gone for good, the workers exit when their leases expire.
@@ -210,7 +219,7 @@ class HeartbeatRelay:
         monitoring stops.
         """
         for _ in range(CONNECT_ATTEMPTS):
-            if await self._can_connect():
+            if await self._probe() == 0:
                 break
             await asyncio.sleep(POLL_INTERVAL)
         else:
@@ -221,13 +230,16 @@ class HeartbeatRelay:
             probe_started_at = time.monotonic()
             if probe_started_at < self._reply_due_at:
                 continue
-            if await self._can_connect():
+            error_code = await self._probe()
+            if error_code == 0:
                 self._reply_due_at = probe_started_at
+            elif error_code == errno.ECONNREFUSED:
+                self._kill_workers("Ray has ended on the coordinator's node")
             elif time.monotonic() - self._reply_due_at >= self._unreachable_timeout:
                 self._kill_workers(
                     f"its node could not reach the coordinator's node for {self._unreachable_timeout:g} s"
                 )
 
-    async def _can_connect(self) -> bool:
-        error_codes = await asyncio.get_running_loop().run_in_executor(None, connect, [self._address])
-        return error_codes == [0]
+    async def _probe(self) -> int:
+        (error_code,) = await asyncio.get_running_loop().run_in_executor(None, connect, [self._address])
+        return error_code

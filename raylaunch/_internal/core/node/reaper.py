@@ -3,7 +3,7 @@
 An agent that is killed can't clean up after itself, and leftover processes could hold the node's GPUs indefinitely.
 Each agent therefore starts a reaper, which uses neither Ray nor threads. The reaper takes these steps:
 
-1. It waits for the agent to exit. If the agent stays stopped (SIGSTOP) for `timeouts.lease`, the reaper kills it, so
+1. It waits for the agent to exit. If the agent stays stopped (SIGSTOP) for a whole lease, the reaper kills it, so
    that a new agent can start.
 2. It kills the worker actors. Forked workers exit by themselves, and are killed only if the raylet has died too.
 3. Whenever a worker has exited, it kills the worker's descendants.
@@ -61,7 +61,7 @@ def start_reaper(config: WorkerConfig, agent: Process) -> None:
         directory=config.directory,
         raylet=config.raylet,
         agent=agent,
-        lease=config.spec.timeouts.lease,
+        lease=config.spec.lease_seconds,
         workers_are_actors=config.actors,
     )
     # With these variables, the reaper could be mistaken for a descendant of a worker, and be killed.

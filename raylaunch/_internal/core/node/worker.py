@@ -5,7 +5,7 @@ implements two interfaces. The agent has one `WorkerKind`, which creates the wor
 they share. A `NodeWorker` is the agent's proxy for a single worker. The agent calls its methods in this order, where
 the calls in parentheses are optional:
 
-    start -> prepare -> (import_early, ping) -> join -> run -> result -> finish -> close
+    start -> prepare -> (import_early) -> join -> run -> result -> finish -> close
 
 A worker's process reports a failure by replying with an `Ending`, which is plain data and can cross any process
 boundary. Within the agent, `check_reply` turns such a reply into a `WorkerFailedError`.
@@ -101,10 +101,6 @@ class NodeWorker(abc.ABC):
         Raises:
             WorkerFailedError: The imports have made the process unfit to become a rank.
         """
-
-    @abc.abstractmethod
-    async def ping(self) -> None:
-        """Ping the worker's process, and wait for its reply."""
 
     @abc.abstractmethod
     async def join(self, assignment: Assignment, *, function: Any, shards: Any) -> None:

@@ -97,13 +97,6 @@ class ImportEarly(Command):
     generation: int
 
 
-@dataclass(frozen=True, kw_only=True)
-class PingWorkers(WorkersCommand):
-    """Check that spares are still alive. The result is a `WorkerAnswered` from each live spare."""
-
-    ping: int
-
-
 @dataclass(frozen=True)
 class Assignment:
     """Everything that a spare needs to know to become a rank."""

@@ -4,7 +4,7 @@ The driver and the node agents create events. The driver loop writes them to the
 coordinator, which replies with commands (see `commands.py`). The names of the classes and fields are therefore part of
 the journal's format.
 
-The fields `worker`, `group` (a placement group) and `ping` contain ids that the coordinator has assigned in earlier
+The fields `worker` and `group` (a placement group) contain ids that the coordinator has assigned in earlier
 commands, so an id that was never assigned indicates a bug. It is normal, however, for an event to be *late*, which
 means that its worker, placement group or generation no longer exists.
 
@@ -88,6 +88,8 @@ class WorkerStarted(Event):
     cpus: int | None = None
     #: The position in the order of the ranks that the node's launcher has requested, or None for any position.
     node_rank: int | None = None
+    #: The name of the node's host, for messages.
+    hostname: str = ""
 
 
 @dataclass(kw_only=True)
@@ -99,14 +101,6 @@ class WorkerReady(Event):
     #: After `ImportEarly`, the names of the `Assignment` fields on which the imported libraries depend. The spare can
     #: only be promoted if these fields keep their values.
     pinned: tuple[str, ...] = ()
-
-
-@dataclass(kw_only=True)
-class WorkerAnswered(Event):
-    """A spare has answered the ping with the number `ping`."""
-
-    worker: int
-    ping: int
 
 
 @dataclass(kw_only=True)
@@ -178,12 +172,21 @@ class NodeLost(Event):
 
 @dataclass(kw_only=True)
 class NodeUnreachable(Event):
-    """A node's heartbeat is overdue, and connections to the node have failed for `seconds`. This event repeats."""
+    """A node has not answered for `seconds`. This event repeats until the node answers again."""
 
     node: str
     seconds: float
     #: Whether the host refuses the connection, which means that the node's raylet has exited.
     refused: bool = False
+    #: Whether the host accepts the connection, so that only the node's heartbeats are missing.
+    accepted: bool = False
+
+
+@dataclass(kw_only=True)
+class NodesProbed(Event):
+    """All nodes were probed after the end of a generation. `NodeUnreachable` has reported the nodes that failed."""
+
+    generation: int
 
 
 @dataclass(kw_only=True)

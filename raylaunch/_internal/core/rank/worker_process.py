@@ -26,6 +26,7 @@ from raylaunch._internal.core.rank.network_interface import gloo_interface
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.linux import own_process
 from raylaunch._internal.core.system.paths import RankFiles
+from raylaunch._internal.options import LEASE_RETRY_SECONDS
 
 
 class WorkerProcess:
@@ -36,15 +37,12 @@ class WorkerProcess:
         shared_folders.trust(config.driver_user)
         os.environ["RAYLAUNCH_TOKEN"] = worker_token(config.token, own_process())
         self._exit_record = ExitRecord(config.directory)
-        start_heartbeat(worker_id, config.directory, config.spec.timeouts.lease, self._exit_record)
+        start_heartbeat(worker_id, config.directory, config.spec.lease_seconds, self._exit_record)
         self._stores: list[Any] = []
         #: The values of GLOO_SOCKET_IFNAME for single-node and multi-node generations. `_open_store` computes them in
         #: advance, to keep the promotion fast.
         self._single_node_interface = ""
         self._multi_node_interface = ""
-
-    def ping(self) -> None:
-        """Reply to the agent's ping. The reply itself proves that the process is responsive."""
 
     def _open_store(self, port: int = 0) -> int:
         """Start a TCPStore server that lives as long as this process, and return its port."""
@@ -74,7 +72,8 @@ def start_heartbeat(worker: int, directory: str, lease: float, exit_record: Exit
         while True:
             # Try once more even if the lease has expired, because this process may merely have been suspended.
             lease_expired = time.monotonic() - last_reply_at > lease
-            with contextlib.suppress(OSError), agent_connection(directory, lease / 2) as ask:
+            timeout = LEASE_RETRY_SECONDS if lease_expired else lease
+            with contextlib.suppress(OSError), agent_connection(directory, timeout) as ask:
                 while ask(f"{HEARTBEAT} {worker}"):
                     last_reply_at = time.monotonic()
                     lease_expired = False
@@ -84,6 +83,6 @@ def start_heartbeat(worker: int, directory: str, lease: float, exit_record: Exit
                 with contextlib.suppress(OSError, ValueError):  # The disk may be full, or stderr may be closed.
                     print(f"raylaunch: this worker is exiting: {reason}", file=sys.stderr, flush=True)  # noqa: T201
                 exit_record.exit(1, reason)
-            time.sleep(min(RECONNECT_DELAY, lease / 4))
+            time.sleep(RECONNECT_DELAY)
 
     threading.Thread(target=send_heartbeats, name="raylaunch-heartbeat", daemon=True).start()

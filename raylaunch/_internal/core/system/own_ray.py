@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from raylaunch._internal.core.system.env import CUDA, HIP, ROCR, device_order, violated_mask
 from raylaunch._internal.core.system.temporary_env import environment
+from raylaunch._internal.options import LONG_OUTAGE_SECONDS, longest_silence
 
 #: The environment variables of Ray 2.60's processes. A value that the user has set takes precedence.
 VARIABLES = {
@@ -35,7 +37,32 @@ VARIABLES = {
 HEAD_OPTIONS: dict[str, Any] = {"include_dashboard": False, "dashboard_port": -1}
 #: The same arguments for `ray start`.
 HEAD_FLAGS = ("--include-dashboard=false", "--dashboard-port=-1", "--disable-usage-stats")
+#: gRPC stores its timeouts in 32 bits.
+_LONGEST_MILLISECONDS = 2**31 - 1
 _EXPECTED_NOTICES = ("Token authentication is enabled for", "SIGTERM handler is not set")
+
+
+def outage_seconds(unreachable: float | None) -> float:
+    """Return how long Ray and a job's launchers wait for a silent host, given the run's `timeouts.unreachable`.
+
+    They wait long even if the run goes on without the host sooner, so that the host can return.
+    """
+    return longest_silence(max(unreachable or 0.0, LONG_OUTAGE_SECONDS))
+
+
+def outage_variables(seconds: float) -> dict[str, str]:
+    """Return the variables with which Ray 2.60 outlasts a silence of the given length. Its defaults allow a minute."""
+    milliseconds = math.ceil(min(seconds * 1000, _LONGEST_MILLISECONDS))
+    return {
+        # A node is dead after five failed checks. A higher number would delay the verdict on a node whose port refuses
+        # connections, but a longer timeout doesn't.
+        "RAY_health_check_timeout_ms": str(milliseconds // 5),
+        # gRPC closes a connection whose data isn't acknowledged for this long. Later checks would then fail at once.
+        "RAY_grpc_client_keepalive_timeout_ms": str(milliseconds),
+        # A process exits if it can't reach the control store, and the control store forgets silent subscribers.
+        "RAY_gcs_rpc_server_reconnect_timeout_s": str(milliseconds // 1000),
+        "RAY_subscriber_timeout_ms": str(milliseconds),
+    }
 
 
 def translate_rocr_mask() -> None:
@@ -58,8 +85,8 @@ def is_expected_error(message: str) -> bool:
 
 
 @contextlib.contextmanager
-def starting() -> Iterator[None]:
-    """Apply `VARIABLES` to the Ray nodes that this process starts during the block, and hide expected messages."""
+def starting(variables: Mapping[str, str] = VARIABLES) -> Iterator[None]:
+    """Apply `variables` to the Ray nodes that this process starts during the block, and hide expected messages."""
 
     def is_shown(record: logging.LogRecord) -> bool:
         message = record.getMessage()
@@ -69,7 +96,7 @@ def starting() -> Iterator[None]:
     logger_names = [f"ray._private.{module}" for module in modules]
     for name in logger_names:
         logging.getLogger(name).addFilter(is_shown)
-    added_variables = {name: value for name, value in VARIABLES.items() if name not in os.environ}
+    added_variables = {name: value for name, value in variables.items() if name not in os.environ}
     try:
         with environment(added_variables), warnings.catch_warnings():
             # Ray 2.60 doesn't close the socket with which it has tried the invalid port.

@@ -2,6 +2,7 @@
 
 This module runs in the coordinator, and handles the events that the agents emit about idle ranks (`agent.py`). An idle
 rank may be waiting for an active rank, so a generation hangs only if all ranks that are still running are idle.
+Ranks that wait because of an outage don't hang, because an outage has a limit of its own.
 
 If `timeouts.hang` is a number of seconds, the user has asked to treat every hang of that length as a failure.
 
@@ -21,7 +22,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field, replace
 
 from raylaunch._internal.core.coordinator.cluster_state import Worker, WorkerState
-from raylaunch._internal.core.coordinator.decisions import failures
+from raylaunch._internal.core.coordinator.decisions import failures, outages
 from raylaunch._internal.core.coordinator.hooks import CoordinatorHooks
 from raylaunch._internal.core.coordinator.root_cause import format_ranks
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
@@ -254,6 +255,8 @@ def _explain_mismatch(sequence: int, callers: dict[str, list[Worker]]) -> HangPr
 
 def _handle_hang(state: CoordinatorState, hang: Hang) -> None:
     """Ignore a hang, warn about it, or fail the generation, by the rules at the top of this module."""
+    if outages.may_explain_wait(state, hang.seconds):
+        return  # The agents repeat their reports if the ranks stay idle.
     if state.spec.timeouts.hang == "auto":
         if hang.may_be_server:
             return

@@ -91,9 +91,6 @@ class ActorWorker(NodeWorker):
         reply: tuple[str, ...] | Ending = await self._as_future(self._actor.import_early.remote(record))
         return check_reply(reply)
 
-    async def ping(self) -> None:
-        await self._as_future(self._actor.ping.remote())
-
     async def join(self, assignment: Assignment, *, function: Any, shards: Any) -> None:
         """Promote the actor to a rank, and wait until it has joined the process group.
 

@@ -240,8 +240,8 @@ class ForkserverSupervisor:
         """Restart the forkserver whenever it exits, until `shut_down` is called."""
         while True:
             # A forkserver can't report a rank's exit while it is stopped by a signal. So `wait_for_exit` kills a
-            # forkserver that stays stopped for `timeouts.lease` seconds.
-            wait_for_exit(self._forkserver, self._settings.config.spec.timeouts.lease)
+            # forkserver that stays stopped for the length of a lease.
+            wait_for_exit(self._forkserver, self._settings.config.spec.lease_seconds)
             self._pipe.close()
             exit_was_expected = self._shutting_down or self._drop_unforkable_import()
             if not exit_was_expected:

@@ -178,9 +178,6 @@ class ForkWorker(NodeWorker):
         port: int | Ending = await self._client.call("prepare")
         return port
 
-    async def ping(self) -> None:
-        await self._client.call("ping")
-
     def close(self) -> None:
         self._client.close()
         super().close()

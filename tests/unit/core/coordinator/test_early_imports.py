@@ -69,8 +69,6 @@ def test_a_spare_whose_rank_changes_is_replaced(pinned, kept):
     scenario.start()
     _, spare = imported(scenario, pinned)
     scenario.send(e.NodeLost, "a")
-    for ping in scenario.all(c.PingWorkers):
-        scenario.answer(*ping.workers)
     scenario.wait(0.5)
     scenario.start()
     assert scenario.generation == 2

@@ -9,79 +9,58 @@ from raylaunch._internal.core.coordinator.liveness import HeartbeatMonitor
 from raylaunch._internal.options import Timeouts
 
 
-def workers(**states: WorkerState) -> dict[int, Worker]:
-    slot = Slot(Bundle(Group(1, True), 0), 0)
-    return {n: Worker(n, slot, state) for n, state in enumerate(states.values(), 1)}
+class Node:
+    """Node "a" with two workers, and a monitor that polls once per second."""
+
+    def __init__(self, state: WorkerState = WorkerState.RUNNING) -> None:
+        slot = Slot(Bundle(Group(1, True), 0), 0)
+        self.workers = {number: Worker(number, slot, state, node="a") for number in (1, 2)}
+        self.monitor = HeartbeatMonitor(Timeouts(unresponsive=100))
+        self.now = 0.0
+        self.monitor.poll_silent_workers(self.workers, self.now)
+
+    def pass_time(self, seconds: int, *, alive: list[int] | None) -> list[tuple[int, float]]:
+        """Return the reported workers and their silences. If `alive` is None, the whole node is silent."""
+        events = []
+        for _ in range(seconds):
+            if alive is not None:
+                self.monitor.record("a", alive, self.now)
+            self.now += 1
+            events += self.monitor.poll_silent_workers(self.workers, self.now)
+        return [(event.worker, event.silent) for event in events]
 
 
-class Monitor(HeartbeatMonitor):
-    """Looks for silent workers every two seconds, as the coordinator's actor does."""
-
-    looked_at = 0.0
-
-    def poll_silent_workers(self, workers, now):
-        while self.looked_at + 2 < now:
-            self.looked_at += 2
-            assert super().poll_silent_workers(workers, self.looked_at) == []
-        self.looked_at = now
-        return [(event.worker, event.silent) for event in super().poll_silent_workers(workers, now)]
+def test_a_silent_worker_is_reported_twice():
+    node = Node()
+    assert node.pass_time(200, alive=[2]) == [(1, 30), (1, 100)]
+    assert node.pass_time(1, alive=[1, 2]) == []
+    assert node.pass_time(40, alive=[2]) == [(1, 30)]
 
 
-def test_silence_is_reported_at_lease_and_limit():
-    heartbeats = Monitor(Timeouts(lease=10, unresponsive=60))
-    present = workers(one=WorkerState.RUNNING, other=WorkerState.RUNNING)
-    heartbeats.record([1, 2], 0.0)
-    assert heartbeats.poll_silent_workers(present, 9.0) == []
-    heartbeats.record([2], 9.0)
-    assert heartbeats.poll_silent_workers(present, 11.0) == [(1, 11.0)]
-    assert heartbeats.poll_silent_workers(present, 12.0) == []
-    heartbeats.record([2], 50.0)
-    assert heartbeats.poll_silent_workers(present, 60.0) == [(1, 60.0), (2, 10.0)]
-    heartbeats.record([1, 2], 61.0)
-    assert heartbeats.poll_silent_workers(present, 70.0) == []
-    assert heartbeats.poll_silent_workers(present, 71.0) == [(1, 10.0), (2, 10.0)]
-
-
-def test_a_workers_clock_begins_when_it_has_started():
-    heartbeats = Monitor(Timeouts(lease=10, unresponsive=60))
-    assert heartbeats.poll_silent_workers(workers(one=WorkerState.STARTING), 100.0) == []
-    assert heartbeats.poll_silent_workers(workers(one=WorkerState.WARMING), 100.0) == []
-    assert heartbeats.poll_silent_workers(workers(one=WorkerState.WARMING), 110.0) == [(1, 10.0)]
+def test_an_outage_of_the_node_is_not_blamed_on_its_workers():
+    node = Node()
+    assert node.pass_time(1, alive=[1, 2]) == []
+    assert node.pass_time(400, alive=None) == []
+    assert node.pass_time(5, alive=[]) == []
+    assert node.monitor.last_seen == {"a": node.now - 1}
 
 
 def test_a_pause_of_the_whole_run_costs_nothing():
     """After `docker pause` the coordinator may look before the nodes can send anything."""
-    heartbeats = Monitor(Timeouts(lease=10, unresponsive=60))
-    present = workers(one=WorkerState.RUNNING)
-    present[1].node = "a"
-    heartbeats.record([1], 0.0)
-    assert heartbeats.poll_silent_workers(present, 1.0) == []
-    heartbeats.looked_at = 1001.0
-    assert heartbeats.poll_silent_workers(present, 1001.0) == []
-    assert heartbeats.last_seen_by_node(present) == {"a": 1001.0}
-    assert heartbeats.poll_silent_workers(present, 1011.0) == [(1, 10.0)]
+    node = Node()
+    node.now += 1000
+    assert node.pass_time(1, alive=None) == []
+    assert node.monitor.last_seen == {"a": node.now}
 
 
-def test_workers_that_are_being_ended_are_not_missed():
-    heartbeats = HeartbeatMonitor(Timeouts(lease=10, unresponsive=60))
-    heartbeats.record([1], 0.0)
-    assert heartbeats.poll_silent_workers(workers(one=WorkerState.DYING), 100.0) == []
-
-
-def test_any_worker_proves_that_its_node_lives():
-    heartbeats = HeartbeatMonitor(Timeouts())
-    present = workers(
-        one=WorkerState.RUNNING, two=WorkerState.READY, ended=WorkerState.DYING, queued=WorkerState.STARTING
-    )
-    for worker, node in ((1, "a"), (2, "a"), (3, "b")):
-        present[worker].node = node
-    heartbeats.record([1, 2, 3, 4], 1.0)
-    heartbeats.record([2], 5.0)
-    assert heartbeats.last_seen_by_node(present) == {"a": 5.0}
+def test_killed_workers_are_not_missed_but_their_node_is():
+    node = Node(WorkerState.DYING)
+    assert node.pass_time(200, alive=[]) == []
+    assert node.monitor.last_seen.keys() == {"a"}
 
 
 @pytest.mark.parametrize(
-    ("nodes", "lease", "seconds"), [(0, 30, 1.0), (1, 30, 1.0), (400, 30, 3.0), (10_000, 30, 7.5), (1, 2, 0.5)]
+    ("nodes", "unresponsive", "seconds"), [(0, 300, 1.0), (400, 300, 3.0), (10_000, 300, 7.5), (1, 4, 0.5)]
 )
-def test_large_runs_send_fewer_heartbeats(nodes: int, lease: float, seconds: float):
-    assert HeartbeatMonitor(Timeouts(lease=lease)).interval(nodes) == pytest.approx(seconds)
+def test_large_runs_send_fewer_heartbeats(nodes: int, unresponsive: float, seconds: float):
+    assert HeartbeatMonitor(Timeouts(unresponsive=unresponsive)).interval(nodes) == pytest.approx(seconds)

@@ -79,7 +79,6 @@ class AnyOrder(RuleBasedStateMachine):
         self.workers: dict[int, tuple[int, int]] = {}
         self.nodes: dict[int, str] = {}
         self.lost_nodes: set[str] = set()
-        self.rolls: list[c.PingWorkers] = []
         self.spec = spec
         self.send(e.RunRequested, spec)
         if far > 0:
@@ -105,8 +104,6 @@ class AnyOrder(RuleBasedStateMachine):
                 self.avoided[command.group] = command.avoid_nodes
             elif isinstance(command, c.StartWorker):
                 self.workers[command.worker] = (command.group, command.bundle)
-            elif isinstance(command, c.PingWorkers):
-                self.rolls.append(command)
             elif isinstance(command, c.WakeAt):
                 self.wake = command.at
         self.witness.observe(fact, decision)
@@ -230,11 +227,10 @@ class AnyOrder(RuleBasedStateMachine):
                 self.start(worker, data)
                 self.get_ready(worker)
 
-    @precondition(lambda self: self.rolls)
-    @rule(data=st.data())
-    def a_spare_answers(self, data: st.DataObject) -> None:
-        call = self.rolls[-1]
-        self.send(e.WorkerAnswered, data.draw(st.sampled_from(call.workers)), call.ping)
+    @precondition(lambda self: self.coordinator.awaits_probe)
+    @rule()
+    def the_nodes_are_probed(self) -> None:
+        self.send(e.NodesProbed, self.coordinator.generation.number)
 
     @precondition(lambda self: self.workers)
     @rule(data=st.data())

@@ -108,6 +108,7 @@ def test_the_run_ends_although_a_peers_error_arrives_first(tmp_path):
     ending = from_our_error_file(raised(errors.StateError("an entry is refused")), tmp_path)
     scenario = Scenario(2, max_restarts=-1).run("a", "b").warm()
     script = scenario.rank(1)
+    scenario.probes_at_once = False
     scenario.fail(0, CLOSED)
     scenario.send(e.WorkerLost, script, ending, killed=False, certain=False, after=0.05)  # The script is still exiting.
     scenario.wait(5)

@@ -18,11 +18,11 @@ def test_only_a_reachable_node_can_be_lost(monkeypatch, host: str):
         addresses = {"a": raylet.getsockname()[:2], "b": firewall.getsockname()[:2]}
         monkeypatch.setattr(liveness, "raylet_addresses", lambda: addresses)
         nodes = Reachability()
-        assert nodes.check(["a", "b"], ["a", "b"]) == []
-        assert nodes.check(["a", "b"], []) == []
-    (first,) = nodes.check(["a", "b"], ["a", "b"])
+        assert nodes.check({"a": -1, "b": -1}, ["a", "b"]) == []
+        assert nodes.check({"a": -1, "b": -1}, []) == []
+    (first,) = nodes.check({"a": -1, "b": -1}, ["a", "b"])
     assert (first.node, first.refused) == ("a", True)
-    (later,) = nodes.check([], ["a"])
+    (later,) = nodes.check({}, ["a"])
     assert later.seconds > first.seconds >= 0
 
 
@@ -31,8 +31,18 @@ def test_a_node_unreachable_at_first_is_known_later(monkeypatch):
         raylet.bind(("127.0.0.1", 0))
         monkeypatch.setattr(liveness, "raylet_addresses", lambda: {"a": raylet.getsockname()})
         nodes = Reachability()
-        assert nodes.check(["a"], []) == []
+        assert nodes.check({"a": -1}, []) == []
         raylet.listen()
-        assert nodes.check(["a"], []) == []
-    (event,) = nodes.check(["a"], ["a"])
+        assert nodes.check({"a": -1}, []) == []
+    (event,) = nodes.check({"a": -1}, ["a"])
     assert event.node == "a"
+
+
+def test_a_node_that_accepts_connections_is_reported_after_a_long_silence(monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as raylet:
+        monkeypatch.setattr(liveness, "raylet_addresses", lambda: {"a": raylet.getsockname()})
+        nodes = Reachability()
+        assert nodes.check({"a": -1}, []) == []
+        assert nodes.check({"a": 2}, []) == []
+        (event,) = nodes.check({"a": 20}, [])
+    assert (event.node, event.seconds, event.accepted) == ("a", 20, True)

@@ -275,7 +275,6 @@ def test_a_flaky_node_that_the_run_needs_stays_in_use():
 def test_a_needed_growth_group_is_not_given_to_other_jobs():
     scenario = on_three_nodes()
     scenario.send(e.NodeLost, "a")
-    scenario.answer(*scenario.all(c.PingWorkers)[-1].workers)
     recover(scenario, after=4)
     scenario.warm()
     for _ in range(3):
@@ -313,7 +312,6 @@ def test_a_consequence_is_not_blamed():
         fail = scenario.rank(1)
         scenario.fail(0, CLOSED)  # rank 0 notices first that rank 1 is gone
         scenario.lose(fail, SIGKILL, after=0.01)
-        scenario.answer(*[worker for ping in scenario.new(c.PingWorkers)[-1:] for worker in ping.workers])
         recover(scenario, after=2)
         scenario.mark()
     assert nodes(scenario) == ["a", "c"]
@@ -349,7 +347,6 @@ def test_a_system_error_of_nccl_counts_if_nothing_else_explains_it(endings: dict
                 scenario.send(e.WorkerReturned, workers[rank], generation)
             else:
                 scenario.send(e.WorkerFailed, workers[rank], generation, ending)
-        scenario.answer(*scenario.all(c.PingWorkers)[-1].workers)
         recover(scenario, after=4)
         scenario.warm()
     assert "".join(nodes(scenario)) == left
@@ -517,9 +514,10 @@ def test_a_slot_is_checked_after_a_failure_there():
 def test_the_cause_is_checked_not_the_first_failure():
     scenario = on_three_nodes(health_check=["nvidia-smi"])
     culprit = scenario.rank(1)
+    scenario.probes_at_once = False
     scenario.fail(0, CLOSED)
     scenario.lose(culprit, SIGKILL, after=0.01)
-    scenario.answer(*[worker for ping in scenario.new(c.PingWorkers) for worker in ping.workers])
+    scenario.probe()
     assert [start.node for start in scenario.new(c.StartWorker) if start.check] == ["b"]
 
 

@@ -217,7 +217,6 @@ def test_a_partly_replaced_run_needs_only_the_remaining_node():
     scenario.wait(1)
     offer(scenario, "e")
     scenario.start(*[worker for worker in scenario.due() if scenario.starts[worker].node == "e"])
-    scenario.answer(scenario.spare_of(0), *scenario.all(c.PingWorkers)[-1].workers)
     assert (scenario.phase, scenario.generation) == (Phase.FORMING, 2)
 
 

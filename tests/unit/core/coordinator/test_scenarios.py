@@ -293,7 +293,6 @@ def test_a_living_predecessor_is_named_to_its_successor():
     scenario.run("a", "b").warm()
     lost = scenario.rank(1)
     scenario.send(e.WorkerLost, lost, KILLED, None, False)  # not certain: its process may still run
-    scenario.answer(scenario.spare_of(0), scenario.spare_of(1))
     assert scenario.phase is Phase.FORMING
     assert c.Process(1000 + lost, 7) in scenario.assignment(1).predecessors
 
@@ -448,14 +447,14 @@ def test_ranks_are_asked_only_without_a_known_cause(first: Ending, collect_error
 def test_a_ranks_own_explanation_is_the_cause(fatal: bool):
     scenario = Scenario(2, max_restarts=3).run("a", "b").warm()
     peer = scenario.rank(0)
-    spares = (scenario.spare_of(0), scenario.spare_of(1))
+    scenario.probes_at_once = False
     scenario.fail(1, CLOSED)
     scenario.lose(peer, FATAL if fatal else RAISED, after=0.02)
     if fatal:
         scenario.wait(5)
         assert scenario.finish.culprit == peer
     else:
-        scenario.answer(*spares)
+        scenario.probe()
         scenario.join()
         (recovery,) = scenario.succeed().recoveries
         assert RAISED.message in recovery.cause
@@ -473,9 +472,7 @@ def test_a_sigterm_from_outside_is_a_cause():
 def test_a_successor_waits_for_an_uncertain_death(certain: bool):
     scenario = Scenario(2).run("a", "b").warm()
     old = scenario.rank(1)
-    spares = (scenario.spare_of(0), scenario.spare_of(1))
     scenario.send(e.WorkerLost, old, KILLED, None, certain)
-    scenario.answer(*spares)
     assert scenario.phase is Phase.FORMING
     assert (c.Process(1000 + old, 7) in scenario.assignment(1).predecessors) is not certain
 
@@ -501,11 +498,10 @@ def test_two_nodes_lost_at_once_are_one_recovery():
     scenario.start()
     scenario.join()
     scenario.warm()
-    keeper = scenario.spare_of(0)
+    scenario.refusing = {"b", "c"}
     lost = [scenario.rank(1), scenario.rank(2)]
     scenario.lose(lost[0], NODE_LOST)
     scenario.lose(lost[1], NODE_LOST, after=0.05)
-    scenario.answer(keeper)
     scenario.wait(0.5)
     scenario.send(e.NodeLost, "b")
     scenario.send(e.NodeLost, "c", after=0.01)
@@ -522,14 +518,9 @@ def test_a_lost_node_shrinks_an_elastic_run():
     scenario.start()
     scenario.join()
     scenario.warm()
-    survivors = [scenario.spare_of(0), scenario.spare_of(1)]
-    before = scenario.now
+    scenario.refusing = {"c"}
     scenario.fail(0, CLOSED, after=0.4)
-    assert scenario.phase is Phase.PINGING
-    scenario.answer(*survivors)
-    scenario.wait(0.2)
     assert scenario.phase is Phase.FORMING
-    assert scenario.now - before < 0.7
     assert scenario.coordinator.generation.world_size == 2
     scenario.join()
     scenario.lose(3, NODE_LOST, after=1.0)
@@ -547,9 +538,9 @@ def test_a_node_lost_under_nccl_costs_one_restart(first: Ending):
     scenario.start()
     scenario.join()
     scenario.warm()
+    scenario.refusing = {"b"}
     scenario.lose(scenario.rank(0), first)
     scenario.lose(1, SIGABRT, after=0.01)
-    scenario.answer(scenario.spare_of(0))
     scenario.wait(0.2)
     assert [node for node, *_ in scenario.ranks()] == ["a"]
     scenario.join()
@@ -557,43 +548,6 @@ def test_a_node_lost_under_nccl_costs_one_restart(first: Ending):
     scenario.wait(1)
     assert "node b was lost with rank 1" in scenario.logged()
     assert scenario.succeed().restarts == 1
-
-
-def test_the_ping_leaves_silent_spares_out():
-    scenario = Scenario((2, 3))
-    scenario.place(1, "a", "b")
-    scenario.place(2, "c")
-    scenario.start()
-    scenario.join()
-    scenario.warm()
-    scenario.fail(0, CLOSED)
-    (call,) = scenario.new(c.PingWorkers)
-    assert len(call.workers) == 3
-    scenario.answer(scenario.spare_of(0), scenario.spare_of(2))
-    scenario.wait(0.2)
-    assert [node for node, *_ in scenario.ranks()] == ["a", "c"]
-
-
-def test_a_spare_that_answers_late_joins_by_growth():
-    scenario = Scenario((2, 3))
-    scenario.place(1, "a", "b")
-    scenario.place(2, "c")
-    scenario.start()
-    scenario.join()
-    scenario.warm()
-    late = scenario.spare_of(2)
-    scenario.fail(0, CLOSED)
-    scenario.answer(scenario.spare_of(0), scenario.spare_of(1))
-    scenario.wait(0.2)
-    assert scenario.coordinator.generation.world_size == 2
-    scenario.join()
-    scenario.answer(late)
-    for _ in range(4):
-        scenario.wait(5)
-        scenario.start()
-    assert scenario.coordinator.generation.world_size == 3
-    assert scenario.generation == 3
-    assert "grow from 2 to 3 ranks" in scenario.logged()
 
 
 def test_rank_0_stays_on_its_node_until_that_is_replaced():
@@ -625,7 +579,6 @@ def test_rank_0_stays_on_its_node_until_that_is_replaced():
 def test_below_the_minimum_a_run_waits_for_room():
     scenario = Scenario(2, timeouts={"placement": 100}).run("a", "b").warm()
     scenario.lose(scenario.rank(1), NODE_LOST)
-    scenario.answer(scenario.spare_of(0))
     scenario.send(e.NodeLost, "b", after=1)
     del scenario.where[1, 1]
     scenario.wait(20)
@@ -642,7 +595,6 @@ def test_below_the_minimum_a_run_waits_for_room():
 def test_half_the_placement_timeout_renews_everything_once():
     scenario = Scenario(2, timeouts={"placement": 40}).run("a", "b").warm()
     scenario.lose(scenario.rank(1), NODE_LOST)
-    scenario.answer(scenario.spare_of(0))
     scenario.send(e.NodeLost, "b", after=0.1)
     del scenario.where[1, 1]
     scenario.mark()
@@ -1029,7 +981,7 @@ def test_the_end_of_a_drained_node_is_free():
     scenario = Scenario(2, max_restarts=0).run("a", "b").warm()
     scenario.send(e.NodeDraining, "b")
     scenario.send(e.NodeLost, "b", after=20)  # before the ends of its ranks are known
-    assert scenario.phase is Phase.PINGING
+    assert scenario.phase is Phase.RENDEZVOUS
 
 
 def test_a_needed_draining_node_stays_in_use():
@@ -1037,9 +989,10 @@ def test_a_needed_draining_node_stays_in_use():
     scenario.send(e.NodeDraining, "b")
     scenario.wait(20)
     assert scenario.generation == 1
+    scenario.probes_at_once = False
     scenario.lose(scenario.rank(1), NODE_LOST)
     scenario.send(e.NodeLost, "b", after=0.02)
-    scenario.answer(scenario.spare_of(0))
+    scenario.probe()
     scenario.move(1, 1, "c")
     scenario.wait(2)
     scenario.start()
@@ -1099,14 +1052,12 @@ def test_an_unreachable_node_is_given_up():
     scenario.start()
     scenario.join()
     scenario.warm()
-    spares = scenario.spare_of(0), scenario.spare_of(1)
+    spare = scenario.spare_of(1)
     old = scenario.rank(1)
     scenario.send(e.NodeUnreachable, "b", 8.0, after=8)
     assert scenario.phase is Phase.RUNNING
     scenario.send(e.NodeUnreachable, "b", 10.0, after=2)
-    assert not scenario.coordinator.generation.members
-    assert scenario.killed() >= {old, spares[1]}
-    scenario.answer(spares[0])
+    assert scenario.killed() >= {old, spare}
     scenario.join()
     assert [place[0] for place in scenario.ranks()] == ["a"]
     generation = scenario.generation
@@ -1159,10 +1110,7 @@ def test_missed_heartbeats_are_fatal_only_after_the_timeout():
     scenario.send(e.HeartbeatMissed, scenario.rank(1), 10.0)
     assert scenario.phase is Phase.RUNNING
     assert "rank 1" in scenario.logged()
-    spares = scenario.spare_of(0), scenario.spare_of(1)
     scenario.send(e.HeartbeatMissed, scenario.rank(1), 61.0, after=50)
-    assert scenario.phase is Phase.PINGING
-    scenario.answer(*spares)
     assert "unresponsive" in scenario.logged()
     assert scenario.generation == 2
 
@@ -1224,10 +1172,9 @@ def test_a_lost_nodes_worker_is_fenced():
     scenario.join()
     scenario.warm()
     keeper = scenario.spare_of(0)
+    scenario.refusing = {"b"}
     scenario.lose(scenario.rank(1), NODE_LOST)
-    assert scenario.phase is Phase.PINGING
-    assert not scenario.coordinator.generation.members
-    scenario.answer(keeper)
+    assert not scenario.coordinator.is_current(1)
     scenario.wait(0.2)
     assert [scenario.rank(rank) for rank in range(scenario.coordinator.generation.world_size)] == [keeper]
 
@@ -1273,9 +1220,7 @@ def test_a_returning_bundle_replaces_growth_on_its_node():
     scenario.join()
     assert scenario.coordinator.generation.world_size == 2
     scenario.warm()
-    spare = scenario.spare_of(1)
     scenario.send(e.NodeLost, "a")
-    scenario.answer(spare)
     scenario.join()
     assert [place[0] for place in scenario.ranks()] == ["b"]
     scenario.move(1, 0, "b")  # Ray 2.60 doesn't know that the two groups must not share a node

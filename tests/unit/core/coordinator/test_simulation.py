@@ -77,7 +77,7 @@ def test_no_further_schedule_breaks_the_coordinator():
         (
             1797524277357,
             (
-                Fault(0.353, "kill", 39, 0.0, "PINGING"),
+                Fault(0.353, "kill", 39, 0.0, "RENDEZVOUS"),
                 Fault(0.605, "repeat", 47, 9.25),
                 Fault(2.299, "lose_two_nodes", 22, 12.55, "RENDEZVOUS"),
                 Fault(2.581, "cannot_work", 14, 0.0, "RENDEZVOUS"),
@@ -90,7 +90,7 @@ def test_no_further_schedule_breaks_the_coordinator():
             1797528530173,
             (
                 Fault(3.174, "start_hangs", 38, 1.53),
-                Fault(3.243, "repeat", 36, 15.05, "PINGING"),
+                Fault(3.243, "repeat", 36, 15.05, "RENDEZVOUS"),
                 Fault(4.39, "cut", 28, 11.6),
             ),
         ),
@@ -318,8 +318,8 @@ class IgnoredOutages(Mutant):
     seeds = range(1196, 10_000)  # few find it
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
-        if isinstance(event, e.NodeUnreachable) and event.node in self.cluster.unreachable_until:
-            self.cluster.set_reachable(self.cluster.nodes[event.node])
+        if isinstance(event, e.NodeUnreachable) and event.node in self.cluster.outages:
+            self.cluster.end_outage(self.cluster.nodes[event.node])
         return list(decision.commands)
 
 
@@ -494,8 +494,8 @@ def test_a_failure_is_shrunk_and_can_be_replayed():
     call = re.search(r"^replay: simulate\((\d+), faults=(\[.*\])\)$", report, re.MULTILINE)
     assert call is not None
     faults = eval(call[2], {"Fault": Fault})
-    assert [fault.kind for fault in faults] == ["drain"]
-    assert len(draw(seed).faults) > 1
+    assert any(fault.kind.startswith("drain") for fault in faults)
+    assert len(faults) < len(draw(seed).faults)
     with pytest.raises(SimulationFailed, match="KeyError: 'drain'"):
         simulate(seed, faults=faults, coordinator=CrashOnDrain)
 

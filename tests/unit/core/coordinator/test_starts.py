@@ -153,7 +153,6 @@ def test_a_spare_in_a_lost_bundle_may_wait():
     scenario.join()
     scenario.warm()
     scenario.send(e.NodeLost, "a")
-    scenario.answer(*scenario.all(c.PingWorkers)[-1].workers)
     scenario.join()
     scenario.warm()
     scenario.wait(2 * scenario.spec.timeouts.start)

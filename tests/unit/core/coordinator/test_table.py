@@ -26,7 +26,7 @@ FIELDS: dict[type[e.Event], tuple[Any, ...]] = {
     e.BundlesLost: (1, "it was removed"),
     e.WorkerStarted: (1, "a", "host-a", 71, 7, {}, ()),
     e.WorkerReady: (1, 20_001),
-    e.WorkerAnswered: (1, 1),
+    e.NodesProbed: (1,),
     e.WorkerJoined: (1, 1),
     e.LatestFound: (1, ()),
     e.WorkerReturned: (1, 1),

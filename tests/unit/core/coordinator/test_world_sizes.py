@@ -52,8 +52,6 @@ def settle(scenario: Scenario) -> None:
 
 def lose_node(scenario: Scenario, node: str) -> None:
     scenario.send(e.NodeLost, node)
-    for ping in scenario.new(c.PingWorkers):
-        scenario.answer(*ping.workers)
     scenario.where = {place: host for place, host in scenario.where.items() if host != node}
     settle(scenario)
 

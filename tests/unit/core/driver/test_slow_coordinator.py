@@ -17,7 +17,7 @@ class Link(CoordinatorLink):
     """Its coordinator gives these answers, each after `seconds`."""
 
     def __init__(self, clock, answers, start_seconds=600.0, seconds=100.0):
-        super().__init__(None, ("", 0), start_seconds, str)
+        super().__init__(None, ("", 0), start_timeout=start_seconds, outage_timeout=60.0, without_secrets=str)
         self.clock = clock
         self.seconds = seconds
         self.answers = [*answers, []]

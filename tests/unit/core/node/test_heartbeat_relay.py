@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import re
 import socket
 
 from raylaunch._internal.core.coordinator.liveness import connect
@@ -26,11 +25,17 @@ def test_a_failed_first_connection_is_tried_again(monkeypatch):
 
     async def watch() -> str:
         ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        relay = HeartbeatRelay(None, address, 0.0, lambda reason: ended.done() or ended.set_result(reason))
+        relay = HeartbeatRelay(
+            None,
+            node="a",
+            address=address,
+            unreachable_timeout=600,
+            kill_workers=lambda reason: ended.done() or ended.set_result(reason),
+        )
         watching = asyncio.create_task(relay._monitor_connection())  # without a coordinator, whose answer is late then
         reason = await ended
         watching.cancel()
         return reason
 
-    assert re.search("reach.*coordinator", asyncio.run(watch()))
+    assert "coordinator" in asyncio.run(watch())  # A refusal ends the ranks without the long wait.
     assert [error for (error,) in tries[:2]] == [errno.ECONNREFUSED, 0]

@@ -267,7 +267,7 @@ def test_the_shared_memory_of_a_killed_rank_is_freed(python, tmp_path):
 
 
 def reap(words, raylet, agent, lease=60.0):
-    spec = SimpleNamespace(timeouts=SimpleNamespace(lease=lease))
+    spec = SimpleNamespace(lease_seconds=lease)
     config = SimpleNamespace(token="run-1", directory=words, raylet=identity(raylet), spec=spec, actors=False)
     start_reaper(config, identity(agent))
 

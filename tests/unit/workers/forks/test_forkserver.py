@@ -25,6 +25,7 @@ from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.exit_record import exit_record_path
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.core.system.linux import start_time
+from raylaunch._internal.options import RunSpec
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.workers.forks.agent_command_worker import CommandWorker
 from raylaunch._internal.workers.forks.agent_forkserver import (
@@ -608,8 +609,9 @@ def test_a_supervisor_gives_up_when_no_forkserver_starts(tmp_path, monkeypatch):
     supervisor.shut_down(at_once=False)
 
 
-def test_a_supervisor_ends_a_stopped_forkserver(tmp_path):
-    config = config_for(tmp_path / "directory", os.getpid(), lease=1.0)
+def test_a_supervisor_ends_a_stopped_forkserver(tmp_path, monkeypatch):
+    monkeypatch.setattr(RunSpec, "lease_seconds", 1.0)
+    config = config_for(tmp_path / "directory", os.getpid())
     supervisor = ForkserverSupervisor(ForkserverSettings(config), os.environ, pytest.fail)
     supervisor.needed.set()
     eventually(supervisor.is_alive, "there is one", SECONDS)
@@ -786,7 +788,7 @@ def test_a_stopped_forkserver_ends_without_delay(tmp_path):
     eventually(lambda: psutil.Process(supervisor._forkserver.pid).status() == "stopped", "it is stopped")
     began = time.monotonic()
     supervisor.shut_down(at_once=False)
-    assert time.monotonic() - began < settings.spec.timeouts.lease / 2
+    assert time.monotonic() - began < settings.spec.lease_seconds / 2
 
 
 def test_only_a_needed_forkserver_is_restarted(tmp_path):

@@ -15,6 +15,7 @@ Starting a generation:
 
 Failures:
     failures.py           ending a generation or a run
+    outages.py            waiting for nodes that don't answer
     startup_failures.py   workers that fail before their promotion
     exclusion.py          avoiding nodes that fail repeatedly
     recovery.py           log messages about the progress of a recovery

@@ -45,7 +45,6 @@ def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float 
     incident.record_members(state.members(), failed_worker=worker, now=state.now)
     incident.add(worker.id, failure, state.now)
 
-    state.pings.require(needed=root_cause.may_be_lost_node(ending))
     _require_health_check(state, worker, ending)
     graceful_exit.report_interrupted_save(state)
     end_generation(state, cause=ending)
@@ -61,7 +60,9 @@ def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float 
     incident.logged_cause = incident.describe()
     cause = incident.logged_cause if incident.generation == state.generation.number else failure.describe()
     state.log(f"generation {state.generation.number} ended: {cause}; re-forming", Level.WARNING)
-    prepare_next_generation(state)
+    formation.begin_rendezvous(state)
+    if root_cause.may_be_lost_node(ending):
+        state.rendezvous.require_probe(state.now)
 
 
 def _failure_time(state: CoordinatorState, ago: float) -> float:
@@ -136,16 +137,6 @@ def charge_restart(state: CoordinatorState, incident: root_cause.Incident, worke
         return False
     incident.charged = True
     return True
-
-
-def prepare_next_generation(state: CoordinatorState) -> None:
-    """Start the next rendezvous. If a node may have been lost, first ping the spares."""
-    spares = [spare for spare in state.cluster.workers.values() if spare.state is WorkerState.READY]
-    if state.pings.needed and spares:
-        state.output.add(state.pings.start(spares, state.now))
-        state.enter(Phase.PINGING)
-    else:
-        formation.begin_rendezvous(state)
 
 
 def fail_run(state: CoordinatorState, reason: str) -> None:
@@ -288,7 +279,7 @@ def record_late_failure(state: CoordinatorState, worker_id: int, ending: Ending)
     if worker_id in state.cluster.workers:
         _require_health_check(state, state.cluster.workers[worker_id], ending)
 
-    if state.phase in (Phase.RENDEZVOUS, Phase.PINGING, Phase.FORMING, Phase.RUNNING):
+    if state.phase in (Phase.RENDEZVOUS, Phase.FORMING, Phase.RUNNING):
         _handle_if_fatal(state, failure)
 
 

@@ -23,11 +23,13 @@ from raylaunch._internal.core.coordinator.decisions import (
     failures,
     formation,
     graceful_exit,
+    outages,
     recovery,
     scaling,
     spares,
     startup_failures,
 )
+from raylaunch._internal.core.coordinator.liveness import silent_worker_seconds
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol import events
 from raylaunch._internal.core.protocol.commands import CollectResult, Level, Outcome, Process
@@ -35,15 +37,6 @@ from raylaunch._internal.options import RunSpec
 from raylaunch._internal.text import plural
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 
-#: An agent that can't reach the coordinator's node kills its ranks after `timeouts.unreachable`. The coordinator waits
-#: this much longer before it replaces those ranks, because the two sides may notice the outage up to a second apart.
-FENCE_MARGIN_SECONDS = 1.0
-#: Once a node has been unreachable for this long, it is taken as the root cause of connection errors on other nodes.
-SUSPECT_SECONDS = 1.0
-#: `NodeUnreachable` repeats about once per second, and less often in a run on many nodes (see `liveness.py`). A node
-#: counts as reachable again when no report has arrived for this long.
-REACHABLE_SECONDS = 3.0
-REACHABLE_SECONDS_PER_NODE = 0.01
 #: The delay before the minimum group is requested again, after Ray has rejected or removed it.
 PLACEMENT_RETRY_SECONDS = 1.0
 
@@ -202,6 +195,7 @@ def worker_started(state: CoordinatorState, event: events.WorkerStarted) -> None
     if not bundle.placed or bundle.node != event.node:
         state.cluster.place(bundle, event.node)
     node = state.cluster.node(event.node)
+    node.hostname = event.hostname or event.host
     node.cpus = event.cpus
     node.requested_rank = event.node_rank
     state.cluster.set_state(worker, WorkerState.WARMING)
@@ -251,20 +245,6 @@ def worker_ready(state: CoordinatorState, event: events.WorkerReady) -> None:
 
     if spares.import_is_due(state, worker):
         spares.begin_import(state, worker)
-
-
-def worker_answered(state: CoordinatorState, event: events.WorkerAnswered) -> None:
-    """Record the answer to a ping. It shows that the node is alive, so all spares on the node can be used."""
-    worker = state.cluster.workers.get(event.worker)
-    if worker is None or worker.ping != event.ping or worker.state is WorkerState.DYING:
-        state.output.ignore("the ping is over")
-        return
-
-    state.pings.record_answer(worker)
-    node_spares = [slot.spare for slot in state.cluster.node(worker.node).slots() if slot.spare is not None]
-    silent_spares = [spare for spare in node_spares if spare.state is WorkerState.SILENT]
-    state.cluster.set_states(silent_spares, WorkerState.READY)
-    state.cluster.set_suspect(worker.node, suspect=False)
 
 
 def worker_joined(state: CoordinatorState, event: events.WorkerJoined) -> None:
@@ -376,7 +356,7 @@ def heartbeat_missed(state: CoordinatorState, event: events.HeartbeatMissed) -> 
     timeouts = state.spec.timeouts
     if worker.state not in MEMBER_STATES:
         # Imports may hold the GIL for a long time, so a spare that isn't ready gets the longer timeout.
-        timeout = timeouts.lease if worker.state is WorkerState.READY else timeouts.unresponsive
+        timeout = silent_worker_seconds(timeouts) if worker.state is WorkerState.READY else timeouts.unresponsive
         if event.silent >= timeout:
             startup_failures.handle_spare_failure(state, worker, Ending(EndKind.UNRESPONSIVE))
     elif event.silent >= timeouts.unresponsive:
@@ -428,6 +408,7 @@ def node_lost(state: CoordinatorState, event: events.NodeLost) -> None:
         return
 
     failures.attribute_to_node(state, node.id)
+    outages.node_declared_dead(state, node)
     node.lost = True
     cluster.unhealthy_nodes.discard(node.id)
     slots = node.slots()
@@ -444,42 +425,6 @@ def node_lost(state: CoordinatorState, event: events.NodeLost) -> None:
             cluster.set_state(worker, WorkerState.GONE)
     _handle_lost_bundles(state, [bundle for bundle in node.bundles.values() if bundle.group.id in cluster.groups])
     state.output.explain(f"Ray has declared node {short_id(event.node)} dead")
-
-
-def node_unreachable(state: CoordinatorState, event: events.NodeUnreachable) -> None:
-    """Start no ranks on an unreachable node, and give up its workers once it is safe to replace them.
-
-    Replacing the workers is safe if the raylet has exited, or if the outage has lasted long enough for the node's agent
-    to kill them (see `FENCE_MARGIN_SECONDS`). The node's bundles stay reserved. New workers start there if the node
-    returns before Ray declares it dead.
-    """
-    node = state.cluster.nodes.get(event.node)
-    if node is None or node.lost:
-        state.output.explain("the run doesn't use this node")
-        return
-
-    quiet_seconds = REACHABLE_SECONDS + REACHABLE_SECONDS_PER_NODE * state.generation.num_nodes
-    state.cluster.set_unreachable(node, until=state.now + quiet_seconds)
-
-    timeout = state.spec.timeouts.unreachable + FENCE_MARGIN_SECONDS
-    is_lost = event.refused or event.seconds >= timeout
-    explains_incident = event.seconds >= SUSPECT_SECONDS and node.id in state.run.incidents.suspect_nodes()
-    if is_lost or explains_incident:
-        failures.attribute_to_node(state, node.id)
-    if not is_lost:
-        state.output.explain(f"node {short_id(node.id)} counts as lost once it has been unreachable for {timeout:g} s")
-        return
-
-    slots = node.slots()
-    for slot in slots:
-        if slot.spare is not None and slot.spare.process is not None:
-            startup_failures.handle_spare_failure(state, slot.spare, Ending(EndKind.NODE_LOST))
-    state.cluster.set_suspect(node.id, suspect=True)
-
-    message = "its raylet has exited" if event.refused else f"unreachable for {event.seconds:.0f} s"
-    for slot in slots:
-        if slot.member is not None:
-            failures.handle_rank_exit(state, slot.member, Ending(EndKind.NODE_LOST, message=message), ago=event.seconds)
 
 
 def node_draining(state: CoordinatorState, event: events.NodeDraining) -> None:

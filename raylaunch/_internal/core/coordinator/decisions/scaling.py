@@ -459,7 +459,7 @@ def _next_bundle_count(state: CoordinatorState) -> int:
     # The generation's own bundles count even without ready spares, and even if their ranks have already exited.
     for node_id, used_keys in state.rank_order.last_layout.items():
         node = state.cluster.nodes[node_id]
-        if node.accepts_ranks and not node.suspect and node_id not in state.cluster.unreachable_until:
+        if node.accepts_ranks and not node.suspect and node_id not in state.cluster.outages:
             bundle_keys.update(key for key in used_keys if key in node.bundles)
     return state.spec.bounds.fitting_units(len(bundle_keys))
 

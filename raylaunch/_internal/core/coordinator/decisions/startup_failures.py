@@ -87,10 +87,6 @@ def handle_spare_failure(state: CoordinatorState, worker: Worker, ending: Ending
         _retry_start(state, worker, failure)
 
 
-def _is_waiting_for_workers(state: CoordinatorState) -> bool:
-    return state.phase in (Phase.RENDEZVOUS, Phase.PINGING)
-
-
 def _retry_start(state: CoordinatorState, worker: Worker, failure: Failure) -> None:
     """Count a failed start, enforce `MAX_FAILED_STARTS`, and schedule the next attempt."""
     slot = worker.slot
@@ -98,7 +94,7 @@ def _retry_start(state: CoordinatorState, worker: Worker, failure: Failure) -> N
 
     if failure.ending.kind is not EndKind.NODE_LOST:
         slot.last_failed_start = (worker, failure)
-        if _is_waiting_for_workers(state):
+        if state.phase is Phase.RENDEZVOUS:
             if slot.exhausted and state.generation.number == 0:
                 reason = _describe_repeated_failures(slot.failed_starts, failure.node)
                 _fail_before_first_generation(state, worker, failure, reason)

@@ -14,6 +14,7 @@ from raylaunch._internal.core.coordinator.decisions import (
     formation,
     graceful_exit,
     latest_checkpoint,
+    outages,
     recovery,
     scaling,
     spares,
@@ -24,8 +25,6 @@ from raylaunch._internal.core.protocol.commands import Level, Outcome
 from raylaunch._internal.text import plural
 from raylaunch.errors import Ending, EndKind
 
-#: A spare that has not answered a ping for this many seconds is replaced.
-SILENT_SECONDS = 5.0
 #: The maximum number of ranks that a message lists.
 MAX_LISTED_RANKS = 10
 
@@ -37,10 +36,11 @@ def stay(state: CoordinatorState) -> None:
 def rendezvous(state: CoordinatorState) -> None:
     """Form a generation if enough spares are ready, and handle the timeouts of the rendezvous."""
     failures.settle_due_incidents(state)
-    _readmit_reachable_nodes(state)
+    outages.end_past_outages(state)
     _handle_slot_timers(state)
-    _replace_silent_spares(state)
     scaling.update_placement_groups(state)
+    if outages.delays_rendezvous(state):
+        return
 
     try:
         formation.form_or_wait(state)
@@ -53,37 +53,10 @@ def rendezvous(state: CoordinatorState) -> None:
             scaling.update_placement_groups(state)  # A node may just have been excluded, and need a replacement.
 
 
-def pinging(state: CoordinatorState) -> None:
-    """Wait for the answers to the pings, and then begin a rendezvous without the nodes that didn't answer."""
-    failures.settle_due_incidents(state)
-    if state.pings.unanswered and state.now < state.pings.deadline:
-        state.output.wake_at(state.pings.deadline)
-        return
-
-    cluster = state.cluster
-    silent_nodes = {node.id for node in cluster.nodes.values() if node.suspect}
-    silent_nodes.update(state.pings.unanswered)
-    silent_spares = []
-    for worker in cluster.workers.values():
-        if worker.state is WorkerState.READY and worker.node in silent_nodes:
-            worker.silent_since = state.now
-            silent_spares.append(worker)
-    cluster.set_states(silent_spares, WorkerState.SILENT)
-    for node_id in state.pings.unanswered:
-        cluster.set_suspect(node_id, suspect=True)
-
-    if silent_spares:
-        state.output.explain(f"{plural(len(silent_nodes), 'node')} did not answer the ping")
-    else:
-        state.output.explain("the ping is over")
-    state.pings.cancel()
-    state.pings.require(needed=False)
-    formation.begin_rendezvous(state)
-
-
 def forming(state: CoordinatorState) -> None:
     """Wait until all ranks have joined the process group. The generation fails if that takes too long."""
     failures.settle_due_incidents(state)
+    outages.end_past_outages(state)
     _handle_slot_timers(state)
     if state.generation.joined == state.generation.world_size:
         _enter_running(state)
@@ -112,9 +85,8 @@ def running(state: CoordinatorState) -> None:
         return
 
     recovery.log_setup(state)
-    _readmit_reachable_nodes(state)
+    outages.end_past_outages(state)
     _handle_slot_timers(state)
-    _replace_silent_spares(state)
     scaling.update_placement_groups(state)
     spares.prepare_gradually(state)
 
@@ -179,7 +151,6 @@ def _enter_running(state: CoordinatorState) -> None:
     """Announce that the generation has formed, and do the work that had to wait until all ranks had joined."""
     generation = state.generation
     generation.record_formed(state.now)
-    state.pings.require(needed=False)
     spares.request(state)
 
     size = f"{generation.world_size}/{state.spec.bounds.max_workers} on {plural(generation.num_nodes, 'node')}"
@@ -198,15 +169,6 @@ def _enter_running(state: CoordinatorState) -> None:
     failures.collect_early_results(state)
     graceful_exit.deliver_save_request(state)
     scaling.log_blocked_growth(state)
-
-
-def _readmit_reachable_nodes(state: CoordinatorState) -> None:
-    """Let new generations use the nodes that are no longer reported as unreachable."""
-    for node_id, until in list(state.cluster.unreachable_until.items()):
-        if state.now >= until:
-            state.cluster.set_reachable(state.cluster.nodes[node_id])
-        else:
-            state.output.wake_at(until)
 
 
 def _handle_slot_timers(state: CoordinatorState) -> None:
@@ -231,20 +193,3 @@ def _handle_slot_timers(state: CoordinatorState) -> None:
     due_at = state.cluster.next_due_time()
     if due_at is not None:
         state.output.wake_at(due_at)
-
-
-def _replace_silent_spares(state: CoordinatorState) -> None:
-    """Replace the spares whose node hasn't answered a ping for `SILENT_SECONDS`."""
-    silent_spares = state.cluster.silent_spares
-    if not silent_spares:
-        return
-    oldest_spare = next(iter(silent_spares.values()))
-    first_deadline = oldest_spare.silent_since + SILENT_SECONDS
-    if state.now < first_deadline:
-        state.output.wake_at(first_deadline)
-        return
-
-    overdue_spares = [spare for spare in silent_spares.values() if spare.silent_since + SILENT_SECONDS <= state.now]
-    for spare in overdue_spares:
-        startup_failures.handle_spare_failure(state, spare, Ending(EndKind.NODE_LOST))
-    _handle_slot_timers(state)

@@ -1,0 +1,175 @@
+"""Decides how long a run waits for a node that doesn't answer (ADR 57).
+
+Only the time tells an outage from the death of a node. So the run waits, and tells the user how much time is left.
+The coordinator's actor probes such a node about once per second (`liveness.py`), with one of three results:
+
+- The host refuses the connection, so its raylet has exited. The node is lost at once.
+- The connection fails otherwise, so the node is cut off. The node's agent notices the cut too, and kills its workers
+  after `timeouts.unreachable`. The node is lost a moment later.
+- The host accepts the connection, but no heartbeat arrives. The node may be frozen, or a cut may have just healed, and
+  TCP hasn't retransmitted yet. The node is lost when the leases of its workers have expired.
+
+The bundles of a lost node stay reserved. New workers start there if the node returns before Ray declares it dead.
+
+A generation can also end during a cut, for example because Ray declares the node dead. The next generation then waits
+until the ranks on that node have been killed, so that two generations never run at the same time.
+"""
+
+from __future__ import annotations
+
+import math
+
+from raylaunch._internal.core.coordinator.cluster_state import Node, Outage
+from raylaunch._internal.core.coordinator.decisions import failures, formation, startup_failures
+from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
+from raylaunch._internal.core.protocol import events
+from raylaunch._internal.core.protocol.commands import Level
+from raylaunch._internal.options import LEASE_RETRY_SECONDS, MAX_RETRANSMISSION_SECONDS
+from raylaunch.errors import Ending, EndKind, short_id
+
+#: The coordinator waits this much longer than a node that is cut off, because the two sides may notice the outage up
+#: to a second apart.
+FENCE_MARGIN_SECONDS = 1.0
+#: Once a node has been unreachable for this long, it is taken as the root cause of connection errors on other nodes.
+SUSPECT_SECONDS = 1.0
+#: `NodeUnreachable` repeats about once per second, and less often in a run on many nodes (see `liveness.py`). A node
+#: counts as reachable again when no report has arrived for this long.
+REACHABLE_SECONDS = 3.0
+REACHABLE_SECONDS_PER_NODE = 0.01
+#: The user learns of an outage after this many seconds, and is then reminded at the given interval.
+FIRST_MESSAGE_SECONDS = 3.0
+MESSAGE_INTERVAL = 30.0
+#: The maximum number of hosts that a message lists.
+MAX_LISTED_HOSTS = 8
+
+_SETTING = "timeouts.unreachable, --unreachable-timeout"
+
+
+def node_unreachable(state: CoordinatorState, event: events.NodeUnreachable) -> None:
+    """Start no ranks on a node that doesn't answer, and give up its workers once it is safe to replace them."""
+    node = state.cluster.nodes.get(event.node)
+    if node is None or node.lost:
+        state.output.explain("the run doesn't use this node")
+        return
+
+    seconds_left = _limit(state, event) - event.seconds
+    quiet_seconds = REACHABLE_SECONDS + REACHABLE_SECONDS_PER_NODE * state.generation.num_nodes
+    # When a cut has healed, commands reach the node only after TCP has retransmitted them.
+    is_cut_off = not event.accepted or _has_cut_off_ranks(state, node.id)
+    outage = Outage(
+        ends_at=state.now + quiet_seconds,
+        deadline=state.now + seconds_left,
+        cuts_off_ranks=is_cut_off and node.may_have_ranks,
+    )
+    state.cluster.set_outage(node, outage)
+    state.cluster.outage_reported_at = state.now
+
+    is_lost = seconds_left <= 0
+    explains_incident = event.seconds >= SUSPECT_SECONDS and node.id in state.run.incidents.suspect_nodes()
+    if is_lost or explains_incident:
+        failures.attribute_to_node(state, node.id)
+
+    is_awaited = node.occupied or outage.cuts_off_ranks
+    if is_lost:
+        _give_up(state, node, event)
+    elif is_awaited and event.seconds >= FIRST_MESSAGE_SECONDS:
+        _log_wait(state, node, event, seconds_left=seconds_left)
+
+
+def _limit(state: CoordinatorState, event: events.NodeUnreachable) -> float:
+    """Return the length of an outage in seconds after which the node's workers are certain to have exited."""
+    if event.refused:
+        return 0.0
+    if event.accepted:
+        return state.spec.lease_seconds + LEASE_RETRY_SECONDS + FENCE_MARGIN_SECONDS
+    return state.spec.unreachable_seconds + FENCE_MARGIN_SECONDS
+
+
+def _has_cut_off_ranks(state: CoordinatorState, node_id: str) -> bool:
+    outage = state.cluster.outages.get(node_id)
+    return outage is not None and outage.cuts_off_ranks and state.now < outage.deadline
+
+
+def _give_up(state: CoordinatorState, node: Node, event: events.NodeUnreachable) -> None:
+    slots = node.slots()
+    for slot in slots:
+        if slot.spare is not None and slot.spare.process is not None:
+            startup_failures.handle_spare_failure(state, slot.spare, Ending(EndKind.NODE_LOST))
+    state.cluster.set_suspect(node.id, suspect=True)
+
+    message = f"{node.hostname} has not answered for {event.seconds:.0f} s; to wait longer, raise {_SETTING}"
+    ending = Ending(EndKind.NODE_LOST, message="its raylet has exited" if event.refused else message)
+    for slot in slots:
+        if slot.member is not None:
+            failures.handle_rank_exit(state, slot.member, ending, ago=event.seconds)
+
+
+def _log_wait(state: CoordinatorState, node: Node, event: events.NodeUnreachable, *, seconds_left: float) -> None:
+    """Tell the user which hosts the run waits for. One message covers all hosts, because a switch may have failed."""
+    cluster = state.cluster
+    if state.now < cluster.outage_logged_at + MESSAGE_INTERVAL:
+        return
+    cluster.outage_logged_at = state.now
+
+    other_nodes = [cluster.nodes[node_id] for node_id in cluster.outages if node_id != node.id]
+    hosts = ", ".join(_describe(each) for each in [node, *other_nodes][:MAX_LISTED_HOSTS])
+    if len(cluster.outages) > MAX_LISTED_HOSTS:
+        hosts += f" and {len(cluster.outages) - MAX_LISTED_HOSTS} more hosts"
+    problem = f"no answer from {hosts} for {event.seconds:.0f} s"
+    if event.accepted:
+        problem += ", although connections succeed: the host may be frozen, or a cut may have just ended"
+    state.log(f"{problem}; waiting for up to {seconds_left:.0f} s more ({_SETTING})", Level.WARNING)
+
+
+def _describe(node: Node) -> str:
+    return f"{node.hostname} (node {short_id(node.id)})"
+
+
+def node_declared_dead(state: CoordinatorState, node: Node) -> None:
+    """Keep waiting for the end of a node's ranks if Ray's limit is shorter than the run's, and has expired first."""
+    if not _has_cut_off_ranks(state, node.id):
+        return
+    outage = state.cluster.outages[node.id]
+    state.cluster.set_outage(node, outage._replace(ends_at=outage.deadline))
+    state.log(
+        f"Ray has given up {_describe(node)}, whose ranks may run for another {outage.deadline - state.now:.0f} s. No"
+        " new ranks start until then. To raise Ray's limit, see docs/how-to/clusters.md#outages",
+        Level.WARNING,
+    )
+
+
+def nodes_probed(state: CoordinatorState, event: events.NodesProbed) -> None:
+    if event.generation == state.generation.number:
+        state.rendezvous.record_probe()
+        if state.phase is Phase.RENDEZVOUS and state.spec.health_check:
+            formation.fill_slots(state)  # Later reports of the failure may have required a check in other slots.
+
+
+def end_past_outages(state: CoordinatorState) -> None:
+    """Let new generations use the nodes that are no longer reported as unreachable."""
+    cluster = state.cluster
+    for node_id, outage in list(cluster.outages.items()):
+        node = cluster.nodes[node_id]
+        if state.now < outage.ends_at:
+            state.output.wake_at(outage.ends_at)
+            continue
+        was_logged = math.isfinite(cluster.outage_logged_at)
+        cluster.end_outage(node)
+        if was_logged and not cluster.outages and node.occupied:
+            state.log(f"{_describe(node)} answers again", Level.WARNING)
+
+
+def delays_rendezvous(state: CoordinatorState) -> bool:
+    """Return whether the next generation must wait, either for a probe of the nodes or for ranks that are cut off."""
+    deadlines = [outage.deadline for outage in state.cluster.outages.values() if outage.cuts_off_ranks]
+    deadline = max([state.rendezvous.probe_deadline, *deadlines])
+    if state.now >= deadline:
+        return False
+    state.rendezvous.pause_timeouts(state.now)
+    state.output.wake_at(deadline)
+    return True
+
+
+def may_explain_wait(state: CoordinatorState, seconds: float) -> bool:
+    """Return whether an outage may be the reason why the ranks have waited for the last `seconds`."""
+    return state.now - state.cluster.outage_reported_at < min(seconds, MAX_RETRANSMISSION_SECONDS)

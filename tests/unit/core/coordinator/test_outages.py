@@ -1,0 +1,121 @@
+"""How long a run waits for a node that doesn't answer, and what the run does afterwards."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+import pytest
+
+from raylaunch._internal.core.coordinator.state import Phase
+from raylaunch._internal.core.protocol import commands as c
+from raylaunch._internal.core.protocol import events as e
+from raylaunch._internal.options import Timeouts
+from raylaunch._internal.plugins.hangs.events import RankIdle
+from tests.helpers.scenario import CLOSED, Scenario
+from tests.helpers.specs import make_spec
+
+
+def stay_silent(scenario: Scenario, seconds: range, **answer: bool) -> None:
+    """Report node b once per second. `answer` is the result of each probe."""
+    for second in seconds:
+        scenario.send(e.NodeUnreachable, "b", float(second), **answer)
+        scenario.wait(1)
+
+
+def elastic_run(*, unreachable: float) -> Scenario:
+    """Return a run that trains on the nodes a and b, has ready spares, and could go on without node b."""
+    scenario = Scenario((1, 2), timeouts={"unreachable": unreachable})
+    scenario.place(1, "a")
+    scenario.place(2, "b")
+    scenario.start()
+    scenario.join()
+    return scenario.warm()
+
+
+@pytest.mark.parametrize(
+    ("options", "has_own_ray", "seconds"),
+    [
+        ({"num_workers": (2, 4)}, True, 9),
+        ({"world_sizes": (2, 4), "max_restarts": -1}, False, 9),
+        ({"num_workers": (2, 4), "max_restarts": 0}, True, 300),
+        ({"num_workers": 4}, True, 300),
+        ({"num_workers": 4}, False, 50),
+        ({"num_workers": (2, 4), "timeouts": Timeouts(unreachable=900)}, False, 900),
+    ],
+)
+def test_only_a_run_that_can_go_on_without_a_node_gives_up_soon(options, has_own_ray, seconds):
+    spec = replace(make_spec(**options), has_own_ray=has_own_ray)
+    assert spec.unreachable_seconds == seconds
+
+
+def test_a_run_says_for_which_host_it_waits_and_for_how_long():
+    scenario = Scenario(2, timeouts={"unreachable": 300}).run("a", "b").warm()
+    stay_silent(scenario, range(2))
+    assert not scenario.new(c.Log)
+
+    stay_silent(scenario, range(2, 70))
+    scenario.wait(5)
+    *reminders, end = [log.text for log in scenario.new(c.Log)]
+    assert [re.findall(r"host-b.* (\d+) s more", text) for text in reminders] == [["298"], ["268"], ["238"]]
+    assert "host-b" in end
+    assert not scenario.killed()
+
+
+def test_a_healed_cut_may_delay_the_heartbeats_beyond_the_limit():
+    scenario = Scenario(2, timeouts={"unreachable": 300}).run("a", "b")
+    stay_silent(scenario, range(290))
+    stay_silent(scenario, range(290, 410), accepted=True)
+    assert (scenario.phase, scenario.generation) == (Phase.RUNNING, 1)
+
+
+def test_a_frozen_node_is_given_up_when_its_leases_have_expired():
+    scenario = elastic_run(unreachable=9)
+    stay_silent(scenario, range(10, 60), accepted=True)
+    assert scenario.generation == 1
+    stay_silent(scenario, range(60, 62), accepted=True)
+    assert [node for node, *_ in scenario.ranks()] == ["a"]
+
+
+def test_a_node_that_refuses_connections_is_replaced_at_once():
+    scenario = elastic_run(unreachable=300)
+    scenario.send(e.NodeUnreachable, "b", 0.0, refused=True)
+    assert [node for node, *_ in scenario.ranks()] == ["a"]
+
+
+@pytest.mark.parametrize("is_declared_dead", [False, True], ids=["a rank fails", "Ray gives up first"])
+def test_no_generation_starts_while_cut_off_ranks_may_run(is_declared_dead):
+    scenario = elastic_run(unreachable=100)
+    stay_silent(scenario, range(60))
+    if is_declared_dead:
+        scenario.send(e.NodeLost, "b")
+    else:
+        scenario.fail(0, CLOSED)
+    stay_silent(scenario, range(60, 100))
+    assert scenario.phase is Phase.RENDEZVOUS
+    scenario.wait(2)
+    assert [node for node, *_ in scenario.ranks()] == ["a"]
+
+
+def test_a_rendezvous_goes_on_if_the_probe_never_ends():
+    scenario = Scenario(2).run("a", "b").warm()
+    scenario.probes_at_once = False
+    scenario.fail(0, CLOSED)
+    assert scenario.phase is Phase.RENDEZVOUS
+    scenario.wait(5)
+    assert scenario.generation == 2
+
+
+def test_ranks_that_wait_for_the_end_of_an_outage_do_not_hang():
+    scenario = Scenario(2, timeouts={"unreachable": 300, "hang": 30}).run("a", "b")
+
+    def report_idle_ranks(seconds: float) -> None:
+        for rank in (0, 1):
+            scenario.send(RankIdle, scenario.rank(rank), 1, seconds, "all_reduce (train.py:40)")
+
+    stay_silent(scenario, range(100))
+    report_idle_ranks(100)
+    assert scenario.phase is Phase.RUNNING
+    scenario.wait(150)
+    report_idle_ranks(250)
+    assert scenario.phase is Phase.RENDEZVOUS
