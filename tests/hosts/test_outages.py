@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import signal
 import subprocess
 import time
 from pathlib import Path
@@ -78,6 +79,7 @@ def test_a_job_outlasts_a_freeze(hosts, host, containing):
     signal_processes(job.hosts, host, "STOP", containing=containing)
     time.sleep(100)
     signal_processes(job.hosts, host, "CONT", containing=containing)
+    job.launchers[host - 1].send_signal(signal.SIGCONT)  # nsenter stops itself when its child stops.
     job.wait_for_step(generation=1)
     job.finish()
 

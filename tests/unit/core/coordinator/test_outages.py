@@ -12,7 +12,7 @@ from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.options import Timeouts
 from raylaunch._internal.plugins.hangs.events import RankIdle
-from tests.helpers.scenario import CLOSED, Scenario
+from tests.helpers.scenario import CLOSED, NODE_LOST, Scenario
 from tests.helpers.specs import make_spec
 
 
@@ -83,15 +83,21 @@ def test_a_node_that_refuses_connections_is_replaced_at_once():
     assert [node for node, *_ in scenario.ranks()] == ["a"]
 
 
-@pytest.mark.parametrize("is_declared_dead", [False, True], ids=["a rank fails", "Ray gives up first"])
-def test_no_generation_starts_while_cut_off_ranks_may_run(is_declared_dead):
+@pytest.mark.parametrize("cause", ["another rank fails", "Ray reports the node", "Ray reports the rank first"])
+def test_no_generation_starts_while_cut_off_ranks_may_run(cause):
     scenario = elastic_run(unreachable=100)
     stay_silent(scenario, range(60))
-    if is_declared_dead:
-        scenario.send(e.NodeLost, "b")
-    else:
+    if cause == "another rank fails":
         scenario.fail(0, CLOSED)
-    stay_silent(scenario, range(60, 100))
+        stay_silent(scenario, range(60, 100))
+    elif cause == "Ray reports the node":
+        scenario.send(e.NodeLost, "b")
+        scenario.wait(40)
+    else:
+        scenario.lose(scenario.rank(1), NODE_LOST)
+        stay_silent(scenario, range(60, 61))
+        scenario.send(e.NodeLost, "b", after=5)
+        scenario.wait(34)
     assert scenario.phase is Phase.RENDEZVOUS
     scenario.wait(2)
     assert [node for node, *_ in scenario.ranks()] == ["a"]

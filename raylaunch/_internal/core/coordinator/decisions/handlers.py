@@ -317,6 +317,7 @@ def worker_lost(state: CoordinatorState, event: events.WorkerLost) -> None:
     node_may_be_lost = event.ending.kind is EndKind.NODE_LOST
     if node_may_be_lost:
         state.cluster.set_suspect(worker.node or worker.slot.bundle.node, suspect=True)
+        outages.node_declared_dead(state, worker.node)
 
     if worker.state is WorkerState.DYING:
         _record_exit_after_kill(state, event)
@@ -408,7 +409,7 @@ def node_lost(state: CoordinatorState, event: events.NodeLost) -> None:
         return
 
     failures.attribute_to_node(state, node.id)
-    outages.node_declared_dead(state, node)
+    outages.node_declared_dead(state, node.id)
     node.lost = True
     cluster.unhealthy_nodes.discard(node.id)
     slots = node.slots()

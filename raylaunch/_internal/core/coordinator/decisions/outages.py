@@ -54,12 +54,14 @@ def node_unreachable(state: CoordinatorState, event: events.NodeUnreachable) -> 
 
     seconds_left = _limit(state, event) - event.seconds
     quiet_seconds = REACHABLE_SECONDS + REACHABLE_SECONDS_PER_NODE * state.generation.num_nodes
-    # When a cut has healed, commands reach the node only after TCP has retransmitted them.
-    is_cut_off = not event.accepted or _has_cut_off_ranks(state, node.id)
+    earlier_outage = state.cluster.outages.get(node.id)
+    # The ranks stay cut off until their deadline. Even after the cut has healed, a command must wait for TCP to
+    # retransmit it, and Ray reports the workers of a node as lost without having seen their exit.
+    is_newly_cut_off = node.may_have_ranks and not event.accepted
     outage = Outage(
-        ends_at=state.now + quiet_seconds,
+        ends_at=max(state.now + quiet_seconds, earlier_outage.ends_at if earlier_outage else 0.0),
         deadline=state.now + seconds_left,
-        cuts_off_ranks=is_cut_off and node.may_have_ranks,
+        cuts_off_ranks=is_newly_cut_off or _has_cut_off_ranks(state, node.id),
     )
     state.cluster.set_outage(node, outage)
     state.cluster.outage_reported_at = state.now
@@ -125,12 +127,15 @@ def _describe(node: Node) -> str:
     return f"{node.hostname} (node {short_id(node.id)})"
 
 
-def node_declared_dead(state: CoordinatorState, node: Node) -> None:
+def node_declared_dead(state: CoordinatorState, node_id: str) -> None:
     """Keep waiting for the end of a node's ranks if Ray's limit is shorter than the run's, and has expired first."""
-    if not _has_cut_off_ranks(state, node.id):
+    if not _has_cut_off_ranks(state, node_id):
         return
-    outage = state.cluster.outages[node.id]
-    state.cluster.set_outage(node, outage._replace(ends_at=outage.deadline))
+    node = state.cluster.nodes[node_id]
+    outage = state.cluster.outages[node_id]
+    state.cluster.set_outage(node, outage._replace(ends_at=max(outage.ends_at, outage.deadline)))
+    if not state.run.first_warning(f"Ray has given up {node_id}"):  # Ray reports each of the node's workers too.
+        return
     state.log(
         f"Ray has given up {_describe(node)}, whose ranks may run for another {outage.deadline - state.now:.0f} s. No"
         " new ranks start until then. To raise Ray's limit, see docs/how-to/clusters.md#outages",
