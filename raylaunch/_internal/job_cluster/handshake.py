@@ -13,6 +13,8 @@ import contextlib
 import json
 import socket
 import threading
+import time
+from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -22,6 +24,8 @@ from raylaunch.errors import ConfigError
 
 #: How long each side waits for the other side's line, in seconds. A follower may first wait for its secret's file.
 LINE_TIMEOUT = auth_token.FILE_TIMEOUT + 2.0
+#: The head keeps only this many of the newest connections open. A process often has only 1,024 file descriptors.
+MAX_CONNECTIONS = 128
 _MAX_LINE_LENGTH = 4096
 _REJECTION = b"raylaunch: wrong token"
 
@@ -71,9 +75,17 @@ class HandshakeServer:
                 self._listener.shutdown(socket.SHUT_RDWR)  # Closing alone wouldn't interrupt `accept`.
 
     def _accept(self, listener: socket.socket, endpoint: Endpoint) -> None:
+        """Answer each connection in its own thread.
+
+        At the limit, the oldest connection is dropped. Refusing the newest would let a stranger lock the followers out.
+        """
+        connections: deque[socket.socket] = deque()
         while listener.fileno() != -1:
             with contextlib.suppress(OSError):
+                if len(connections) == MAX_CONNECTIONS:
+                    connections.popleft().shutdown(socket.SHUT_RDWR)  # Its thread then closes the connection.
                 connection, _ = listener.accept()
+                connections.append(connection)
                 threading.Thread(target=self._answer, args=(connection, endpoint), daemon=True).start()
 
     def _answer(self, connection: socket.socket, endpoint: Endpoint) -> None:
@@ -131,6 +143,13 @@ def request_invitation(endpoint: Endpoint, challenge: bytes, *, port: int) -> In
 
 
 def _read_line(connection: socket.socket) -> bytes:
-    connection.settimeout(LINE_TIMEOUT)
-    with connection.makefile("rb") as stream:
-        return stream.readline(_MAX_LINE_LENGTH).removesuffix(b"\n")
+    """Read up to a line break or the end of the stream. The timeout covers the whole line, however slowly it comes."""
+    deadline = time.monotonic() + LINE_TIMEOUT
+    data = b""
+    while b"\n" not in data and len(data) < _MAX_LINE_LENGTH:
+        connection.settimeout(max(0.0, deadline - time.monotonic()))
+        chunk = connection.recv(_MAX_LINE_LENGTH - len(data))
+        if not chunk:
+            break
+        data += chunk
+    return data.partition(b"\n")[0]

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import select
 import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from raylaunch._internal.core.system import auth_token
+from raylaunch._internal.job_cluster import handshake
 from raylaunch._internal.job_cluster.handshake import HandshakeServer, Invitation, request_invitation
 from raylaunch._internal.job_cluster.job import Endpoint
 from raylaunch.errors import ConfigError
+from tests.helpers.harness import eventually
 
 SECRET = "5" * 64
 
@@ -55,6 +58,35 @@ def test_a_follower_may_use_another_name_of_the_head_and_is_not_delayed_by_a_sil
     with socket.create_connection((head.host, head.port)):
         invitation = request_invitation(Endpoint("localhost", head.port), b"challenge", port=head.port)
     assert invitation.cluster_address == "head:1"
+
+
+def is_closed(connection):
+    readable, _, _ = select.select([connection], [], [], 0)
+    return bool(readable)
+
+
+def test_a_follower_gets_in_although_strangers_exceed_the_limit_of_connections(head, monkeypatch):
+    monkeypatch.setattr(handshake, "LINE_TIMEOUT", 1000.0)
+    with contextlib.ExitStack() as stack:
+        strangers = [
+            stack.enter_context(socket.create_connection((head.host, head.port)))
+            for _ in range(2 * handshake.MAX_CONNECTIONS)
+        ]
+        assert request_invitation(head, b"challenge", port=head.port).cluster_address == "head:1"
+        open_connections = [stranger for stranger in strangers if not is_closed(stranger)]
+        assert len(open_connections) <= handshake.MAX_CONNECTIONS
+
+
+def test_a_stranger_cannot_extend_the_deadline_by_trickling_bytes(head, monkeypatch):
+    monkeypatch.setattr(handshake, "LINE_TIMEOUT", 0.5)
+    with socket.create_connection((head.host, head.port)) as stranger:
+
+        def trickle():
+            with contextlib.suppress(ConnectionError):
+                stranger.sendall(b"1")
+            return is_closed(stranger)
+
+        eventually(trickle, "the head has closed the connection", seconds=20)
 
 
 def test_a_reflected_request_is_no_invitation(head):
