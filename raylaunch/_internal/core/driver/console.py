@@ -1,6 +1,6 @@
 """Shows the ranks' output on the driver's console.
 
-Each rank writes its stdout and stderr to log files. The node's agent reads these files (`node/rank_output.py`), and
+Each rank's stdout and stderr end up in log files. The node's agent reads these files (`node/rank_output.py`), and
 `nodes.py` passes the data to the `Console`. Ray's own log forwarding isn't used, because it adds prefixes and drops
 repeated lines (Ray 2.60).
 """

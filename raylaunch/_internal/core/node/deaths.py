@@ -48,6 +48,7 @@ from raylaunch._internal.core.node.processes import (
     ending_from_status,
     find_descendants,
     kill_and_wait,
+    wait_for_relays,
 )
 from raylaunch._internal.core.node.worker import WorkerKind
 from raylaunch._internal.core.protocol.commands import Process
@@ -273,6 +274,7 @@ class DeathMonitor:
 
     async def _add_watchdog_reason(self, ending: Ending, process: Process) -> Ending:
         """Return `ending`, extended by the message of torch's NCCL watchdog if the watchdog aborted the process."""
+        await wait_for_relays(self._directory)
         stderr_path = recorded_stderr(self._directory, process)
         search = asyncio.get_running_loop().run_in_executor(self._log_reader, watchdog_ending, ending, stderr_path)
         try:

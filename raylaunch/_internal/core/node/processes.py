@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import glob
 import os
 import re
 import signal as _signal
@@ -22,6 +23,7 @@ import psutil
 
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.exit_record import exit_record_path, recorded_sessions
+from raylaunch._internal.core.rank.output_relay import MARKER_SUFFIX
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.linux import (
     EXIT_CODE,
@@ -48,6 +50,8 @@ _PF_EXITING = 0x4  # linux/sched.h
 _NO_PIDFD = -1
 #: The bit for SIGKILL in the signal masks of /proc/PID/status.
 _SIGKILL_BIT = 1 << (_signal.SIGKILL - 1)
+#: The states in /proc/PID/stat of a process that is running, or waiting for a disk.
+_BUSY_STATES = (b"R", b"D")
 #: The file name of an exit record consists of the worker's pid and start time.
 _EXIT_RECORD = re.compile(r"(\d+)-(\d+)\.txt")
 #: The name of the process that frees the tensors of torch's `file_system` sharing strategy.
@@ -60,6 +64,8 @@ KILL_AGAIN_SECONDS = 0.3
 EXIT_POLL_INTERVAL = 0.005
 #: Poll interval for detecting a stopped process, in seconds. Linux notifies only the parent when a process stops.
 POLL_INTERVAL = 1.0
+#: How long the relays may take to copy the ranks' last output to the log files, in seconds.
+RELAY_TIMEOUT = 2.0
 
 
 class ProcessHandle(contextlib.AbstractContextManager["ProcessHandle"]):
@@ -175,6 +181,21 @@ async def exits_within(process: Process, seconds: float) -> bool:
                 handle.kill()
             await asyncio.sleep(EXIT_POLL_INTERVAL)
         return not handle.alive()
+
+
+async def wait_for_relays(directory: str) -> None:
+    """Wait until the log files contain everything that the ranks of the agent in `directory` have written so far.
+
+    A write to a pipe wakes up the relay (`rank/output_relay.py`), which sleeps again only when its pipes are empty.
+    The end of the pipes would be no signal, because a rank's children may keep them open.
+    """
+    deadline = time.monotonic() + RELAY_TIMEOUT
+    for marker in glob.glob(f"*{MARKER_SUFFIX}", root_dir=directory):
+        pid = int(marker.removesuffix(MARKER_SUFFIX))
+        while fields := stat_fields(pid):
+            if fields[STATE] not in _BUSY_STATES or time.monotonic() > deadline:
+                break
+            await asyncio.sleep(EXIT_POLL_INTERVAL)
 
 
 def wait_for_exit(process: Process, stopped_timeout: float) -> None:

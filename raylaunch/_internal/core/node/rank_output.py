@@ -1,6 +1,6 @@
 """Reads the ranks' output from their log files, and merges it into one console.
 
-Each rank writes its stdout and stderr to files. In the agent, `Followers` reads new data from these files in
+Each rank's relay writes its stdout and stderr to files. In the agent, `Followers` reads new data from these files in
 batches. In the driver, `Merger` writes the batches to the console, adding prefixes and keeping lines apart.
 
 The files themselves serve as the buffer. An agent reads the next batch only after the driver has taken the previous

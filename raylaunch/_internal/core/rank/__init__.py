@@ -20,6 +20,7 @@ The other modules can be read in any order:
 - `cpu_pickler.py` pickles return values, and `log_settings.py` copies the driver's logging configuration.
 - `torch_settings.py` copies the global settings of torch that the driver has changed.
 - `network_interface.py` chooses the network interface for gloo.
+- `output_relay.py` writes a rank's log files, so that a full disk can't fail the rank.
 - `preload.py` imports modules ahead of the promotion, and `import_hooks.py` observes imports.
 - `seeds.py` seeds the global random generators.
 - `stop_warning.py` warns if a stop would leave too little time to save.

@@ -189,6 +189,7 @@ class FunctionRank(WorkerProcess):
         except OSError as error:
             return unhealthy_node_ending(config.host, describe_log_error(config.log_dir, error))
         self._exit_record.record_stderr()
+        rank_setup.relay_output(config.directory)
         rank_setup.bind_to_cpus(rank.cpus)
 
         assert config.log_settings is not None, "a run with a function always has the driver's settings"

@@ -11,6 +11,8 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+import subprocess
+import sys
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -20,6 +22,7 @@ from raylaunch._internal.core.protocol.agent_socket import show_message
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.control_page import control_page_path
 from raylaunch._internal.core.protocol.worker_calls import RankSettings
+from raylaunch._internal.core.rank import output_relay
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.rank.hooks import RankHooks
 from raylaunch._internal.core.rank.import_hooks import when_imported
@@ -44,6 +47,26 @@ def redirect_output(stdout: str, stderr: str) -> None:
     """Redirect this process's stdout and stderr to files or pseudo-terminals, including the output of C libraries."""
     redirect(1, stdout, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     redirect(2, stderr, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+
+
+def relay_output(directory: str) -> None:
+    """Insert a relay (`output_relay.py`) between this process and the log files that are its stdout and stderr.
+
+    `directory` is the agent's directory. If the relay can't start, this process keeps writing to the files itself.
+    """
+    readers, writers = zip(os.pipe(), os.pipe(), strict=True)
+    package_parent = str(Path(__file__).parents[4])
+    command = [sys.executable, "-BIS", output_relay.__file__, package_parent, directory, *map(str, readers)]
+    # With these variables, or in the rank's session, the relay would be killed together with the rank.
+    environ = {name: value for name, value in os.environ.items() if not name.startswith("RAYLAUNCH_")}
+
+    with contextlib.suppress(OSError, subprocess.CalledProcessError):
+        subprocess.check_call(command, stdin=subprocess.DEVNULL, pass_fds=readers, start_new_session=True, env=environ)
+        for descriptor, writer in enumerate(writers, start=1):
+            if not os.isatty(descriptor):  # The agent writes the log of a pseudo-terminal.
+                os.dup2(writer, descriptor)
+    for pipe_end in (*readers, *writers):
+        os.close(pipe_end)
 
 
 def redirect(descriptor: int, path: str, flags: int) -> None:

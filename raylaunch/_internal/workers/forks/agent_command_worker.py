@@ -20,7 +20,7 @@ from typing import Any
 import ray
 
 from raylaunch._internal.core.node.helper_process import read_log_tail
-from raylaunch._internal.core.node.processes import ProcessHandle, ending_from_status, kill_and_wait
+from raylaunch._internal.core.node.processes import ProcessHandle, ending_from_status, kill_and_wait, wait_for_relays
 from raylaunch._internal.core.node.rank_output import Source
 from raylaunch._internal.core.node.worker import WorkerFailedError, WorkerGoneError, check_reply
 from raylaunch._internal.core.protocol.commands import Assignment, Process
@@ -226,6 +226,7 @@ class CommandWorker(ForkWorker):
         """Build an `Ending` from the rank's wait status, its error file and its stderr."""
         if self._terminal.output is not None:
             await self._in_thread(self._terminal.output.flush)
+        await wait_for_relays(self._directory)
         ending = replace(ending_from_status(status), pid=self._rank_process.pid)
         error_file = self._rank_request.env["TORCHELASTIC_ERROR_FILE"]
         is_script = self._rank_request.entry is not Entry.PROGRAM

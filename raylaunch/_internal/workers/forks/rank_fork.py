@@ -74,11 +74,12 @@ def run_in_fork(connection: socket.socket, early_imports: EarlyImports, head: Sc
     else:
         connection.close()  # the user's program receives no calls from the agent
 
-    if request.exit_record:
-        record_session(request.exit_record, own_process())
-    rank_setup.bind_to_cpus(request.cpus)
     rank_setup.redirect(0, request.stdin, os.O_RDWR)
     rank_setup.redirect_output(request.stdout, request.stderr)  # the forkserver runs with -u, so nothing is buffered
+    if request.exit_record:  # The fork is about to run the user's command line.
+        record_session(request.exit_record, own_process())
+        rank_setup.relay_output(os.path.dirname(request.exit_record))
+    rank_setup.bind_to_cpus(request.cpus)
     _reset_signal_handlers()
     rank_setup.replace_environ(request.env)
     os.chdir(request.cwd)

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import pytest
 
+from raylaunch._internal.core.node.processes import wait_for_relays
 from raylaunch._internal.core.node.worker import WorkerGoneError
 from raylaunch._internal.core.protocol.agent_socket import AGENT_SOCKET
 from raylaunch._internal.core.protocol.commands import Assignment
@@ -158,6 +159,7 @@ class Project:
             )
             asyncio.get_running_loop().add_reader(self.agent, self.read_requests)
             await client.exit_status
+            await wait_for_relays(str(directory))
             return out.read_text() + err.read_text(), pinned
         finally:
             client.close()

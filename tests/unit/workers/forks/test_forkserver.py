@@ -19,7 +19,13 @@ import psutil
 import pytest
 
 from raylaunch._internal.core.node.helper_process import HelperError, read_log_tail
-from raylaunch._internal.core.node.processes import ProcessHandle, ending_from_status, find_descendants, kill_and_wait
+from raylaunch._internal.core.node.processes import (
+    ProcessHandle,
+    ending_from_status,
+    find_descendants,
+    kill_and_wait,
+    wait_for_relays,
+)
 from raylaunch._internal.core.node.worker import WorkerFailedError, WorkerGoneError
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.exit_record import exit_record_path
@@ -146,6 +152,7 @@ class Node:
         client.start(order)
         ending = client.wait()
         client.close()
+        asyncio.run(wait_for_relays(str(self.exit_record.parent)))
         return ending, Path(order.stdout).read_text(), Path(order.stderr).read_text()
 
     def start(self, text, *args, client=None, generation=1, **options):

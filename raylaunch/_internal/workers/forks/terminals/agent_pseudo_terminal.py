@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import IO
 
 from raylaunch._internal.core.node.rank_output import BATCH, CHUNK, Source
+from raylaunch._internal.core.rank.output_relay import append_to_log
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.workers.forks.messages import ForkRequest
 from raylaunch._internal.workers.forks.terminals.agent_transcript import Transcript
@@ -191,8 +192,7 @@ class TerminalOutput(PseudoTerminal):
 
     def _write_log(self, text: bytes) -> None:
         if text and self._log is not None:
-            with contextlib.suppress(OSError):  # the disk is full
-                self._log.write(text)
+            append_to_log(self._log.fileno(), text, directory=self._directory)
 
 
 class TerminalInput(PseudoTerminal):
