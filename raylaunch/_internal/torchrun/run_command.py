@@ -42,6 +42,7 @@ from raylaunch.errors import ConfigError, RunFailedError, printable
 
 #: How long to wait for the driver's threads at exit, in seconds. After this time, the process exits without them.
 THREAD_JOIN_TIMEOUT = 5.0
+_POOL_THREADS = ("asyncio_", "raylaunch-console")
 
 
 def main(
@@ -60,7 +61,7 @@ def main(
     code = _run_and_report_errors(arguments, prog, launch_style=launch_style, for_head=for_head)
     if wrap_record is not None:
         os.write(wrap_record, str(code).encode())
-    _exit_if_ray_hangs(code)
+    _exit_if_threads_hang(code)
     return code
 
 
@@ -142,19 +143,19 @@ def _launch(run_plan: Plan, log: Callable[[str], None]) -> None:
         raise
 
 
-def _exit_if_ray_hangs(code: int) -> None:
-    """Force the process to exit if a thread of the driver is stuck in a call to Ray.
+def _exit_if_threads_hang(code: int) -> None:
+    """Force the process to exit if a thread of the driver is stuck in a call to Ray, or in a write to the console.
 
     In Ray 2.60, a call to a lost cluster never returns after `ray.shutdown()`, and the interpreter would wait forever
     for the calling thread. The driver makes such calls in asyncio's thread pool, whose threads are named `asyncio_N`.
+
+    The console's thread is stuck if a signal has ended the wait for a paused reader. A flush would then block too.
     """
     deadline = time.monotonic() + THREAD_JOIN_TIMEOUT
-    pool_threads = [thread for thread in threading.enumerate() if thread.name.startswith("asyncio_")]
+    pool_threads = [thread for thread in threading.enumerate() if thread.name.startswith(_POOL_THREADS)]
     for thread in pool_threads:
         thread.join(max(0.0, deadline - time.monotonic()))
         if thread.is_alive():
-            sys.stdout.flush()
-            sys.stderr.flush()
             os._exit(code)
 
 

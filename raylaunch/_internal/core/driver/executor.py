@@ -487,6 +487,9 @@ class Executor:
         for directory in sorted(directories, reverse=True):
             await self._nodes.clean_directory(self._first_node, directory)
 
+    async def finish_output(self) -> None:
+        await self._nodes.finish_output()
+
     async def shut_down(self) -> None:
         """Terminate the run's processes on all nodes and remove its placement groups, waiting a bounded time."""
         for task in self._pending_starts.values():

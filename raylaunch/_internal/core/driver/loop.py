@@ -154,6 +154,8 @@ class DriverLoop:
         #: Guards `_closed`. The lock is reentrant because signal handlers acquire it too.
         self._close_lock = threading.RLock()
         self._closed = False
+        #: Set when the run's resources have been released. The console may still have output to show.
+        self.released = threading.Event()
         self._done = threading.Event()
 
         driver = Driver(
@@ -315,6 +317,7 @@ class DriverLoop:
         # This object is part of reference cycles, which must not keep large arguments or return values alive.
         del self._future
         self._executor.release_objects()
+        self.released.set()
         self._done.set()
         _running_loops.discard(self)
 
@@ -362,13 +365,19 @@ class DriverLoop:
             raise ConfigError(_RAY_SHUTDOWN_MESSAGE)
 
     async def _shut_down(self) -> None:
-        """Remove the run's actors and placement groups, if Ray is still available, and cancel all asyncio tasks."""
+        """Remove the run's actors and placement groups, if Ray is still available, and cancel all asyncio tasks.
+
+        The remaining output comes after the resources, because the console's reader may pause, as `less` does.
+        """
         self._deliveries.cancel()
         self._background.cancel()
         # Ray 2.60 would reinitialize itself if it were called after a shutdown.
         if ray.is_initialized() and self._link.is_local_raylet_alive():
             await self._executor.shut_down()
             ray.kill(self._coordinator)
+            self.released.set()
+            with contextlib.suppress(asyncio.CancelledError):  # `abandon` ends this wait.
+                await self._executor.finish_output()
 
         remaining_tasks = asyncio.all_tasks() - {self._main_task}
         for task in remaining_tasks:

@@ -110,6 +110,8 @@ class Nodes:
         self._incarnations: Counter[str] = Counter()
         self._background = Background()
         self._shutdowns = Background()
+        #: The tasks that wait for the remaining output of agents that have shut down.
+        self._last_outputs = Background()
         # Sending a reference to each agent is faster than sending the object.
         self._local_config_ref = ray.put(config)
         self._remote_config_ref = ray.put(replace(config, inherited_locally=None))
@@ -226,7 +228,10 @@ class Nodes:
         self._shutdowns.start(self._shut_down_agent(link, immediately=False))
 
     async def shut_down(self, *, immediately: bool) -> None:
-        """Shut down all agents and their workers. With `immediately`, scripts have no time to handle SIGTERM."""
+        """Shut down all agents and their workers. With `immediately`, scripts have no time to handle SIGTERM.
+
+        An agent remains until the console has shown its output. `finish_output` waits for that.
+        """
         links = list(self._links.values())
         self._links = {}
         for link in links:
@@ -236,6 +241,10 @@ class Nodes:
             self._background.start(self._warn_about_slow_exit(links))
         await self._shutdowns.finish(AGENT_SHUTDOWN_TIMEOUT + self._config.spec.timeouts.stop + SIGKILL_TIMEOUT)
         self._background.cancel()
+
+    async def finish_output(self) -> None:
+        """Wait until the console has shown all output. There is no timeout, because the reader may pause at will."""
+        await self._last_outputs.finish(seconds=None)
 
     async def _warn_about_slow_exit(self, links: list[NodeLink]) -> None:
         await asyncio.sleep(SLOW_EXIT_WARNING_DELAY)
@@ -351,7 +360,7 @@ class Nodes:
                 chunks_written += 1
 
     async def _shut_down_agent(self, link: NodeLink, *, immediately: bool) -> None:
-        """Tell an agent to terminate its workers, wait for their remaining output, and then kill the agent."""
+        """Tell an agent to terminate its workers, and leave the agent to `_kill_after_output`."""
         timeout = AGENT_SHUTDOWN_TIMEOUT
         # A replacement agent may still have to start, and to kill the processes of the agent before it.
         needs_more_time = not self._config.calls_function or link.incarnation > 1
@@ -364,14 +373,19 @@ class Nodes:
             link.has_shut_down = True
             if survivors:
                 logger.warning("node %s: processes %s are still running after SIGKILL", short_id(link.node), survivors)
-            if link.output_task is not None:
-                await link.output_task
         except Exception as error:
             logger.info(
                 "node %s: can't confirm that all processes have exited (%s)",
                 short_id(link.node),
                 type(error).__name__,
             )
+        finally:
+            self._last_outputs.start(self._kill_after_output(link))
+
+    async def _kill_after_output(self, link: NodeLink) -> None:
+        try:
+            if link.has_shut_down and link.output_task is not None:
+                await link.output_task
         except asyncio.CancelledError:
             logger.warning(
                 "console output is incomplete: `raylaunch logs %s` shows the rest; choose the ranks with --rank,"

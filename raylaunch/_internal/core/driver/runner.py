@@ -7,7 +7,8 @@ Every front end calls `execute_run`, which has four stages:
 2. It puts the pickled function into Ray's object store, and requests the run.
 3. It waits until the run has finished. Ctrl-C and SIGTERM arrive here as exceptions. The first interrupt stops the run
    gracefully, and a second interrupt kills its workers.
-4. It waits until the loop has released the workers, the agents, the placement groups and the coordinator.
+4. It waits until the loop has released the workers, the placement groups and the coordinator, and then until
+   the console has shown the remaining output.
 
 Continue with `loop.py`, which does the actual work.
 
@@ -78,6 +79,9 @@ logger = logging.getLogger("raylaunch")
 STOP_SLACK_SECONDS = 20.0
 #: How long the driver waits for a run to finish after a second interrupt, in seconds.
 KILL_TIMEOUT = 5.0
+#: How long the console may take to show the remaining output, in seconds. After this time, the driver tells the user
+#: what it waits for, or gives up if the user has interrupted the run.
+LAST_OUTPUT_SECONDS = 10.0
 #: How often the thread that waits for the result checks whether it was cancelled, in seconds.
 POLL_INTERVAL = 0.2
 
@@ -152,6 +156,7 @@ def execute_run(
         future: futures.Future[RunResult] = futures.Future()
         loop = DriverLoop(config, options, journal, caller, future=future)
         stop_timeout = spec.stop_seconds + STOP_SLACK_SECONDS
+        is_interrupted = False
         loop.start()
         try:
             on_error.pop_all()  # From now on, the loop is responsible for the coordinator.
@@ -159,11 +164,12 @@ def execute_run(
             return _wait_for_result(loop, future, stop_timeout)
         except BaseException as error:
             _cancel_abort(error)
+            is_interrupted = is_from_signal(error)
             if not future.done():  # The run hasn't begun, or hasn't stopped in time.
                 loop.abandon()
             raise
         finally:
-            _wait_for_shutdown(loop, stop_timeout)
+            _wait_for_shutdown(loop, stop_timeout, is_interrupted=is_interrupted)
 
 
 def _request_run(loop: DriverLoop, pickled_call: PickledCall | None) -> None:
@@ -216,11 +222,19 @@ def _stop(loop: DriverLoop, future: futures.Future[RunResult], interrupt: BaseEx
         logger.error("the run did not stop in time; killing its workers")
 
 
-def _wait_for_shutdown(loop: DriverLoop, timeout: float) -> None:
-    """Wait until the loop has released all resources. After the timeout or an interrupt, kill the workers."""
+def _wait_for_shutdown(loop: DriverLoop, timeout: float, *, is_interrupted: bool) -> None:
+    """Wait until the loop has released all resources, and then until it has shown all output.
+
+    If the release exceeds the timeout, or after an interrupt, kill the workers and drop the remaining output.
+    """
     try:
-        if not loop.wait(timeout):
+        if not loop.released.wait(timeout):
             logger.error("the run's resources were not released in time; killing its workers")
+        elif not loop.wait(LAST_OUTPUT_SECONDS) and not is_interrupted:
+            logger.info("the run has released its resources, and waits until its output has been read (or Ctrl-C)")
+            # Neither `ray.cancel` nor `ray.shutdown` would end a single long wait.
+            while ray.is_initialized() and not loop.wait(POLL_INTERVAL):
+                pass
     except (KeyboardInterrupt, SystemExit) as interrupt:
         _cancel_abort(interrupt)
         raise

@@ -62,7 +62,7 @@ from raylaunch._internal.core.node.deaths import DeathMonitor
 from raylaunch._internal.core.node.driver_link import DriverLink, OutputReader
 from raylaunch._internal.core.node.gpu_probe import DeviceProbes
 from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices, JoinedRank
-from raylaunch._internal.core.node.processes import ProcessHandle, exits_within
+from raylaunch._internal.core.node.processes import ProcessHandle, exits_within, wait_for_relays
 from raylaunch._internal.core.node.rank_output import Output, sources
 from raylaunch._internal.core.node.rank_requests import HeartbeatRelay, RequestServer
 from raylaunch._internal.core.node.ray_errors import ending_from
@@ -316,6 +316,9 @@ class NodeAgent:
         await self._worker_kind.close(at_once=at_once)
         surviving_pids += await self._deaths.kill_descendants_and_wait(seconds)
         await self._clean_up_earlier_agents()
+        await wait_for_relays(self._directory)
+        for plugin in self._plugins:
+            plugin.close()
 
         shutil.rmtree(self._directory, ignore_errors=True)
         self._output.end()

@@ -90,3 +90,5 @@ class AgentHooks:
     #: several times, and also for spares. These events may finish the run, so the plugin must now send the messages
     #: that it has buffered.
     worker_ended: Callable[[int], None] = do_nothing
+    #: Called when the run has ended on this node. The agent may live much longer, if the console's reader has paused.
+    close: Callable[[], None] = do_nothing

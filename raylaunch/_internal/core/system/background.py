@@ -26,8 +26,8 @@ class Background:
         for task in self._tasks:
             task.cancel()
 
-    async def finish(self, seconds: float) -> None:
-        """Wait up to `seconds` for the current tasks to finish."""
+    async def finish(self, seconds: float | None) -> None:
+        """Wait up to `seconds`, or without a limit if that is None, for the current tasks to finish."""
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=seconds)
 

@@ -38,7 +38,9 @@ def hooks(agent: AgentServices) -> AgentHooks:
         return True
 
     return AgentHooks(
-        requests={KEEP_SNAPSHOT: keep, DROP_SNAPSHOTS: drop, PEAK_EXCEEDS: peak.exceeds}, rank_joined=peak.watch
+        requests={KEEP_SNAPSHOT: keep, DROP_SNAPSHOTS: drop, PEAK_EXCEEDS: peak.exceeds},
+        rank_joined=peak.watch,
+        close=holder.drop_all,
     )
 
 
@@ -101,6 +103,9 @@ class SnapshotHolder:
         except OSError:
             self.drop([name])
         return name in self._descriptors
+
+    def drop_all(self) -> None:
+        self.drop(self._descriptors)
 
     def drop(self, names: Iterable[str]) -> None:
         """Close the named memfds, and remove their links. Unknown names are ignored."""

@@ -1,4 +1,4 @@
-"""The end of a run doesn't wait forever for the console, but says what is missing. Without a cluster."""
+"""If the wait for the console is interrupted, the run says where to find the missing output."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from concurrent.futures import Future
 from types import SimpleNamespace
 
 from raylaunch._internal.core.driver.nodes import NodeLink, Nodes
+from raylaunch._internal.core.system.background import Background
 
 
 class Agent:
@@ -24,15 +25,15 @@ class Agent:
 def test_output_that_the_console_lacks_is_mentioned(caplog):
     nodes = object.__new__(Nodes)
     nodes._config = SimpleNamespace(spec=SimpleNamespace(run_id="my-run"), calls_function=True)
+    nodes._last_outputs = Background()
 
     async def main() -> None:
         link = NodeLink("a", 1, Agent())
         link.output_task = asyncio.create_task(asyncio.sleep(100))  # a slow console
-        await asyncio.wait(
-            [ending := asyncio.create_task(nodes._shut_down_agent(link, immediately=False))], timeout=0.1
-        )
-        ending.cancel()
-        await asyncio.wait([ending])
+        await nodes._shut_down_agent(link, immediately=False)
+        await nodes._last_outputs.finish(seconds=0)
+        nodes._last_outputs.cancel()
+        await nodes.finish_output()
 
     asyncio.run(main())
     assert "`raylaunch logs my-run` shows the rest" in caplog.text
