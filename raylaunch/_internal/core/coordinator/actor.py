@@ -248,6 +248,8 @@ class CoordinatorActor:
         machine = self._machine
         now = time.monotonic()
         silent_workers = self._heartbeats.poll_silent_workers(machine.cluster.workers, now)
+        if silent_workers:  # These events aren't repeated, so an exception in the probes must not lose them.
+            return [*silent_workers]
 
         cutoff = now - self._heartbeats.interval(self._node_count)
         self._node_count = sum(1 for node in machine.cluster.nodes.values() if node.bundles)
@@ -259,7 +261,7 @@ class CoordinatorActor:
             confirmations.append(NodesProbed(generation=machine.generation.number))
 
         unreachable_nodes = await asyncio.to_thread(self._reachability.check, overdue_seconds, suspect_nodes)
-        return [*silent_workers, *unreachable_nodes, *confirmations]
+        return [*unreachable_nodes, *confirmations]
 
     def _watch_driver(self, pid: int) -> None:
         """Start a thread that removes the run's placement groups and kills this actor when the driver dies.

@@ -31,6 +31,7 @@ from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.driver.discovery import Raylet, raylets
 from raylaunch._internal.core.system import auth_token, own_ray
+from raylaunch._internal.core.system.background import restart_thread_after_errors
 from raylaunch._internal.core.system.linux import usable_cpus
 from raylaunch._internal.core.system.paths import make_as_rays_user
 from raylaunch._internal.core.system.temporary_env import set_environment
@@ -474,6 +475,7 @@ def _package_paths(runtime_env: Mapping[str, Any]) -> list[str]:
     return [path for path in paths if path]
 
 
+@restart_thread_after_errors
 def _renew_pins(uris: set[str], stop_renewing: threading.Event) -> None:
     """Renew the pins of uploads until the event is set. Ray's initial pin only lasts for ten minutes."""
     while not stop_renewing.wait(PIN_INTERVAL):

@@ -23,6 +23,7 @@ from raylaunch._internal.core.node.rank_output import CHUNK, Filter, Merger, Out
 from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.protocol.rank_command import Logs
 from raylaunch._internal.core.rank.collateral import is_collateral_text
+from raylaunch._internal.core.system.background import log_failure
 from raylaunch._internal.core.system.shared_folders import opener
 from raylaunch.errors import Ending, EndKind
 
@@ -87,11 +88,14 @@ class Console:
         if self._status_line_write is None or self._status_line_write.done():
             with contextlib.suppress(RuntimeError):  # Thread pools accept no work while Python is exiting.
                 self._status_line_write = self._thread.submit(self._write_status_line, text)
+                self._status_line_write.add_done_callback(log_failure)
 
     def close(self) -> None:
         """Write incomplete last lines and close the files. If the console is blocked, the thread does that later."""
         with contextlib.suppress(RuntimeError):  # Thread pools accept no work while Python is exiting.
-            futures.wait([self._thread.submit(self._finish)], CLOSE_TIMEOUT)
+            last_write = self._thread.submit(self._finish)
+            last_write.add_done_callback(log_failure)
+            futures.wait([last_write], CLOSE_TIMEOUT)
         self._thread.shutdown(wait=False)
 
     # -- methods that run in the writer thread -------------------------------------------------------------------------

@@ -364,8 +364,7 @@ class Executor:
             self._worker_nodes[command.worker] = command.node
             commands_by_node.setdefault(command.node, []).append(command)
         else:
-            start = self._start_when_placed(command)
-            self._pending_starts[command.worker] = asyncio.get_running_loop().create_task(start)
+            self._pending_starts[command.worker] = self._background.start(self._start_when_placed(command))
 
     async def _start_when_placed(self, command: StartWorker) -> None:
         """Wait until Ray has moved a bundle from a dead node to a new node, and then start the worker there."""

@@ -51,7 +51,7 @@ from raylaunch._internal.core.driver.nodes import DELETION_TIMEOUT, EXCEPTION_TI
 from raylaunch._internal.core.driver.outcome import build_error, build_result, record_shown_traceback
 from raylaunch._internal.core.protocol import commands, events
 from raylaunch._internal.core.protocol.config import WorkerConfig
-from raylaunch._internal.core.system.background import Background
+from raylaunch._internal.core.system.background import Background, restart_after_errors
 from raylaunch._internal.options import Options
 from raylaunch.errors import SIGTERM, ConfigError, EndKind, InternalError
 from raylaunch.result import RunResult
@@ -139,6 +139,7 @@ class DriverLoop:
         self._main_task: asyncio.Task[None]
         self._tick_timer: asyncio.TimerHandle | None = None
         self._last_event_at = 0.0
+        self._last_survey: placement.Survey | None = None
         self._background = Background()
         #: The task that delivers the result, and the tasks of plugins. A normal shutdown waits for these tasks.
         self._deliveries = Background()
@@ -460,9 +461,9 @@ class DriverLoop:
 
     # -- background tasks that produce events --------------------------------------------------------------------------
 
+    @restart_after_errors
     async def _poll_cluster(self) -> None:
         """Poll Ray for changes to the nodes and to the placement groups of other jobs."""
-        previous: placement.Survey | None = None
         while ray.is_initialized():
             started_at = time.monotonic()
             try:
@@ -476,8 +477,8 @@ class DriverLoop:
             survey_seconds = time.monotonic() - started_at
 
             self._executor.prestart(survey)
-            self._post_cluster_changes(previous, survey)
-            previous = survey
+            self._post_cluster_changes(self._last_survey, survey)
+            self._last_survey = survey
 
             # Ray keeps removed placement groups in its table, so a survey of a long-lived cluster can be slow.
             interval_for_duration = min(10 * survey_seconds, 10.0)
@@ -517,6 +518,7 @@ class DriverLoop:
                 )
             )
 
+    @restart_after_errors
     async def _listen_for_stops(self) -> None:
         """Long-poll the coordinator's actor for requests from `raylaunch stop`, and stop the run."""
         while ray.is_initialized():
@@ -531,6 +533,7 @@ class DriverLoop:
             if immediately:
                 self._post_stop(reason)  # A second request kills the workers.
 
+    @restart_after_errors
     async def _listen_for_missed_heartbeats(self) -> None:
         """Long-poll the coordinator's actor for missed heartbeats and unreachable nodes, and post them as events."""
         while ray.is_initialized():

@@ -31,7 +31,7 @@ from raylaunch._internal.core.node.ray_errors import AGENT_LOST, RefusedError, e
 from raylaunch._internal.core.protocol.commands import BorrowedDirectory, Command
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReport, CommandBatch
-from raylaunch._internal.core.system.background import Background
+from raylaunch._internal.core.system.background import Background, restart_after_errors
 from raylaunch.errors import Ending, EndKind, short_id
 
 logger = logging.getLogger("raylaunch")
@@ -82,6 +82,8 @@ class NodeLink:
     has_shut_down: bool = False
     #: The task that forwards the output of the node's ranks, if the console shows any of these ranks.
     output_task: asyncio.Task[None] | None = None
+    #: The number of chunks of output that were received.
+    received_chunks: int = 0
 
 
 class Nodes:
@@ -264,6 +266,7 @@ class Nodes:
         """Return whether the agent is still in use, and the driver is still connected to Ray."""
         return self._links.get(link.node) is link and ray.is_initialized()
 
+    @restart_after_errors
     async def _listen(self, link: NodeLink) -> None:
         """Long-poll an agent for events until the agent is stopped or lost."""
         link.is_polling = True
@@ -290,8 +293,8 @@ class Nodes:
         self._acknowledge(link, report.last_applied)
         duplicate_count = link.last_received_event + 1 - report.first
         new_events = report.events[duplicate_count:]
-        link.last_received_event += len(new_events)
         for event in new_events:
+            link.last_received_event += 1  # If the handler fails, the next poll returns the remaining events.
             self._on_event(event)
 
     def _acknowledge(self, link: NodeLink, last_applied: int) -> None:
@@ -300,6 +303,7 @@ class Nodes:
         link.waiting_since = time.monotonic()
         link.unacknowledged = {number: batch for number, batch in link.unacknowledged.items() if number > last_applied}
 
+    @restart_after_errors
     async def _watch_acknowledgements(self) -> None:
         while True:
             await asyncio.sleep(POLL_INTERVAL)
@@ -344,20 +348,21 @@ class Nodes:
                 link.output_task.cancel()
             self._on_agent_lost(link.node, ending)
 
+    @restart_after_errors
     async def _forward_output(self, link: NodeLink) -> None:
         """Copy a node's output to the console. A chunk is requested only after the previous chunk has been written."""
-        chunks_written = 0
-        with contextlib.suppress(ray.exceptions.RayError):  # `_listen` handles the death of the agent.
+        # `_listen` handles the death of the agent.
+        with contextlib.suppress(ray.exceptions.RayActorError, ray.exceptions.OutOfMemoryError):
             while ray.is_initialized():
                 try:
-                    output = await link.actor.next_output.remote(chunks_written)
+                    output = await link.actor.next_output.remote(link.received_chunks)
                 except ray.exceptions.ActorUnavailableError:  # The connection has failed, but the agent may be alive.
                     await asyncio.sleep(RETRY_INTERVAL)
                     continue
                 if output is None:
                     return
+                link.received_chunks += 1
                 await self._console.show(output)
-                chunks_written += 1
 
     async def _shut_down_agent(self, link: NodeLink, *, immediately: bool) -> None:
         """Tell an agent to terminate its workers, and leave the agent to `_kill_after_output`."""

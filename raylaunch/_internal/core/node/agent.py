@@ -99,7 +99,7 @@ from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReport, 
 from raylaunch._internal.core.protocol.rank_command import NODE_COMMAND_FILE
 from raylaunch._internal.core.protocol.worker_calls import describe_exit_timeout
 from raylaunch._internal.core.system import cuda_driver, shared_folders
-from raylaunch._internal.core.system.background import Background
+from raylaunch._internal.core.system.background import Background, forward_errors, restart_thread_after_errors
 from raylaunch._internal.core.system.env import (
     FAKE_GPUS,
     JOB_DIRECTORY,
@@ -165,6 +165,7 @@ class NodeAgent:
         claim_directory(self._directory, agent_process)
 
         self._driver = DriverLink(self._execute_batch)
+        forward_errors(self._report_own_error)
         self._output = OutputReader()
         self._workers: dict[int, NodeWorker] = {}
 
@@ -214,8 +215,8 @@ class NodeAgent:
             StopWorkers: self._stop_workers,
             KillWorkers: self._kill_workers,
         }
-        self._other_handlers = {kind: handler for plugin in self._plugins for kind, handler in plugin.commands.items()}
-        self._other_handlers.update(self._worker_kind.command_handlers())
+        plugin_handlers = {kind: handler for plugin in self._plugins for kind, handler in plugin.commands.items()}
+        self._other_handlers = {**plugin_handlers, **self._worker_kind.command_handlers()}
 
         # Look up the package versions last, while the forkservers are busy with their imports.
         self._versions = versions()
@@ -642,6 +643,10 @@ class NodeAgent:
                 plugin.worker_ended(event.worker)
         self._driver.emit(event)
 
+    def _report_own_error(self, summary: str, text: str) -> None:
+        """Show an error of this agent to the user, unless any agent has reported the same error before."""
+        self._emit(UserMessage(f"in the agent on {socket.gethostname()}, {text}", topic=summary))
+
     def _report_lost(self, worker_id: int, ending: Ending, killed: bool | None = None) -> None:
         """Remove a worker whose process has exited, and report the loss. See `WorkerLost.killed` for `killed`."""
         self._steps.forget(worker_id)
@@ -751,6 +756,7 @@ def _make_node_config(config: WorkerConfig, *, token: str) -> WorkerConfig:
     )
 
 
+@restart_thread_after_errors
 def _exit_when_raylet_dies(raylet: Process) -> None:
     """Wait until the raylet dies, and then exit. In Ray 2.60, an async actor would otherwise outlive its raylet."""
     with ProcessHandle(raylet) as handle:

@@ -63,7 +63,7 @@ from raylaunch._internal.core.protocol.exit_record import (
     write_exit_record,
 )
 from raylaunch._internal.core.rank.collateral import watchdog_ending
-from raylaunch._internal.core.system.background import Background
+from raylaunch._internal.core.system.background import Background, restart_after_errors
 from raylaunch._internal.core.system.linux import may_signal
 from raylaunch.errors import Ending, EndKind
 
@@ -226,14 +226,14 @@ class DeathMonitor:
         handle = self._handles.pop(worker)
         process = handle.process
         self._exit_occurred.set()
-        loop = asyncio.get_running_loop()
         if handle.has_pidfd:
-            loop.remove_reader(handle.fileno())
+            asyncio.get_running_loop().remove_reader(handle.fileno())
 
         cleanup_is_running = bool(self._awaiting_cleanup)
         if not cleanup_is_running:
             self._background.start(self._clean_up())
-        self._awaiting_cleanup[process] = loop.create_task(self._report_lost(worker, process, handle.exit_status()))
+        report = self._report_lost(worker, process, handle.exit_status())
+        self._awaiting_cleanup[process] = self._background.start(report)
         handle.close()
 
     async def _report_exiting(self, worker: int, process: Process, status: int | None) -> None:
@@ -282,16 +282,14 @@ class DeathMonitor:
         except asyncio.TimeoutError:  # The file system with the logs hangs.
             return ending
 
+    @restart_after_errors
     async def _clean_up(self) -> None:
         """Kill the descendants of dead workers and remove the workers' files, until no dead worker remains."""
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(SCAN_DELAY)
             dead_workers = dict(self._awaiting_cleanup)
-            try:
-                descendants = await loop.run_in_executor(None, find_descendants, self._token, self._directory)
-            except OSError:  # The agent is out of file descriptors.
-                continue
+            descendants = await loop.run_in_executor(None, find_descendants, self._token, self._directory)
             orphans = [
                 process
                 for process, worker in descendants

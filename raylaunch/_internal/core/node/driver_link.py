@@ -17,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from raylaunch._internal.core.node.rank_output import Followers, Output, Reader, Source
 from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReport, CommandBatch
+from raylaunch._internal.core.system.background import log_failure
 
 
 class DriverLink:
@@ -88,12 +89,12 @@ class OutputReader:
 
     def follow(self, source: Source, path: str) -> None:
         """Begin to read a rank's log file as it grows, like `tail -f`."""
-        self._thread.submit(self._followers.follow, source, path)
+        self._thread.submit(self._followers.follow, source, path).add_done_callback(log_failure)
         self._interrupted.set()
 
     def add(self, source: Source, reader: Reader) -> None:
         """Begin to read output from a source other than a log file, such as a pseudo-terminal."""
-        self._thread.submit(self._followers.add, source, reader)
+        self._thread.submit(self._followers.add, source, reader).add_done_callback(log_failure)
         self._interrupted.set()
 
     def end(self) -> None:

@@ -29,7 +29,7 @@ from raylaunch._internal.core.protocol.agent_socket import AGENT_SOCKET, HEARTBE
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.events import StateAction, StateUsed
 from raylaunch._internal.core.protocol.messages import AgentEvent, UserMessage
-from raylaunch._internal.core.system.background import Background
+from raylaunch._internal.core.system.background import Background, restart_after_errors
 from raylaunch._internal.core.system.linux import is_own_user
 
 #: Retry interval for calls to a coordinator that is restarting, in seconds.
@@ -184,6 +184,7 @@ class HeartbeatRelay:
             self._queued[worker] = asyncio.get_running_loop().create_future()
         return await asyncio.shield(self._queued[worker])
 
+    @restart_after_errors
     async def _send_batches(self) -> None:
         """Send the queued heartbeats periodically, at the interval that the coordinator requests.
 
@@ -212,6 +213,7 @@ class HeartbeatRelay:
             else:
                 self._queued[worker] = future
 
+    @restart_after_errors
     async def _monitor_connection(self) -> None:
         """Probe the coordinator's node whenever a reply is overdue, and kill the workers if it stays unreachable.
 

@@ -8,7 +8,6 @@ agent polls these pages and emits two kinds of event. `FirstStep` marks the comp
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -16,8 +15,7 @@ from pathlib import Path
 
 from raylaunch._internal.core.protocol.control_page import RankSteps, control_page_path, read_steps
 from raylaunch._internal.core.protocol.events import Event, FirstStep, StateReport, StepReached, StepSource
-
-logger = logging.getLogger("raylaunch")
+from raylaunch._internal.core.system.background import restart_after_errors
 
 #: The longest interval between two polls, in seconds.
 POLL_INTERVAL = 10.0
@@ -107,6 +105,7 @@ class StepMonitor:
             self._save_task.cancel()
         self._save_task = asyncio.get_running_loop().create_task(self._poll_save(until_exit=until_exit))
 
+    @restart_after_errors
     async def _poll_save(self, *, until_exit: bool) -> None:
         deadline = time.monotonic() + SAVE_POLL_SECONDS
         generation = self._generation
@@ -156,6 +155,7 @@ class StepMonitor:
             self._first_step_task = None
             self._emit(FirstStep(generation=self._generation, ago=time.monotonic() - min(first_step_times)))
 
+    @restart_after_errors
     async def _poll_first_step(self) -> None:
         """Poll frequently until `_report_first_step` finds a step and cancels this task."""
         started_at = time.monotonic()
@@ -164,14 +164,11 @@ class StepMonitor:
             await asyncio.sleep(min(interval, POLL_INTERVAL))
             self._report_first_step()
 
+    @restart_after_errors
     async def _poll_loop(self) -> None:
         while True:
             await asyncio.sleep(self._interval)
-            try:
-                await asyncio.get_running_loop().run_in_executor(None, self._poll, list(self._ranks.values()))
-            except Exception:  # For example, the agent is out of file descriptors.
-                logger.exception("can't read the progress of this node's ranks; trying again")
-                continue
+            await asyncio.get_running_loop().run_in_executor(None, self._poll, list(self._ranks.values()))
             is_first_node = any(rank.node_rank == 0 for rank in self._ranks.values())
             if is_first_node or time.monotonic() >= self._reported_at + OTHER_NODES_REPORT_INTERVAL:
                 self._report_step()

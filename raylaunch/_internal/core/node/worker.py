@@ -28,6 +28,7 @@ from raylaunch._internal.core.node.rank_output import Source
 from raylaunch._internal.core.protocol.commands import Assignment, Process, StartWorker
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.worker_calls import RankSettings
+from raylaunch._internal.core.system.background import restart_after_errors
 from raylaunch._internal.core.system.paths import working_directory
 from raylaunch.errors import SIGTERM, Ending
 
@@ -148,6 +149,7 @@ class NodeWorker(abc.ABC):
         with ProcessHandle(self._process) as handle:
             handle.kill(signal)
 
+    @restart_after_errors
     async def keep_spare_running(self) -> None:
         """Until the worker is promoted or closed, resume its processes whenever a signal has stopped them.
 
@@ -211,7 +213,7 @@ class WorkerKind(abc.ABC):
     def create(self, command: StartWorker, placement_group: Any) -> NodeWorker:
         """Return a new worker, whose process has not started yet."""
 
-    def command_handlers(self) -> Mapping[type, Callable[[Any], None]]:
+    def command_handlers(self) -> Mapping[type, Callable[[Any], object]]:
         """Return the handlers of the commands that only this kind of worker needs, by the type of the command."""
         return {}
 

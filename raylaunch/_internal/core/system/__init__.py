@@ -9,5 +9,5 @@ time, so they are cheap to use in any process. They cover four independent topic
   the files are opened through `shared_folders.py`.
 - Starting Ray. `own_ray.py` has the settings of a Ray that raylaunch starts, and `auth_token.py` provides its token.
 - Thin wrappers. `linux.py` wraps system calls and /proc, `cuda_driver.py` wraps libcuda, and `background.py` wraps
-  asyncio tasks.
+  background tasks and threads.
 """

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -39,8 +38,6 @@ from raylaunch._internal.plugins.hangs.agent_activity import Usage, measure_usag
 from raylaunch._internal.plugins.hangs.agent_survivors import kill_if_blocked
 from raylaunch._internal.plugins.hangs.events import RankAbsent, RankActive, RankIdle
 from raylaunch._internal.plugins.hangs.messages import STACKS_SIGNAL, Inspection, inspect_rank
-
-logger = logging.getLogger("raylaunch")
 
 #: With `timeouts.hang="auto"`, the hang timeout is this multiple of the longest pause between two steps on this node.
 PAUSE_FACTOR = 5.0
@@ -220,11 +217,7 @@ class IdleMonitor:
 
     async def poll(self) -> None:
         """Sample all ranks, and report the ranks that are idle or have become active again."""
-        try:
-            await asyncio.get_running_loop().run_in_executor(None, self._sample_ranks, list(self._ranks.values()))
-        except Exception:  # For example, the agent may have run out of file descriptors.
-            logger.exception("can't read the progress of this node's ranks; trying again")
-            return
+        await asyncio.get_running_loop().run_in_executor(None, self._sample_ranks, list(self._ranks.values()))
         for worker, rank in self._ranks.items():
             self._report_if_due(worker, rank)
 

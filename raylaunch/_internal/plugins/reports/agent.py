@@ -10,6 +10,7 @@ from pathlib import Path
 from raylaunch._internal.core.node.driver_link import DriverLink
 from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices
 from raylaunch._internal.core.protocol.report_file import REPORTS_FILE
+from raylaunch._internal.core.system.background import restart_after_errors
 from raylaunch._internal.core.system.linux import punch_hole
 from raylaunch._internal.plugins.reports.messages import MAX_WAITING_BYTES, Backlog, ReportBatch
 
@@ -62,6 +63,7 @@ class ReportRelay:
         self._read()
         self._send()
 
+    @restart_after_errors
     async def _poll_loop(self) -> None:
         while True:
             await asyncio.sleep(self._interval)

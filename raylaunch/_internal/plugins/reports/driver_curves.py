@@ -12,6 +12,7 @@ import time
 
 from raylaunch._internal.core.coordinator.journal import CLOSE_TIMEOUT, Header
 from raylaunch._internal.core.system import shared_folders
+from raylaunch._internal.core.system.background import restart_thread_after_errors
 from raylaunch._internal.plugins.reports.curves import Summary, encode_summary, summary_path
 from raylaunch._internal.plugins.reports.messages import Backlog, ReportBatch, decode_report
 
@@ -74,6 +75,7 @@ class CurveRecorder:
         if self._thread.is_alive():
             self._thread.join(CLOSE_TIMEOUT)
 
+    @restart_thread_after_errors
     def _record_loop(self) -> None:
         next_save = 0.0
         has_changed = False

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices, JoinedRank
 from raylaunch._internal.core.protocol.agent_socket import DROP_SNAPSHOTS, KEEP_SNAPSHOT, PEAK_EXCEEDS, SNAPSHOTS
+from raylaunch._internal.core.system.background import restart_after_errors
 from raylaunch._internal.core.system.linux import anonymous_bytes
 
 #: The interval between two samples of the ranks' memory, in seconds. It grows by a factor with each sample, because a
@@ -62,6 +63,7 @@ class MemoryPeak:
     def watch(self, rank: JoinedRank) -> None:
         self._ranks = [peer for peer in self._ranks if peer.assignment.generation >= rank.assignment.generation]
         self._ranks.append(rank)
+        self._peak_bytes = 0
         if self._task is not None:
             self._task.cancel()
         self._task = asyncio.get_running_loop().create_task(self._sample())
@@ -69,8 +71,8 @@ class MemoryPeak:
     def exceeds(self, free_bytes: float) -> bool:
         return self._peak_bytes > self._used_bytes() + free_bytes
 
+    @restart_after_errors
     async def _sample(self) -> None:
-        self._peak_bytes = 0
         interval = FIRST_SAMPLE_INTERVAL
         used_bytes = 0
         while True:

@@ -21,6 +21,7 @@ from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.driver.placement import ask_ray
 from raylaunch._internal.core.protocol.events import FirstStep, StepReached
+from raylaunch._internal.core.system.background import restart_after_errors
 from raylaunch._internal.options import RunSpec, count_fitting, describe_resources
 
 logger = logging.getLogger("raylaunch")
@@ -93,6 +94,7 @@ class StarvationMonitor:
         """Pause the polling, because the ranks have just completed a step."""
         self._quiet_until = time.monotonic() + QUIET_SECONDS
 
+    @restart_after_errors
     async def poll(self) -> None:
         previous_requests: set[str] = set()
         reported_requests: set[str] = set()

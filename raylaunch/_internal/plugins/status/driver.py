@@ -23,6 +23,7 @@ from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name
 from raylaunch._internal.core.coordinator.journal import decode, encode, user_name
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.commands import Finish, Outcome
+from raylaunch._internal.core.system.background import restart_after_errors
 from raylaunch._internal.core.system.paths import ray_session_directory
 from raylaunch._internal.plugins.reports.driver import last_report
 from raylaunch._internal.plugins.reports.messages import ReportBatch
@@ -102,6 +103,7 @@ class StatusPublisher:
     def schedule_update(self) -> None:
         self._update_needed.set()
 
+    @restart_after_errors
     async def publish_changes(self) -> None:
         """Publish the scheduled updates at a limited rate, until Ray shuts down."""
         while ray.is_initialized():

@@ -72,7 +72,7 @@ class Forks(WorkerKind):
             on_exiting=self._report_exiting,
         )
 
-    def command_handlers(self) -> Mapping[type, Callable[[Any], None]]:
+    def command_handlers(self) -> Mapping[type, Callable[[Any], object]]:
         return {
             Keys: self._terminals.write_keys,
             Resize: self._terminals.resize,

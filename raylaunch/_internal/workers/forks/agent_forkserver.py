@@ -28,6 +28,7 @@ from raylaunch._internal.core.node.helper_process import HelperError, read_log_t
 from raylaunch._internal.core.node.processes import ProcessHandle, kill_and_wait, wait_for_exit
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.config import WorkerConfig
+from raylaunch._internal.core.system.background import restart_thread_after_errors
 from raylaunch._internal.core.system.env import import_env
 from raylaunch._internal.core.system.temporary_env import environment
 from raylaunch._internal.plugins.early_imports.forkserver import head_imports_torch
@@ -236,6 +237,7 @@ class ForkserverSupervisor:
             self._thread.join(EXIT_TIMEOUT)
         kill_and_wait(self._forkserver, EXIT_TIMEOUT)
 
+    @restart_thread_after_errors
     def _supervise(self) -> None:
         """Restart the forkserver whenever it exits, until `shut_down` is called."""
         while True:

@@ -34,6 +34,7 @@ import psutil
 from raylaunch._internal.core.node.processes import EXIT_POLL_INTERVAL, ProcessHandle, is_shared_memory_cleaner
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.events import EarlierRanksRemain
+from raylaunch._internal.core.system.background import log_failure
 from raylaunch._internal.core.system.linux import SESSION, STARTED, is_dead, may_signal, stat_fields
 
 #: The user is told about ranks that are still running this many seconds after SIGTERM.
@@ -92,6 +93,7 @@ class RankSessions:
         session.deadline = min(session.deadline, time.monotonic() + seconds)
         if session.termination is None:
             session.termination = asyncio.get_running_loop().create_task(self._terminate_session(session))
+            session.termination.add_done_callback(log_failure)
         return session.termination
 
     def kill_all(self) -> None:

@@ -14,7 +14,7 @@ from raylaunch._internal.core.node.driver_link import OutputReader
 from raylaunch._internal.core.node.rank_output import STREAM_NAMES, Source
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.messages import AgentEvent, UserMessage
-from raylaunch._internal.core.system.background import Background
+from raylaunch._internal.core.system.background import Background, restart_after_errors
 from raylaunch._internal.workers.forks.terminals.agent_pseudo_terminal import (
     RankTerminal,
     TerminalInput,
@@ -95,6 +95,7 @@ class NodeTerminals:
     def _forget_released_terminals(self) -> None:
         self._terminals = {worker: terminal for worker, terminal in self._terminals.items() if not terminal.released}
 
+    @restart_after_errors
     async def _report_prompts(self, worker: int, rank: int, terminal: RankTerminal, stdin: TerminalInput) -> None:
         """Poll a rank's stdin, and send a `Prompt` whenever its mode changes or the rank has consumed a line."""
         while not terminal.released:

@@ -23,6 +23,7 @@ from typing import IO
 from raylaunch._internal.core.node.rank_output import BATCH, CHUNK, Source
 from raylaunch._internal.core.rank.output_relay import append_to_log
 from raylaunch._internal.core.system import shared_folders
+from raylaunch._internal.core.system.background import restart_thread_after_errors
 from raylaunch._internal.workers.forks.messages import ForkRequest
 from raylaunch._internal.workers.forks.terminals.agent_transcript import Transcript
 from raylaunch._internal.workers.forks.terminals.messages import Resize
@@ -125,6 +126,7 @@ class TerminalOutput(PseudoTerminal):
             with contextlib.suppress(OSError):
                 spool.close()
 
+    @restart_thread_after_errors
     def _receive_loop(self) -> None:
         """Read the rank's output until the terminal is closed. This is the background thread's main function."""
         poller = select.poll()

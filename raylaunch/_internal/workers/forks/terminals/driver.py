@@ -21,6 +21,7 @@ import ray
 
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.rank_command import Streams, TerminalStreams
+from raylaunch._internal.core.system.background import restart_thread_after_errors
 from raylaunch._internal.workers.forks.terminals.messages import EOF, Keys, Prompt, Resize
 
 logger = logging.getLogger("raylaunch")
@@ -112,6 +113,7 @@ class LauncherTerminal:
 
     # The following methods run in the background thread.
 
+    @restart_thread_after_errors
     def _poll_loop(self) -> None:
         # The launcher may be moved to the background just before this thread accesses the terminal. Blocking these
         # signals keeps that access from suspending the whole process.
