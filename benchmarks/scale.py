@@ -17,7 +17,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 from unittest import mock
 from unittest.mock import patch
@@ -34,6 +34,7 @@ from raylaunch._internal.core.pickling.serialization import pack
 from raylaunch._internal.core.protocol import commands as do
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.config import WorkerConfig
+from raylaunch._internal.core.protocol.inline import from_pieces
 from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReport, CommandBatch
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.options import Options, Timeouts
@@ -141,8 +142,9 @@ class AgentHost:
         self._versions = versions()
         self._started: dict[str, asyncio.Event] = defaultdict(asyncio.Event)
 
-    async def start(self, config: WorkerConfig, node: str) -> None:
+    async def start(self, node: str, coordinator: Any, *pieces: bytes) -> None:
         """Start a node's agent."""
+        config = replace(from_pieces(pieces), coordinator=coordinator)
         self._agents[node] = SimulatedAgent(self._versions, config, node)
         self._started[node].set()
 
@@ -251,7 +253,7 @@ class Simulation:
 
     def _start_agent(self, own: Any, node: str, _incarnation: int) -> Handle:
         host = self.hosts[int(node, 16) % HOSTS]
-        host.start.remote(own._remote_config_ref, node)  # noqa: SLF001
+        host.start.remote(node, own._config.coordinator, *own._remote_pieces)  # noqa: SLF001
         return Handle(host, node)
 
     def wait(self, run: threading.Thread, *, generation: int, ranks: int, spares: int) -> None:

@@ -30,6 +30,7 @@ from raylaunch._internal.core.node.agent import NodeAgent
 from raylaunch._internal.core.node.ray_errors import AGENT_LOST, RefusedError, ending_of_agent
 from raylaunch._internal.core.protocol.commands import BorrowedDirectory, Command
 from raylaunch._internal.core.protocol.config import WorkerConfig
+from raylaunch._internal.core.protocol.inline import to_pieces
 from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReport, CommandBatch
 from raylaunch._internal.core.system.background import Background, restart_after_errors
 from raylaunch.errors import Ending, EndKind, short_id
@@ -114,9 +115,11 @@ class Nodes:
         self._shutdowns = Background()
         #: The tasks that wait for the remaining output of agents that have shut down.
         self._last_outputs = Background()
-        # Sending a reference to each agent is faster than sending the object.
-        self._local_config_ref = ray.put(config)
-        self._remote_config_ref = ray.put(replace(config, inherited_locally=None))
+        # The plugins' settings may be large, as they contain the user's health check, so all agents share one copy.
+        self._plugin_settings = ray.put(config.plugin_settings)
+        plain_config = replace(config, coordinator=None, ray_options={}, plugin_settings={})
+        self._local_pieces = to_pieces(plain_config)
+        self._remote_pieces = to_pieces(replace(plain_config, inherited_locally=None))
         #: See `CommandBatch.function`. It isn't part of the config, so that agents start while Ray stores the call.
         self.function: Any = None
 
@@ -144,9 +147,11 @@ class Nodes:
         options = {**self._config.ray_options, "max_concurrency": 1000, "scheduling_strategy": strategy}
         address = self._address_of(node)
         is_local = address is not None and address[0] == self._config.coordinator_node[0]
-        config_ref = self._local_config_ref if is_local else self._remote_config_ref
+        pieces = self._local_pieces if is_local else self._remote_pieces
         try:
-            return self._agent_class.options(**options).remote(config_ref, node, incarnation)
+            return self._agent_class.options(**options).remote(
+                node, incarnation, self._config.coordinator, self._plugin_settings, *pieces
+            )
         except Exception as error:  # Ray validates some options, such as runtime_env, at this point.
             raise RefusedError(f"Ray can't start workers with these settings: {error}") from error
 

@@ -95,6 +95,7 @@ from raylaunch._internal.core.protocol.events import (
     WorkerStarted,
 )
 from raylaunch._internal.core.protocol.exit_record import REPLACED
+from raylaunch._internal.core.protocol.inline import from_pieces
 from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReport, CommandBatch, UserMessage
 from raylaunch._internal.core.protocol.rank_command import NODE_COMMAND_FILE
 from raylaunch._internal.core.protocol.worker_calls import describe_exit_timeout
@@ -142,14 +143,18 @@ class NodeAgent:
     """The agent of one node. The driver calls the public methods through Ray.
 
     Args:
-        config: The settings that all workers of the run share.
         node: Ray's id of this node.
         incarnation: The number of this agent. Numbers start at 1, and a replacement agent has a higher number.
+        coordinator: The handle of the coordinator actor.
+        plugin_settings: See `WorkerConfig.plugin_settings`.
+        pieces: The rest of the `WorkerConfig`. See `protocol/inline.py`.
     """
 
-    def __init__(self, config: WorkerConfig, node: str, incarnation: int) -> None:
+    def __init__(
+        self, node: str, incarnation: int, coordinator: Any, plugin_settings: dict[str, Any], *pieces: bytes
+    ) -> None:
+        config: WorkerConfig = replace(from_pieces(pieces), plugin_settings=plugin_settings)
         shared_folders.trust(config.driver_user)
-        coordinator = config.coordinator
         agent_process = own_process()
 
         # The agent recognizes its processes by a token in their environment, and by their files in its directory. Each
@@ -743,9 +748,6 @@ def _make_node_config(config: WorkerConfig, *, token: str) -> WorkerConfig:
     return replace(
         config,
         token=token,
-        coordinator=None,
-        ray_options={},
-        plugin_settings=dict(config.plugin_settings),
         inherited=inherited_locally or config.inherited,
         inherited_locally=None,
         node_threads=initial_environ().get(THREADS),

@@ -19,6 +19,7 @@ Between the driver and the agents:
 
     messages.py          numbered batches of commands and events, which can safely be sent twice
     config.py            the settings of agents and workers, of each run, and those that ranks inherit from the driver
+    inline.py            passes these settings to an actor without the object store, since they contain credentials
     rank_command.py      the script or program that each rank runs, and the destination of its output
 
 Between an agent and its workers:

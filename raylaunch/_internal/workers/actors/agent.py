@@ -25,6 +25,7 @@ from raylaunch._internal.core.node.ray_errors import ending_from, is_loss
 from raylaunch._internal.core.node.worker import NodeWorker, WorkerFailedError, WorkerGoneError, WorkerKind, check_reply
 from raylaunch._internal.core.protocol.commands import Assignment, Process, StartWorker
 from raylaunch._internal.core.protocol.config import WorkerConfig
+from raylaunch._internal.core.protocol.inline import to_pieces
 from raylaunch._internal.core.protocol.worker_calls import unsendable_result_ending
 from raylaunch._internal.core.system.background import mark_exception_retrieved
 from raylaunch._internal.core.system.env import startup_env
@@ -154,7 +155,9 @@ class ActorWorker(NodeWorker):
             scheduling_strategy=PlacementGroupSchedulingStrategy(self._placement_group, command.bundle),
             **options,
         )
-        return actor_class.remote(command.worker, config, str(log_path(self._directory, self._startup_log_name)))
+        return actor_class.remote(
+            command.worker, str(log_path(self._directory, self._startup_log_name)), *to_pieces(config)
+        )
 
     def _as_future(self, reference: Any) -> asyncio.Future[Any]:
         """Wrap the ObjectRef of an actor call in a future that raises `WorkerGoneError` if the process has died.

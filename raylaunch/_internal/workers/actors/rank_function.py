@@ -24,6 +24,7 @@ from raylaunch._internal.core.pickling.pickled_call import PickledCall, PickledV
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.exit_record import record_session
+from raylaunch._internal.core.protocol.inline import from_pieces
 from raylaunch._internal.core.protocol.worker_calls import RankSettings
 from raylaunch._internal.core.rank.function_rank import FunctionRank
 from raylaunch._internal.core.rank.rank_setup import replace_environ
@@ -35,10 +36,11 @@ from raylaunch.errors import Ending
 class WorkerActor(FunctionRank):
     """The Ray actor of a worker. Until its promotion, it writes its output to the file `startup_log`."""
 
-    def __init__(self, worker_id: int, config: WorkerConfig, startup_log: str) -> None:
+    def __init__(self, worker_id: int, startup_log: str, *pieces: bytes) -> None:
         self._ray_log_descriptors = (os.dup(1), os.dup(2))
         self._redirect(startup_log, startup_log)
         _unbuffer_output()
+        config: WorkerConfig = from_pieces(pieces)
 
         # RAY_ADDRESS lets programs that train_fn starts connect to the same cluster.
         cluster_env = {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}
