@@ -24,6 +24,7 @@ from raylaunch._internal.cli.report.plots import plotly_script
 from raylaunch._internal.cli.report.timeline import timeline
 from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.core.system import shared_folders
+from raylaunch._internal.core.system.masking import find_secrets, fingerprints, without_secrets
 from raylaunch._internal.core.system.paths import rank_folder
 from raylaunch._internal.costs import Costs, Recovery, Saved, describe_parts
 from raylaunch._internal.plugins.reports.curves import MAX_CURVES, MAX_NAME_LENGTH
@@ -227,7 +228,7 @@ def _last_failure(history: History, ask_cluster: bool) -> tuple[str, str, list[t
     logs = []
     if history.failures:
         failure = history.failures[-1]
-        logs = [] if failure.cause.rank is None else list(_log_tails(history, failure, ask_cluster))
+        logs = [] if failure.cause.rank is None else _masked_log_tails(history, failure, ask_cluster)
         traceback = failure.cause.ending.traceback[-LOG_BYTES:].strip()
         if any(traceback in text for _, text in logs):
             traceback = ""
@@ -235,6 +236,20 @@ def _last_failure(history: History, ask_cluster: bool) -> tuple[str, str, list[t
     if run.finish is not None and _has_failed(run):
         reason = run.finish.reason
     return reason, traceback, logs
+
+
+def _masked_log_tails(history: History, failure: FailureRecord, ask_cluster: bool) -> list[tuple[str, str]]:
+    """Return `_log_tails` without the run's secrets, or an explanation if this process doesn't know the secrets."""
+    secrets = find_secrets(os.environ)
+    unknown_secrets = set(history.header.secrets).difference(fingerprints(secrets))
+    if unknown_secrets:
+        names = ", ".join(sorted({fingerprint.rpartition(":")[0] for fingerprint in unknown_secrets}))
+        explanation = (
+            f"The logs are omitted, because they may contain the run's values of {names}.\n"
+            "If you run `raylaunch report` with the same values, it masks them and includes the logs."
+        )
+        return [(f"the logs of rank {failure.cause.rank}", explanation)]
+    return [(name, without_secrets(text, secrets)) for name, text in _log_tails(history, failure, ask_cluster)]
 
 
 def _log_tails(history: History, failure: FailureRecord, ask_cluster: bool) -> Iterator[tuple[str, str]]:

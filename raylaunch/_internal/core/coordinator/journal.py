@@ -36,8 +36,9 @@ from typing import Any, BinaryIO
 
 from raylaunch._internal.core.coordinator.hooks import load_hooks
 from raylaunch._internal.core.coordinator.machine import HANDLERS, Coordinator, Decision
-from raylaunch._internal.core.protocol.events import Event, RunRequested
+from raylaunch._internal.core.protocol.events import Event, RunRequested, WorkerFailed, WorkerLost
 from raylaunch._internal.core.system.env import JOB_DIRECTORY
+from raylaunch._internal.core.system.masking import Secrets, fingerprints, without_secrets
 from raylaunch._internal.core.system.shared_folders import make_log_folder, opener
 from raylaunch.errors import InternalError
 
@@ -62,9 +63,11 @@ class Header:
     user: str
     #: The script that the ranks run, or else the driver's script. Arguments are omitted, as they may contain secrets.
     program: str
+    #: The fingerprints of the run's secret variables. See `system/masking.py`.
+    secrets: Sequence[str] = ()
 
     @classmethod
-    def for_new_run(cls, run_id: str, program: str) -> Header:
+    def for_new_run(cls, run_id: str, program: str, secrets: Secrets) -> Header:
         """Return the header of a run that starts now. If `program` is empty, this process's script is recorded."""
         return cls(
             run=run_id,
@@ -73,6 +76,7 @@ class Header:
             host=socket.gethostname(),
             user=user_name(),
             program=program or sys.argv[0],
+            secrets=fingerprints(secrets),
         )
 
 
@@ -93,9 +97,10 @@ class Journal:
     If the file can't be written, one warning is logged and the run continues.
     """
 
-    def __init__(self, directory: str, run_id: str, program: str = "") -> None:
+    def __init__(self, directory: str, run_id: str, program: str = "", *, secrets: Secrets = frozenset()) -> None:
         self.path = os.path.join(directory, "journal.jsonl")
         self._run_id = run_id
+        self._secrets = secrets
         self._file: BinaryIO | None = None
         self._disabled = False
         #: The batches that the writer thread has yet to write. None tells the thread to exit.
@@ -105,7 +110,7 @@ class Journal:
             self._open(directory)
         except OSError as error:
             self._disable(error)
-        self.header = Header.for_new_run(run_id, program)
+        self.header = Header.for_new_run(run_id, program, secrets)
         self._put([(None, self.header)])
         self._thread = threading.Thread(target=self._write_all, name="raylaunch-journal", daemon=True)
         self._thread.start()
@@ -117,6 +122,15 @@ class Journal:
             with contextlib.suppress(FileExistsError):
                 self._file = open(self.path, "xb", buffering=0, opener=opener)  # noqa: SIM115 - closed by close()
                 return
+
+    def mask(self, event: Event) -> None:
+        """Remove the run's secrets from a worker's error. Call this method before the coordinator sees the event."""
+        if isinstance(event, (WorkerFailed, WorkerLost)):
+            event.ending = dataclasses.replace(
+                event.ending,
+                message=without_secrets(event.ending.message, self._secrets),
+                traceback=without_secrets(event.ending.traceback, self._secrets),
+            )
 
     def record(self, first: int, items: Sequence[Event | Decision | None]) -> None:
         """Record events or decisions, numbered consecutively from `first`. None stands for an empty decision."""

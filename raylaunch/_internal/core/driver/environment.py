@@ -15,6 +15,7 @@ import ray
 
 from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver.discovery import raylets
+from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system.env import THREADS
 from raylaunch._internal.core.system.inheritance import DriverEnvironment, DriverVariables, Inheritance
 from raylaunch._internal.core.system.linux import initial_environ
@@ -48,6 +49,13 @@ def inheritances(driver: DriverEnvironment, options: Options, *, is_per_node: bo
         return replace(inherited, defaults=defaults, path=driver.path, installed_path=installed_path)
 
     return inheritance(is_local=False), inheritance(is_local=True)
+
+
+def runtime_env_variables(config: WorkerConfig) -> dict[str, str]:
+    """Return the variables that the runtime_envs of the job and of the run set."""
+    job_env = ray.get_runtime_context().runtime_env
+    run_env = config.ray_options.get("runtime_env", {})
+    return {**job_env.get("env_vars", {}), **(run_env.get("env_vars") or {})}
 
 
 def _trace_variables(current: dict[str, str], options: Options) -> DriverVariables:

@@ -24,6 +24,7 @@ from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.driver.caller import BorrowedBundles, Caller
 from raylaunch._internal.core.driver.console import Console
+from raylaunch._internal.core.driver.environment import runtime_env_variables
 from raylaunch._internal.core.driver.hooks import RunHooks
 from raylaunch._internal.core.driver.nodes import RETRY_INTERVAL, Nodes
 from raylaunch._internal.core.node.ray_errors import AGENT_LOST, RefusedError, ending_from, is_loss
@@ -42,7 +43,7 @@ from raylaunch._internal.core.protocol.commands import (
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.messages import AgentEvent, UserMessage
 from raylaunch._internal.core.system.background import Background
-from raylaunch._internal.core.system.env import without_values
+from raylaunch._internal.core.system.masking import without_values
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 
 logger = logging.getLogger("raylaunch")
@@ -69,9 +70,7 @@ class Executor:
         self._console = console
         self._post = post
 
-        job_env = ray.get_runtime_context().runtime_env
-        run_env = config.ray_options.get("runtime_env", {})
-        self._secret_env_vars = {**job_env.get("env_vars", {}), **(run_env.get("env_vars") or {})}
+        self._secret_env_vars = runtime_env_variables(config)
 
         #: The plugins' hooks. The loop sets this attribute later, because plugins need the executor to create hooks.
         self.hooks: Sequence[RunHooks] = ()
@@ -472,7 +471,7 @@ class Executor:
 
         The values may be secrets, and Ray can include them in errors. For example, Ray 2.61 prints the options of uv.
         """
-        return without_values(text, self._secret_env_vars)
+        return without_values(text, self._secret_env_vars.values())
 
     def _redact_ending(self, ending: Ending) -> Ending:
         message = self.without_secrets(ending.message)

@@ -389,6 +389,7 @@ class DriverLoop:
     def post(self, event: events.Event) -> None:
         """Set the event's time, and add the event to the inbox. Call this method only on the loop's thread."""
         event.at = time.monotonic()
+        self._journal.mask(event)
         self._inbox.append(event)
         self._last_event_at = event.at
         self._wakeup.set()

@@ -43,7 +43,7 @@ from raylaunch._internal.core.driver.caller import Caller, raise_if_cancelled
 from raylaunch._internal.core.driver.connection import connect, fit_private_ray, upload_runtime_env, with_string_paths
 from raylaunch._internal.core.driver.console_logging import flush_messages
 from raylaunch._internal.core.driver.discovery import raylets
-from raylaunch._internal.core.driver.environment import inheritances
+from raylaunch._internal.core.driver.environment import inheritances, runtime_env_variables
 from raylaunch._internal.core.driver.hooks import check_plugin_options, driver_functions
 from raylaunch._internal.core.driver.loop import DriverLoop
 from raylaunch._internal.core.driver.signals import (
@@ -60,8 +60,9 @@ from raylaunch._internal.core.protocol.rank_command import Entry, Logs, RankComm
 from raylaunch._internal.core.rank import seeds, torch_settings
 from raylaunch._internal.core.rank.log_settings import current_log_settings
 from raylaunch._internal.core.system import shared_folders
-from raylaunch._internal.core.system.env import JOB_DIRECTORY, without_values
+from raylaunch._internal.core.system.env import JOB_DIRECTORY
 from raylaunch._internal.core.system.inheritance import DriverEnvironment, is_upload
+from raylaunch._internal.core.system.masking import find_secrets, without_values
 from raylaunch._internal.core.system.paths import (
     describe_log_error,
     log_root,
@@ -150,7 +151,8 @@ def execute_run(
             config = configure(config, options)
 
         log_directory = prepare_log_directory(ray_session_directory(), config.log_dir or log_root(), spec.run_id)
-        journal = Journal(log_directory, spec.run_id, config.command.target)
+        secrets = find_secrets(environment.variables, config.env, runtime_env_variables(config))
+        journal = Journal(log_directory, spec.run_id, config.command.target, secrets=secrets)
         _log_connection(spec, journal.path)
 
         future: futures.Future[RunResult] = futures.Future()
@@ -335,7 +337,7 @@ def check_with_ray(options: Options, *, plugins: tuple[str, ...]) -> None:
     except Exception as error:
         # The values of environment variables may be secrets, so the message shows only their types.
         variables = runtime_env.pop("env_vars", {})
-        message = without_values(str(error), variables if isinstance(variables, dict) else {"": variables})
+        message = without_values(str(error), variables.values() if isinstance(variables, dict) else [variables])
         if variables and isinstance(variables, dict):
             runtime_env["env_vars"] = {name: type(value) for name, value in variables.items()}
         raise ConfigError(f"runtime_env={runtime_env!r}: Ray refuses it: {message}") from None

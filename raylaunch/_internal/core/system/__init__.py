@@ -5,6 +5,7 @@ time, so they are cheap to use in any process. They cover four independent topic
 
 - Environment variables. `_internal/user_env.py` decides which variables are copied or may be set by the user.
   `env.py` builds on it to compute the environment of a worker and a rank. `temporary_env.py` changes `os.environ`.
+  `masking.py` removes the values of secret variables from messages.
 - Files. `paths.py` defines where a run stores its files on a node. Other users can often write to these locations, so
   the files are opened through `shared_folders.py`.
 - Starting Ray. `own_ray.py` has the settings of a Ray that raylaunch starts, and `auth_token.py` provides its token.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raylaunch._internal.core.system.inheritance import Inheritance, is_upload
 from raylaunch._internal.user_env import NEVER_COPIED, SET_BY_RAYLAUNCH, is_rays_debugger, matches
@@ -78,17 +78,6 @@ _READ_AT_START = (
 #: A runtime_env can't remove a variable. For these variables, an empty value has the same effect.
 _EMPTY_MEANS_UNSET = ("LD_*", "LANG", "LC_*", "TMPDIR", "PYTHON*", "OPENBLAS_*", "NPY_*")
 THREADS = "OMP_NUM_THREADS"
-
-
-def without_values(text: str, env: Mapping[str, Any]) -> str:
-    """Return `text` with every value from `env` replaced by `***`, so that a message can't leak a secret.
-
-    Values of up to three characters are kept, because they aren't secrets and occur inside many words.
-    """
-    for value in sorted(map(str, env.values()), key=len, reverse=True):
-        if len(value) > 3:
-            text = text.replace(value, "***")
-    return text
 
 
 def import_env(*, use_gpu: bool) -> dict[str, str]:

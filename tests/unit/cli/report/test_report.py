@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import html
 import json
 import os
@@ -24,6 +25,7 @@ from raylaunch._internal.cli.report.page import page
 from raylaunch._internal.core.coordinator.journal import Journal
 from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.core.protocol.events import RunRequested
+from raylaunch._internal.core.system.masking import find_secrets, fingerprints
 from raylaunch._internal.costs import Saved
 from raylaunch._internal.job_cluster.journal_copy import copying_journals
 from raylaunch._internal.options import Timeouts
@@ -184,6 +186,21 @@ def test_a_traceback_is_shown_once(tmp_path: Path):
     log.parent.mkdir(parents=True)
     log.write_text("a warning\nline 7, in load\n")
     assert Page(page(History(str(journal)))).text.count("line 7, in load") == 1
+
+
+@pytest.mark.parametrize("known_value", ["hunter<2>", "another value", ""])
+def test_a_log_is_quoted_only_if_its_secrets_can_be_masked(tmp_path: Path, monkeypatch, known_value):
+    journal = Path(write_long_run(str(tmp_path / "scenario"), SPEC, (4,), [Fault(100, "raise_error", 3)], 200))
+    (fingerprint,) = fingerprints(find_secrets({"DB_PASSWORD": "hunter<2>"}))
+    history = History(str(journal))
+    history.header = dataclasses.replace(history.header, secrets=[fingerprint])
+    log = journal.parent / "generation_1" / "3" / "stderr.log"
+    log.parent.mkdir(parents=True)
+    log.write_text("can't log in with hunter<2>\n")
+    monkeypatch.setenv("DB_PASSWORD", known_value)
+    text = Page(page(history)).text
+    assert "hunter" not in text
+    assert ("log in with ***" if known_value == "hunter<2>" else "DB_PASSWORD") in text
 
 
 def test_users_texts_are_escaped(tmp_path: Path):

@@ -1,0 +1,85 @@
+"""Removes the values of secret variables from texts that users pass on, such as the journal and the HTML report.
+
+The driver masks a worker's error before the coordinator receives the error. Masking the journal's lines instead would
+miss a value that the coordinator has shortened, and a replay would no longer arrive at the recorded decisions.
+
+The report also quotes the logs of a rank, which aren't masked. `raylaunch report` can mask only the values in its own
+environment, so the journal's header has the `fingerprints` of the variables that this environment must contain.
+"""
+
+from __future__ import annotations
+
+import html
+import json
+import os
+import re
+import zlib
+from collections.abc import Iterable, Mapping
+from typing import Any
+from urllib.parse import quote, quote_plus
+
+#: Matches HF_TOKEN, PGPASSWORD and AWS_ACCESS_KEY_ID, but neither TOKENIZERS_PARALLELISM nor MAX_TOKENS.
+_SECRET_NAME = re.compile(
+    r"SECRET|PASSW|PASSPHRASE|CREDENTIAL|CONNECTION_STRING|(TOKEN|KEY)(?![A-Z])|API_?KEYS|_(PASS|PWD|AUTH|PAT|DSN)$",
+    re.IGNORECASE,
+)
+#: These variables only say where a secret is stored. An error about a missing file must be able to name the file.
+_LOCATION_NAME = re.compile(r"_(FILE|PATH|DIR)$|^GOOGLE_APPLICATION_CREDENTIALS$", re.IGNORECASE)
+#: A shorter value is a setting, as in USE_AUTH_TOKEN=false or PAD_TOKEN=<pad>, and masking it would garble messages.
+MIN_SECRET_LENGTH = 6
+
+#: Pairs of a variable's name and value. A variable may have one value in the driver, and another in the ranks.
+Secrets = frozenset[tuple[str, str]]
+
+
+def find_secrets(*environments: Mapping[str, str]) -> Secrets:
+    """Return the variables that are named like secrets."""
+    return frozenset(
+        (name, value)
+        for environment in environments
+        for name, value in environment.items()
+        if _SECRET_NAME.search(name) and not _LOCATION_NAME.search(name) and len(value) >= MIN_SECRET_LENGTH
+    )
+
+
+def fingerprints(secrets: Secrets) -> list[str]:
+    """Return `NAME:CHECKSUM` for each variable. The checksum has only one byte, so that it can't confirm a guess."""
+    return sorted(
+        f"{name}:{zlib.crc32(os.fsencode(value)) % 256}"
+        for name, value in secrets
+        if name != "RAY_AUTH_TOKEN"  # raylaunch may have generated this token, so that no user could supply it.
+    )
+
+
+def without_secrets(text: str, secrets: Secrets) -> str:
+    return without_values(text, [value for _, value in secrets])
+
+
+def without_values(text: str, values: Iterable[Any]) -> str:
+    """Return `text` with each of the values replaced by `***`, also where a library has escaped the value.
+
+    Values of up to three characters are kept, because they aren't secrets and occur inside many words.
+    """
+    spellings = {spelling for value in map(str, values) if len(value.strip()) > 3 for spelling in _spellings(value)}
+    for spelling in sorted(spellings, key=len, reverse=True):
+        text = text.replace(spelling, "***")
+    return text
+
+
+def _spellings(value: str) -> list[str]:
+    """Return the forms in which a value appears in plain text, a repr, JSON, HTML or a URL."""
+    value = value.strip()  # A token from a file often ends with a line break, which a library may have removed.
+    data = value.encode(errors="backslashreplace")
+    literals = [repr(value), repr(data)[1:], json.dumps(value), json.dumps(value, ensure_ascii=False)]
+    texts = [value, *(literal[1:-1] for literal in literals)]
+    return [
+        *texts,
+        # An exception's message may contain the repr of another message. `repr` escapes single quotes only if that
+        # message has double quotes too.
+        *(repr(text)[1:-1] for text in texts),
+        *(repr(f'"{text}')[2:-1] for text in texts),
+        html.escape(value),
+        quote(data),
+        quote(data, safe=""),
+        quote_plus(data),
+    ]
