@@ -217,6 +217,17 @@ def test_an_agent_that_cannot_report_is_killed(gpu_node):
     eventually(lambda: not runs(pid), "the agent has ended")
 
 
+def test_an_error_in_an_agents_background_task_is_shown_once(gpu_node, start, tmp_path, caplog):
+    """The cluster doesn't forward the output of actors, as in the run of a script."""
+    (tmp_path / "sitecustomize.py").write_text(
+        "from raylaunch._internal.core.node.worker import NodeWorker\n"
+        "NodeWorker._resume = lambda worker: 1 / (not worker._is_spare)"
+    )
+    run = start(os.getpid, num_workers=2, runtime_env={"env_vars": {"PYTHONPATH": str(tmp_path)}}, **WITHOUT_TORCH)
+    assert run.result().restarts == 0
+    assert sum("ZeroDivisionError" in message for message in caplog.messages) == 1
+
+
 def test_actors_that_are_still_starting_are_ended(gpu_node, start):
     run = start(time.sleep, args=(600,), num_workers=2, run_id="brief")
     eventually(lambda: "brief" in str(ray.util.list_named_actors(True)).replace(":brief:", ""), "an actor")
