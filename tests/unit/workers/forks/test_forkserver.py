@@ -713,7 +713,7 @@ def test_ranks_share_one_import_of_torch(tmp_path):
                 sum = torch.tensor([1.0 + dist.get_rank()])
                 dist.all_reduce(sum)
                 print(sum.item())
-                print(torch.initial_seed(), torch.rand(1).item(), file=sys.stderr)
+                print(torch.initial_seed(), torch.rand(1).item())
                 print(sorted(x.item() for x in DataLoader(range(4), num_workers=2)))
                 with multiprocessing.get_context("spawn").Pool(1) as pool:
                     print(pool.map(double, [1, 2]))
@@ -723,11 +723,12 @@ def test_ranks_share_one_import_of_torch(tmp_path):
         clients = [node.client() for _ in orders]
         for client, order in zip(clients, orders, strict=True):
             client.start(order)
+        drawn = []
         for client, order in zip(clients, orders, strict=True):
             assert client.wait() == Ending(EndKind.RETURNED), Path(order.stderr).read_text()
-            lines = Path(order.stdout).read_text().splitlines()
-            assert lines == ["3.0", "[0, 1, 2, 3]", "[2, 4]"]
-        drawn = [set(Path(order.stderr).read_text().split()) for order in orders]
+            total, random_numbers, *lines = Path(order.stdout).read_text().splitlines()
+            assert [total, *lines] == ["3.0", "[0, 1, 2, 3]", "[2, 4]"]
+            drawn.append(set(random_numbers.split()))
         assert not drawn[0] & drawn[1]
     finally:
         node.close()
