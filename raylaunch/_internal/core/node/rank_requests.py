@@ -222,11 +222,12 @@ class HeartbeatRelay:
         """
         for _ in range(CONNECT_ATTEMPTS):
             if await self._probe() == 0:
-                break
+                await self._fence_when_unreachable()
             await asyncio.sleep(POLL_INTERVAL)
-        else:
-            return
 
+    @restart_after_errors
+    async def _fence_when_unreachable(self) -> None:
+        """Never return. A restart of this loop skips the initial probes, which would fail during an outage."""
         while True:
             await asyncio.sleep(POLL_INTERVAL)
             probe_started_at = time.monotonic()
