@@ -80,7 +80,8 @@ def restart_after_errors(loop: Callable[_P, Coroutine[Any, Any, None]]) -> Calla
         logged_types: set[type] = set()
         while True:
             with _log_new_errors(loop.__qualname__, logged_types):
-                return await loop(*args, **kwargs)
+                await loop(*args, **kwargs)
+                return
             await asyncio.sleep(RESTART_DELAY)
 
     return run
@@ -94,7 +95,8 @@ def restart_thread_after_errors(loop: Callable[_P, None]) -> Callable[_P, None]:
         logged_types: set[type] = set()
         while True:
             with _log_new_errors(loop.__qualname__, logged_types):
-                return loop(*args, **kwargs)
+                loop(*args, **kwargs)
+                return
             time.sleep(RESTART_DELAY)
 
     return run
