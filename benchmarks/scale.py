@@ -84,6 +84,9 @@ class SimulatedAgent:
             self._driver.apply(batch)
         return await self._driver.next_report(received)
 
+    async def next_output(self, _: int) -> None:
+        """Report that the ranks have no output."""
+
     async def exception(self, _: int) -> None:
         """Do what `NodeAgent.exception` does."""
 
@@ -311,7 +314,7 @@ def measure(count: int) -> dict[str, float]:
     run.start()
     is_set_up.wait(60)
     coordinator = ray.get_actor("raylaunch:scale:coordinator", namespace="raylaunch")
-    ray.get([coordinator.heartbeat.remote([]), *(host.counts.remote() for host in simulation.hosts)])
+    ray.get([coordinator.heartbeat.remote("", []), *(host.counts.remote() for host in simulation.hosts)])
 
     def settle(generation: int) -> None:
         """Wait until all spares are ready, after which the run is idle."""
