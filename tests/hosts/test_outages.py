@@ -81,7 +81,11 @@ def test_a_job_outlasts_a_freeze(hosts, host, containing):
     signal_processes(job.hosts, host, "CONT", containing=containing)
     job.launchers[host - 1].send_signal(signal.SIGCONT)  # nsenter stops itself when its child stops.
     job.wait_for_step(generation=1)
-    job.finish()
+    output = job.finish()
+    if host == 2:
+        assert "h2" in output
+    if containing:
+        assert "control store" in output
 
 
 @pytest.mark.nightly

@@ -51,6 +51,7 @@ from raylaunch._internal.core.driver.nodes import DELETION_TIMEOUT, EXCEPTION_TI
 from raylaunch._internal.core.driver.outcome import build_error, build_result, record_shown_traceback
 from raylaunch._internal.core.protocol import commands, events
 from raylaunch._internal.core.protocol.config import WorkerConfig
+from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.background import Background, restart_after_errors
 from raylaunch._internal.options import Options
 from raylaunch.errors import SIGTERM, ConfigError, EndKind, InternalError
@@ -62,6 +63,8 @@ logger = logging.getLogger("raylaunch")
 SURVEY_INTERVAL = 1.0
 #: A large cluster is polled less often, so that the driver fetches at most this many node records per second.
 SURVEY_NODES_PER_SECOND = 200
+#: The user is warned if a survey takes this many seconds.
+SILENT_STORE_SECONDS = 20.0
 #: The longest interval between two calls to the coordinator, in seconds. The loop calls it even if there are no events,
 #: because a hung coordinator must be detected and replaced before the ranks' lease expires.
 MAX_CALL_INTERVAL = 5.0
@@ -139,6 +142,7 @@ class DriverLoop:
         self._main_task: asyncio.Task[None]
         self._tick_timer: asyncio.TimerHandle | None = None
         self._last_event_at = 0.0
+        self._store_address = ray.get_runtime_context().gcs_address
         self._last_survey: placement.Survey | None = None
         self._background = Background()
         #: The task that delivers the result, and the tasks of plugins. A normal shutdown waits for these tasks.
@@ -467,14 +471,13 @@ class DriverLoop:
         """Poll Ray for changes to the nodes and to the placement groups of other jobs."""
         while ray.is_initialized():
             started_at = time.monotonic()
+            warning = self._loop.call_later(SILENT_STORE_SECONDS, self._warn_of_silent_store)
             try:
-                survey = await self._loop.run_in_executor(
-                    None, placement.survey, self._spec, self._executor.unhealthy_nodes
-                )
-            except Exception as error:  # Ray's GCS may be restarting.
-                logger.debug("can't read the state of the cluster: %r", error)
-                await asyncio.sleep(SURVEY_INTERVAL)
-                continue
+                survey = await self._survey()
+            finally:
+                warning.cancel()
+            if survey is None:
+                break
             survey_seconds = time.monotonic() - started_at
 
             self._executor.prestart(survey)
@@ -488,6 +491,27 @@ class DriverLoop:
 
         # Ray's futures never complete after `ray.shutdown()`, so no other task would wake up the loop.
         self._wakeup.set()
+
+    async def _survey(self) -> placement.Survey | None:
+        """Return the state of the cluster as soon as Ray's control store answers, or None after `ray.shutdown()`."""
+        while ray.is_initialized():
+            try:
+                return await asyncio.to_thread(placement.survey, self._spec, self._executor.unhealthy_nodes)
+            except Exception as error:  # The control store may be restarting.
+                logger.debug("can't read the state of the cluster: %r", error)
+                await asyncio.sleep(SURVEY_INTERVAL)
+        return None
+
+    def _warn_of_silent_store(self) -> None:
+        limit = "a minute by default (see docs/how-to/clusters.md#outages)"
+        if self._spec.has_own_ray:
+            limit = f"{own_ray.outage_seconds(self._spec.timeouts.unreachable):.0f} s"
+        logger.warning(
+            "Ray's control store at %s has not answered for %g s. The ranks keep running, but Ray gives up after %s",
+            self._store_address,
+            SILENT_STORE_SECONDS,
+            limit,
+        )
 
     def _post_cluster_changes(self, previous: placement.Survey | None, survey: placement.Survey) -> None:
         """Post an event for each difference between two surveys. `previous` is None for the first survey."""
