@@ -225,8 +225,9 @@ class Node:
     suspect: bool = False
     #: Why no rank may start on the node, or None if the node is healthy.
     unhealthy_reason: str | None = None
-    unhealthy_until: float = math.inf
-    #: How many times the node has been excluded for repeated failures.
+    #: When the node's latest exclusion expires.
+    unhealthy_until: float = 0.0
+    #: How many times the node has been excluded.
     exclusions: int = 0
     bundles: dict[BundleKey, Bundle] = field(default_factory=dict)
 
@@ -457,8 +458,8 @@ class ClusterState:
             self.outage_logged_at = -math.inf
         self._refresh_bundles(node)
 
-    def set_unhealthy(self, node: Node, reason: str, until: float = math.inf) -> None:
-        """Prevent ranks from starting on a node until the given time, or permanently by default."""
+    def set_unhealthy(self, node: Node, reason: str, *, until: float) -> None:
+        """Prevent ranks from starting on a node until the given time."""
         node.unhealthy_reason = reason
         node.unhealthy_until = until
         self.unhealthy_nodes.add(node.id)
@@ -466,7 +467,6 @@ class ClusterState:
 
     def set_healthy(self, node: Node) -> None:
         node.unhealthy_reason = None
-        node.unhealthy_until = math.inf
         self.unhealthy_nodes.discard(node.id)
         self.refresh_node(node)
 

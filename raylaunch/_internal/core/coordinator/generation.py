@@ -69,6 +69,8 @@ class Rendezvous:
         self.queued_seconds = 0.0
         #: Ray's error message, if Ray has rejected or removed the minimum group.
         self.refusal: str | None = None
+        #: The nodes that their agents have rejected since this rendezvous began. `decisions/exclusion.py` adds them.
+        self.rejected_nodes: set[str] = set()
         self.growth_requested_at = -math.inf
         #: Until this time, the rendezvous waits for `NodesProbed`.
         self.probe_deadline = -math.inf

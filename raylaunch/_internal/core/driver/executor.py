@@ -247,6 +247,7 @@ class Executor:
 
     def _on_promotion(self, node: str, command: Promote) -> None:
         """Prepare for the output and the return values of the new ranks on a node."""
+        self.unhealthy_nodes -= {node}  # The node has passed a later check.
         if command.first.rank == 0:
             self._first_node = node
             self.values.clear()

@@ -478,10 +478,10 @@ class NodeAgent:
         return await asyncio.shield(self._cuda_probe) == cuda_driver.CUDA_SUCCESS
 
     async def _cuda_error(self, devices: tuple[str, ...]) -> int:
-        """Return the error code of `cuInit` on this node, or 0. The result is cached to keep recoveries fast."""
+        """Return the error code of `cuInit` on this node, or 0. A success is cached to keep recoveries fast."""
         if not devices or os.environ.get(FAKE_GPUS):
             return 0
-        if self._cuda_probe is None:
+        if self._cuda_probe is None or (self._cuda_probe.done() and self._cuda_probe.result()):
             self._cuda_probe = asyncio.create_task(self._wait_for_cuda(devices))
         return await asyncio.shield(self._cuda_probe)
 

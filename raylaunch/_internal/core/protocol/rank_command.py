@@ -75,8 +75,11 @@ class RankCommand:
             """ directory: `--runtime-env '{"working_dir": "."}'`"""
         )
 
-        if self.entry in (Entry.SCRIPT, Entry.RUN_PATH) and not os.path.exists(path):
-            raise FileNotFoundError(f"there is no script {path}{hint}")
+        if self.entry in (Entry.SCRIPT, Entry.RUN_PATH):
+            try:
+                os.stat(path)
+            except OSError as error:  # A file server may also report a stale handle, or deny the access.
+                raise FileNotFoundError(f"there is no script {path} ({error.strerror}){hint}") from error
         if self.entry is Entry.PROGRAM:
             search_path = env.get("PATH", os.defpath)
             program = path if os.sep in self.target else shutil.which(self.target, path=search_path)

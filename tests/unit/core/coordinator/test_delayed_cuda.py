@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raylaunch._internal.core.coordinator.decisions.exclusion import CUDA_EXCLUSION_SECONDS
+from raylaunch._internal.core.coordinator.decisions.exclusion import START_EXCLUSION_SECONDS
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
@@ -50,7 +50,7 @@ def test_an_elastic_run_starts_elsewhere_and_adds_the_node_later():
 
     scenario.get_ready(2)
     scenario.warm()
-    scenario.wait(CUDA_EXCLUSION_SECONDS + scenario.spec.timeouts.stop)
+    scenario.wait(START_EXCLUSION_SECONDS + scenario.spec.timeouts.stop)
     assert nodes(scenario) == {"good", "other", "late"}
 
 

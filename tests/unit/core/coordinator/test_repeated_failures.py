@@ -530,12 +530,46 @@ def test_a_failed_check_excludes_the_node():
     recover(scenario)
     assert nodes(scenario) == ["a", "c"]
     assert "GPU 3 computes wrong results" in scenario.logged()
-    scenario.wait(100 * HALF_AN_HOUR)
-    scenario.mark()
-    fail_on(scenario, "c")
-    recover(scenario)
-    assert nodes(scenario) == ["a", "c"]
+    scenario.warm()
+    scenario.wait(HALF_AN_HOUR - 60)
     assert not [start for start in scenario.new(c.StartWorker) if start.node == "b"], "it is known to be bad"
+    scenario.wait(60)
+    assert [start.check for start in scenario.new(c.StartWorker) if start.node == "b"] == [True]
+    recover(scenario)
+    assert nodes(scenario) == ["a", "b", "c"]
+
+
+def fail_checks(scenario: Scenario, seconds: float) -> None:
+    """For some time, let every check fail."""
+    until = scenario.now + seconds
+    while scenario.now < until and scenario.phase is not Phase.DONE:
+        for worker in scenario.due():
+            scenario.start(worker, get_ready=False)
+            scenario.send(e.WorkerFailed, worker, 0, BAD)
+        scenario.wait(1)
+
+
+def with_rejected_node() -> Scenario:
+    """Return a restarting run whose only node has just failed its check."""
+    scenario = Scenario(1, health_check=["nvidia-smi"]).run("a").warm()
+    fail_on(scenario, "a")
+    fail_checks(scenario, 1)
+    scenario.send(e.ClusterMeasured, 0, False, e.Growth.NONE)
+    return scenario
+
+
+def test_a_needed_node_returns_when_it_passes_its_check():
+    scenario = with_rejected_node()
+    fail_checks(scenario, 200)
+    assert recover(scenario) < 15
+    assert scenario.succeed().restarts == 1
+    assert scenario.logged().count(BAD.message) == 1
+
+
+def test_a_run_does_not_wait_forever_for_a_node_that_fails_its_check():
+    scenario = with_rejected_node()
+    fail_checks(scenario, scenario.spec.timeouts.longest_placement + 10)
+    assert BAD.message in scenario.finish.reason
 
 
 def test_without_a_health_check_nothing_is_checked():

@@ -8,19 +8,20 @@ from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
-from raylaunch.errors import Ending, EndKind
+from raylaunch.errors import UNHEALTHY, Ending, EndKind
 from tests.helpers.scenario import KILLED, Scenario
 
 FULL = Ending(EndKind.CANNOT_WORK, message="OSError: No space left on device", traceback="in register_process")
 NO_MODULE = Ending(EndKind.CANNOT_WORK, error_type="ModuleNotFoundError", message="no module 'data'", fatal=True)
+NO_SCRIPT = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="there is no script train.py", fatal=True)
 
 
-def fail_starts(scenario: Scenario, node: str, seconds: float, ending: Ending = FULL) -> None:
-    """For some time, let every start on a node fail, and others succeed."""
+def fail_starts(scenario: Scenario, nodes: str, seconds: float, ending: Ending = FULL) -> None:
+    """For some time, let every start fail on these nodes, whose names are single letters. Others succeed."""
     until = scenario.now + seconds
     while scenario.now < until and scenario.phase is not Phase.DONE:
         for worker in scenario.due():
-            if scenario.where[scenario.starts[worker].group, scenario.starts[worker].bundle] == node:
+            if scenario.where[scenario.starts[worker].group, scenario.starts[worker].bundle] in nodes:
                 scenario.lose(worker, ending)
             else:
                 scenario.start(worker)
@@ -37,7 +38,7 @@ def test_only_a_slow_start_is_reported():
     assert told.text.startswith("waiting for workers: 0/2 ready on 2 nodes")
 
 
-@pytest.mark.parametrize("ending", [FULL, NO_MODULE, KILLED])
+@pytest.mark.parametrize("ending", [FULL, NO_MODULE, NO_SCRIPT, KILLED])
 def test_a_node_that_cannot_start_workers_gets_time(ending: Ending):
     scenario = Scenario(2, spares=0).run("a", "b")
     scenario.fail(0)
@@ -47,6 +48,46 @@ def test_a_node_that_cannot_start_workers_gets_time(ending: Ending):
     scenario.start()
     assert scenario.phase is Phase.FORMING
     assert scenario.coordinator.run.restarts.total == 1
+
+
+@pytest.mark.parametrize("ending", [NO_MODULE, NO_SCRIPT])
+@pytest.mark.parametrize("seconds", [20, 1000])
+def test_an_outage_on_all_nodes_leaves_training_and_the_next_restart_alone(ending: Ending, seconds: float):
+    scenario = Scenario(2).run("a", "b")
+    fail_starts(scenario, "ab", seconds, ending)
+    assert (scenario.phase, scenario.generation) == (Phase.RUNNING, 1)
+    assert scenario.logged().count(ending.message) == 1
+
+    scenario.fail(0)
+    scenario.start()
+    scenario.join()
+    assert scenario.succeed().restarts == 1
+    assert "excluded" not in scenario.logged()
+
+
+def test_a_restart_outlasts_an_outage_on_all_nodes():
+    scenario = Scenario(2, max_restarts=1).run("a", "b")
+    scenario.fail(0)
+    fail_starts(scenario, "ab", 200, NO_SCRIPT)
+    fail_starts(scenario, "", 60)
+    scenario.join()
+    assert scenario.succeed().restarts == 1
+
+
+def test_a_script_that_is_missing_at_the_first_start_ends_the_run():
+    scenario = Scenario(2, max_restarts=-1)
+    scenario.place(1, "a", "b")
+    fail_starts(scenario, "b", 1, NO_SCRIPT)
+    assert scenario.finish.root_cause.ending == NO_SCRIPT
+
+
+def test_growth_waits_for_the_end_of_an_outage():
+    scenario = Scenario((2, 3)).run("a", "b")
+    scenario.place(2, "c")
+    fail_starts(scenario, "ab", 400, NO_SCRIPT)
+    assert (scenario.phase, scenario.generation) == (Phase.RUNNING, 1)
+    fail_starts(scenario, "", 61)
+    assert len(scenario.ranks()) == 3
 
 
 def test_a_spare_without_a_process_is_replaced_early_but_only_once():
@@ -109,7 +150,7 @@ def test_a_new_node_that_starts_nothing_is_released():
     fail_starts(scenario, "z", 60)
     assert c.ReleaseBundles(groups=(growth,)) in scenario.new(c.ReleaseBundles)
     assert scenario.new(c.RequestBundles)[-1].avoid_nodes == ("z",)
-    scenario.wait(1800)
+    scenario.wait(120)
     assert scenario.new(c.RequestBundles)[-1].avoid_nodes == ()
 
 

@@ -8,19 +8,18 @@ GPU often works for a few steps after each start. A bug of the program can look 
 next node. So blame excludes only a few nodes at a time.
 
 An excluded node is marked as unhealthy: no rank starts there, and growth avoids the node. The first exclusion lasts 30
-minutes, and each further exclusion lasts twice as long, up to 16 hours. Bundles of the minimum group can't be released
-individually, so they stay reserved, and the run requests growth groups to replace them. If the run can't reach its
-minimum size without the node, the node is readmitted.
+minutes, or 2 minutes if no worker could start, and each further exclusion lasts twice as long. Bundles of the minimum
+group can't be released individually, so they stay reserved, and the run requests growth groups to replace them. If the
+run can't reach its minimum size without the node, the node is readmitted.
 
-A node is permanently unhealthy if it has the wrong versions, fails the health check, or is listed in `exclude_nodes`.
-`startup_failures.handle_spare_failure` handles those cases.
+An agent *rejects* its node if the node fails the health check, can't start CUDA, or is listed in `exclude_nodes`. That
+exclusion expires too, after which the agent checks the node again. A rendezvous that needs a rejected node repeats the
+check, and readmits the node once it has passed. Until then, the requests for replacements stay pending.
 """
 
 from __future__ import annotations
 
-import math
-
-from raylaunch._internal.core.coordinator.cluster_state import Node
+from raylaunch._internal.core.coordinator.cluster_state import Node, WorkerState
 from raylaunch._internal.core.coordinator.decisions import spares
 from raylaunch._internal.core.coordinator.generation import Shortage
 from raylaunch._internal.core.coordinator.root_cause import Incident
@@ -43,8 +42,9 @@ MAX_EXCLUDED_FRACTION = 0.1
 #: The duration of a node's first exclusion, and the maximum number of times that it doubles.
 FIRST_EXCLUSION_SECONDS = 1800.0
 MAX_DOUBLINGS = 5
-#: The duration of the first exclusion if CUDA can't start yet. The value is chosen, not measured.
-CUDA_EXCLUSION_SECONDS = 120.0
+#: The duration of the first exclusion if workers can't start. Their next attempt interrupts no training, and the cause
+#: may be a short outage of a file server. The value is chosen, not measured.
+START_EXCLUSION_SECONDS = 120.0
 #: How long to wait for Ray to place replacement bundles before a node is readmitted. Ray needs about 5 ms.
 REPLACEMENT_WAIT_SECONDS = 0.3
 
@@ -103,20 +103,30 @@ def cuda_delayed(state: CoordinatorState, event: CudaDelayed) -> None:
         return
     limit = f"{event.seconds:g} s (half of timeouts.start, --start-timeout)"
     state.log(f"waiting up to {limit} for node {short_id(node.id)}, where {event.problem}", Level.WARNING)
-    exclude(state, node, reason="can't start CUDA yet", first_seconds=CUDA_EXCLUSION_SECONDS)
+    exclude(state, node, reason="can't start CUDA yet", first_seconds=START_EXCLUSION_SECONDS)
 
 
 def exclude(
     state: CoordinatorState, node: Node, *, reason: str, first_seconds: float = FIRST_EXCLUSION_SECONDS
 ) -> None:
     """Exclude a node temporarily, if another node could replace it. `reason` completes the sentence "node X ..."."""
-    if not node.accepts_ranks or not _can_replace_nodes(state):
-        return
+    if node.accepts_ranks and _can_replace_nodes(state):
+        _begin_exclusion(state, node, f"node {short_id(node.id)} {reason}", first_seconds=first_seconds)
+
+
+def reject(state: CoordinatorState, node: Node, description: str) -> None:
+    """Exclude a node that its agent has found unusable, even if no other node could replace it."""
+    is_known = node.id in state.rendezvous.rejected_nodes and node.id in state.cluster.unhealthy_nodes
+    if not is_known:  # Each of the node's workers may report the problem.
+        state.rendezvous.rejected_nodes.add(node.id)
+        _begin_exclusion(state, node, description, first_seconds=FIRST_EXCLUSION_SECONDS)
+
+
+def _begin_exclusion(state: CoordinatorState, node: Node, description: str, *, first_seconds: float) -> None:
     seconds = first_seconds * 2 ** min(node.exclusions, MAX_DOUBLINGS)
     node.exclusions += 1
-    description = f"node {short_id(node.id)} {reason}"
     state.cluster.set_unhealthy(node, description, until=state.now + seconds)
-    state.log(f"{description}: it is excluded for {seconds / 60:.0f} minutes", Level.WARNING)
+    state.log(f"{description}; the node is excluded for {seconds / 60:.0f} minutes", Level.WARNING)
 
 
 def may_exclude_soon(state: CoordinatorState) -> bool:
@@ -138,29 +148,33 @@ def _can_replace_nodes(state: CoordinatorState) -> bool:
 
 
 def excluded_nodes(state: CoordinatorState) -> list[Node]:
-    """Return the temporarily excluded nodes. Permanently unhealthy nodes aren't included."""
+    """Return the excluded nodes that the run could fall back on. A rejected node must first pass its check."""
     nodes = [state.cluster.nodes[node_id] for node_id in sorted(state.cluster.unhealthy_nodes)]
-    return [node for node in nodes if node.unhealthy_until < math.inf]
+    return [node for node in nodes if node.id not in state.rendezvous.rejected_nodes or _has_passed_check(node)]
 
 
-def readmit(state: CoordinatorState, nodes: list[Node], *, reason: str) -> None:
-    for node in nodes:
-        state.cluster.set_healthy(node)
-        state.log(f"node {short_id(node.id)} is no longer excluded: {reason}", Level.WARNING)
-    if nodes and state.phase is Phase.RUNNING:
+def _has_passed_check(node: Node) -> bool:
+    is_ready = [slot.spare is not None and slot.spare.state is WorkerState.READY for slot in node.slots()]
+    return bool(is_ready) and all(is_ready)
+
+
+def _readmit(state: CoordinatorState, node: Node, *, reason: str) -> None:
+    state.cluster.set_healthy(node)
+    state.log(f"node {short_id(node.id)} is no longer excluded: {reason}", Level.WARNING)
+    if state.phase is Phase.RUNNING:
         spares.request(state)
 
 
 def review_exclusions(state: CoordinatorState) -> None:
     """Readmit the nodes whose exclusion has expired, or all excluded nodes if the run lacks capacity without them."""
-    if not state.cluster.unhealthy_nodes:
-        return
-    expired_nodes = [node for node in excluded_nodes(state) if state.now >= node.unhealthy_until]
-    readmit(state, expired_nodes, reason="its exclusion has expired")
+    for node_id in sorted(state.cluster.unhealthy_nodes):
+        node = state.cluster.nodes[node_id]
+        if state.now >= node.unhealthy_until:
+            _readmit(state, node, reason="its exclusion has expired")
+        else:
+            state.output.wake_at(node.unhealthy_until)
 
     lacks_capacity = state.phase is Phase.RENDEZVOUS and state.rendezvous.shortage is Shortage.CAPACITY
     if lacks_capacity and state.now >= state.rendezvous.shortage_began_at + REPLACEMENT_WAIT_SECONDS:
-        readmit(state, excluded_nodes(state), reason="the run can't reach its minimum size without it")
-
-    for node in excluded_nodes(state):
-        state.output.wake_at(node.unhealthy_until)
+        for node in excluded_nodes(state):
+            _readmit(state, node, reason="the run can't reach its minimum size without it")

@@ -138,8 +138,7 @@ def _bundles_in(state: CoordinatorState, *bundle_states: BundleState) -> list[Bu
 def fill_slots(state: CoordinatorState) -> None:
     """Start a spare in every slot that lacks one.
 
-    This includes the slots of lost bundles, whose workers start once Ray has placed the bundles again. Slots that have
-    reached `MAX_FAILED_STARTS` are skipped, unless `reset_failures` is true.
+    This includes the slots of lost bundles, whose workers start once Ray has placed the bundles again.
     """
     if state.spec.health_check:
         # The health check runs when a worker starts, so a slot that needs the check needs a new spare.
@@ -148,7 +147,7 @@ def fill_slots(state: CoordinatorState) -> None:
     predict_ranks(state)
 
     for bundle in state.cluster.bundles():
-        if bundle.node and _is_permanently_unusable(state.cluster.nodes[bundle.node]):
+        if bundle.node and state.cluster.nodes[bundle.node].lost:
             continue
         for slot in bundle.slots:
             if slot.spare is not None:
@@ -157,10 +156,6 @@ def fill_slots(state: CoordinatorState) -> None:
             slot.failed_starts = 0
             if bundle.placed or awaits_retry:
                 state.start_worker(slot)
-
-
-def _is_permanently_unusable(node: Node) -> bool:
-    return node.lost or (node.unhealthy_reason is not None and node.unhealthy_until == math.inf)
 
 
 # -- forming or waiting ----------------------------------------------------------------------------------------------
@@ -322,12 +317,12 @@ def _placement_timeout(state: CoordinatorState, elapsed: float) -> float:
     If the cluster is too small and has no autoscaler, a long wait is pointless, so the default timeout is shortened.
     This applies only before the first generation. Later, the cluster may be missing a node that will come back.
 
-    If all of the run's nodes have turned out to be unhealthy, any timeout is shortened.
+    If all nodes are rejected before the first generation, any timeout is shortened. Later, the cause may be an outage.
     """
     timeouts = state.spec.timeouts
     capacity = state.placement.capacity
     longest_timeout = max(timeouts.longest_placement, PLACEMENT_FLOOR_SECONDS)
-    have_all_failed = _have_all_nodes_failed(state)
+    have_all_failed = state.generation.number == 0 and _have_all_nodes_failed(state)
     if have_all_failed and state.spec.health_check and len(state.cluster.nodes) >= MAX_FAILED_NODES:
         return LOCAL_REGISTRATION_SECONDS  # Ray can still place the replacements on idle nodes.
     if state.rendezvous.is_queued:
@@ -345,9 +340,9 @@ def _placement_timeout(state: CoordinatorState, elapsed: float) -> float:
 
 
 def _have_all_nodes_failed(state: CoordinatorState) -> bool:
-    """Return whether every node on which Ray has placed the run's bundles is permanently unhealthy."""
-    nodes = state.cluster.nodes.values()
-    return bool(nodes) and all(node.unhealthy_reason and node.unhealthy_until == math.inf for node in nodes)
+    """Return whether every node on which Ray has placed the run's bundles is rejected by its agent."""
+    rejected_ids = state.rendezvous.rejected_nodes & state.cluster.unhealthy_nodes
+    return 0 < len(rejected_ids) == len(state.cluster.nodes)
 
 
 def _renew_placement_groups(state: CoordinatorState, reason: str) -> None:

@@ -55,7 +55,7 @@ from raylaunch._internal.core.coordinator.generation import PlannedChange
 from raylaunch._internal.core.coordinator.state import CoordinatorState, NodeConstraints, Phase
 from raylaunch._internal.core.protocol.commands import Level
 from raylaunch._internal.core.protocol.events import Growth
-from raylaunch.errors import short_id
+from raylaunch.errors import EndKind, short_id
 
 #: How long a planned change waits for further new bundles that are starting, so that one restart can add them all.
 BATCH_SECONDS = 2.0
@@ -106,7 +106,7 @@ def _retry_minimum_group(state: CoordinatorState) -> None:
         return
 
     state.placement.schedule_retry(None)
-    # Temporarily excluded nodes are allowed, because the minimum group may not fit without them.
+    # Excluded nodes are allowed unless they were rejected, because the minimum group may not fit without them.
     excluded_ids = {node.id for node in exclusion.excluded_nodes(state)}
     avoided_ids = _nodes_to_avoid(state) - excluded_ids
     state.request_group(state.spec.bounds.min_units, minimum=True, avoid=tuple(sorted(avoided_ids)))
@@ -212,7 +212,7 @@ def _release_bundles_on_bad_nodes(state: CoordinatorState) -> None:
     node_ids = cluster.draining_nodes | cluster.unhealthy_nodes
     if formation.available_bundle_count(state) < state.spec.bounds.min_units:
         # The run may have to readmit its excluded nodes, and another job could take released resources.
-        node_ids -= {node.id for node in exclusion.excluded_nodes(state) if not node.draining}
+        node_ids = cluster.draining_nodes
 
     groups = []
     for node_id in sorted(node_ids):
@@ -340,7 +340,16 @@ def _request_exit_when_ready(state: CoordinatorState, plan: PlannedChange, *, is
         state.generation.drop_plan()
         advance_planned_change(state)
         return
+    if not is_drain and _has_failing_spares(state):
+        state.generation.drop_plan()  # The ranks couldn't start again. `_poll_growth` waits until the spares have recovered.
+        return
     graceful_exit.request_exit(state, plan.reason, signal_first=is_drain, seconds=_seconds_until_termination(state))
+
+
+def _has_failing_spares(state: CoordinatorState) -> bool:
+    """Return whether the successor of a rank can't start, for example because the script's file server is down."""
+    failed_starts = (worker.slot.last_failed_start for worker in state.members())
+    return any(failure.ending.kind is EndKind.CANNOT_WORK for _, failure in filter(None, failed_starts))
 
 
 def _poll_new_bundles(state: CoordinatorState, plan: PlannedChange) -> bool:
@@ -424,7 +433,7 @@ def _poll_growth(state: CoordinatorState) -> bool:
     if state.now < earliest_time:
         state.output.wake_at(earliest_time)
         return False
-    return True
+    return not _has_failing_spares(state)
 
 
 def _may_give_up_surplus(state: CoordinatorState) -> bool:

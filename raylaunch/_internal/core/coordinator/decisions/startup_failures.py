@@ -7,6 +7,9 @@ after a backoff. Two rules prevent endless retries:
   replace it. Before the first generation, the run fails instead, so that the user can fix the cause.
 - A rendezvous waits at most `timeouts.start` for its workers. Each such timeout does count as one restart.
 
+An error that is fatal before the first generation, such as a missing script, is retried later in the run. The same
+start has worked before, so the cause is probably an outage.
+
 The handlers call this module when a spare fails, and `transitions.py` calls it when a timeout expires.
 """
 
@@ -20,6 +23,8 @@ from raylaunch.errors import UNHEALTHY, Ending, EndKind, Failure, short_id
 
 #: The backoff in seconds after 1, 2, 3, ... consecutive failed starts.
 RETRY_SECONDS = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0)
+#: A rendezvous repeats the check of a rejected node after this many seconds. The value is chosen.
+RECHECK_SECONDS = 10.0
 
 
 def handle_start_timeout(state: CoordinatorState, reason: str) -> None:
@@ -72,17 +77,19 @@ def check_first_attempt(state: CoordinatorState, spare: Worker) -> None:
 
 
 def handle_spare_failure(state: CoordinatorState, worker: Worker, ending: Ending) -> None:
-    """Kill a failed spare. Depending on the failure, fail the run, give up the node, or schedule a replacement."""
+    """Kill a failed spare. Depending on the failure, fail the run, exclude the node, or schedule a replacement."""
     failure = failures.make_failure(state, worker, ending)
     spares.record_failed_import(state, worker, ending)
     state.kill([worker])
 
+    is_rejection = ending.error_type == UNHEALTHY and not ending.fatal
     if ending.fatal and state.generation.number == 0:
         _fail_before_first_generation(state, worker, failure, failures.fatal_reason(ending))
-    elif ending.error_type == UNHEALTHY and failure.node:  # The node may be unknown if Ray has moved the bundle.
-        state.cluster.set_unhealthy(state.cluster.node(failure.node), ending.describe())
-        if state.run.first_warning(f"unhealthy node {failure.node}"):  # Each of the node's workers may report this.
-            state.log(f"{ending.describe()}; the run won't use that node", Level.WARNING)
+    elif is_rejection and failure.node:  # The node may be unknown if Ray has moved the bundle.
+        node = state.cluster.node(failure.node)
+        exclusion.reject(state, node, ending.describe())
+        retry_at = node.unhealthy_until if state.phase is Phase.RUNNING else state.now + RECHECK_SECONDS
+        state.cluster.set_due(worker.slot, retry_at)
     else:
         _retry_start(state, worker, failure)
 
@@ -94,6 +101,8 @@ def _retry_start(state: CoordinatorState, worker: Worker, failure: Failure) -> N
 
     if failure.ending.kind is not EndKind.NODE_LOST:
         slot.last_failed_start = (worker, failure)
+        # `spares.py` reports the failures of early imports.
+        is_setup_error = failure.ending.kind is EndKind.CANNOT_WORK and worker.imported_as is None
         if state.phase is Phase.RENDEZVOUS:
             if slot.exhausted and state.generation.number == 0:
                 reason = _describe_repeated_failures(slot.failed_starts, failure.node)
@@ -102,6 +111,8 @@ def _retry_start(state: CoordinatorState, worker: Worker, failure: Failure) -> N
             is_new_reason = state.rendezvous.record_start_failure(failure.ending.describe())
             if is_new_reason:  # Many workers may fail for the same reason.
                 state.log(f"{failure.describe()}; starting another worker", Level.WARNING)
+        elif is_setup_error and state.generation.first_warning("failed start"):
+            state.log(f"{failure.describe()}; training continues, and the start is retried", Level.WARNING)
         if slot.failed_starts == MAX_FAILED_STARTS and failure.node and not slot.bundle.occupied:
             _exclude_failing_node(state, state.cluster.node(failure.node), failure)
 
@@ -130,4 +141,4 @@ def _exclude_failing_node(state: CoordinatorState, node: Node, last_failure: Fai
     for slot in node.slots():
         slot.failed_starts = max(slot.failed_starts, MAX_FAILED_STARTS)
     reason = f"has failed to start a worker {MAX_FAILED_STARTS} times in a row ({last_failure.ending.describe()})"
-    exclusion.exclude(state, node, reason=reason)
+    exclusion.exclude(state, node, reason=reason, first_seconds=exclusion.START_EXCLUSION_SECONDS)
