@@ -1,15 +1,19 @@
-"""A run stops using a node that fails its health check, or that can't run a rank.
+"""A run stops using a node that fails its health check, or that can't run a rank. It outlasts a passing problem.
 
 test_repeated_failures.py tests the decisions, and test_health_check.py tests the check.
 """
 
 from __future__ import annotations
 
+import errno
+import os
+import signal
+
 import pytest
 
 import raylaunch
 from raylaunch import Timeouts
-from tests.helpers.harness import nodes_of
+from tests.helpers.harness import eventually, nodes_of
 from tests.integration.programs.steps import wait_for_file
 
 
@@ -39,6 +43,25 @@ def test_a_node_is_left_only_if_it_fails_its_check(two_nodes, start, tmp_path):
     assert list(result) == [(3, 1)]
     assert "rank 1" in result.recoveries[1].cause, "the second generation had both nodes"
     assert any("health check" in event["ending"]["message"] for event in run.events("WorkerFailed"))
+
+
+def test_a_run_restarts_after_its_spare_has_missed_the_script(two_nodes, command, tmp_path):
+    """The script is gone for a while, as during the restart of a file server."""
+    script = """
+import torch
+if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    os.rename("train.py", "hidden.py")
+    torch.optim.SGD([torch.nn.Parameter(torch.ones(1))]).step()
+    say("pid", os.getpid())
+    time.sleep(600)
+"""
+    run = command("LOGS --max-restarts=1 train.py", script)
+    pid = int(run.wait_for("pid"))
+    eventually(lambda: os.strerror(errno.ENOENT) in run.stderr, "the warning about the spare")
+    (tmp_path / "hidden.py").rename(tmp_path / "train.py")
+    os.kill(pid, signal.SIGKILL)
+    assert run.exit_code() == 0, run.stderr
+    assert "excluded" not in run.stderr
 
 
 @pytest.mark.nightly

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import time
+from pathlib import Path
+
 import pytest
 import ray
 from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
@@ -31,6 +34,45 @@ def occupy():
     yield occupy
     for group in groups:
         remove_placement_group(group)
+
+
+def test_a_run_returns_from_a_size_that_its_program_does_not_support(two_nodes, occupy, start, tmp_path, caplog):
+    """The state exists only in the memory of the first node."""
+
+    def train(stepped: Path) -> tuple[int, int]:
+        import torch
+
+        context = raylaunch.get_context()
+        total = torch.zeros(1)
+        with raylaunch.State({"total": total}) as state:
+            for step in state.steps(10**6):
+                if context.world_size == 2:
+                    raise RuntimeError("the mesh doesn't fit")
+                if context.generation > 1:
+                    return step, int(total)
+                total += 1
+                stepped.write_text(str(int(total)))
+                time.sleep(0.05)
+        raise AssertionError("the loop has ended")
+
+    stepped = tmp_path / "stepped"
+    other_job = occupy(two_nodes.nodes[1])
+    run = start(
+        train,
+        args=(stepped,),
+        num_workers=(1, 2),
+        resources_per_worker=WHOLE_NODE,
+        max_restarts=0,
+        timeouts=Timeouts(last_call=0, min_generation_age=0),
+    )
+    run.wait_until(stepped.exists, "a step")
+    remove_placement_group(other_job)
+    result = run.result()
+    steps = int(stepped.read_text())
+    assert list(result) == [(steps, steps)], "no step is lost"
+    assert result.restarts == 0
+    assert "world_sizes" in caplog.text
+    assert caplog.text.count(" instead of ") == 1, "the returning rank loads its own snapshot, which needs no resizing"
 
 
 @pytest.mark.nightly

@@ -49,6 +49,9 @@ class FakeCluster:
         self.start_fails = self.start_hangs = self.cannot_work = self.join_hangs = 0
         self.process_hangs = 0
         self.crash_until = 0.0
+        self.no_script_until = 0.0
+        #: The world size that the program doesn't support, or 0.
+        self.bad_size = 0
         self.asks = schedule.asks
         #: How many more generations fail on each bad node.
         self.coming_errors: list[Ending] = []
@@ -174,6 +177,8 @@ class FakeCluster:
             self.fail(worker, Ending(EndKind.CANNOT_WORK, message="torch is 2.12 here, 2.13 there", fatal=True))
         elif worker.checked and self.bad_nodes.get(worker.node, 0) > 4:  # the check doesn't find everything
             self.fail(worker, Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="GPU 3 computes wrong results"))
+        elif self.clock.now < self.no_script_until:
+            self.fail(worker, Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="no script", fatal=True))
         elif self.start_fails > 0:
             self.start_fails -= 1
             if self.clock.rng.random() < 0.5:
@@ -231,7 +236,10 @@ class FakeCluster:
             worker.state = "running"
             self.say(worker, e.WorkerJoined, worker.id, generation.number)
             self.act(worker, seconds + self.clock.any(0.0, 0.2), self._return)
-        if generation.number % 3 == 1:
+        if generation.world_size == self.bad_size:
+            ending = Ending(EndKind.RAISED, error_type="RuntimeError", message="the mesh doesn't fit")
+            self.act(self.clock.rng.choice(generation.members), 0.02, self.fail, ending)
+        elif generation.number % 3 == 1:
             self.clock.after(seconds / 2, self.clock.post, 0.001, e.FirstStep, generation.number)
             self._report_step(generation, after=seconds / 2)
         if self.clock.now < self.crash_until:

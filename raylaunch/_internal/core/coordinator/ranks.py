@@ -88,6 +88,10 @@ class RankOrder:
         if _bundle_count(self.last_layout) >= _bundle_count(self._largest_layout):
             self._largest_layout = self.last_layout
 
+    def return_to(self, layout: Layout) -> None:
+        """Let the next generation succeed an earlier generation, whose nodes have the snapshot of `State`."""
+        self.last_layout = layout
+
     def rank_and_world_size(self, slot: Slot) -> tuple[int | None, int]:
         """Return a slot's assigned or predicted rank and the world size, or `(None, 0)` if they are unknown."""
         position = self._positions.get((slot.bundle.node, slot.bundle.key))

@@ -9,12 +9,13 @@ the run begins doesn't count. If the program has never reported a step, a genera
 2. After several consecutive failures without progress, the next generation is delayed. A file system or a network that
    the ranks need may be overloaded or restarting.
 
-`decisions/failures.py` calls `RestartPolicy.charge` once for each incident. Four kinds of failure never reach the
+`decisions/failures.py` calls `RestartPolicy.charge` once for each incident. Five kinds of failure never reach the
 policy:
 
 - The loss of a draining node was announced, so the run restarts without counting it.
 - A fatal error ends the run regardless of the limits. The exception is a node that turns out to be unable to run a
   rank after the first generation. That node is excluded, and the incident is counted as usual.
+- A grown generation that fails before its first step makes the run return to the size that has worked.
 - A bug or a NaN that returns after a restart can end the run before the limit. See `repeated_errors.py`.
 - A spare that fails interrupts no training. `decisions/startup_failures.py` limits how often the spare is replaced.
 """

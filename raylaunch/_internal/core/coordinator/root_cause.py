@@ -31,7 +31,7 @@ from itertools import zip_longest
 from typing import NamedTuple
 
 from raylaunch._internal.core.coordinator.cluster_state import Worker, WorkerState
-from raylaunch.errors import SIGABRT, Ending, EndKind, Failure
+from raylaunch.errors import SIGABRT, SIGKILL, SIGTERM, UNHEALTHY, Ending, EndKind, Failure
 
 #: How many seconds an incident stays open after a primary failure. A better explanation may still follow, because Ray
 #: reports an out-of-memory kill 10 to 30 ms after the process has died.
@@ -96,6 +96,17 @@ def _priority(ending: Ending) -> _Priority:
 def is_primary(ending: Ending) -> bool:
     """Return whether a worker terminated in a way that can't be the consequence of another worker's failure."""
     return _priority(ending).is_primary
+
+
+def is_external(ending: Ending) -> bool:
+    """Return whether a rank was killed from outside, or has failed because of its node."""
+    is_node_fault = ending.kind in (EndKind.NODE_LOST, EndKind.UNRESPONSIVE) or ending.error_type == UNHEALTHY
+    return is_node_fault or ending.signal in (SIGKILL, SIGTERM)
+
+
+def is_program_error(ending: Ending) -> bool:
+    """Return whether a root cause lies in the program. An abort does, if no primary failure has explained it."""
+    return (is_primary(ending) or ending.signal == SIGABRT) and not is_external(ending)
 
 
 def may_be_lost_node(ending: Ending) -> bool:

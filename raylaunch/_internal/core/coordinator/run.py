@@ -20,8 +20,9 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from raylaunch._internal.core.coordinator.hooks import PluginState
+from raylaunch._internal.core.coordinator.ranks import Layout
 from raylaunch._internal.core.coordinator.restart_policy import RestartPolicy
-from raylaunch._internal.core.coordinator.root_cause import Incidents, RecoveryRecord
+from raylaunch._internal.core.coordinator.root_cause import Incident, Incidents, RecoveryRecord
 from raylaunch._internal.core.protocol.commands import BorrowedDirectory
 from raylaunch._internal.core.protocol.events import Match, StateAction, StateUsed, StepReached, StepSource
 from raylaunch._internal.costs import Costs, Recovery, Saved
@@ -322,6 +323,21 @@ class CheckpointChoice:
 
 
 @dataclass(slots=True, eq=False)
+class SizeHistory:
+    """The world sizes with which the program has trained or failed. `decisions/failures.py` modifies the fields."""
+
+    #: The sizes that have trained, and the layout of the latest generation that has trained.
+    working: set[int] = field(default_factory=set)
+    working_layout: Layout = field(default_factory=dict)
+    #: The size of that generation, or 0 if no generation has ended after training.
+    latest_working: int = 0
+    #: The sizes that the run doesn't try again.
+    failed: set[int] = field(default_factory=set)
+    #: The incident that has ended a grown generation before its first step, until its root cause is known.
+    undecided: Incident | None = None
+
+
+@dataclass(slots=True, eq=False)
 class Run:
     """The state of one run, from the `RunRequested` event to the `Finish` command."""
 
@@ -334,6 +350,7 @@ class Run:
     incidents: Incidents = field(default_factory=Incidents)
     #: The times of the recent incidents that each node has caused, by node id. See `decisions/exclusion.py`.
     blame: dict[str, list[float]] = field(default_factory=dict)
+    sizes: SizeHistory = field(default_factory=SizeHistory)
     checkpoint_choice: CheckpointChoice = field(default_factory=CheckpointChoice)
     plugins: PluginState = field(default_factory=PluginState)
     save_request: SaveRequest | None = None

@@ -74,7 +74,7 @@ def test_a_new_step_renews_the_budget_before_growth():
     (growth,) = [request.group for request in scenario.all(c.RequestBundles) if not request.minimum][-1:]
     scenario.place(growth, "b")
     recover(scenario)  # the generation that has made progress ends in order to grow
-    scenario.fail(0)
+    scenario.fail(0, SIGKILL)
     recover(scenario)
     assert scenario.phase is Phase.RUNNING
 
@@ -530,6 +530,9 @@ def test_a_failed_check_excludes_the_node():
     recover(scenario)
     assert nodes(scenario) == ["a", "c"]
     assert "GPU 3 computes wrong results" in scenario.logged()
+    scenario.wait(10)
+    (start,) = [worker for worker in scenario.due() if scenario.starts[worker].check]
+    scenario.send(e.WorkerFailed, start, 0, BAD)
     scenario.warm()
     scenario.wait(HALF_AN_HOUR - 60)
     assert not [start for start in scenario.new(c.StartWorker) if start.node == "b"], "it is known to be bad"

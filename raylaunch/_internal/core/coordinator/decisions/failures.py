@@ -11,6 +11,9 @@ takes these steps:
 The other ranks usually fail a moment later, and `record_late_failure` adds their failures to the incident. After a few
 seconds at most, the incident is *settled*, which makes its root cause final (see `root_cause.py`).
 
+A program may not support the size to which the run has grown, for example because its mesh needs an even size. So if a
+grown generation fails before its first step, step 3 waits for the root cause. See `review_failed_growth`.
+
 If the run can't be restarted, `fail_run` enters `Phase.SETTLING`, which waits for the root cause so that the error
 message can include it. Every run, successful or not, ends in `finish_run`.
 """
@@ -19,7 +22,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raylaunch._internal.core.coordinator import root_cause
+from raylaunch._internal.core.coordinator import restart_policy, root_cause
 from raylaunch._internal.core.coordinator.cluster_state import MEMBER_STATES, Worker, WorkerState
 from raylaunch._internal.core.coordinator.decisions import exclusion, formation, graceful_exit
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
@@ -33,6 +36,11 @@ def end_generation(state: CoordinatorState, *, cause: Ending | None = None) -> N
     if state.phase is Phase.RUNNING and formed_at is not None:
         has_stepped = state.generation.first_step_at is not None
         state.run.restarts.record_running_time(formed_at=formed_at, now=state.now, has_stepped=has_stepped)
+    if state.generation.members and _has_trained(state):
+        sizes = state.run.sizes
+        sizes.working.add(state.generation.world_size)
+        sizes.latest_working = state.generation.world_size
+        sizes.working_layout = state.rank_order.last_layout
     state.run.record_final_step(state.generation.number)
     state.end_generation(cause=cause)
 
@@ -49,12 +57,10 @@ def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float 
     graceful_exit.report_interrupted_save(state)
     end_generation(state, cause=ending)
 
-    has_failed_run = _handle_if_fatal(state, failure)
-    if has_failed_run:
-        return
-    may_restart = charge_restart(state, incident, worker)
-    if not may_restart:
-        return
+    if _is_unproven_growth(state, incident) and not root_cause.is_external(ending):
+        state.run.sizes.undecided = incident
+    elif _handle_if_fatal(state, failure) or not charge_restart(state, incident, worker):
+        return  # The run has failed.
 
     state.run.incidents.begin_recovery(incident)
     incident.logged_cause = incident.describe()
@@ -63,6 +69,56 @@ def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float 
     formation.begin_rendezvous(state)
     if root_cause.may_be_lost_node(ending):
         state.rendezvous.require_probe(state.now)
+
+
+def _has_trained(state: CoordinatorState) -> bool:
+    """Return whether the latest generation has made a step. If steps are invisible, it must have run for a while."""
+    generation = state.generation
+    if state.run.progress.makes_steps or generation.formed_at is None:
+        return generation.first_step_at is not None
+    return generation.exit_request is not None or state.now >= generation.formed_at + restart_policy.PROGRESS_SECONDS
+
+
+def _is_unproven_growth(state: CoordinatorState, incident: root_cause.Incident) -> bool:
+    """Return whether an incident may be due to a larger world size, with which the program has never trained."""
+    sizes = state.run.sizes
+    world_size = state.generation.world_size
+    is_unproven = 0 < sizes.latest_working < world_size and world_size not in sizes.working
+    # `charge_restart` recognizes the loss of a draining node only while the incident is open.
+    has_draining_node = not incident.member_nodes().isdisjoint(state.cluster.draining_nodes)
+    return is_unproven and incident.generation == state.generation.number and not has_draining_node
+
+
+def review_failed_growth(state: CoordinatorState) -> bool:
+    """Decide on a grown generation that has failed before its first step. Return whether the next one may form.
+
+    If the program itself has failed, the run gives up that size, which costs no restart. An error that has nothing to
+    do with the size returns in the next generation, and counts there. Any other root cause counts as usual.
+    """
+    sizes = state.run.sizes
+    incident = sizes.undecided
+    if incident is None or not incident.settled:
+        return incident is None
+    sizes.undecided = None
+
+    worker_id, cause = incident.cause()
+    has_stepped = state.generation.first_step_at is not None  # The report of the step may have been late.
+    if has_stepped or incident.lost_nodes or not root_cause.is_program_error(cause.ending):
+        if _handle_if_fatal(state, cause) or not charge_restart(state, incident, incident.members[worker_id].worker):
+            return False
+        exclusion.blame(state, incident)
+        return True
+
+    sizes.failed.add(state.generation.world_size)
+    state.rank_order.return_to(sizes.working_layout)
+    state.rendezvous.expect(formation.available_bundle_count(state))
+    state.log(
+        f"the run has grown to {state.generation.world_size} ranks, and has failed before its first step: it returns to"
+        f" {sizes.latest_working}, and won't try {state.generation.world_size} again. If the program supports only"
+        " certain sizes, list them in world_sizes (--world-sizes)",
+        Level.WARNING,
+    )
+    return True
 
 
 def _failure_time(state: CoordinatorState, ago: float) -> float:
@@ -279,6 +335,8 @@ def record_late_failure(state: CoordinatorState, worker_id: int, ending: Ending)
     if worker_id in state.cluster.workers:
         _require_health_check(state, state.cluster.workers[worker_id], ending)
 
+    if incident is state.run.sizes.undecided:
+        return  # `review_failed_growth` handles the root cause.
     if state.phase in (Phase.RENDEZVOUS, Phase.FORMING, Phase.RUNNING):
         _handle_if_fatal(state, failure)
 

@@ -85,7 +85,7 @@ def begin_rendezvous(state: CoordinatorState, *, expected_bundles: int = 0) -> N
     """Begin a rendezvous, and start the missing spares. See also `Rendezvous.expected_bundles`."""
     state.begin_rendezvous(backoff=_choose_backoff(state), expected_bundles=expected_bundles)
     fill_slots(state)
-    if state.spec.world_sizes:
+    if state.spec.world_sizes or state.run.sizes.failed:
         _expect_surviving_bundles(state)
 
 
@@ -126,9 +126,21 @@ def predict_ranks(state: CoordinatorState) -> None:
 def _order_ranks(state: CoordinatorState, candidates: list[Bundle]) -> list[list[Bundle]]:
     """Select as many candidates as the allowed world sizes permit, and return them grouped by node, in rank order."""
     rank_order = state.rank_order
-    count = state.spec.bounds.fitting_units(len(candidates))
+    count = fitting_units(state, len(candidates))
     bundles = select_bundles(candidates, count, last_layout=rank_order.last_layout, domains=rank_order.domains)
     return rank_order.order(bundles, state.cluster.nodes)
+
+
+def fitting_units(state: CoordinatorState, available: int) -> int:
+    """Return how many of the available bundles the next generation can use, without a size that has failed."""
+    bounds = state.spec.bounds
+    sizes = state.run.sizes
+    if state.generation.world_size in sizes.failed:  # The run trains again before it tries another size.
+        available = min(available, sizes.latest_working // bounds.unit)
+    count = bounds.fitting_units(available)
+    while count * bounds.unit in sizes.failed:
+        count = bounds.fitting_units(count - 1)
+    return count
 
 
 def _bundles_in(state: CoordinatorState, *bundle_states: BundleState) -> list[Bundle]:

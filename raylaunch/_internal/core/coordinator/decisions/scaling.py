@@ -11,7 +11,9 @@ In Ray 2.60, all pending placement groups compete for freed resources. Growth co
 the run's own minimum group. So the run withdraws its growth requests while either of them is waiting for resources.
 
 With `world_sizes`, new bundles stay reserved but unused until they add up to the next listed size. If the run released
-them, it could never collect enough bundles, and an autoscaler would remove their nodes.
+them, it could never collect enough bundles, and an autoscaler would remove their nodes. The same applies after a
+size has failed (see `failures.review_failed_growth`). But the user hasn't asked for that gap, so the run collects
+bundles only for a while. It then releases them, and tries again later or when the cluster changes.
 
 Planned changes
 ---------------
@@ -61,6 +63,9 @@ from raylaunch.errors import EndKind, short_id
 BATCH_SECONDS = 2.0
 #: The maximum number of pending growth groups. This is enough to fill a new node, and doesn't overload Ray.
 MAX_PENDING_GROWTH = 16
+#: To grow beyond a failed size, a run collects bundles for this long in each period. The values are chosen.
+COLLECTION_SECONDS = 300.0
+COLLECTION_PERIOD_SECONDS = 1800.0
 #: The maximum number of placement groups that a message lists.
 MAX_LISTED_GROUPS = 8
 #: The `Notice.reason` that the ranks receive before the run grows.
@@ -92,7 +97,7 @@ def _is_fully_placed(state: CoordinatorState) -> bool:
     cluster = state.cluster
     if cluster.nodes_changed or cluster.draining_nodes or cluster.unhealthy_nodes:
         return False
-    if state.placement.retry_at is not None:
+    if state.placement.retry_at is not None or state.run.sizes.failed:
         return False
     return cluster.reserved == cluster.requested == state.spec.bounds.max_units
 
@@ -167,7 +172,21 @@ def _may_request_growth(state: CoordinatorState, missing_count: int) -> bool:
         return False
     # Even with `grow=False`, a new generation starts as large as it can, and a drain leads to a new generation.
     expects_generation = state.phase is Phase.RENDEZVOUS or bool(_draining_nodes_with_ranks(state))
-    return state.spec.grow or expects_generation
+    return expects_generation or _wants_more_bundles(state)
+
+
+def _wants_more_bundles(state: CoordinatorState) -> bool:
+    """Return whether the live generation should collect bundles for growth. Request a `Tick` for the next change."""
+    is_below_failed_size = state.generation.world_size < max(state.run.sizes.failed, default=0)
+    if not state.spec.grow or not is_below_failed_size:
+        return state.spec.grow
+
+    capacity = state.placement.capacity
+    changed_at = max(state.generation.promoted_at, capacity.at if capacity else 0.0)
+    elapsed = (state.now - changed_at) % COLLECTION_PERIOD_SECONDS
+    is_collecting = elapsed < COLLECTION_SECONDS
+    state.output.wake_at(state.now - elapsed + (COLLECTION_SECONDS if is_collecting else COLLECTION_PERIOD_SECONDS))
+    return is_collecting and _allows_larger_size(state, state.spec.bounds.max_units)
 
 
 def log_blocked_growth(state: CoordinatorState) -> None:
@@ -238,12 +257,13 @@ def _release_drained_minimum_group(state: CoordinatorState) -> None:
 
 
 def _release_leftover_bundles(state: CoordinatorState) -> None:
-    """Release unused growth groups if the run can't use them to reach a larger size in `world_sizes`.
+    """Release unused growth groups if the run can't use them to reach a larger allowed size.
 
     The run keeps these groups for as long as it may request further bundles.
     """
-    more_may_follow = state.spec.grow and not state.placement.others_waiting
-    if not state.spec.world_sizes or more_may_follow or state.phase is not Phase.RUNNING:
+    has_gaps = state.spec.world_sizes or state.run.sizes.failed
+    more_may_follow = _wants_more_bundles(state) and not state.placement.others_waiting
+    if not has_gaps or more_may_follow or state.phase is not Phase.RUNNING:
         return
 
     unused_count = _unused_bundle_count(state)
@@ -341,7 +361,7 @@ def _request_exit_when_ready(state: CoordinatorState, plan: PlannedChange, *, is
         advance_planned_change(state)
         return
     if not is_drain and _has_failing_spares(state):
-        state.generation.drop_plan()  # The ranks couldn't start again. `_poll_growth` waits until the spares have recovered.
+        state.generation.drop_plan()  # `_poll_growth` now waits until the spares can start again.
         return
     graceful_exit.request_exit(state, plan.reason, signal_first=is_drain, seconds=_seconds_until_termination(state))
 
@@ -470,7 +490,7 @@ def _next_bundle_count(state: CoordinatorState) -> int:
         node = state.cluster.nodes[node_id]
         if node.accepts_ranks and not node.suspect and node_id not in state.cluster.outages:
             bundle_keys.update(key for key in used_keys if key in node.bundles)
-    return state.spec.bounds.fitting_units(len(bundle_keys))
+    return formation.fitting_units(state, len(bundle_keys))
 
 
 def _allows_larger_size(state: CoordinatorState, added_bundles: int) -> bool:
@@ -478,7 +498,7 @@ def _allows_larger_size(state: CoordinatorState, added_bundles: int) -> bool:
     if not added_bundles:  # This is the usual case.
         return False
     current_count = _current_bundle_count(state)
-    return state.spec.bounds.fitting_units(current_count + added_bundles) > current_count
+    return formation.fitting_units(state, current_count + added_bundles) > current_count
 
 
 def _log_unused_workers(state: CoordinatorState) -> None:
@@ -490,7 +510,7 @@ def _log_unused_workers(state: CoordinatorState) -> None:
         return
 
     world_size = state.generation.world_size
-    larger_sizes = [size for size in state.spec.world_sizes if size > world_size]
+    larger_sizes = [size for size in state.spec.world_sizes if size > world_size and size not in state.run.sizes.failed]
     if larger_sizes and state.run.first_warning(f"unused workers at size {world_size}"):
         reserved_workers = world_size + ready_bundles * state.spec.bounds.unit
         state.log(
@@ -550,9 +570,8 @@ def _advance_drain(state: CoordinatorState, plan: PlannedChange) -> None:
 def _awaits_replacement(state: CoordinatorState, plan: PlannedChange) -> bool:
     """Return whether a drain should wait for further bundles, so that the run shrinks less. If so, request a `Tick`."""
     cluster = state.cluster
-    bounds = state.spec.bounds
     staying_count = _staying_bundle_count(state)
-    ready_count = bounds.fitting_units(staying_count + cluster.unoccupied[BundleState.USABLE])
+    ready_count = formation.fitting_units(state, staying_count + cluster.unoccupied[BundleState.USABLE])
     if ready_count >= _current_bundle_count(state):
         return False
 
@@ -562,7 +581,7 @@ def _awaits_replacement(state: CoordinatorState, plan: PlannedChange) -> bool:
     halfway_times = [node.draining_since + seconds / 2 for node, seconds in warnings.items()]
     deadline = min([plan.deadline, *halfway_times])
 
-    is_starting = bounds.fitting_units(staying_count + _unused_bundle_count(state)) > ready_count
+    is_starting = formation.fitting_units(state, staying_count + _unused_bundle_count(state)) > ready_count
     if not is_starting:
         if not cluster.bundle_states[BundleState.PENDING]:
             return False

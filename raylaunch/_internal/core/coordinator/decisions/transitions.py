@@ -37,6 +37,8 @@ def rendezvous(state: CoordinatorState) -> None:
     """Form a generation if enough spares are ready, and handle the timeouts of the rendezvous."""
     failures.settle_due_incidents(state)
     outages.end_past_outages(state)
+    if not failures.review_failed_growth(state):
+        return
     _handle_slot_timers(state)
     scaling.update_placement_groups(state)
     if outages.delays_rendezvous(state):

@@ -1,0 +1,151 @@
+"""A grown generation fails before its first step: the run returns to the size that has worked."""
+
+from __future__ import annotations
+
+import pytest
+
+from raylaunch._internal.core.coordinator.cluster_state import WorkerState
+from raylaunch._internal.core.coordinator.decisions.scaling import COLLECTION_PERIOD_SECONDS, COLLECTION_SECONDS
+from raylaunch._internal.core.coordinator.state import Phase
+from raylaunch._internal.core.protocol import commands as c
+from raylaunch._internal.core.protocol import events as e
+from raylaunch.errors import Ending
+from tests.helpers.scenario import CLOSED, FATAL, NODE_LOST, RAISED, SIGABRT, SIGKILL, Scenario
+from tests.unit.core.coordinator.test_world_sizes import add_bundles, nodes_of_ranks, pending_groups
+
+
+def form(scenario: Scenario) -> str:
+    """Let the next generation form, and return the nodes of its ranks."""
+    generation = scenario.generation
+    deadline = scenario.now + 60
+    while scenario.generation == generation:
+        assert scenario.now < deadline, "no generation is formed"
+        scenario.start()
+        workers = scenario.coordinator.cluster.workers.values()
+        scenario.get_ready(*[spare.id for spare in workers if spare.state is WorkerState.WARMING])  # early imports
+        scenario.wait(0.5)
+    scenario.join()
+    return nodes_of_ranks(scenario)
+
+
+def step(scenario: Scenario) -> None:
+    scenario.send(e.FirstStep, scenario.generation)
+
+
+def grown(new_nodes: str = "c", *, maximum: int = 8, max_restarts: int = 0) -> Scenario:
+    """Return a run that has trained on the nodes a and b, and has just grown onto the new nodes."""
+    scenario = Scenario((2, maximum), max_restarts=max_restarts).run("a", "b")
+    step(scenario)
+    add_bundles(scenario, new_nodes)
+    assert form(scenario) == f"ab{new_nodes}"
+    return scenario
+
+
+def returned(new_nodes: str = "c", *, maximum: int = 8) -> Scenario:
+    scenario = grown(new_nodes, maximum=maximum)
+    scenario.fail(0)
+    assert form(scenario) == "ab"
+    step(scenario)
+    return scenario
+
+
+@pytest.mark.parametrize("ending", [RAISED, FATAL, SIGABRT])
+@pytest.mark.parametrize("is_first_report", [True, False])
+def test_the_run_returns_without_using_a_restart(ending: Ending, is_first_report: bool):
+    scenario = grown()
+    if not is_first_report:
+        scenario.fail(0, CLOSED)
+    scenario.fail(2, ending)
+    assert form(scenario) == "ab"
+    assert "world_sizes" in scenario.logged()
+    step(scenario)
+    scenario.warm().wait(200)
+    assert scenario.generation == 3
+    assert scenario.succeed().restarts == 0
+
+
+def test_the_run_returns_to_the_nodes_with_the_snapshot():
+    scenario = grown("cccccc")
+    scenario.fail(0)
+    assert form(scenario) == "ab"
+
+
+def test_other_sizes_are_tried():
+    scenario = returned()
+    add_bundles(scenario, "d")
+    assert form(scenario) == "abcd"
+
+
+def test_a_smaller_size_is_tried_after_training_has_resumed():
+    assert len(form(returned("cde"))) == 4
+
+
+@pytest.mark.parametrize("ending", [SIGKILL, NODE_LOST])
+@pytest.mark.parametrize("is_first_report", [True, False])
+@pytest.mark.parametrize("max_restarts", [0, 1])
+def test_a_kill_is_an_ordinary_failure(ending: Ending, is_first_report: bool, max_restarts: int):
+    scenario = grown(max_restarts=max_restarts)
+    if not is_first_report:
+        scenario.fail(0, CLOSED)
+    scenario.lose(scenario.rank(2), ending)
+    if max_restarts:
+        assert form(scenario) == "abc"
+        assert scenario.succeed().restarts == 1
+    else:
+        scenario.wait(5)
+        assert scenario.finish.root_cause.ending == ending
+    assert "world_sizes" not in scenario.logged()
+
+
+@pytest.mark.parametrize("is_report_late", [True, False])
+def test_an_error_after_the_first_step_is_an_ordinary_failure(is_report_late: bool):
+    scenario = grown()
+    if not is_report_late:
+        step(scenario)
+    scenario.fail(0)
+    step(scenario)
+    scenario.wait(5)
+    assert scenario.finish.root_cause.ending == RAISED
+
+
+def test_an_error_that_returns_at_the_old_size_ends_the_run():
+    scenario = grown()
+    scenario.fail(0)
+    form(scenario)
+    scenario.fail(0)
+    scenario.wait(5)
+    assert scenario.finish.root_cause.ending == RAISED
+
+
+@pytest.mark.parametrize(("seconds", "nodes"), [(1, "ab"), (60, "abc")])
+def test_running_time_decides_if_steps_are_invisible(seconds: float, nodes: str):
+    scenario = Scenario((2, 3)).run("a", "b")
+    add_bundles(scenario, "c")
+    form(scenario)
+    scenario.wait(seconds)
+    scenario.fail(0)
+    assert form(scenario) == nodes
+
+
+def test_resources_are_released_at_once_if_no_larger_size_remains():
+    scenario = returned(maximum=3)
+    assert len(scenario.coordinator.cluster.groups) == 1
+    scenario.mark()
+    scenario.warm().wait(2 * COLLECTION_PERIOD_SECONDS)
+    assert not scenario.new(c.RequestBundles)
+
+
+@pytest.mark.parametrize("does_node_join", [True, False])
+def test_useless_resources_are_released_and_growth_is_tried_again(does_node_join: bool):
+    scenario = returned().warm()
+    scenario.wait(COLLECTION_SECONDS)
+    assert len(scenario.coordinator.cluster.groups) == 1
+    assert scenario.phase is Phase.RUNNING
+
+    if does_node_join:
+        scenario.send(e.ClusterMeasured, nodes=4, enough=True, growth=e.Growth.BY_HAND)
+    else:
+        scenario.wait(COLLECTION_PERIOD_SECONDS - COLLECTION_SECONDS)
+    for node in "cd":
+        scenario.place(pending_groups(scenario)[0], node)
+    assert form(scenario) == "abcd"
