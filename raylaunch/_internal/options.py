@@ -61,6 +61,8 @@ MIN_LEASE_SECONDS = 50.0
 LEASE_RETRY_SECONDS = 10.0
 #: The longest pause between two retransmissions of Linux's TCP, in seconds.
 MAX_RETRANSMISSION_SECONDS = 120.0
+#: A silent worker is first reported after this many seconds, or after half of `timeouts.unresponsive` if that is less.
+SILENT_WORKER_SECONDS = 30.0
 #: The syntax of a run id.
 RUN_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
@@ -165,6 +167,11 @@ class Timeouts:
 
 
 Timeouts.__init__ = with_argument_hints(Timeouts.__init__)  # type: ignore[method-assign]
+
+
+def silent_worker_seconds(timeouts: Timeouts) -> float:
+    """Return the silence in seconds after which a ready spare is replaced, and the user is warned about a rank."""
+    return min(SILENT_WORKER_SECONDS, timeouts.unresponsive / 2)
 
 
 def longest_silence(outage_seconds: float) -> float:

@@ -24,7 +24,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from raylaunch._internal.core.coordinator.cluster_state import Worker, WorkerState
 from raylaunch._internal.core.protocol.events import HeartbeatMissed, NodeUnreachable
-from raylaunch._internal.options import Timeouts
+from raylaunch._internal.options import Timeouts, silent_worker_seconds
 
 #: The heartbeat interval is this many seconds times the number of nodes, within the bounds that
 #: `HeartbeatMonitor.interval` applies. A heartbeat takes the coordinator about 1 ms of CPU time (Ray 2.60), so all of
@@ -32,17 +32,10 @@ from raylaunch._internal.options import Timeouts
 SECONDS_PER_NODE = 0.0075
 #: The lower bound of the heartbeat interval, in seconds.
 MIN_INTERVAL = 1.0
-#: A silent worker is first reported after this many seconds, or after half of `timeouts.unresponsive` if that is less.
-SILENT_WORKER_SECONDS = 30.0
 #: A node that accepts connections is reported once its heartbeat has been overdue for this many seconds.
 SILENT_NODE_SECONDS = 10.0
 #: Workers in these states send no heartbeats.
 _WITHOUT_HEARTBEATS = frozenset({WorkerState.STARTING, WorkerState.DYING})
-
-
-def silent_worker_seconds(timeouts: Timeouts) -> float:
-    """Return the silence in seconds after which a ready spare is replaced, and the user is warned about a rank."""
-    return min(SILENT_WORKER_SECONDS, timeouts.unresponsive / 2)
 
 
 class HeartbeatMonitor:

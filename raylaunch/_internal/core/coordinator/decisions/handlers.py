@@ -29,11 +29,10 @@ from raylaunch._internal.core.coordinator.decisions import (
     spares,
     startup_failures,
 )
-from raylaunch._internal.core.coordinator.liveness import silent_worker_seconds
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol import events
 from raylaunch._internal.core.protocol.commands import CollectResult, Level, Outcome, Process
-from raylaunch._internal.options import RunSpec
+from raylaunch._internal.options import RunSpec, silent_worker_seconds
 from raylaunch._internal.text import plural
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 
