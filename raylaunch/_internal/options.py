@@ -51,7 +51,8 @@ BACKENDS = ("gloo", "nccl", "mpi", "ucc", "xccl")
 #: The clouds whose preemption notices `plugins/spot/` can read.
 SPOT_CLOUDS = ("aws", "gcp", "azure")
 #: The defaults of `timeouts.unreachable` in seconds (ADR 57). The long limit is below NCCL's default timeout of 600 s.
-#: With its default settings, Ray 2.60 declares a silent node dead after 62 s.
+#: With its default settings, Ray 2.60 declares a silent node dead after about a minute, and a cut-off node must
+#: have killed its ranks by then.
 ELASTIC_OUTAGE_SECONDS = 9.0
 EXISTING_CLUSTER_OUTAGE_SECONDS = 50.0
 LONG_OUTAGE_SECONDS = 300.0

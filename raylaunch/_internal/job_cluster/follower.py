@@ -155,7 +155,7 @@ def _wait_for_end(job: Job, board: Board, node: RayNode, *, signals: deque[int],
             record = None
             if silence_deadline == math.inf:
                 silence_deadline = time.monotonic() + job.outage_seconds
-                log(f"the job's head at {job.endpoint} doesn't answer; waiting for up to {job.outage_seconds:.0f} s")
+                log(f"the job's head at {job.endpoint} doesn't answer; this launcher waits {job.outage_seconds:.0f} s")
         if record is not None and record.exit_code is not None:
             return record.exit_code
 

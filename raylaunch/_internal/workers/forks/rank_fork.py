@@ -55,8 +55,8 @@ from raylaunch._internal.workers.forks.rank_store import StoreProcess
 _EXIT_NOT_FOUND = 127
 _EXIT_NOT_EXECUTABLE = 126
 _EDITED_WARNING = (
-    "the script or one of its modules has been edited, so the ranks start in new interpreters and import their"
-    " libraries again. To keep restarts fast, edit a copy while the run lasts"
+    "the script or one of its modules has been edited or can't be read, so the ranks start in new interpreters and"
+    " import their libraries again. To keep restarts fast, edit a copy while the run lasts"
 )
 
 

@@ -103,6 +103,15 @@ def test_no_generation_starts_while_cut_off_ranks_may_run(cause):
     assert [node for node, *_ in scenario.ranks()] == ["a"]
 
 
+@pytest.mark.parametrize("refused", [False, True])
+def test_the_user_learns_if_ray_gives_up_a_node_after_an_outage(refused):
+    scenario = Scenario(2).run("a", "b")
+    stay_silent(scenario, range(1 if refused else 40), refused=refused)
+    scenario.wait(15)
+    scenario.send(e.NodeLost, "b")
+    assert ("clusters.md#outages" in scenario.logged()) != refused
+
+
 def test_a_rendezvous_goes_on_if_the_probe_never_ends():
     scenario = Scenario(2).run("a", "b").warm()
     scenario.probes_at_once = False

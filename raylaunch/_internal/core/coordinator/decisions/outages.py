@@ -64,7 +64,8 @@ def node_unreachable(state: CoordinatorState, event: events.NodeUnreachable) -> 
         cuts_off_ranks=is_newly_cut_off or _has_cut_off_ranks(state, node.id),
     )
     state.cluster.set_outage(node, outage)
-    state.cluster.outage_reported_at = state.now
+    if not event.refused:
+        state.cluster.outage_reported_at = state.now
 
     is_lost = seconds_left <= 0
     explains_incident = event.seconds >= SUSPECT_SECONDS and node.id in state.run.incidents.suspect_nodes()
@@ -120,7 +121,8 @@ def _log_wait(state: CoordinatorState, node: Node, event: events.NodeUnreachable
     problem = f"no answer from {hosts} for {event.seconds:.0f} s"
     if event.accepted:
         problem += ", although connections succeed: the host may be frozen, or a cut may have just ended"
-    state.log(f"{problem}; waiting for up to {seconds_left:.0f} s more ({_SETTING})", Level.WARNING)
+    condition = "" if state.spec.has_own_ray else ", unless Ray gives up first"
+    state.log(f"{problem}; waiting for up to {seconds_left:.0f} s more ({_SETTING}){condition}", Level.WARNING)
 
 
 def _describe(node: Node) -> str:
@@ -128,19 +130,27 @@ def _describe(node: Node) -> str:
 
 
 def node_declared_dead(state: CoordinatorState, node_id: str) -> None:
-    """Keep waiting for the end of a node's ranks if Ray's limit is shorter than the run's, and has expired first."""
-    if not _has_cut_off_ranks(state, node_id):
+    """Handle the case that Ray's limit for an outage has expired before the run's limit.
+
+    That can happen even after a cut has healed, because Ray's health checks wait for TCP to retransmit them.
+    """
+    node = state.cluster.nodes.get(node_id)
+    if node is None:
         return
-    node = state.cluster.nodes[node_id]
-    outage = state.cluster.outages[node_id]
-    state.cluster.set_outage(node, outage._replace(ends_at=max(outage.ends_at, outage.deadline)))
-    if not state.run.first_warning(f"Ray has given up {node_id}"):  # Ray reports each of the node's workers too.
-        return
-    state.log(
-        f"Ray has given up {_describe(node)}, whose ranks may run for another {outage.deadline - state.now:.0f} s. No"
-        " new ranks start until then. To raise Ray's limit, see docs/how-to/clusters.md#outages",
-        Level.WARNING,
-    )
+
+    consequence = ""
+    if _has_cut_off_ranks(state, node_id):
+        outage = state.cluster.outages[node_id]
+        state.cluster.set_outage(node, outage._replace(ends_at=max(outage.ends_at, outage.deadline)))
+        consequence = f" Its ranks may run for another {outage.deadline - state.now:.0f} s, so no new ranks start yet."
+
+    follows_outage = may_explain_wait(state, math.inf) and (node.occupied or bool(consequence))
+    if follows_outage and state.run.first_warning(f"Ray has given up {node_id}"):  # Ray reports each worker too.
+        state.log(
+            f"Ray has given up {_describe(node)} after an outage.{consequence} To raise Ray's limit, see"
+            " docs/how-to/clusters.md#outages",
+            Level.WARNING,
+        )
 
 
 def nodes_probed(state: CoordinatorState, event: events.NodesProbed) -> None:
