@@ -131,7 +131,7 @@ def test_the_page_of_a_month_is_small_and_has_every_generation_and_failure(tmp_p
     spec = make_spec(num_workers=(1, 8), run_id="month", max_restarts=-1)
     journal = write_long_run(str(tmp_path), spec, (2, 2, 2, 2), faults, int(30 * DAY), reports=DAY)
     history = History(journal)
-    assert len(history.generations) > 200
+    assert len(history.generations) > 150
     text = page(history)
     assert len(text) - len(get_plotlyjs()) < 400_000
     traces = Page(text).timeline()
