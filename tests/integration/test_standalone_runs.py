@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import secrets
 import signal
 import subprocess
 import sys
@@ -32,6 +33,12 @@ signal.signal(signal.SIGTERM, leave)
 print("hello from", sys.argv[1], flush=True)
 say(f"{sys.argv[1]}-{RANK}", os.nice(0))
 wait()
+"""
+LOADS_DOTENV = """
+import dotenv, signal
+dotenv.load_dotenv()
+import numpy
+signal.pause()
 """
 
 
@@ -149,3 +156,22 @@ def test_a_launchers_cluster_is_used_only_on_request_and_the_launcher_ends_witho
     own_cluster["gcs_server"].kill()
     run.signal(signal.SIGTERM)
     assert run.exit_code() == 143, run.stderr
+
+
+def test_a_killed_job_leaves_no_variable_on_the_disk(machine, tmp_path):
+    """A rank's import record contains the variables that the script has loaded, for example from a `.env` file."""
+    secret = secrets.token_hex(16)
+    (tmp_path / ".env").write_text(f"HF_TOKEN={secret}")
+    (tmp_path / "train.py").write_text(LOADS_DOTENV)
+    launcher = [sys.executable, "-m", "raylaunch"]
+
+    def files_with_secret() -> list[str]:
+        search = ["grep", "--recursive", "--files-with-matches", "--devices=skip", secret, os.environ["RAY_TMPDIR"]]
+        return subprocess.run(search, capture_output=True, text=True).stdout.split()
+
+    with subprocess.Popen([*launcher, "cluster", "--", *launcher, "run", "train.py"], cwd=tmp_path) as job:
+        try:
+            eventually(files_with_secret, "the import record", LONGEST)
+        finally:
+            job.kill()
+    eventually(lambda: not files_with_secret(), "the removal of the record")

@@ -13,9 +13,11 @@ from __future__ import annotations
 import contextlib
 import os
 import select
+import shutil
 import signal
 import subprocess
 import time
+from pathlib import Path
 from typing import NamedTuple
 
 import psutil
@@ -25,6 +27,7 @@ from raylaunch._internal.core.node.processes import is_shared_memory_cleaner
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system.env import JOB_DIRECTORY
 from raylaunch._internal.core.system.linux import become_subreaper
+from raylaunch._internal.core.system.paths import AGENT_DIRECTORY_PREFIX
 from raylaunch._internal.workers.forks.agent_forkserver import early_forkserver
 
 #: How long killed processes may take to exit, in seconds. Freeing the memory of a GPU takes several seconds.
@@ -89,7 +92,7 @@ def _reap_children() -> set[int]:
 
 
 def kill_processes(directory: str, *, parent: psutil.Process | None = None) -> None:
-    """Kill the descendants of `parent` and the job's other processes, and wait for their exit.
+    """Kill the descendants of `parent` and the job's other processes, and remove the directories of their agents.
 
     The other processes, such as the job's program, have `directory` in their variable `JOB_DIRECTORY`.
     """
@@ -101,13 +104,17 @@ def kill_processes(directory: str, *, parent: psutil.Process | None = None) -> N
             _reap_children()
             processes += parent.children(recursive=True)
         if not processes:
-            return
+            break
         for process in processes:
             if elapsed < CLEANER_SECONDS and is_shared_memory_cleaner(process.pid):
                 continue
             with contextlib.suppress(psutil.Error):
                 process.kill()
         time.sleep(0.02)
+
+    # The agents' reapers have been killed too. An agent's directory has the import records, which may contain secrets.
+    for agent_directory in Path(directory).glob(f"{AGENT_DIRECTORY_PREFIX}*"):
+        shutil.rmtree(agent_directory, ignore_errors=True)
 
 
 def _marked_processes(directory: str) -> list[psutil.Process]:

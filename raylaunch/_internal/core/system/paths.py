@@ -27,6 +27,7 @@ from raylaunch._internal.core.system import shared_folders
 LOG_SUBDIRECTORY = "logs/raylaunch"
 #: Matches the journals in a run's log directory. There are several if the run's id was used before.
 JOURNAL_PATTERN = "journal*.jsonl"
+AGENT_DIRECTORY_PREFIX = "raylaunch-"
 
 
 def make_agent_directory(name: str, token: str) -> str:
@@ -56,7 +57,7 @@ def agent_directory_path(name: str, token: str) -> str:
 
     # The node id is included because several Ray nodes can share a host.
     digest = hashlib.sha256(f"{token}-{context.get_node_id()}".encode()).hexdigest()[:16]
-    return os.path.join(parent, f"raylaunch-{name}-{digest}")
+    return os.path.join(parent, f"{AGENT_DIRECTORY_PREFIX}{name}-{digest}")
 
 
 def make_private(path: str) -> str:
