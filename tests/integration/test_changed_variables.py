@@ -1,4 +1,4 @@
-"""A spare imports a library with the variables that its rank had set, but no rank trains with an outdated value."""
+"""A spare imports a library with the variables that its rank had set, and a change of these variables is reported."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import os, pathlib
 CACHE = os.environ.get("METRICS_CACHE")
 pathlib.Path(__file__).with_name(f"imported-{os.getpid()}").touch()
 """
-#: The third generation computes another value.
+#: The second generation computes another value.
 PROGRAM = """
 import os, pathlib, signal, sys
 import raylaunch
 
 context = raylaunch.get_context()
 was_early = "slow_metrics" in sys.modules
-os.environ["METRICS_CACHE"] = "old" if context.restart_count < 2 else "new"
+os.environ["METRICS_CACHE"] = "old" if context.restart_count == 0 else "new"
 import slow_metrics
 
 with pathlib.Path(slow_metrics.__file__).with_name("seen").open("a") as file:
@@ -31,7 +31,9 @@ while context.restart_count < 2:
 
 
 @pytest.mark.parametrize("kind", [pytest.param("actor", marks=pytest.mark.nightly), "script"])
-def test_a_changed_value_starts_the_generation_again(one_node, start, start_command, tmp_path, kind):
+def test_a_changed_value_is_named_and_used_after_the_next_restart(
+    one_node, start, start_command, tmp_path, *, caplog, kind
+):
     packages = tmp_path / "site-packages"
     packages.mkdir()
     (packages / "slow_metrics.py").write_text(LIBRARY)
@@ -42,12 +44,14 @@ def test_a_changed_value_starts_the_generation_again(one_node, start, start_comm
     else:
         run = start_command(RankCommand(Entry.SCRIPT, str(tmp_path / "train.py")), **options)
 
-    for generation in (1, 2):
-        eventually(lambda count=generation + 1: len(list(packages.glob("imported-*"))) == count, "the spare's import")
-        run.running(generation, spares=1)
-        one_node.kill_worker(run, rank=0)
+    eventually(lambda: len(list(packages.glob("imported-*"))) == 2, "the spare's import")
+    run.running(1, spares=1)
+    one_node.kill_worker(run, rank=0)
+    run.wait_until(lambda: "METRICS_CACHE" in caplog.text, "the warning")
+    run.running(2, spares=1)
+    one_node.kill_worker(run, rank=0)
 
-    assert run.result().restarts == 2
+    assert run.result().generation == 3
     assert (packages / "seen").read_text().splitlines() == ["old False", "old True", "new False"]
 
 

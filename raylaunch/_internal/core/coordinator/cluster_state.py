@@ -140,8 +140,6 @@ class Slot:
     last_failed_start: tuple[Worker, Failure] | None = None
     #: Whether no health check has passed since the bundle came to its node, or since a rank failed in this slot.
     needs_health_check: bool = False
-    #: The latest generation during which a spare in this slot failed in its early imports, if any.
-    import_failed_in: int | None = None
     #: When to retry a failed start, or when the current start times out. None if no start is pending.
     due_at: float | None = None
 

@@ -131,8 +131,8 @@ class EnvironReads:
     def add_lookup(self, name: str | bytes) -> None:
         self.counts[os.fsdecode(name)] += 1
 
-    def add_search(self, names: Sequence[str | bytes]) -> None:  # noqa: ARG002 - for subclasses
-        """Note an iteration over the environment, which is about to yield `names`."""
+    def add_search(self) -> None:
+        """Note an iteration over the environment."""
         stack = walk_stack(sys._getframe())  # noqa: SLF001 - a documented function
         modules = (frame.f_globals.get("__name__") for frame, _ in stack if frame.f_code.co_name == "<module>")
         self.searchers.add(str(next(modules, None)).partition(".")[0])
@@ -158,16 +158,15 @@ class _WatchedEnviron(_ENVIRON_CLASS):  # type: ignore[misc]
         return super().__getitem__(name)
 
     def __iter__(self) -> Any:
-        names = list(super().__iter__())
         for reads in self.watchers:
-            reads.add_search(names)
-        return iter(names)
+            reads.add_search()
+        return super().__iter__()
 
 
 @contextlib.contextmanager
-def watch_environ(reads: EnvironReads | None = None) -> Iterator[EnvironReads]:
-    """Count the reads of `os.environ` and `os.environb` in the block, in `reads` if given. Blocks may be nested."""
-    reads = reads or EnvironReads()
+def watch_environ() -> Iterator[EnvironReads]:
+    """Count the reads of `os.environ` and `os.environb` in the block. Blocks may be nested."""
+    reads = EnvironReads()
     _WatchedEnviron.watchers.append(reads)
     _ENVIRON.__class__ = _BYTES_ENVIRON.__class__ = _WatchedEnviron
     try:

@@ -8,13 +8,13 @@ Importing torch and the libraries built on it takes many seconds. This plugin sa
   the rank trains, its spare (the process that will replace the rank after a failure) *replays* the record by importing
   the same libraries. The record is a file in the node agent's directory, so it outlives the rank.
 
-The program must behave as if it had imported the libraries itself. Therefore only known frameworks are imported
-early, and never the user's own code, even if it is installed. Also,
-early imports stop at the first library whose import might turn out differently in the rank. This point is called the
-*cutoff*. The rank imports all later libraries itself, and tells the user if imports have slowed a restart.
+The contract has two sentences. A spare imports the known libraries that its rank imported, in the same order, with the
+variables and the directory that the rank had then. So after a restart, a library has the settings that it would have in
+an uninterrupted run.
 
-A program may set environment variables before its imports, as `load_dotenv()` does. The spare imports with the values
-that its rank had. If the restarted program sets another value, the generation starts again without these imports.
+The user's own code is never imported early, even if it is installed. Early imports also stop at the first library whose
+import a spare can't repeat. This point is called the *cutoff*. The rank imports all later libraries itself, and tells
+the user if imports have slowed a restart.
 
 Some libraries read variables such as LOCAL_RANK during their import. A spare that has imported such a library is
 *pinned*: it can only become a rank with the same values. The coordinator replaces a pinned spare if the values change.
@@ -23,12 +23,10 @@ The coordinator also decides when spares replay a record (`core/coordinator/deci
     forkserver.py         runs the head of a script
     rank.py               replays a record in a spare, and starts the recording in a rank
     rank_record.py        the format of a record
-    rank_recorder.py      records the imports, and decides where the cutoff is
+    rank_recorder.py      records the imports, decides where the cutoff is, and warns about a changed variable
     rank_effects.py       detects the side effects of an import
-    rank_variables.py     checks that a restarted program sets the variables that the early imports have seen
     rank_timing.py        tells the user which import has slowed a restart
-    agent.py              tells a spare where its record is, and forwards the report of a changed variable
-    coordinator.py        starts a generation again after such a report
+    agent.py              tells a spare where its record is
 
 The `rank*.py` modules are loaded before the user's program, so they must not import any third-party library.
 """

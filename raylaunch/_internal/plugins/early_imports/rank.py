@@ -8,18 +8,17 @@ yet. So `EarlyImports` saves these effects, and applies them when the process be
 from __future__ import annotations
 
 import contextlib
-import functools
 import importlib
 import logging
 import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from importlib.machinery import ModuleSpec
+from dataclasses import replace
 from pathlib import Path
 
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.rank.hooks import RankHooks
-from raylaunch._internal.core.rank.import_hooks import SpecObserver, load_within, when_imported
+from raylaunch._internal.core.rank.import_hooks import when_imported
 from raylaunch._internal.core.rank.preload import gc_paused, watch_environ
 from raylaunch._internal.core.rank.progress import after_each_step
 from raylaunch._internal.core.rank.step_loop import step_listeners
@@ -30,15 +29,12 @@ from raylaunch._internal.core.system.temporary_env import set_environment
 from raylaunch._internal.plugins.early_imports import rank_effects as effects
 from raylaunch._internal.plugins.early_imports.rank_effects import EnvChanges
 from raylaunch._internal.plugins.early_imports.rank_record import (
-    Importer,
     Record,
     RecordedImport,
     modified_at,
     read_record,
 )
 from raylaunch._internal.plugins.early_imports.rank_recorder import ImportRecorder
-from raylaunch._internal.plugins.early_imports.rank_variables import ObservedImport
-from raylaunch._internal.plugins.early_imports.rank_watchers import watch_getcwd
 from raylaunch.errors import Ending, EndKind, ending_of
 
 
@@ -53,12 +49,35 @@ def hooks() -> RankHooks:
     return RankHooks(import_early=early_imports.replay, before_function_loads=start_program)
 
 
-class _ReplayError(Exception):
-    """A recorded import has failed in a spare, or has left the spare unusable."""
+class _Markers:
+    """The files through which a spare tells later spares that it couldn't repeat the import of a module.
 
-    def __init__(self, message: str, traceback: str = "") -> None:
-        super().__init__(message)
-        self.traceback = traceback
+    The first file exists during the import, so it remains after an exception, a crash or a hang. The next generation
+    tries again, because the cause may be an outage. An import that initializes CUDA is never tried again on the node.
+    """
+
+    def __init__(self, record: Path, module: str) -> None:
+        self._unfinished = record.with_name(f"{record.name}.{module}")
+        self._initializes_cuda = record.with_name(f"initializes-cuda.{module}")
+
+    def begin_import(self) -> str | None:
+        """Return the reason why this spare must not try the import, or None."""
+        if self._initializes_cuda.exists():
+            return "which initializes CUDA. Import it below the other libraries"
+        try:
+            self._unfinished.touch(exist_ok=False)
+        except FileExistsError:
+            return "whose import has failed in a spare. Import it below the other libraries"
+        except OSError as error:
+            return f"because {self._unfinished.parent} can't be written: {error.strerror}"
+        return None
+
+    def end_import(self, *, initializes_cuda: bool) -> None:
+        with contextlib.suppress(OSError):
+            if initializes_cuda:
+                self._unfinished.rename(self._initializes_cuda)
+            else:
+                self._unfinished.unlink()
 
 
 class EarlyImports:
@@ -68,7 +87,10 @@ class EarlyImports:
         #: The changes that the imported libraries have made to the environment.
         self.env_changes: EnvChanges = {}
         self._replayed = Record()
-        self._observed: list[ObservedImport] = []
+        #: The variables that each replayed import has read by name, by the import's module.
+        self._names_read: dict[str, set[str]] = {}
+        #: Why the replay has stopped before the end of the record, if it has.
+        self._explanation = ""
         #: The output of the imports to stdout and stderr, by file descriptor.
         self._output = {1: b"", 2: b""}
 
@@ -112,19 +134,35 @@ class EarlyImports:
         If a library reads a variable such as LOCAL_RANK during its import, the spare can only become a rank with the
         same value. The result names the `Assignment` fields that determine such variables (see `WorkerReady.pinned`).
 
-        If an import fails, the result is an `Ending`, and this process must not become a rank.
+        If an import fails, the result is an `Ending`, and this process must not become a rank. The slot's next spare
+        stops before that import.
         """
-        self._replayed = read_record(record)
+        recorded = read_record(record)
+        self._replayed = replace(recorded, imports=[])
+        self._explanation = recorded.first_step.explanation if recorded.first_step else ""
         device_count_before = cuda_driver.device_count()
 
         with gc_paused():
-            for entry in self._replayed.imports:
+            for entry in recorded.imports:
+                markers = _Markers(record, entry.module)
+                if obstacle := markers.begin_import():
+                    self._explanation = f"spares stop importing before {entry.module}, {obstacle}"
+                    break
                 try:
-                    self._import(entry, self._replayed.rank_variables)
-                except _ReplayError as error:
-                    return Ending(EndKind.CANNOT_WORK, message=str(error), traceback=error.traceback)
+                    self._import(entry, recorded.rank_variables)
+                except BaseException as error:  # a module may raise anything, even SystemExit
+                    message = f"importing {entry.module} raised {type(error).__name__}: {error}"
+                    return Ending(EndKind.CANNOT_WORK, message=message, traceback=ending_of(error).traceback)
 
-        names_read = {name for observed in self._observed for name in observed.names_read}
+                # The record normally ends before an import that initializes CUDA. But the recorder misses such an
+                # import if the program has already initialized CUDA.
+                initializes_cuda = "torch" in sys.modules and sys.modules["torch"].cuda.is_initialized()
+                markers.end_import(initializes_cuda=initializes_cuda)
+                if initializes_cuda:
+                    return Ending(EndKind.CANNOT_WORK, message=f"importing {entry.module} initializes CUDA")
+                self._replayed.imports.append(entry)
+
+        names_read = set().union(*self._names_read.values())
         # The CUDA driver reads CUDA_VISIBLE_DEVICES only once, when it is initialized.
         if cuda_driver.device_count() != device_count_before:
             names_read.add("CUDA_VISIBLE_DEVICES")
@@ -139,7 +177,7 @@ class EarlyImports:
                     return True
         return False
 
-    def start_program(self, directory: str, script: str = "") -> ImportRecorder:
+    def start_program(self, directory: str, script: str = "") -> None:
         """Apply the saved environment changes, print the saved output, and record the imports until the first step.
 
         Call this when the process has become a rank. `directory` is the node agent's directory, and `script` is the
@@ -149,13 +187,19 @@ class EarlyImports:
         for fd, output in self._output.items():
             with contextlib.suppress(OSError), open(fd, "wb", closefd=False) as file:  # the disk may be full
                 file.write(output)
-        recorder = ImportRecorder(directory, replayed=self._replayed, early_imports=self._observed, script=script)
-        when_imported("torch", lambda: after_each_step(recorder.stop))
-        step_listeners.append(recorder.stop)
-        return recorder
+        recorder = ImportRecorder(
+            directory,
+            replayed=self._replayed,
+            names_read=self._names_read,
+            library_changes=self.env_changes,
+            explanation=self._explanation,
+            script=script,
+        )
+        when_imported("torch", lambda: after_each_step(recorder.after_step))
+        step_listeners.append(recorder.after_step)
 
     def _import(self, entry: RecordedImport, rank_variables: Mapping[str, str]) -> None:
-        """Import one library under the recorded conditions. Raises `_ReplayError` on failure."""
+        """Import one library under the recorded conditions, and note the variables that the import reads."""
         handler = logging.NullHandler()
         if entry.logging_configured:  # keep the library from adding a handler of its own
             logging.root.addHandler(handler)
@@ -163,49 +207,12 @@ class EarlyImports:
             env_changes = {**rank_variables, **entry.env_changes}
             with (
                 self.import_context(cwd=entry.cwd, path=entry.path, argv=entry.argv, env_changes=env_changes),
-                self._observe(entry.module, entry=entry),
+                watch_environ() as reads,
             ):
                 importlib.import_module(entry.module)
-        except BaseException as error:  # a module may raise anything, even SystemExit
-            message = f"importing {entry.module} raised {type(error).__name__}: {error}"
-            raise _ReplayError(message, traceback=ending_of(error).traceback) from error
+            self._names_read[entry.module] = reads.names()
         finally:
             logging.root.removeHandler(handler)
-
-        # The record normally ends before an import that initializes CUDA. But the recorder misses such an import if
-        # the program has already initialized CUDA, so check again here.
-        if "torch" in sys.modules and sys.modules["torch"].cuda.is_initialized():
-            raise _ReplayError(f"importing {entry.module} initializes CUDA")
-
-    @contextlib.contextmanager
-    def _observe(self, module: str, *, entry: RecordedImport) -> Iterator[None]:
-        """Note the variables that the block reads. The block imports the entry's module, or one of its dependencies."""
-        specs = []
-
-        def on_spec(spec: ModuleSpec) -> None:
-            specs.append(spec)
-            # If the program imports a dependency before the library, that import needs a check of its own.
-            is_imported_by_program = spec.name in self._replayed.importers and spec.name != entry.module
-            if is_imported_by_program and module == entry.module:
-                load_within(spec, functools.partial(self._observe, spec.name, entry=entry))
-
-        environ = effects.native_environ()
-        surroundings = effects.surroundings(module)
-        children_before = effects.child_processes()
-        with contextlib.closing(SpecObserver(on_spec)), watch_environ() as reads, watch_getcwd() as getcwd_callers:
-            yield
-        has_run_child = effects.child_processes() != children_before
-        names_written = set(effects.diff_environ(environ, effects.native_environ()))
-        observed = ObservedImport(
-            module=module,
-            entry=entry,
-            importer=self._replayed.importers.get(module, Importer()),
-            environ=environ | surroundings,
-            names_read=reads.names() | names_written | effects.surroundings_read(specs, getcwd_callers=getcwd_callers),
-            names_written=names_written,
-            prefixes_read=effects.hidden_reads(specs, searchers=reads.searchers, has_run_child=has_run_child),
-        )
-        self._observed.append(observed)
 
     @contextlib.contextmanager
     def _capture_output(self, fd: int) -> Iterator[None]:

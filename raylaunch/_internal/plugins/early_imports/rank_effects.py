@@ -6,9 +6,6 @@ such captures:
 - `copy_environ` and `diff_environ` cover environment variables.
 - `process_state` and `changed_parts` cover random generators and CUDA.
 - `bindings` and `find_patch` cover monkey patches.
-
-`hidden_reads` and `unknown_searchers` cover the variables that an import reads without looking them up by name.
-`surroundings` and `surroundings_read` cover the other settings that a program can change between generations.
 """
 
 from __future__ import annotations
@@ -23,11 +20,10 @@ import os
 import pickle
 import random
 import re
-import resource
 import sys
 import sysconfig
-from collections.abc import Iterable, Mapping, Sequence
-from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder
+from collections.abc import Iterable, Mapping
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -55,41 +51,9 @@ FRAMEWORKS = frozenset(
         *("requests", "httpx", "httpcore", "fsspec", "s3fs", "gcsfs", "boto3", "jinja2", "ray", "raylaunch"),
     }
 )
-_THREAD_PREFIXES = ("OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_")
-#: An extension module reads variables with getenv, which Python can't observe. These are the prefixes of such
-#: variables by package, in addition to the package's own name.
-_PREFIXES_READ_BY_C_CODE = {
-    "torch": (*_THREAD_PREFIXES, "PYTORCH_", "ATEN_", "DNNL_", "ONEDNN_", "GLOG_", "CUDA_", "HIP_", "ROCR_", "HSA_"),
-    "numpy": (*_THREAD_PREFIXES, "NPY_"),
-    "scipy": _THREAD_PREFIXES,
-    "sklearn": _THREAD_PREFIXES,
-    "pyarrow": ("ARROW_",),
-    "cv2": ("OPENCV_",),
-    "h5py": ("HDF5_",),
-    "tensorflow": ("TF_",),
-    "transformer_engine": ("NVTE_",),
-}
-#: These packages search the whole environment at their import, but only for a prefix (tqdm 4.70, fsspec 2026.9 and
-#: Numba 0.68). torch imports tqdm, so without this table any changing variable would empty the spares.
-_SEARCHED_PREFIXES = {"tqdm": "TQDM_", "fsspec": "FSSPEC_", "numba": "NUMBA_"}
-#: These libraries read and set variables on behalf of the program.
-CONFIGURATION_LIBRARIES = ("dotenv", "hydra", "omegaconf")
-WORKING_DIRECTORY = "the working directory"
-#: The keys of `surroundings`.
-SURROUNDINGS = frozenset({WORKING_DIRECTORY, "sys.argv", "sys.path"})
-#: The prefixes of the modules that ask for the working directory during an import, but only for tracebacks, debugging
-#: or a fallback (torch 2.13, Transformers 5.23). Without this table, Hydra's new directory for each generation would
-#: empty the spares.
-_INDIFFERENT_TO_DIRECTORY = (
-    "inspect",
-    "tempfile",
-    "multiprocess",
-    "rich",
-    "torch.",
-    "transformers.utils.auto_docstring",
-)
-#: The empty prefix matches every variable.
-_ANY_PREFIX = ""
+#: These packages search the whole environment at their import, but only for variables of their own (tqdm 4.70, fsspec
+#: 2026.9, Numba 0.68 and NetworkX 3.6).
+_HARMLESS_SEARCHERS = frozenset({"tqdm", "fsspec", "numba", "networkx"})
 #: The modules in `preload`, each with a final dot. They, their parents and their submodules count as frameworks.
 _named_prefixes: set[str] = set()
 #: torch 2.9 writes this module to a temporary directory and imports it, during the import of `torch._dynamo`.
@@ -113,19 +77,14 @@ def treat_as_frameworks(modules: Iterable[str]) -> None:
     _named_prefixes.update(f"{module}." for module in modules)
 
 
-def _named_by_user(packages: Iterable[str]) -> set[str]:
-    """Return the packages among these that are in `preload`, and whose use of the environment is unknown."""
-    named_packages = {prefix.partition(".")[0] for prefix in _named_prefixes}
-    return named_packages.intersection(packages) - FRAMEWORKS - _SEARCHED_PREFIXES.keys()
-
-
 def unknown_searchers(searchers: set[str], *, packages: Iterable[str]) -> set[str]:
     """Return the packages that may have found RANK or MASTER_PORT by searching the environment during an import.
 
     The known libraries don't search for these variables, so the result is empty without a package from `preload`.
     """
-    has_named_package = bool(_named_by_user({*packages, *searchers}))
-    return searchers - _SEARCHED_PREFIXES.keys() if has_named_package else set()
+    named_packages = {prefix.partition(".")[0] for prefix in _named_prefixes} - FRAMEWORKS - _HARMLESS_SEARCHERS
+    has_named_package = not named_packages.isdisjoint({*packages, *searchers})
+    return searchers - _HARMLESS_SEARCHERS if has_named_package else set()
 
 
 def owner_of(spec: ModuleSpec) -> Owner:
@@ -149,60 +108,13 @@ def owner_of_file(path: str) -> Owner:
     return Owner.USER
 
 
-def hidden_reads(specs: Sequence[ModuleSpec], *, searchers: set[str], has_run_child: bool) -> tuple[str, ...]:
-    """Return the prefixes of the variables that an import may have read without looking them up in `os.environ`.
-
-    Args:
-        specs: The modules that the import has found.
-        searchers: The packages that have iterated over the environment.
-        has_run_child: Whether the import has run another process, which has inherited the environment.
-    """
-    prefixes = {_SEARCHED_PREFIXES.get(package, _ANY_PREFIX) for package in searchers}
-    extensions = [spec for spec in specs if isinstance(spec.loader, ExtensionFileLoader)]
-    compiled_packages = {spec.name.partition(".")[0] for spec in extensions} - sys.stdlib_module_names
-    for package in compiled_packages:
-        prefixes.update([f"{package.upper()}_", *_PREFIXES_READ_BY_C_CODE.get(package, ())])
-
-    # The processes of known libraries only inspect the machine. For example, MLflow 3.18 runs `uname`.
-    has_unknown_child = has_run_child and _named_by_user(spec.name for spec in specs)
-    if has_unknown_child or _named_by_user(compiled_packages):
-        prefixes.add(_ANY_PREFIX)
-    return tuple(prefixes)
-
-
-def surroundings(module: str) -> dict[str, str]:
-    """Return the settings besides the environment on which the import of a module may depend."""
-    # Many programs and libraries extend `sys.path`, so only its effect on the module counts.
-    spec = PathFinder.find_spec(module.partition(".")[0])
-    settings = {"sys.argv": repr(sys.argv), "sys.path": str(spec and spec.origin)}
-    with contextlib.suppress(FileNotFoundError):  # The program may have deleted the directory.
-        settings[WORKING_DIRECTORY] = os.fsdecode(os.getcwdb())  # A spare may be watching `os.getcwd`.
-    return settings
-
-
-def surroundings_read(specs: Sequence[ModuleSpec], *, getcwd_callers: set[str]) -> frozenset[str]:
-    """Return the keys of `surroundings` on which an import may depend. `specs` are the modules that it has found."""
-    if _named_by_user(spec.name for spec in specs):
-        return SURROUNDINGS
-    uses_directory = any(not module.startswith(_INDIFFERENT_TO_DIRECTORY) for module in getcwd_callers)
-    return frozenset({WORKING_DIRECTORY} if uses_directory else ())
-
-
-def child_processes() -> tuple[object, str]:
-    """Return a value that changes when this thread starts a process, whether or not the thread waits for it."""
-    unreaped_pids = ""
-    with contextlib.suppress(OSError):  # Linux may be built without this file.
-        unreaped_pids = Path("/proc/thread-self/children").read_text()
-    return resource.getrusage(resource.RUSAGE_CHILDREN), unreaped_pids
-
-
 def copy_environ() -> dict[str, str]:
     """Return a copy of the original `os.environ`, even if the program has replaced that attribute."""
     return {os.fsdecode(name): os.fsdecode(value) for name, value in os.environb.copy().items()}
 
 
-def native_environ() -> dict[str, str]:
-    """Return the C library's environment, which also has the changes of `os.putenv` and of C code."""
+def native_variables() -> dict[str, str]:
+    """Return the environment variables that `os.putenv` or C code has set without updating `os.environ`."""
     entries = ctypes.POINTER(ctypes.c_char_p).in_dll(ctypes.pythonapi, "environ")
     if not entries:
         return {}
@@ -213,13 +125,9 @@ def native_environ() -> dict[str, str]:
         if entry is None:  # libc's array ends with a null pointer
             break
         name, _, value = entry.partition(b"=")
-        variables[os.fsdecode(name)] = os.fsdecode(value)
+        if os.environb.get(name) != value:
+            variables[os.fsdecode(name)] = os.fsdecode(value)
     return variables
-
-
-def native_variables() -> dict[str, str]:
-    """Return the environment variables that `os.putenv` or C code has set without updating `os.environ`."""
-    return dict(native_environ().items() - copy_environ().items())
 
 
 def diff_environ(before: Mapping[str, str], after: Mapping[str, str]) -> EnvChanges:

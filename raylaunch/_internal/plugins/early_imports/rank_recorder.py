@@ -9,6 +9,10 @@ if, for example, the program has patched another library, or has seeded a genera
 The record ends before the first import that a spare couldn't repeat, since all later imports may depend on that import.
 An error in the recorder also just ends the record, and never disturbs the program. Later imports are still timed, so
 that the user learns when imports have slowed a restart.
+
+A library keeps the values that it has read in the spare. The user may have edited a `.env` file since then, and may
+expect a restart to notice. So at its first step, a restarted rank compares the variables that its early imports have
+read by name with those of the previous generation. After a difference, the record ends before that import.
 """
 
 from __future__ import annotations
@@ -22,7 +26,8 @@ import os
 import pickle
 import sys
 import threading
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Mapping
+from dataclasses import replace
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 
@@ -33,29 +38,25 @@ from raylaunch._internal.core.rank.preload import preload_readers, watch_environ
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
 from raylaunch._internal.core.system.temporary_env import set_environment
 from raylaunch._internal.plugins.early_imports import rank_effects as effects
-from raylaunch._internal.plugins.early_imports.rank_effects import Owner, owner_of
+from raylaunch._internal.plugins.early_imports.rank_effects import EnvChanges, Owner, owner_of
 from raylaunch._internal.plugins.early_imports.rank_record import (
-    Reached,
+    FirstStep,
     Record,
     RecordedImport,
     modified_at,
-    read_differences,
     record_path,
 )
-from raylaunch._internal.plugins.early_imports.rank_timing import ImportTimer
-from raylaunch._internal.plugins.early_imports.rank_variables import ObservedImport, VariableCheck
-from raylaunch._internal.plugins.early_imports.rank_watchers import current_importer, watch_writes
+from raylaunch._internal.plugins.early_imports.rank_timing import ImportTimer, preload_advice
 
 #: The reasons why a record ends, each with its remedy. They continue "spares stop importing before MODULE, ...".
-_CHANGING_VARIABLE = "which may read {name}. Give {name} a fixed value above all imports"
-_EARLY_LOOKUP = "which sets {name}, a variable that the program reads. Set that variable before the launch"
+_CHANGED_VARIABLE = "which reads {name}, a variable that has changed. Give {name} the same value in each generation"
 _SEARCH = "because {name} searches all variables, including those of a generation. Import it last, or don't preload it"
 _GENERATION_VARIABLE = "which reads {name}. Import the other libraries first"
 _NATIVE_VARIABLE = "because {name} was set without os.environ. Set that variable before the launch"
 _OVERWRITTEN_VARIABLE = "which overwrites the program's {name}. Set that variable before the launch"
 _CHANGED_STATE = "which changes the state of {name}. Import it below the other libraries, and above any seed"
 _USER_CODE = "which imports {name} from outside site-packages. If that module may run early, add it to preload"
-_PATCH = "because the program has replaced {name}. Import the libraries above that replacement"
+_PATCH = "because {name}"
 
 
 class ImportRecorder:
@@ -64,30 +65,45 @@ class ImportRecorder:
     Args:
         directory: the node agent's directory.
         replayed: the record that this process has replayed as a spare. The new record begins with its imports.
-        early_imports: the imports of that replay, with the variables that they have seen.
+        names_read: the variables that each import of that replay has read by name, by the import's module.
+        library_changes: the changes that the early imports have made to the environment.
+        explanation: why the replay lacks some of the previous rank's imports, or an empty string.
         script: the path of the program's main file, if it has one.
     """
 
-    def __init__(self, directory: str, *, replayed: Record, early_imports: list[ObservedImport], script: str) -> None:
+    def __init__(
+        self,
+        directory: str,
+        *,
+        replayed: Record,
+        names_read: Mapping[str, set[str]],
+        library_changes: EnvChanges,
+        explanation: str,
+        script: str,
+    ) -> None:
         self._pid = os.getpid()
         rank = os.environ.get("RANK", "")
         self._path = record_path(directory, rank, os.environ.get("RAYLAUNCH_GENERATION", ""))
         with contextlib.suppress(OSError):
-            for old_record in Path(directory).glob(record_path("", rank, "*").name):
-                old_record.unlink()
+            for old_file in Path(directory).glob(f"{record_path('', rank, '*').name}*"):  # records and their markers
+                old_file.unlink()
         self._is_cut_off = False
-        self._timer = ImportTimer(directory, has_replayed=bool(replayed.rank_variables))
-        self._differences = read_differences(directory)
-        self._variable_check = VariableCheck(
-            directory, imports=early_imports, order=replayed.order, add_event=functools.partial(self._write, "ab")
-        )
+        self._timer = ImportTimer(directory, has_replayed=bool(replayed.rank_variables), explanation=explanation)
+        self._replayed = replayed
+        self._names_read = names_read
+        self._library_changes = library_changes
 
+        self._initial_environ = effects.copy_environ()
         #: The environment as it would be without the program's own changes.
-        self._baseline_environ = effects.copy_environ()
+        self._baseline_environ = dict(self._initial_environ)
         self._native_variables = effects.native_variables()
         self._bindings = effects.bindings()
-        #: A name that the program has monkey-patched, if any. Libraries that are imported later may see the patch.
+        #: The description of a monkey patch, if any. Libraries that are imported later may see the patch.
         self._patch: str | None = None
+        #: The unknown installed package whose import is running, or an empty string for the rest of the program.
+        self._running_package = ""
+        #: The value of `_running_package` when each patch was first seen, by the patched name.
+        self._patch_authors: dict[str, str] = {}
         self._state = effects.process_state()
         #: The random generators that the program has neither seeded nor used. An import may use them, as Lightning 2.6
         #: does.
@@ -99,40 +115,66 @@ class ImportRecorder:
         #: The modules found during the current outermost import, or None if no library is being imported.
         self._nested_specs: list[ModuleSpec] | None = None
         self._is_stopped = False
-        self._undo_hooks = contextlib.ExitStack()
-        self._undo_hooks.callback(SpecObserver(self._on_module_found).close)
-        self._undo_hooks.enter_context(watch_writes(self._before_write))
-        self._undo_hooks.callback(self._variable_check.close)
+        self._observer = SpecObserver(self._on_module_found)
         atexit.register(self.stop)
 
         names = (*RANK_VARIABLES, *GENERATION_VARIABLES)
-        rank_variables = {name: self._baseline_environ[name] for name in names if name in self._baseline_environ}
-        self._write("wb", rank_variables, *replayed.imports)
+        self._rank_variables = {name: self._initial_environ[name] for name in names if name in self._initial_environ}
+        self._write("wb", self._rank_variables, *replayed.imports)
 
-    def stop(self, *, has_failed: bool = False) -> None:
-        """Stop recording. This is called after every step and at the exit, but only the first call acts."""
+    def after_step(self) -> None:
+        """Complete the record. This is called after every step, but only the first call acts."""
+        if not self._is_active():
+            return
+        self.stop()
+
+        environ = effects.copy_environ()
+        first_step = FirstStep(env_changes=effects.diff_environ(self._initial_environ, environ))
+        changed_names = self._changed_since_previous_generation(environ)
+        for index, entry in enumerate(self._replayed.imports):
+            if stale_names := changed_names & self._names_read[entry.module]:
+                names = " and ".join(sorted(stale_names))
+                self._warn(
+                    f"{names} has changed since the previous generation, but {entry.module} was imported in advance,"
+                    f" and keeps the earlier value. The next restart imports {entry.module} afresh"
+                )
+                explanation = f"spares stop importing before {entry.module}, {_CHANGED_VARIABLE.format(name=names)}"
+                first_step = replace(first_step, explanation=explanation)
+                self._write("wb", self._rank_variables, *self._replayed.imports[:index])
+                break
+        self._write("ab", first_step)
+
+    def _changed_since_previous_generation(self, environ: Mapping[str, str]) -> set[str]:
+        """Return the variables to which the program has given another value than at the previous first step."""
+        if self._replayed.first_step is None:
+            return set()
+        previous_environ = dict(self._initial_environ)
+        set_environment(self._replayed.first_step.env_changes, previous_environ)
+        # A library may set a variable of its own to a new value in each process, as MLflow does with its session id.
+        changes = effects.diff_environ(previous_environ, environ).items() - self._library_changes.items()
+        return {name for name, _ in changes} - GENERATION_VARIABLES - RANK_VARIABLES.keys()
+
+    def stop(self) -> None:
+        """Stop recording. This is called at the first step and at the exit, but only the first call acts."""
         if not self._is_active():
             return
         self._is_stopped = True
         self._timer.is_active = False
-        self._undo_hooks.close()
+        self._observer.close()
         self._bindings = {}
-        if not has_failed:  # A program that has failed may not have reached its writes.
-            self._variable_check.finish()
+
+        program_changes = effects.diff_environ(self._baseline_environ, effects.copy_environ())
+        for name in sorted(program_changes.keys() & preload_readers.keys()):
+            self._warn(
+                f"preload: {preload_readers[name]} has read {name} before the function has set that variable. Pass the"
+                " variable in env, or remove the module from preload"
+            )
 
     def _is_active(self) -> bool:
         return not self._is_stopped and os.getpid() == self._pid
 
-    def _before_write(self, name: str, value: str | None) -> None:
-        if not self._is_active():
-            return
-        self._variable_check.before_write(name, value=value)
-        if name in preload_readers and self._nested_specs is None:
-            warning = (
-                f"preload: {preload_readers[name]} has read {name} before the function has set that variable. Pass the"
-                " variable in env, or remove the module from preload"
-            )
-            show_message(str(self._path.parent), warning, topic=warning)
+    def _warn(self, text: str) -> None:
+        show_message(str(self._path.parent), text, topic=text)
 
     def _on_module_found(self, spec: ModuleSpec) -> None:
         """Handle a module that the import system has found, but has not executed yet."""
@@ -153,10 +195,29 @@ class ImportRecorder:
     def _observe_installed_import(self, spec: ModuleSpec) -> Iterator[None]:
         """Time the import of an unknown package. A spare imports the package too if a later library depends on it."""
         package = spec.name.partition(".")[0]
-        with self._timer.measure(package, is_known=False):
-            yield
-        if self._is_active() and spec.name == package:
-            self._write("ab", Reached(module=package, importer=current_importer()))
+        outer_package = self._running_package
+        self._switch_to(package)
+        try:
+            with self._timer.measure(package, is_known=False):
+                yield
+        finally:
+            self._switch_to(outer_package)
+
+    def _switch_to(self, package: str) -> None:
+        """Note that the code of another package runs from now on, so that each patch is attributed to its author."""
+        if package != self._running_package and self._is_active() and not self._is_cut_off:
+            with contextlib.suppress(Exception):  # an error in the recorder must not disturb the program
+                self._find_patch()
+        self._running_package = package
+
+    def _find_patch(self) -> str | None:
+        """Return the description of a monkey patch since the last import of a library, with a remedy, or None."""
+        name = effects.find_patch(self._bindings, effects.bindings())
+        if name is None:
+            return None
+        if author := self._patch_authors.setdefault(name, self._running_package):
+            return f"{author} has replaced {name}. {preload_advice(author)}"
+        return f"the program has replaced {name}. Import the libraries above that replacement"
 
     @contextlib.contextmanager
     def _observe_import(self, spec: ModuleSpec) -> Iterator[None]:
@@ -202,12 +263,11 @@ class ImportRecorder:
         environ_before = effects.copy_environ()
         logging_configured = logging.root.hasHandlers()
         program_changes = effects.diff_environ(self._baseline_environ, environ_before)
-        values_before = (environ_before | effects.surroundings(spec.name)) if self._differences else {}
         cwd = os.getcwd()
         path = tuple(sys.path)
         argv = tuple(sys.argv)
         self._unused_generators -= effects.changed_parts(self._state, state_before)
-        self._patch = self._patch or effects.find_patch(self._bindings, effects.bindings())
+        self._patch = self._patch or self._find_patch()
 
         with watch_environ() as reads:
             yield
@@ -219,13 +279,7 @@ class ImportRecorder:
         self._state = effects.process_state()
         user_modules = {nested.name for nested in nested_specs if owner_of(nested) is Owner.USER}
         new_packages = {nested.name for nested in nested_specs if "." not in nested.name and _is_library(nested)}
-        differences = [difference for difference in self._differences if difference.module in loaded_modules]
-        early_lookups = {difference.name for difference in differences if difference.is_lookup}
-        reported_values = [(name, value) for _, name, value, is_lookup in differences if not is_lookup]
-        changing_names = [name for name, value in reported_values if values_before.get(name) != value]
         culprits_by_obstacle = {
-            _CHANGING_VARIABLE: changing_names,
-            _EARLY_LOOKUP: early_lookups & library_changes.keys(),
             _SEARCH: effects.unknown_searchers(reads.searchers, packages=new_packages & loaded_modules),
             _GENERATION_VARIABLE: reads.names() & GENERATION_VARIABLES,
             _NATIVE_VARIABLE: native_changes.keys(),
@@ -256,7 +310,6 @@ class ImportRecorder:
         self._recorded_source_count = len(self._sources)
         entry = RecordedImport(
             module=spec.name,
-            packages=frozenset(new_packages & loaded_modules),
             cwd=cwd,
             path=path,
             argv=argv,
@@ -264,7 +317,7 @@ class ImportRecorder:
             logging_configured=logging_configured,
             source_mtimes=dict(new_sources),
         )
-        self._write("ab", entry, Reached(module=spec.name, importer=current_importer()))
+        self._write("ab", entry)
 
     def _write(self, mode: str, *entries: object) -> None:
         """Pickle entries into the record file. If writing fails, the record ends here."""

@@ -15,23 +15,30 @@ SLOW_SECONDS = 2.0
 #: The same limit for other ranks. It is higher, so that a mistake in the first step rarely adds this message.
 SLOW_SECONDS_WITHOUT_SPARE = 5.0
 _NO_SPARE = (
-    "no spare had imported it, which is normal after an early failure or a changed variable. Spares import after the"
+    "no spare had imported it, which is normal after an early failure or a change of rank. Spares import after the"
     " first step on their node, unless spares=0 or --no-preload is set. If the program has no torch optimizer, call"
     " raylaunch.get_context().progress(step) in its loop"
 )
 _NOT_RECORDED = "the previous generation didn't import it before its first step. Import it at the top of the program"
 
 
+def preload_advice(package: str) -> str:
+    return (
+        f"If the import of {package} does the same in each generation, pass --preload={package}, or"
+        f" preload=('torch', '{package}') for a function"
+    )
+
+
 class ImportTimer:
     """Adds up the durations of imports. A nested import that is timed too doesn't count towards the outer import."""
 
-    def __init__(self, directory: str, *, has_replayed: bool) -> None:
+    def __init__(self, directory: str, *, has_replayed: bool, explanation: str) -> None:
         self._directory = directory
         self._limit = SLOW_SECONDS if has_replayed else SLOW_SECONDS_WITHOUT_SPARE
         #: Whether a message may still be shown.
         self.is_active = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
         #: Why this rank has to import known libraries, with a remedy.
-        self.explanation = _NOT_RECORDED if has_replayed else _NO_SPARE
+        self.explanation = explanation or (_NOT_RECORDED if has_replayed else _NO_SPARE)
         #: The seconds by name, and by whether the name belongs to a known library.
         self._seconds: dict[tuple[str, bool], float] = defaultdict(float)
         self._total = 0.0
@@ -52,10 +59,7 @@ class ImportTimer:
 
     def _describe(self) -> str:
         name, is_known = max(self._seconds, key=self._seconds.__getitem__)
-        unknown_package = (
-            "raylaunch doesn't know this package. If its import does the same in each generation, pass"
-            f" --preload={name}, or preload=('torch', '{name}') for a function"
-        )
+        unknown_package = f"raylaunch doesn't know this package. {preload_advice(name)}"
         explanation = self.explanation if is_known else unknown_package
         delay = f"imports have slowed this restart by {self._total:.0f} s or more"
         return f"{delay}, and the slowest import is {name}: {explanation}"

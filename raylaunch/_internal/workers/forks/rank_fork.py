@@ -162,12 +162,8 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
         if request.client_setup:
             pkgutil.resolve_name(request.client_setup)()
         script = "" if request.entry is Entry.MODULE else os.path.abspath(request.target)
-        recorder = early_imports.start_program(os.path.dirname(request.exit_record), script)
-        try:
-            _RUNNERS[request.entry](request.target, main)
-        except BaseException as error:
-            recorder.stop(has_failed=not isinstance(error, SystemExit) or bool(error.code))
-            raise
+        early_imports.start_program(os.path.dirname(request.exit_record), script)
+        _RUNNERS[request.entry](request.target, main)
     except SystemExit:
         raise
     except BaseException as error:

@@ -7,7 +7,6 @@ import pytest
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
-from raylaunch._internal.plugins.early_imports.events import VariableChanged
 from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import SIGKILL, Scenario
 
@@ -75,24 +74,16 @@ def test_a_spare_whose_rank_changes_is_replaced(pinned, kept):
     assert (promoted(scenario) == [spare]) == kept
 
 
-def test_a_failed_import_is_reported_and_not_repeated():
+def test_a_failed_import_is_reported_once_and_the_next_spare_imports_again():
     scenario = training("a")
     scenario.send(e.FirstStep, 1)
     scenario.wait_for_spares()
-    (command,) = scenario.all(c.ImportEarly)
-    scenario.send(e.WorkerFailed, command.worker, 0, Ending(EndKind.CANNOT_WORK, message="importing lib raised"))
-    assert "importing lib raised" in scenario.all(c.Log)[-1].text
-    scenario.wait(1)
-    scenario.start()
-    assert scenario.all(c.ImportEarly) == [command]
-    scenario.send(e.WorkerLost, scenario.rank(0), SIGKILL)
-    assert (scenario.generation, scenario.coordinator.run.restarts.total) == (2, 1)
-    scenario.join()
-    scenario.send(e.FirstStep, 2)
-    scenario.warm()
-    again = scenario.all(c.ImportEarly)[-1]
-    assert again != command
-    scenario.send(e.WorkerFailed, again.worker, 0, Ending(EndKind.CANNOT_WORK, message="importing lib raised"))
+    for _ in range(2):
+        spare = scenario.all(c.ImportEarly)[-1].worker
+        scenario.send(e.WorkerFailed, spare, 0, Ending(EndKind.CANNOT_WORK, message="importing lib raised"))
+        scenario.wait(1)
+        scenario.start()
+    assert len(scenario.all(c.ImportEarly)) == 3
     assert sum("importing lib raised" in log.text for log in scenario.all(c.Log)) == 1
 
 
@@ -104,22 +95,3 @@ def test_an_import_that_hangs_costs_no_restart():
     scenario.wait(scenario.spec.timeouts.start * 0.6)
     scenario.start()
     assert (scenario.generation, scenario.coordinator.run.restarts.total) == (2, 1)
-
-
-@pytest.mark.parametrize("has_joined", [False, True])
-def test_a_changed_variable_starts_the_generation_again_without_a_restart(has_joined):
-    scenario = training("a", "a", max_restarts=1)
-    imported(scenario)
-    scenario.send(e.WorkerLost, scenario.rank(1), SIGKILL)
-    if has_joined:
-        scenario.join()
-    stale_ranks = promoted(scenario)
-
-    for _ in stale_ranks:
-        scenario.send(VariableChanged, generation=2, name="HF_HOME")
-    scenario.start()
-    scenario.join()
-
-    assert scenario.killed().issuperset(stale_ranks)
-    finish = scenario.succeed()
-    assert (finish.generation, finish.restarts) == (3, 1)

@@ -12,7 +12,6 @@ from raylaunch._internal.core.coordinator.hooks import load_hooks
 from raylaunch._internal.core.coordinator.machine import HANDLERS, TABLE, Coordinator
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
-from raylaunch._internal.plugins.early_imports.events import VariableChanged
 from raylaunch._internal.plugins.hangs.events import RankAbsent, RankActive, RankIdle
 from raylaunch.errors import InternalError
 from tests.helpers.scenario import KILLED, RAISED, Scenario, in_phase
@@ -42,7 +41,6 @@ FIELDS: dict[type[e.Event], tuple[Any, ...]] = {
     e.HeartbeatMissed: (1, 5.0),
     RankIdle: (1, 1, 60.0, "load (data.py:12)"),
     RankAbsent: (1, 1, "load (data.py:12)"),
-    VariableChanged: (1, "HF_HOME"),
     RankActive: (1, 1),
     e.PreemptionAnnounced: ("SIGUSR1",),
     e.NoticeIgnored: (1,),

@@ -149,7 +149,7 @@ def import_is_due(state: CoordinatorState, spare: Worker | None) -> bool:
         return False
     if spare is None or spare.state is not WorkerState.READY or spare.imported_as is not None:
         return False
-    return spare.slot.member is not None and spare.slot.import_failed_in != generation.number
+    return spare.slot.member is not None
 
 
 def begin_import(state: CoordinatorState, spare: Worker) -> None:
@@ -164,15 +164,15 @@ def begin_import(state: CoordinatorState, spare: Worker) -> None:
     state.output.add(ImportEarly(worker=spare.id, rank=spare.imported_as.rank, generation=state.generation.number))
 
 
-def record_failed_import(state: CoordinatorState, spare: Worker, ending: Ending) -> None:
-    """If a spare has failed during its early imports, disable them in its slot for the rest of the generation."""
+def log_failed_import(state: CoordinatorState, spare: Worker, ending: Ending) -> None:
+    """Tell the user if a spare has failed during its early imports. Its successor stops before the failed import."""
     if spare.imported_as is None or spare.state is not WorkerState.WARMING or ending.kind is EndKind.NODE_LOST:
         return
-    spare.slot.import_failed_in = spare.imported_as.generation
     if state.run.first_warning("failed early import"):
         state.log(
             f"the spare for rank {spare.imported_as.rank} could not import the program's libraries in advance:"
-            f" {ending.describe()}. Training continues, but the next recovery will take longer",
+            f" {ending.describe()}. Training continues, and the next spare leaves this import and the later imports to"
+            " the rank",
             Level.WARNING,
         )
 

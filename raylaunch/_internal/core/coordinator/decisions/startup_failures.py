@@ -79,7 +79,7 @@ def check_first_attempt(state: CoordinatorState, spare: Worker) -> None:
 def handle_spare_failure(state: CoordinatorState, worker: Worker, ending: Ending) -> None:
     """Kill a failed spare. Depending on the failure, fail the run, exclude the node, or schedule a replacement."""
     failure = failures.make_failure(state, worker, ending)
-    spares.record_failed_import(state, worker, ending)
+    spares.log_failed_import(state, worker, ending)
     state.kill([worker])
 
     is_rejection = ending.error_type == UNHEALTHY and not ending.fatal
