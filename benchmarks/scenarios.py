@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 
 from benchmarks.experiment import Experiment, Failed, Note, kill, tree
-from benchmarks.peers import OURS, PROJECT, RAY_TRAIN, TORCHRUN, Order
+from benchmarks.peers import COMPILED_PROJECT, OURS, PROJECT, RAY_TRAIN, TORCHRUN, Order
 from benchmarks.quiet import wait_until_quiet
 
 #: A longer wait counts as a failure, in seconds.
@@ -49,9 +49,9 @@ class Scenario:
     needs_root: bool = False
 
 
-def train_project(launcher: str, folder: str, *, as_function: bool) -> Figures:
+def train_project(launcher: str, folder: str, *, as_function: bool, program: str = PROJECT) -> Figures:
     """Launch the project, and kill a rank after its first checkpoint. The function runs on two nodes."""
-    order = Order(folder, launcher, ranks=2, nodes=2 if as_function else 1, program=PROJECT)
+    order = Order(folder, launcher, ranks=2, nodes=2 if as_function else 1, program=program)
     module = FUNCTION_PEERS[launcher] if as_function else "on_one_host"
     with Experiment(f"benchmarks.peers.{module}", order, ENVIRONMENTS[launcher]) as experiment:
         group = experiment.wait_for_group("the first step", order.ranks, WAIT_SECONDS)
@@ -169,6 +169,15 @@ SCENARIOS = {
             "launch": "LoRA project: launch, s",
             "memory": "LoRA project: memory of all processes, GB",
             "kill": "LoRA project: recovery from a killed rank, s",
+        },
+    ),
+    "compiled": Scenario(
+        peer=TORCHRUN,
+        run=partial(train_project, as_function=False, program=COMPILED_PROJECT),
+        figures={
+            "launch": "With `torch.compile`: launch, s",
+            "memory": "With `torch.compile`: memory of all processes, GB",
+            "kill": "With `torch.compile`: recovery from a killed rank, s",
         },
     ),
     "lora-function": Scenario(

@@ -29,9 +29,10 @@ RAY_TRAIN = "Ray Train"
 #: A run's limit for restarts. Some peers need several restarts for one failure.
 MAX_RESTARTS = 6
 PROGRAMS = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__))), "programs")
-#: The modules in that folder. Each is a script, and also has the function `train`.
+#: The modules in that folder. Each is a script, and the first two also have the function `train`.
 TOY = "train_ddp"
 PROJECT = "lora.finetune"
+COMPILED_PROJECT = "lora.compiled"
 
 
 @dataclass(frozen=True)

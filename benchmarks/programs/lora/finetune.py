@@ -18,7 +18,7 @@ from transformers.trainer_utils import get_last_checkpoint
 from benchmarks.programs.lora.parts import BenchmarkCallback, build_dataset, build_model
 
 
-def train(folder: str) -> None:
+def train(folder: str, *, compiles: bool = False) -> None:
     set_seed(0)
     arguments = TrainingArguments(
         output_dir=f"{folder}/output",
@@ -30,6 +30,7 @@ def train(folder: str) -> None:
         report_to="tensorboard",
         use_cpu=True,
         ddp_backend="gloo",
+        torch_compile=compiles,
     )
     trainer = Trainer(build_model(), arguments, train_dataset=build_dataset(), callbacks=[BenchmarkCallback(folder)])
     os.makedirs(arguments.output_dir, exist_ok=True)
