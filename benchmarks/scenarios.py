@@ -18,6 +18,8 @@ from benchmarks.quiet import wait_until_quiet
 
 #: A longer wait counts as a failure, in seconds.
 WAIT_SECONDS = 120.0
+#: The same limit for the launch of a project, which may compile with an empty cache.
+LAUNCH_SECONDS = 600.0
 #: After this time, a script's experiment continues even if the spares aren't ready, in seconds.
 SPARE_SECONDS = 30.0
 ENVIRONMENTS = {
@@ -54,7 +56,7 @@ def train_project(launcher: str, folder: str, *, as_function: bool, program: str
     order = Order(folder, launcher, ranks=2, nodes=2 if as_function else 1, program=program)
     module = FUNCTION_PEERS[launcher] if as_function else "on_one_host"
     with Experiment(f"benchmarks.peers.{module}", order, ENVIRONMENTS[launcher]) as experiment:
-        group = experiment.wait_for_group("the first step", order.ranks, WAIT_SECONDS)
+        group = experiment.wait_for_group("the first step", order.ranks, LAUNCH_SECONDS)
         yield "launch", last_time(group) - experiment.read("called")
 
         for rank in range(order.ranks):
