@@ -49,7 +49,7 @@ from raylaunch._internal.plugins.early_imports.rank_record import (
 from raylaunch._internal.plugins.early_imports.rank_timing import ImportTimer, preload_advice
 
 #: The reasons why a record ends, each with its remedy. They continue "spares stop importing before MODULE, ...".
-_CHANGED_VARIABLE = "which reads {name}, a variable that has changed. Give {name} the same value in each generation"
+_CHANGED_VARIABLE = "which reads {name}, a variable that has changed. If it keeps its value, later restarts are fast"
 _SEARCH = "because {name} searches all variables, including those of a generation. Import it last, or don't preload it"
 _GENERATION_VARIABLE = "which reads {name}. Import the other libraries first"
 _NATIVE_VARIABLE = "because {name} was set without os.environ. Set that variable before the launch"
@@ -136,7 +136,8 @@ class ImportRecorder:
                 names = " and ".join(sorted(stale_names))
                 self._warn(
                     f"{names} has changed since the previous generation, but {entry.module} was imported in advance,"
-                    f" and keeps the earlier value. The next restart imports {entry.module} afresh"
+                    f" and keeps the earlier value. The next restart is slower, because it imports {entry.module} and"
+                    " all later libraries afresh"
                 )
                 explanation = f"spares stop importing before {entry.module}, {_CHANGED_VARIABLE.format(name=names)}"
                 first_step = replace(first_step, explanation=explanation)
