@@ -187,6 +187,11 @@ def find_patch(before: Bindings, after: Bindings) -> str | None:
         if all(map(operator.is_, old.values(), new.values())):  # This test is much faster than the loop.
             continue
         for name, value in old.items():
-            if new.get(name, value) is not value and name[:1] != "_":
+            if new.get(name, value) is not value and name[:1] != "_" and not _is_lazy_import(value):
                 return f"{package}.{name}"
     return None
+
+
+def _is_lazy_import(value: object) -> bool:
+    """Return whether an object is a proxy that replaces itself at its first use, as in importlib_metadata 10.2."""
+    return type(value).__module__.startswith("lazy_importer.")

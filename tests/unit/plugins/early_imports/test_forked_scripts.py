@@ -364,6 +364,22 @@ CASES = {
             import lib
         """
     ),
+    "a library resolves its own lazy import, which is no cutoff": Case(
+        train="""
+            import lib_b
+            lib_b.resolve()
+            import lib
+        """,
+        modules={
+            "lib_b": """
+                Message = type("Proxy", (), {"__module__": "lazy_importer._imports"})()
+
+                def resolve():
+                    global Message
+                    from email.message import Message
+            """
+        },
+    ),
     # -- a fork is like a new interpreter --
     "a library starts a thread": Case(
         train="""
