@@ -210,7 +210,8 @@ class EarlyImports:
                 watch_environ() as reads,
             ):
                 importlib.import_module(entry.module)
-            self._names_read[entry.module] = reads.names()
+            # An extension module has two entries, and only the first one imports anything.
+            self._names_read.setdefault(entry.module, reads.names())
         finally:
             logging.root.removeHandler(handler)
 

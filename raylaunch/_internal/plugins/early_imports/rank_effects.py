@@ -194,4 +194,4 @@ def find_patch(before: Bindings, after: Bindings) -> str | None:
 
 def _is_lazy_import(value: object) -> bool:
     """Return whether an object is a proxy that replaces itself at its first use, as in importlib_metadata 10.2."""
-    return type(value).__module__.startswith("lazy_importer.")
+    return str(type(value).__module__).startswith("lazy_importer.")

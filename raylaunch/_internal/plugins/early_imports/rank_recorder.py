@@ -1,4 +1,4 @@
-"""Records which frameworks a rank imports before its first step, so that a spare can import them too (`rank.py`).
+"""Records a rank's imports of frameworks until its first step, so that a spare can repeat these imports (`rank.py`).
 
 `ImportRecorder` hooks into the import system. It records only outermost imports: if the program imports `transformers`,
 which imports `torch`, the record has a single entry. An installed package that isn't in `FRAMEWORKS` counts as a part
