@@ -286,7 +286,8 @@ class ClusterState:
         self.unhealthy_nodes: set[str] = set()
         #: The outages of the nodes that were recently reported as unreachable, by node id.
         self.outages: dict[str, Outage] = {}
-        #: When an outage was last reported, and when the user was last told. `decisions/outages.py` sets these fields.
+        #: When the outage of a node with ranks was last reported, and when the user was last told.
+        #: `decisions/outages.py` sets these fields.
         self.outage_reported_at = -math.inf
         self.outage_logged_at = -math.inf
         #: All nodes that Ray has declared dead. A delayed `BundlesPlaced` event may still refer to them.

@@ -23,9 +23,9 @@ def stay_silent(scenario: Scenario, seconds: range, **answer: bool) -> None:
         scenario.wait(1)
 
 
-def elastic_run(*, unreachable: float) -> Scenario:
+def elastic_run(**timeouts: float) -> Scenario:
     """Return a run that trains on the nodes a and b, has ready spares, and could go on without node b."""
-    scenario = Scenario((1, 2), timeouts={"unreachable": unreachable})
+    scenario = Scenario((1, 2), timeouts=timeouts)
     scenario.place(1, "a")
     scenario.place(2, "b")
     scenario.start()
@@ -134,3 +134,13 @@ def test_ranks_that_wait_for_the_end_of_an_outage_do_not_hang():
     scenario.wait(150)
     report_idle_ranks(250)
     assert scenario.phase is Phase.RENDEZVOUS
+
+
+def test_a_node_that_the_run_has_left_behind_excuses_no_hang():
+    scenario = elastic_run(unreachable=9, hang=30)
+    stay_silent(scenario, range(12))
+    scenario.join()
+    stay_silent(scenario, range(12, 60))
+    rank = scenario.rank(0)
+    scenario.send(RankIdle, rank, 2, 30.0, "all_reduce (train.py:40)")
+    assert rank in scenario.killed()

@@ -64,7 +64,8 @@ def node_unreachable(state: CoordinatorState, event: events.NodeUnreachable) -> 
         cuts_off_ranks=is_newly_cut_off or _has_cut_off_ranks(state, node.id),
     )
     state.cluster.set_outage(node, outage)
-    if not event.refused:
+    # The reports go on for minutes after the run has given up the node, but then they explain no wait of the ranks.
+    if node.occupied and not event.refused:
         state.cluster.outage_reported_at = state.now
 
     is_lost = seconds_left <= 0
@@ -144,7 +145,7 @@ def node_declared_dead(state: CoordinatorState, node_id: str) -> None:
         state.cluster.set_outage(node, outage._replace(ends_at=max(outage.ends_at, outage.deadline)))
         consequence = f" Its ranks may run for another {outage.deadline - state.now:.0f} s, so no new ranks start yet."
 
-    follows_outage = may_explain_wait(state, math.inf) and (node.occupied or bool(consequence))
+    follows_outage = bool(consequence) or (node.occupied and may_explain_wait(state, math.inf))
     if follows_outage and state.run.first_warning(f"Ray has given up {node_id}"):  # Ray reports each worker too.
         state.log(
             f"Ray has given up {_describe(node)} after an outage.{consequence} To raise Ray's limit, see"
