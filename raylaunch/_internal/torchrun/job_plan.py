@@ -42,7 +42,7 @@ DEFAULT_MASTER_PORT = 29500
 #: value applies if Slurm has started all launchers at once, so that a longer wait would only waste the allocation.
 JOIN_SECONDS = 600.0
 SLURM_JOIN_SECONDS = 180.0
-#: How long a run that has lost too many nodes waits if no further node will come, in seconds. A cut link may heal.
+#: How long a run of a fixed size waits after it has given up a node, if no further node will come, in seconds.
 SLURM_PLACEMENT_SECONDS = 90.0
 
 
@@ -289,7 +289,9 @@ def plan_for_head(plan: Plan, job: Job) -> Plan:
     master_port = job.endpoint.port if job.endpoint and job.has_store_at_endpoint else plan.command.master_port
     timeouts = plan.options.timeouts or Timeouts()
     if job.has_all_nodes and timeouts.placement is None:
-        timeouts = replace(timeouts, placement=SLURM_PLACEMENT_SECONDS)
+        # An elastic run gives up silent nodes within seconds. If too few remain, it must still outlast the outage.
+        is_elastic = plan.bounds[0] < plan.bounds[1]
+        timeouts = replace(timeouts, placement=job.outage_seconds if is_elastic else SLURM_PLACEMENT_SECONDS)
     return replace(
         plan,
         address=os.environ["RAY_ADDRESS"],

@@ -232,12 +232,12 @@ def test_the_token_is_private_and_is_never_replaced(tmp_path, monkeypatch):
     assert (path.read_text(), path.stat().st_mode & 0o777) == (token, 0o600)
 
 
-@pytest.mark.parametrize(("nnodes", "waits_long"), [("4", False), ("4:8", True)])
-def test_a_run_waits_long_for_nodes_only_if_further_nodes_can_come(nnodes, waits_long, monkeypatch):
+@pytest.mark.parametrize(("nnodes", "waits_long"), [("4", False), ("4:8", True), ("2:4", True)])
+def test_a_run_waits_long_only_if_nodes_can_come_or_return(nnodes, waits_long, monkeypatch):
     monkeypatch.setenv("RAY_ADDRESS", "head:1")
     run_plan = plan(parse([f"--nnodes={nnodes}", "train.py"]), FIRST_TASK, "/")
     timeouts = plan_for_head(run_plan, run_job(f"--nnodes={nnodes}", FIRST_TASK)).options.timeouts
-    assert (timeouts.longest_placement == run_plan.options.timeouts.longest_placement) == waits_long
+    assert (timeouts.longest_placement > 300) == waits_long
 
 
 def test_elastic_launch_does_not_train_alone(empty_machine):
