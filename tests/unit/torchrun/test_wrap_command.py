@@ -30,6 +30,7 @@ def planned(arguments):
         ("--max-restarts=1 --tee=3", "--max-restarts=5", "--max-restarts=5 --tee=3"),
         ("--nnodes=2 --nproc-per-node=8", "--num-workers=4:16", "--num-workers=4:16"),
         ("--standalone --nproc-per-node=8", "--nnodes=2", "--nnodes=2 --nproc-per-node=8"),
+        ("--nnodes=2", "--unreachable-timeout=900", "--nnodes=2 --unreachable-timeout=900"),
         ("--standalone", "--address=head:6379", "--address=head:6379"),
     ],
 )
