@@ -20,6 +20,7 @@ message can include it. Every run, successful or not, ends in `finish_run`.
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 
 from raylaunch._internal.core.coordinator import restart_policy, root_cause
@@ -79,6 +80,23 @@ def _has_trained(state: CoordinatorState) -> bool:
     return generation.exit_request is not None or state.now >= generation.formed_at + restart_policy.PROGRESS_SECONDS
 
 
+def advice_on_unequal_nodes(state: CoordinatorState, incident: root_cause.Incident) -> str:
+    """Return sentences to append to a message if the program has failed at its start on unequal nodes, or else "".
+
+    Lightning 2.6 rejects such a layout before it calls any callback, so the integration can't give this advice.
+    """
+    cause = incident.cause().failure
+    nodes = [member.node for member in incident.members.values() if member.worker.generation == cause.generation]
+    rank_counts = set(Counter(nodes).values())
+    has_stepped = state.generation.first_step_at is not None
+    if len(rank_counts) <= 1 or has_stepped or not root_cause.is_program_error(cause.ending):
+        return ""
+    return (
+        f". The nodes had unequal numbers of ranks, from {min(rank_counts)} to {max(rank_counts)}. If the program needs"
+        " equal numbers, as Lightning does, set workers_per_node (--nproc-per-node)"
+    )
+
+
 def _is_unproven_growth(state: CoordinatorState, incident: root_cause.Incident) -> bool:
     """Return whether an incident may be due to a larger world size, with which the program has never trained."""
     sizes = state.run.sizes
@@ -115,7 +133,7 @@ def review_failed_growth(state: CoordinatorState) -> bool:
     state.log(
         f"the run has grown to {state.generation.world_size} ranks, and has failed before its first step: it returns to"
         f" {sizes.latest_working}, and won't try {state.generation.world_size} again. If the program supports only"
-        " certain sizes, list them in world_sizes (--world-sizes)",
+        f" certain sizes, list them in world_sizes (--world-sizes){advice_on_unequal_nodes(state, incident)}",
         Level.WARNING,
     )
     return True

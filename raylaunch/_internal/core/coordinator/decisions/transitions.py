@@ -110,6 +110,7 @@ def settling(state: CoordinatorState) -> None:
     message = f"run {state.spec.run_id} failed: {incident.describe()}"
     if state.run.end_reason:
         message += f"; {state.run.end_reason}"
+    message += failures.advice_on_unequal_nodes(state, incident)
     failures.finish_run(state, Outcome.FAILED, message, incident)
 
 
