@@ -114,6 +114,9 @@ class Client:
         The run remembers the paths for later generations. It fails if a restarted program ends without having opened
         the `interrupted_path` again, because that program has probably begun anew under another path.
 
+        When a loop begins, the run warns if `path` is a directory that the driver can't see. Rank 0 waits for that
+        check, which takes a few seconds if it fails.
+
         Args:
             action: What the program has done. A plain loop reports `OPENED`, `BEGAN` and `COMPLETED`, in this order.
             path: The absolute path or URL of the checkpoints. The journal records it, so remove any password.
@@ -133,6 +136,10 @@ class Client:
         is_delivered = _ask(self.node_directory, agent_socket.STATE_USED, fields)
         if action is StateAction.PAUSED and not is_delivered:
             raise ConnectionError("the state is saved, but the node's agent hasn't confirmed the pause")
+
+        begins_loop = action in (StateAction.BEGAN, StateAction.FELL_BACK)
+        if is_delivered and begins_loop and os.path.isabs(path):  # A URL doesn't depend on a node.
+            wait_until(lambda: not _ask(self.node_directory, agent_socket.CHECK_PATH, path), _MESSAGE_TIMEOUT)
 
 
 class NodeMemory:

@@ -24,6 +24,7 @@ import torch.distributed as dist
 from raylaunch._internal.core.coordinator.run import Run
 from raylaunch._internal.core.protocol.agent_socket import (
     AGENT_SOCKET,
+    CHECK_PATH,
     DROP_SNAPSHOTS,
     IS_CURRENT,
     KEEP_SNAPSHOT,
@@ -84,7 +85,7 @@ class Requests(socketserver.StreamRequestHandler):
                 node.cluster.messages.append(value["text"])
             elif kind == STATE_USED:
                 node.cluster.events.append(StateUsed(**{**value, "action": StateAction(value["action"])}))
-            answers = {IS_CURRENT: not node.cluster.fenced, PEAK_EXCEEDS: False}
+            answers = {IS_CURRENT: not node.cluster.fenced, PEAK_EXCEEDS: False, CHECK_PATH: False}
             answer = node.snapshots.keep(*value) if kind == KEEP_SNAPSHOT else answers.get(kind, True)
         self.wfile.write(b"yes\n" if answer else b"no\n")
 

@@ -27,4 +27,5 @@ PLUGINS: tuple[str, ...] = (
     "spot",
     "starvation",
     "status",
+    "unshared_paths",
 )

@@ -216,6 +216,11 @@ class Executor:
         except RefusedError as error:
             self._on_agent_lost(node, ending_from(error))
 
+    def reply(self, node: str, command: Command) -> None:
+        """Send a command to a node's agent, unless that agent has left the run."""
+        if node in self._nodes:
+            self.send(node, [command])
+
     def send_to_shown_nodes(self, command: Command, *, worker: int | None) -> None:
         """Send a command to the nodes whose output the console shows. If a worker is given, only its node counts."""
         for node in self._nodes.shown_nodes():

@@ -34,6 +34,9 @@ class Workers(Protocol):
     def set_shards(self, shards: Any) -> None:
         """Set `CommandBatch.shards`. The agents receive the new value together with the next `Promote` commands."""
 
+    def reply(self, node: str, command: Command) -> None:
+        """Send a command to a node's agent, unless that agent has left the run."""
+
     def send_to_shown_nodes(self, command: Command, *, worker: int | None) -> None:
         """Send a command to the nodes whose output the console shows. If a worker is given, only its node counts."""
 

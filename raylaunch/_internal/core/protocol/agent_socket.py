@@ -24,6 +24,8 @@ HEARTBEAT = "heartbeat"
 SHOW_MESSAGE = "notice"
 #: Asks the agent to emit a `StateUsed` event with the given fields.
 STATE_USED = "state_used"
+#: Asks the agent to check, once, that the driver sees a directory. The reply is whether the check is still in progress.
+CHECK_PATH = "check_path"
 #: Asks the agent to keep a snapshot's memfd open. The arguments are the snapshot's name and the memfd's path.
 KEEP_SNAPSHOT = "keep_snapshot"
 #: Asks the agent to close the memfds of the named snapshots.
