@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 import time
 from pathlib import Path
 
@@ -202,6 +203,48 @@ def test_a_job_whose_entry_point_holds_a_cpu_waits_for_a_limited_time(cluster, t
     assert "timeout in" in job.log()
     (other.gates / "end").touch()
     assert job.ended()["status"] == "SUCCEEDED"
+
+
+def command_job(cluster: JobCluster, folder: Path, command: str, script: str) -> Job:
+    """Return a job that starts the script with a subcommand of raylaunch."""
+    folder.mkdir()
+    job = Job(cluster, folder, script)
+    job.entrypoint[:1] = [sys.executable, "-m", "raylaunch", command]
+    return job
+
+
+def test_a_second_job_with_the_same_command_and_id_is_refused(cluster, tmp_path):
+    command = "run --spares=0 --rdzv-id=shared"
+    script = "say('started'); wait_for('end')"
+    first = command_job(cluster, tmp_path / "first", command, script)
+    second = command_job(cluster, tmp_path / "second", command, script)
+    second.entrypoint = first.entrypoint
+    second.code = first.code
+    first.submit_by_sdk()
+    first.wait_for("started")
+
+    second.submit_by_sdk()
+    assert second.ended()["status"] == "FAILED"
+    assert first.id in second.log()
+    (first.gates / "end").touch()
+    assert first.ended()["status"] == "SUCCEEDED"
+
+
+@pytest.mark.parametrize(
+    ("name", "command", "uses_cluster"),
+    [
+        ("plain", "run --spares=0 --standalone --num-workers=1:2", True),
+        ("wrapped", f"wrap --spares=0 -- {sys.executable} -m torch.distributed.run --standalone", True),
+        ("local", "run --spares=0 --standalone --address=local", False),
+    ],
+    ids=["plain", "wrapped", "local"],
+)
+def test_standalone_uses_the_cluster_of_its_job(cluster, tmp_path, name, command, uses_cluster):
+    earlier_groups = cluster.rows("placement_groups")
+    job = command_job(cluster, tmp_path / name, command, "assert os.environ['TEST_RUN'] == run_id")
+    job.submit_by_sdk()
+    assert job.ended()["status"] == "SUCCEEDED", job.log()
+    assert (len(cluster.rows("placement_groups")) > len(earlier_groups)) == uses_cluster
 
 
 VARIABLES = """

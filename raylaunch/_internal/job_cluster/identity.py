@@ -29,12 +29,14 @@ class LaunchIdentity:
     #: to `cwd`, because the name may refer to other code in another directory.
     path: str
     args: tuple[str, ...]
+    #: The submission id of the launcher's Ray job. It is None outside a Ray job, and while launchers form a cluster.
+    ray_job: str | None = None
 
     @classmethod
-    def of(cls, *, program: str, args: Sequence[str], cwd: str) -> LaunchIdentity:
+    def of(cls, *, program: str, args: Sequence[str], cwd: str, ray_job: str | None = None) -> LaunchIdentity:
         cwd = os.path.realpath(cwd)
         path = os.path.realpath(os.path.join(cwd, program))
-        return cls(host=socket.gethostname(), cwd=cwd, program=program, path=path, args=tuple(args))
+        return cls(host=socket.gethostname(), cwd=cwd, program=program, path=path, args=tuple(args), ray_job=ray_job)
 
     def to_json(self) -> bytes:
         return json.dumps(asdict(self)).encode()
@@ -59,6 +61,12 @@ class LaunchIdentity:
             ConfigError: The run can't honor this launcher's command, or the command seems to belong to another job.
         """
         commands = f"\n  the run:       {active._describe()}\n  this launcher: {self._describe()}\n"
+        if self.ray_job != active.ray_job:  # Each Ray job has its own runtime_env, so equal commands prove nothing.
+            raise ConfigError(
+                f"the run id is in use by another job, so this command didn't run:{commands}Give each job its own"
+                " --rdzv-id (run_id in a LaunchConfig), or wait until the other job has ended. A run on several nodes"
+                " needs only one Ray job, because one launcher starts the ranks of all nodes."
+            )
         if runs_own_command and parse_placeholders(self.args) != parse_placeholders(active.args):
             raise ConfigError(
                 f"all ranks resume from the checkpoint that rank 0 finds, but the placeholders differ:{commands}"
@@ -92,4 +100,5 @@ class LaunchIdentity:
         return os.path.basename(os.path.normpath(self.program))
 
     def _describe(self) -> str:
-        return f"{shlex.join([self.program, *self.args])} (in {self.cwd} on {self.host})"
+        job = "" if self.ray_job is None else f", in the Ray job {self.ray_job}"
+        return f"{shlex.join([self.program, *self.args])} (in {self.cwd} on {self.host}{job})"

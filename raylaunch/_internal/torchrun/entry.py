@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from raylaunch._internal.core.driver.discovery import ray_job_id
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.core.system.paths import working_directory
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
@@ -175,7 +176,7 @@ def with_identity(command: RankCommand, function_args: Sequence[Any] = ()) -> Ra
     """Add this launcher's `LaunchIdentity` to a command. The arguments of a function aren't part of `command`."""
     args = [_describe_argument(arg) for arg in function_args] if command.entry is Entry.FUNCTION else command.args
     cwd = command.cwd or working_directory() or os.sep  # The working directory may have been deleted.
-    identity = LaunchIdentity.of(program=command.target, args=args, cwd=cwd)
+    identity = LaunchIdentity.of(program=command.target, args=args, cwd=cwd, ray_job=ray_job_id(os.environ))
     return replace(command, launch_identity=identity.to_json())
 
 

@@ -132,7 +132,7 @@ def launch(
                 _report_late_gpus(log)
             return result
 
-        # With a random run id or a private cluster, no other launcher can share the run.
+        # With a random run id or --standalone, no other launcher can share the run.
         if plan.run_id is None or plan.standalone:
             return run()
         from raylaunch._internal.torchrun.attach import run_or_follow
@@ -179,7 +179,7 @@ def _report_late_gpus(log: Callable[[str], None]) -> None:
 def has_cluster(plan: Plan) -> bool:
     """Return whether the user has named a Ray cluster for a plan, or has a suitable cluster on this host."""
     _, address = discovery.requested_address(plan.address)
-    if plan.standalone or address == "local":
+    if address == "local":
         return False
     if address not in ("", "auto"):
         return True
@@ -235,10 +235,9 @@ def cli_connection(plan: Plan) -> Iterator[None]:
     from raylaunch._internal.core.driver.runner import check_with_ray
 
     check_with_ray(plan.options, plugins=PLUGINS)
-    address = "local" if plan.standalone else plan.address
     options = plan.options_for_connecting()
     with disconnecting():
-        connect(options, address=address, before_start=lambda: check_before_start(plan), log_to_driver=False)
+        connect(options, address=plan.address, before_start=lambda: check_before_start(plan), log_to_driver=False)
         yield
 
 

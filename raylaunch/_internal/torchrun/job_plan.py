@@ -295,7 +295,6 @@ def plan_for_head(plan: Plan, job: Job) -> Plan:
     return replace(
         plan,
         address=os.environ["RAY_ADDRESS"],
-        standalone=False,
         options=replace(plan.options, copy_env=(), timeouts=timeouts),
         command=replace(plan.command, master_port=master_port),
     )

@@ -109,7 +109,7 @@ WORKERS = (
     ),
     Option(
         ("--standalone",),
-        help="start a single-node Ray cluster on this host, and stop it after the run",
+        help="start a temporary Ray cluster on this host. In a Ray job, use one node of the job's cluster instead",
         default=False,
         parse=None,
     ),

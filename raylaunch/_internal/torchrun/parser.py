@@ -38,7 +38,7 @@ common options:
   --max-restarts N           maximum number of restarts (default: 0)
   --nnodes N|MIN:MAX         number of nodes, or a range for an elastic run
   --rdzv-endpoint HOST:PORT  where the nodes meet, without Slurm or a cluster
-  --standalone               use only this machine, even if a Ray cluster exists
+  --standalone               use only this machine, or one node in a Ray job
   --resume-trainer           save and resume Transformers' Trainer automatically
   --log-dir DIR              directory for the journal and the log files
   -m, --module               run the program as a module, like python -m

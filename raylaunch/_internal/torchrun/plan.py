@@ -21,6 +21,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from raylaunch._internal.core.driver.discovery import ray_job_id
 from raylaunch._internal.core.protocol.rank_command import Logs, RankCommand
 from raylaunch._internal.options import Options, Timeouts, check_max_restarts, count_fitting, describe_resources
 from raylaunch._internal.torchrun import rendezvous_options, values
@@ -105,7 +106,8 @@ def _max_workers_per_node(request: SizeRequest, nodes: Sequence[Mapping[str, flo
     if not capacities:
         raise ConfigError(
             f"--nproc-per-node={request.per_node}: no node of the cluster has {describe_resources(resources)}"
-            " for one worker"
+            " for one worker. If such a node will join the cluster, give the number of workers per node instead"
+            f"{', and add --use-gpu' if use_gpu else ''}"
         )
 
     # All nodes run the same number of workers, so the smallest of the required nodes sets the limit.
@@ -130,6 +132,7 @@ class Plan:
     max_restarts: int = 0
     logs_specs: str | None = None
     address: str | None = None
+    #: Whether the run has a single node, and no other launcher takes part.
     standalone: bool = False
     signals: tuple[signal.Signals, ...] = ()
     event_log_handler: str = "null"
@@ -233,11 +236,7 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str, *, for_
 
     resources = values.parse_resources("--resources-per-worker", args.resources_per_worker)
     use_gpu = _requested_gpu_use(args, resources)
-    if args.standalone and args.address:
-        raise ConfigError(
-            f"--standalone starts a new Ray cluster, and --address={args.address} uses an existing"
-            " one: give only one of them"
-        )
+    address = _cluster_address(args, environ, notes)
     world_sizes = values.parse_world_sizes("--world-sizes", args.world_sizes)
     bounds, per_node = _bounds_and_workers_per_node(args, world_sizes, notes)
     if per_node == "gpu" and use_gpu is False:
@@ -261,22 +260,41 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str, *, for_
         log_dir=_resolve_log_dir(args.log_dir, cwd, notes),
         **_forwarded_options(args),
     )
+    if args.standalone and address != "local" and per_node is None:  # Ray could spread the workers over several nodes.
+        options = replace(options, placement_strategy="STRICT_PACK")
     return Plan(
         bounds=bounds,
         size_request=request,
         options=options,
-        command=command if run_id is None else with_identity(command),
+        command=command if run_id is None or args.standalone else with_identity(command),
         logs=logs,
         world_sizes=world_sizes,
         run_id=run_id,
         max_restarts=args.max_restarts,
         logs_specs=args.logs_specs,
-        address=args.address,
+        address=address,
         standalone=args.standalone,
         signals=parse_signals(args.signals_to_handle),
         event_log_handler=args.event_log_handler,
         notes=tuple(notes),
     )
+
+
+def _cluster_address(args: argparse.Namespace, environ: Mapping[str, str], notes: list[str]) -> str | None:
+    """Return the address that --address or --standalone selects, and append any message for the user to `notes`."""
+    address: str | None = args.address
+    if not args.standalone or address == "local":
+        return address
+    # The launcher of a Ray job usually runs on the cluster's head, which isn't meant for training.
+    if ray_job_id(environ) is not None:
+        notes.append("in a Ray job, --standalone uses one node of the cluster; --address=local would use this machine")
+        return address
+    if address:
+        raise ConfigError(
+            f"--standalone starts a new Ray cluster, and --address={address} uses an existing"
+            " one: give only one of them"
+        )
+    return "local"
 
 
 def _ignored_settings(args: argparse.Namespace, command: RankCommand, *, for_head: bool) -> list[str]:

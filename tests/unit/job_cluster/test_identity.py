@@ -67,6 +67,14 @@ def test_the_refusal_shows_both_commands_and_the_remedy(tmp_path):
         assert part in str(refusal.value)
 
 
+@pytest.mark.parametrize("other_job", ["job-b", None])
+def test_only_a_launcher_of_the_same_ray_job_follows(tmp_path, other_job):
+    launcher = replace(identity("train.py", tmp_path), ray_job="job-a")
+    assert launcher.check_may_follow(launcher) == ""
+    with pytest.raises(ConfigError, match=r"(?s)job-a.*--rdzv-id"):
+        launcher.check_may_follow(replace(launcher, ray_job=other_job))
+
+
 def test_an_identity_survives_json(tmp_path):
     original = identity("train.py --name=größe", tmp_path / "not-utf8-\udcff")
     assert LaunchIdentity.from_json(original.to_json()) == original

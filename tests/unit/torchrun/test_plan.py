@@ -127,6 +127,18 @@ def test_standalone_is_one_node():
     assert "--standalone" in asked.notes[0]
 
 
+def test_standalone_in_a_ray_job_is_one_node_of_the_cluster():
+    in_job = {"RAY_JOB_CONFIG_JSON_ENV_VAR": json.dumps({"metadata": {"job_submission_id": "a"}})}
+    assert planned("--standalone train.py").address == "local"
+    assert planned("--standalone --address=local train.py", **in_job).address == "local"
+    assert planned("--standalone --num-workers=4 train.py", **in_job).options.placement_strategy == "STRICT_PACK"
+
+    for per_node in ("gpu", "auto", "4"):
+        asked = planned(f"--standalone --nproc-per-node={per_node} train.py", **in_job)
+        assert (asked.address, asked.bounds) == (None, (1, 1))
+        assert size_for(asked.size_request, nodes=[{}, {"CPU": 8, "GPU": 4}]) == Size(per_node=4, use_gpu=True)
+
+
 # -- what each rank runs ----------------------------------------------------------------------------------------------
 
 

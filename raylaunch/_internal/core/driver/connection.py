@@ -34,7 +34,7 @@ from raylaunch._internal.core.system import auth_token, own_ray
 from raylaunch._internal.core.system.background import restart_thread_after_errors
 from raylaunch._internal.core.system.linux import usable_cpus
 from raylaunch._internal.core.system.paths import make_as_rays_user
-from raylaunch._internal.core.system.temporary_env import set_environment
+from raylaunch._internal.core.system.temporary_env import environment, set_environment
 from raylaunch._internal.options import Options, RunSpec
 from raylaunch.errors import ConfigError
 
@@ -334,6 +334,8 @@ def _start_private_ray(spec: RunSpec, init_options: Mapping[str, Any]) -> None:
             ray_private.start_ray_in_new_sessions(),
             ray_private.supervise_raylet_start(),
             ray_private.without_uv_upload(),
+            # The runtime_env of a Ray job refers to packages that only the job's cluster has.
+            environment({discovery.RAY_JOB_CONFIG: None}),
         ):
             ray.init(address="local", num_cpus=cpus_to_declare(spec), **own_ray.HEAD_OPTIONS, **init_options)
 

@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import contextlib
 import glob
+import json
 import os
 import re
 import stat
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -23,6 +25,8 @@ from raylaunch._internal.core.coordinator.journal import ray_session_prefix
 from raylaunch._internal.core.system import shared_folders
 
 NO_CLUSTER = "no Ray cluster of yours runs on this machine"
+#: Ray 2.60 gives the entry point of a submitted job this variable, with the job's metadata and its runtime_env.
+RAY_JOB_CONFIG = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 #: The format of a cluster address. It is strict because addresses from other users' command lines appear in messages.
 _ADDRESS = re.compile(r"[\w.:%\[\]-]+:[0-9]{1,5}", re.ASCII)
 
@@ -115,6 +119,14 @@ def own_clusters() -> dict[str, list[Raylet]]:
         if raylet.is_own and os.access(raylet.socket, os.W_OK):
             clusters.setdefault(raylet.address, []).append(raylet)
     return clusters
+
+
+def ray_job_id(environ: Mapping[str, str]) -> str | None:
+    """Return the submission id of the Ray job whose entry point has this environment, or None outside a Ray job."""
+    try:
+        return str(json.loads(environ[RAY_JOB_CONFIG])["metadata"]["job_submission_id"])
+    except (KeyError, TypeError, ValueError):
+        return None
 
 
 def requested_address(address: str | None) -> tuple[str, str]:
