@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import os
 import signal
+import time
 
 import pytest
 
@@ -62,6 +63,37 @@ if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
     os.kill(pid, signal.SIGKILL)
     assert run.exit_code() == 0, run.stderr
     assert "excluded" not in run.stderr
+
+
+@pytest.mark.nightly
+def test_a_mistyped_path_excludes_no_node(two_nodes, start, tmp_path, caplog):
+    def train() -> None:
+        rank = raylaunch.get_context().rank
+        time.sleep(0.5 * rank)  # The same node is always the first to fail.
+        (tmp_path / f"missing-{rank}").read_text()
+
+    run = start(train, num_workers=2, workers_per_node=1, max_restarts=2)
+    with pytest.raises(raylaunch.RunFailedError, match="FileNotFoundError"):
+        run.result()
+    assert "generation 2 ended" in caplog.text
+    assert "excluded" not in caplog.text
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("ranks_without_data", [(0,), (0, 1)])
+def test_a_script_leaves_a_node_only_if_the_other_node_has_the_data(two_nodes, command, ranks_without_data):
+    script = f"""
+import torch.distributed as dist
+dist.init_process_group("gloo")
+dist.barrier()
+time.sleep(0.5 * dist.get_rank())
+if dist.get_rank() in {ranks_without_data}:
+    open("missing")
+dist.barrier()
+"""
+    run = command("LOGS --nnodes=2 --max-restarts=2 train.py", script)
+    assert run.exit_code() == 1
+    assert ("excluded" in run.stderr) == (ranks_without_data == (0,)), run.stderr
 
 
 @pytest.mark.nightly

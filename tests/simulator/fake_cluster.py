@@ -402,7 +402,7 @@ class FakeCluster:
                     self.clock.post(0.004, e.WorkerLost, worker.id, gone)
                 self.clock.after(self.clock.any(4.0, 7.0), self.die, worker, gone)
             elif not worker.frozen and not worker.cut:
-                self.clock.after(self.clock.any(0.003, 0.05), self.die, worker, gone)
+                self.clock.after(command.delay + self.clock.any(0.003, 0.05), self.die, worker, gone)
             # A worker on a frozen node, or one out of reach, gets the message when it can, or its lease ends it.
 
     def _forget(self, worker: FakeWorker) -> None:

@@ -169,6 +169,8 @@ class Incident:
     #: The ranks that were still joining the process group at that time, apart from the failed rank.
     joining_ranks: tuple[int, ...] = ()
     settled: bool = False
+    #: Whether the other ranks were left running, to see whether they raise the same exception as the failed rank.
+    compares_nodes: bool = False
     #: The preliminary root cause that was logged when the generation ended, if any.
     logged_cause: str | None = None
 
@@ -212,8 +214,14 @@ class Incident:
         """Let the incident settle now, without waiting for further failures."""
         self.settle_at = now
 
+    def compare_nodes(self, *, until: float) -> None:
+        """Keep the incident open for the exceptions of ranks that are killed only at the given time."""
+        self.compares_nodes = True
+        self.settle_at = until + SHORT_WINDOW
+
     def _shorten_window(self, now: float) -> None:
-        self.settle_at = min(self.settle_at, now + SHORT_WINDOW)
+        if not self.compares_nodes:
+            self.settle_at = min(self.settle_at, now + SHORT_WINDOW)
 
     def member_nodes(self) -> set[str]:
         return {member.node for member in self.members.values()}
@@ -260,6 +268,8 @@ class Incident:
         worker_id, cause = self.cause()
         if cause.ending.error_type in _COLLECTIVE_ERRORS:
             return None
+        if self.compares_nodes:
+            return None if self._is_raised_on_most_nodes(cause.ending.error_type) else cause.node
         nodes = {cause.node}
         if cause.ending.ambiguous:
             if self.returned_ranks:  # A rank that has left the process group explains the error just as well.
@@ -272,6 +282,15 @@ class Incident:
             if cause is self.absences.get(worker_id):
                 nodes.update(failure.node for failure in self.absences.values())
         return cause.node if len(nodes) == 1 else None
+
+    def _is_raised_on_most_nodes(self, error_type: str) -> bool:
+        """Compare only the types of the exceptions, because a message may name a rank's own file.
+
+        A majority is sufficient, because a few nodes may be too slow to reach the exception.
+        """
+        own_failures = [failure for failure in self.failures.values() if is_primary(failure.ending)]
+        nodes = {failure.node for failure in own_failures if failure.ending.error_type == error_type}
+        return len(nodes) > len(self.member_nodes()) / 2
 
     def describe(self) -> str:
         cause = self.cause().failure

@@ -230,11 +230,11 @@ class CoordinatorState:
         self.run.restarts.begin_generation(number)
         self.enter(Phase.FORMING)
 
-    def end_generation(self, *, cause: Ending | None) -> None:
+    def end_generation(self, *, cause: Ending | None, kill_delay: float = 0.0) -> None:
         """Fence the live generation and kill its workers. See `kill` for `cause`."""
         members = self.members()
         self.generation = self.generation.summary()
-        self.kill(members, cause=cause)
+        self.kill(members, cause=cause, delay=kill_delay)
 
     def enter(self, phase: Phase) -> None:
         """Change the phase. `Coordinator.handle` checks the change against `TABLE`."""
@@ -318,7 +318,7 @@ class CoordinatorState:
             )
         )
 
-    def kill(self, workers: list[Worker], *, cause: Ending | None = None) -> None:
+    def kill(self, workers: list[Worker], *, cause: Ending | None = None, delay: float = 0.0) -> None:
         """Kill the given workers. `cause` is the failure that has ended their generation, if there is one."""
         live_workers = [worker for worker in workers if worker.state not in (WorkerState.DYING, WorkerState.GONE)]
         if not live_workers:
@@ -327,5 +327,7 @@ class CoordinatorState:
         self.cluster.set_states(live_workers, WorkerState.DYING)
         root_cause_is_unknown = cause is not None and cause.collateral
         self.output.add(
-            KillWorkers(workers=worker_ids, collect_errors=root_cause_is_unknown, after_failure=cause is not None)
+            KillWorkers(
+                workers=worker_ids, collect_errors=root_cause_is_unknown, after_failure=cause is not None, delay=delay
+            )
         )

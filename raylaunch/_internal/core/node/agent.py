@@ -596,8 +596,12 @@ class NodeAgent:
             if worker_id in self._workers:
                 self._workers[worker_id].stop(command.seconds, command.signal)
 
-    def _kill_workers(self, command: KillWorkers, _: CommandBatch) -> None:
+    def _kill_workers(self, command: KillWorkers, batch: CommandBatch) -> None:
         """Kill workers. A plugin may delay the kill of a worker, for example to record its stack first."""
+        if command.delay:
+            asyncio.get_running_loop().call_later(command.delay, self._kill_workers, replace(command, delay=0.0), batch)
+            return
+
         hooks = [plugin.before_kill for plugin in self._plugins if plugin.before_kill is not None]
         ready_to_kill = []
         for worker_id in command.workers:

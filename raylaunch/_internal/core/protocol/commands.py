@@ -223,6 +223,8 @@ class KillWorkers(WorkersCommand):
     collect_errors: bool = False
     #: Whether a peer has failed. A script that waits for its peers can't save then, and loses its grace period.
     after_failure: bool = False
+    #: How many seconds the workers keep running first, so that they can reach an exception that a peer has raised.
+    delay: float = 0.0
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -96,7 +96,7 @@ class SplitterManager:
     def on_kill(self, command: KillWorkers) -> None:
         """Stop the splitter if a command kills the generation's ranks."""
         if not self._generation_workers.isdisjoint(command.workers):
-            self._end_generation()
+            self._end_generation(kill_delay=command.delay)
 
     async def shut_down(self) -> None:
         """Stop all splitters without the usual delay, and wait for them."""
@@ -105,16 +105,16 @@ class SplitterManager:
         self._closed.set()
         await self._stop_tasks.finish(2 * STOP_TIMEOUT)
 
-    def _end_generation(self) -> None:
+    def _end_generation(self, *, kill_delay: float = 0.0) -> None:
         if self._splitter is not None:
-            self._stop_tasks.start(self._stop_splitter(self._splitter))
+            self._stop_tasks.start(self._stop_splitter(self._splitter, delay=kill_delay + LINGER_SECONDS))
         self._generation_workers = set()
         self._splitter = None
 
-    async def _stop_splitter(self, splitter: Any) -> None:
-        """Wait for `LINGER_SECONDS`, ask a splitter to stop reading, and then kill it."""
+    async def _stop_splitter(self, splitter: Any, *, delay: float) -> None:
+        """Wait for `delay` seconds, ask a splitter to stop reading, and then kill it."""
         with contextlib.suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(self._closed.wait(), LINGER_SECONDS)
+            await asyncio.wait_for(self._closed.wait(), delay)
 
         if ray.is_initialized():  # Ray 2.60 would reinitialize itself after a shutdown.
             with contextlib.suppress(asyncio.TimeoutError, ray.exceptions.RayError):

@@ -247,6 +247,35 @@ def test_the_first_node_to_report_an_outage_or_a_nan_is_not_blamed(error_type: s
     assert "excluded" not in scenario.logged()
 
 
+NO_FILE = Ending(EndKind.RAISED, error_type="FileNotFoundError")
+
+
+@pytest.mark.parametrize(
+    ("peer_endings", "left"),
+    [
+        pytest.param([NO_FILE, NO_FILE], "abc", id="all nodes"),
+        pytest.param([NO_FILE], "abc", id="one node is slow"),
+        pytest.param([], "bc", id="the peers wait"),
+        pytest.param([CLOSED, RAISED], "bc", id="the peers fail in other ways"),
+    ],
+)
+def test_an_exception_excludes_the_fastest_node_only_if_the_others_do_not_reach_it(peer_endings, left):
+    scenario = on_three_nodes()
+    for _ in range(2):
+        generation = scenario.generation
+        peers = [scenario.rank(1), scenario.rank(2)]
+        scenario.fail(0, NO_FILE)
+        if scenario.all(c.KillWorkers)[-1].delay > 1:
+            for peer, ending in zip(peers, peer_endings, strict=False):
+                scenario.wait(0.5)
+                scenario.send(e.WorkerFailed, peer, generation, ending)
+            assert scenario.generation == generation  # The old ranks may still be running.
+        recover(scenario, after=2)
+        scenario.warm()
+    assert nodes(scenario) == list(left)
+    assert scenario.all(c.KillWorkers)[0].delay == 0  # The first recovery is as fast as ever.
+
+
 def test_time_clears_a_node():
     scenario = on_three_nodes()
     for _ in range(4):

@@ -27,7 +27,7 @@ from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Level
 from raylaunch._internal.core.protocol.events import CudaDelayed
 from raylaunch._internal.text import duration
-from raylaunch.errors import short_id
+from raylaunch.errors import EndKind, Failure, short_id
 
 #: An incident counts against its node for this many seconds. The value is chosen. Meta reports one failure in about 150
 #: days for an average node (arXiv:2410.21680), so several failures within this time are no coincidence.
@@ -47,6 +47,25 @@ MAX_DOUBLINGS = 5
 START_EXCLUSION_SECONDS = 120.0
 #: How long to wait for Ray to place replacement bundles before a node is readmitted. Ray needs about 5 ms.
 REPLACEMENT_WAIT_SECONDS = 0.3
+#: How long the other nodes may take to raise the same exception. The value is chosen. It must be shorter than
+#: `root_cause.LONGEST_WINDOW`, after which an agent kills the ranks of an ended generation on its own.
+COMPARISON_SECONDS = 2.0
+
+
+def begin_comparison(state: CoordinatorState, incident: Incident, failure: Failure) -> float:
+    """If an exception is about to exclude its node, let the other ranks run on. Return for how many seconds.
+
+    Ranks are normally killed within milliseconds of the first failure. An exception that awaits all ranks, as after a
+    mistyped path, would therefore look like a fault of the fastest node.
+    """
+    ending = failure.ending
+    # The exception of a script is reported as an exit.
+    is_exception = ending.kind in (EndKind.RAISED, EndKind.EXITED) and bool(ending.error_type) and not ending.collateral
+    can_compare = is_exception and len(incident.member_nodes()) > 1 and incident.blamed_node() == failure.node
+    if not can_compare or _reason_to_exclude(state, failure.node, incident) is None:
+        return 0.0
+    incident.compare_nodes(until=state.now + COMPARISON_SECONDS)
+    return COMPARISON_SECONDS
 
 
 def blame(state: CoordinatorState, incident: Incident) -> None:
@@ -131,6 +150,8 @@ def _begin_exclusion(state: CoordinatorState, node: Node, description: str, *, f
 
 def may_exclude_soon(state: CoordinatorState) -> bool:
     """Return whether an open incident may still lead to the exclusion of a node."""
+    if any(incident.compares_nodes for incident in state.run.incidents.open):
+        return True
     if not state.run.blame:  # This is the usual case.
         return False
     for incident in state.run.incidents.open:

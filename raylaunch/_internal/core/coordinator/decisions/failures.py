@@ -31,7 +31,7 @@ from raylaunch._internal.core.protocol.commands import CollectResult, Finish, Le
 from raylaunch.errors import SIGTERM, UNHEALTHY, Ending, EndKind, Failure
 
 
-def end_generation(state: CoordinatorState, *, cause: Ending | None = None) -> None:
+def end_generation(state: CoordinatorState, *, cause: Ending | None = None, kill_delay: float = 0.0) -> None:
     """Fence the live generation and kill its ranks. If a failure ends the generation, `cause` is that failure."""
     formed_at = state.generation.formed_at
     if state.phase is Phase.RUNNING and formed_at is not None:
@@ -43,7 +43,7 @@ def end_generation(state: CoordinatorState, *, cause: Ending | None = None) -> N
         sizes.latest_working = state.generation.world_size
         sizes.working_layout = state.rank_order.last_layout
     state.run.record_final_step(state.generation.number)
-    state.end_generation(cause=cause)
+    state.end_generation(cause=cause, kill_delay=kill_delay)
 
 
 def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float = 0.0) -> None:
@@ -56,7 +56,8 @@ def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float 
 
     _require_health_check(state, worker, ending)
     graceful_exit.report_interrupted_save(state)
-    end_generation(state, cause=ending)
+    kill_delay = exclusion.begin_comparison(state, incident, failure)
+    end_generation(state, cause=ending, kill_delay=kill_delay)
 
     if _is_unproven_growth(state, incident) and not root_cause.is_external(ending):
         state.run.sizes.undecided = incident
