@@ -313,4 +313,7 @@ def start_coordinator(run_id: str, timeouts: Timeouts, *, owns_job: bool, launch
             scheduling_strategy=this_node,
         ).remote(run_id, timeouts, os.getpid(), owns_job, launch_identity)
     except ray.exceptions.ActorAlreadyExistsError as error:
-        raise RunInUseError(f"run_id={run_id!r} is in use: a run with this id is active in this cluster") from error
+        raise RunInUseError(
+            f"run_id={run_id!r} is in use: a run with this id is active in this cluster. Choose another run_id"
+            " (--rdzv-id), or wait until that run has ended"
+        ) from error
