@@ -23,6 +23,7 @@ from torch.distributed.launcher import api as torch_api
 from torch.numa.binding import NumaOptions
 
 from raylaunch._internal.core.protocol.rank_command import Logs
+from raylaunch._internal.core.system.own_ray import import_ray
 from raylaunch._internal.options import Options, Timeouts, random_id
 from raylaunch._internal.torchrun.entry import Entrypoint, command_from_entrypoint, with_identity
 from raylaunch._internal.torchrun.event_records import ElasticEventRecorder
@@ -173,6 +174,7 @@ def launch_agent(
     """
     require_linux()
     plan = plan_from_config(config, entrypoint, args)
+    import_ray()
     metrics.initialize_metrics(metrics.MetricsConfig(config.metrics_cfg))
     recorder = ElasticEventRecorder(plan)
     run_id = plan.run_id or random_id()

@@ -99,3 +99,15 @@ def test_an_elastic_run_gets_another_node_and_reads_there(address):
     env = os.environ | {"RAY_ADDRESS": address}
     done = subprocess.run([sys.executable, "-c", DRIVER], env=env, stdout=subprocess.PIPE, text=True, check=True)
     assert "rows (4, 4, 4)" in done.stdout
+
+
+@pytest.mark.parametrize("address", ["1"], ids=["v2"], indirect=True)
+def test_requests_beyond_the_autoscalers_maximum_are_reported_only_on_request(address):
+    def output(**variables: str) -> str:
+        program = "import time, raylaunch; raylaunch.run(time.sleep, args=(5,), num_workers=(1, 8), spares=0,"
+        program += " resources_per_worker={'CPU': 2})"
+        env = os.environ | {"RAY_ADDRESS": address, **variables}
+        return subprocess.check_output([sys.executable, "-c", program], env=env, stderr=subprocess.STDOUT, text=True)
+
+    assert "No available node types" in output(RAY_SCHEDULER_EVENTS="1")
+    assert "No available node types" not in output()

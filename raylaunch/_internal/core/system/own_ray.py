@@ -8,9 +8,11 @@ want other settings, such as the dashboard, start Ray themselves.
 from __future__ import annotations
 
 import contextlib
+import importlib
 import logging
 import math
 import os
+import sys
 import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -77,6 +79,18 @@ def translate_rocr_mask() -> None:
     # ROCm applies HIP's mask to the result of ROCR's mask. A contradiction remains for `rocm_conflict` to report.
     if not violated_mask(os.environ, device_order(os.environ), names=(ROCR,)):
         del os.environ[ROCR]
+
+
+def import_ray() -> None:
+    """Import Ray for a driver, without the autoscaler's messages, unless the program has imported Ray itself.
+
+    An elastic run keeps requests pending. At the cluster's maximum size, Ray 2.60 reports each request as infeasible
+    every few seconds. Ray reads the variable that disables these messages only at its import.
+    """
+    translate_rocr_mask()
+    if "ray" not in sys.modules and "RAY_SCHEDULER_EVENTS" not in os.environ:
+        with environment({"RAY_SCHEDULER_EVENTS": "0"}):
+            importlib.import_module("ray")
 
 
 def is_expected_error(message: str) -> bool:
