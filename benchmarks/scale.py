@@ -233,7 +233,7 @@ class Simulation:
         survey = placement.Survey(
             frozenset(),
             {},
-            others_waiting=(),
+            others=e.OthersWaiting(waiting=False),
             nodes=count,
             enough=True,
             growth=e.Growth.NONE,

@@ -132,12 +132,36 @@ def actors_outside_of_groups() -> list[tuple[str, dict[str, float]]]:
 
 
 @_optional_feature("tell which tasks and actors wait for resources", fallback=list)
-def pending_requests() -> list[dict[str, float]]:
-    """Return the distinct resource requests of the tasks and actors that are waiting to be scheduled."""
+def pending_requests() -> list[tuple[dict[str, float], dict[str, str], int]]:
+    """Return the resources, the label selector and the number of each kind of task or actor that waits for a node."""
     from ray.autoscaler.v2.sdk import get_cluster_resource_state
+    from ray.core.generated import common_pb2
 
-    state = get_cluster_resource_state(_gcs_client())
-    return [dict(demand.request.resources_bundle) for demand in state.pending_resource_requests]
+    requests = []
+    for demand in get_cluster_resource_state(_gcs_client()).pending_resource_requests:
+        labels = {}
+        for selector in demand.request.label_selectors[:1]:  # The other selectors are fallbacks.
+            for constraint in selector.label_constraints:
+                operator = "!in" if constraint.operator == common_pb2.LABEL_OPERATOR_NOT_IN else "in"
+                labels[constraint.label_key] = f"{operator}({','.join(constraint.label_values)})"
+        requests.append((dict(demand.request.resources_bundle), labels, demand.count))
+    return requests
+
+
+@functools.lru_cache(maxsize=1024)
+@_optional_feature("read the ages and the labels of placement groups", fallback=lambda: (0, {}))
+def group_details(group_id: str) -> tuple[int, dict[int, dict[str, str]]]:
+    """Return when a placement group was requested, in Unix nanoseconds, and the label selector of each bundle.
+
+    `ray.util.placement_group_table` omits both in Ray 2.60.
+    """
+    from ray.core.generated import gcs_pb2
+
+    accessor = ray._private.state.state._connect_and_get_accessor()
+    row = accessor.get_placement_group_info(ray.PlacementGroupID(bytes.fromhex(group_id)))
+    group = gcs_pb2.PlacementGroupTableData.FromString(row or b"")
+    selectors = {bundle.bundle_id.bundle_index: dict(bundle.label_selector) for bundle in group.bundles}
+    return group.stats.creation_request_received_ns, selectors
 
 
 @_optional_feature("tell whether the driver is a task", fallback=bool)

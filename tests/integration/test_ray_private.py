@@ -116,7 +116,7 @@ def test_free_resources_waiting_requests_and_the_resources_of_actors_are_known(o
     assert [one for one in ray_private.actors_outside_of_groups() if one[1].get("CPU")] == [(node, {"CPU": cpus})]
     eventually(lambda: ray_private.free_resources()[node].get("CPU") == 1.0, "one CPU is free")
     task = ray.remote(num_cpus=2)(lambda: None).remote()
-    eventually(lambda: {"CPU": 2} in ray_private.pending_requests(), "the task waits")
+    eventually(lambda: ({"CPU": 2}, {}, 1) in ray_private.pending_requests(), "the task waits")
     ray.kill(actor)
     ray.get(task)
 

@@ -28,6 +28,8 @@ class FakePlacement:
         #: When room last appeared, or changed for any other reason than the run itself.
         self.changed_at = 0.0
         self.others_told = False
+        #: Tells whether Ray is busy with the lost bundles of any run on a shared cluster.
+        self.is_queue_blocked: Callable[[], bool] = lambda: False
         self._looking = False
         self._begin = begin
 
@@ -57,7 +59,7 @@ class FakePlacement:
             if group.placed and None in group.nodes:  # lost bundles come first, and all of them or none
                 self._fill(group)
         for group in self.groups.values():
-            if not group.placed and self._fill(group):
+            if not group.placed and not self.is_queue_blocked() and self._fill(group):
                 group.placed = True
                 names = tuple(name for name in group.nodes if name)
                 self.clock.post(self.clock.any(0.001, 0.01), e.BundlesPlaced, group.id, names)
@@ -73,7 +75,8 @@ class FakePlacement:
         self.others = waiting
         if bool(waiting) != self.others_told:
             self.others_told = bool(waiting)
-            self.clock.post_once(0.01, e.OthersWaiting, self.others_told)
+            requests = (e.WaitingRequest(name="another job"),) if waiting else ()
+            self.clock.post_once(0.01, e.OthersWaiting, self.others_told, requests)
 
     def _others_end(self, held: list[tuple[FakeNode, int]]) -> None:
         for node, slot in held:

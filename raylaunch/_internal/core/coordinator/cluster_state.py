@@ -436,6 +436,9 @@ class ClusterState:
             self.nodes[node] = Node(node, order=len(self.nodes))
         return self.nodes[node]
 
+    def mark_nodes_changed(self) -> None:
+        self.nodes_changed = True
+
     def clear_nodes_changed(self) -> None:
         """Reset `nodes_changed`. The caller has just updated the constraints for growth groups."""
         self.nodes_changed = False

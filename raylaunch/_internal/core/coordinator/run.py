@@ -333,7 +333,9 @@ class SizeHistory:
     latest_working: int = 0
     #: The sizes that the run doesn't try again.
     failed: set[int] = field(default_factory=set)
-    #: The incident that has ended a grown generation before its first step, until its root cause is known.
+    #: The latest generation that has begun because the run gave resources back. `decisions/scaling.py` sets the field.
+    shrunk_generation: int = 0
+    #: The incident that has ended a resized generation before its first step, until its root cause is known.
     undecided: Incident | None = None
 
 

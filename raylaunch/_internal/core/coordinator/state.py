@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import enum
 import math
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -48,7 +49,7 @@ from raylaunch._internal.core.protocol.commands import (
     RequestBundles,
     StartWorker,
 )
-from raylaunch._internal.core.protocol.events import ClusterMeasured, OthersWaiting
+from raylaunch._internal.core.protocol.events import ClusterMeasured, OthersWaiting, WaitingRequest
 from raylaunch._internal.options import RunSpec
 from raylaunch.errors import Ending
 
@@ -56,6 +57,9 @@ from raylaunch.errors import Ending
 #: gives 30 s by default, whereas an actor's process starts in about 2 s. A shorter timeout keeps those 30 s.
 FIRST_ATTEMPT_FRACTION = 0.1
 MIN_FIRST_ATTEMPT_SECONDS = 30.0
+#: Another job's request that returns within this time continues its wait. Ray Train 2.60 withdraws its placement group
+#: every minute, and requests the group again.
+LAPSE_SECONDS = 10.0
 
 
 class NodeConstraints(NamedTuple):
@@ -119,6 +123,14 @@ class Output:
             self.timer = at
 
 
+class Wait(NamedTuple):
+    """The time during which another job's request has waited."""
+
+    request: WaitingRequest
+    since: float
+    until: float = math.inf
+
+
 @dataclass(slots=True, eq=False)
 class PlacementState:
     """The state of the requests for placement groups, and the latest information about the rest of the cluster."""
@@ -127,10 +139,12 @@ class PlacementState:
     retry_at: float | None = None
     #: The constraints with which the pending growth groups were requested.
     growth_constraints: NodeConstraints = field(default_factory=NodeConstraints)
-    #: Whether placement groups of other jobs or runs are waiting for resources.
-    others_waiting: bool = False
-    #: The names of those placement groups.
-    other_groups: tuple[str, ...] = ()
+    #: The latest report on the requests of other jobs and runs.
+    others: OthersWaiting = field(default_factory=lambda: OthersWaiting(waiting=False))
+    #: The waits of those requests, by a request's name and its position among the requests with that name.
+    _waits: dict[tuple[str, int], Wait] = field(default_factory=dict)
+    #: When the run last gave resources back.
+    gave_back_at: float = -math.inf
     #: The latest measurement of the cluster's size, or None before the first measurement.
     capacity: ClusterMeasured | None = None
 
@@ -142,8 +156,25 @@ class PlacementState:
         self.growth_constraints = constraints
 
     def record_others_waiting(self, event: OthersWaiting) -> None:
-        self.others_waiting = event.waiting
-        self.other_groups = event.groups
+        self.others = event
+        self._waits = {
+            key: wait._replace(until=min(wait.until, event.at))
+            for key, wait in self._waits.items()
+            if event.at < wait.until + LAPSE_SECONDS
+        }
+        positions: Counter[str] = Counter()
+        for request in event.requests:
+            positions[request.name] += 1
+            key = (request.name, positions[request.name])
+            self._waits[key] = Wait(request, since=self._waits[key].since if key in self._waits else event.at)
+
+    def waits(self, now: float, *, with_lapsed: bool) -> list[Wait]:
+        """Return the waits of other jobs, the longest first. A *lapsed* request has just vanished, and may return."""
+        tolerance = LAPSE_SECONDS if with_lapsed else 0.0
+        return [wait for wait in self._waits.values() if now < wait.until + tolerance]
+
+    def record_giving_back(self, now: float) -> None:
+        self.gave_back_at = now
 
     def record_capacity(self, event: ClusterMeasured) -> None:
         self.capacity = event
@@ -183,6 +214,17 @@ class CoordinatorState:
         """Return the ranks of the live generation in rank order, except for those that are known to have exited."""
         workers = self.cluster.workers
         return [workers[worker] for worker in self.generation.members.values() if worker in workers]
+
+    def fitting_units(self, available: int) -> int:
+        """Return how many of the available bundles the next generation can use, without a size that has failed."""
+        bounds = self.spec.bounds
+        sizes = self.run.sizes
+        if self.generation.world_size in sizes.failed:  # The run trains again before it tries another size.
+            available = min(available, sizes.latest_working // bounds.unit)
+        count = bounds.fitting_units(available)
+        while count * bounds.unit in sizes.failed:
+            count = bounds.fitting_units(count - 1)
+        return count
 
     # -- lifetimes ---------------------------------------------------------------------------------------------------
 

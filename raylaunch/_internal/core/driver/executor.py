@@ -139,7 +139,7 @@ class Executor:
         if not ray.is_initialized():  # Ray 2.60 would reinitialize itself after a shutdown.
             return
 
-        needed_nodes = frozenset() if survey.others_waiting else survey.needed - self._previously_used_nodes
+        needed_nodes = frozenset() if survey.others.requests else survey.needed - self._previously_used_nodes
         unneeded_nodes = self._prestarted_nodes - needed_nodes
         for node in unneeded_nodes.intersection(self._nodes):
             self._nodes.stop_agent(node)

@@ -526,10 +526,8 @@ class DriverLoop:
                 reason = "the driver's node is being drained, and the run ends with it"
                 self.post(events.PreemptionAnnounced(reason=reason))
 
-        others_were_waiting = previous is not None and bool(previous.others_waiting)
-        others_are_waiting = bool(survey.others_waiting)
-        if others_are_waiting != others_were_waiting:
-            self.post(events.OthersWaiting(waiting=others_are_waiting, groups=survey.others_waiting))
+        if survey.others != (previous.others if previous else events.OthersWaiting(waiting=False)):
+            self.post(replace(survey.others))  # `post` sets the time of the copy.
 
         if previous is None or not survey.has_same_capacity(previous):
             blocked = survey.is_blocked or self._caller.holds_any(self._spec.bundle_resources)

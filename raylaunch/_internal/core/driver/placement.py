@@ -24,14 +24,16 @@ from ray.util.placement_group import PlacementGroup, placement_group, placement_
 from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.actor import actor_name, group_name
 from raylaunch._internal.core.coordinator.liveness import connect
-from raylaunch._internal.core.driver import discovery
+from raylaunch._internal.core.driver import demand, discovery
 from raylaunch._internal.core.protocol.commands import RequestBundles
-from raylaunch._internal.core.protocol.events import Growth
+from raylaunch._internal.core.protocol.events import Growth, OthersWaiting
 from raylaunch._internal.options import RunSpec, count_fitting, describe_resources, matching_exclusion
 from raylaunch.errors import ConfigError, short_id
 
-#: Matches the names that `group_name` generates, and captures the run id.
-_GROUP_NAME_PATTERN = re.compile("raylaunch:(.+):(?:minimum|growth):[0-9]+")
+#: Matches the names that `group_name` generates, and captures the run id, the kind and the id of the group.
+_GROUP_NAME_PATTERN = re.compile("raylaunch:(.+):(minimum|growth):([0-9]+)")
+#: One restart makes room for at most this many equal tasks or actors.
+MAX_EQUAL_REQUESTS = 16
 #: `describe_shortage` truncates its text after this many lines.
 MAX_SHORTAGE_LINES = 20
 NODE_LABEL = "ray.io/node-id"
@@ -70,8 +72,6 @@ def _remove_orphaned_groups(table: Iterable[Mapping[str, Any]]) -> None:
     # `table` was read, or a run that is just starting could be mistaken for a dead run.
     actor_names = {actor["name"] for actor in ask_ray(ray.util.list_named_actors, True)}
     for info in table:
-        if info["state"] == "REMOVED":
-            continue
         match = _GROUP_NAME_PATTERN.fullmatch(info["name"])
         if match and actor_name(match[1]) not in actor_names:
             group_id = ray.PlacementGroupID(bytes.fromhex(info["placement_group_id"]))
@@ -183,9 +183,7 @@ def _capacity_by_node(spec: RunSpec, nodes: Sequence[Mapping[str, Any]]) -> dict
     capacities = {}
     for node in nodes:
         capacity = min(max_per_node, count_fitting(spec.bundle_resources, node["Resources"]))
-        if not capacity:
-            continue
-        if all(_label_matches(node["Labels"].get(label), condition) for label, condition in selector.items()):
+        if capacity and _has_labels(node, selector):
             capacities[node["NodeID"]] = capacity
     return capacities
 
@@ -194,6 +192,10 @@ def suitable_nodes(spec: RunSpec) -> set[str]:
     """Return the ids of the live nodes that the run's options allow, and that are large enough for a bundle."""
     nodes = [node for node in _live_nodes() if not _is_excluded(spec.exclude_nodes, node)]
     return set(_capacity_by_node(spec, nodes))
+
+
+def _has_labels(node: Mapping[str, Any], selector: Mapping[str, str]) -> bool:
+    return all(_label_matches(node["Labels"].get(label), condition) for label, condition in selector.items())
 
 
 def _label_matches(label_value: str | None, condition: str) -> bool:
@@ -228,8 +230,8 @@ class Survey:
     dead: frozenset[str]
     #: For each draining node, the seconds until it terminates, or None if the time is unknown.
     draining: Mapping[str, float | None]
-    #: The names of the pending placement groups that take precedence over this run's growth.
-    others_waiting: tuple[str, ...]
+    #: The requests that could use this run's resources.
+    others: OthersWaiting
     #: The number of usable nodes, which are alive, healthy and not excluded.
     nodes: int
     #: Whether the run's minimum size would fit on the usable nodes if they were idle.
@@ -259,8 +261,8 @@ def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset()) -> Survey:
     healthy_nodes = [node for node in live_nodes if node["NodeID"] not in unhealthy]
     usable_nodes = [node for node in healthy_nodes if not _is_excluded(spec.exclude_nodes, node)]
 
-    groups = ask_ray(placement_group_table).values()
-    pending_groups = [info for info in groups if info["state"] in ("PENDING", "RESCHEDULING")]
+    groups = _existing_groups()
+    pending_groups = [info for info in groups if _is_pending(info)]
     minimum_prefix = _group_name_prefix(spec.run_id, minimum=True)
     minimum_groups = [info for info in pending_groups if info["name"].startswith(minimum_prefix)]
     if minimum_groups:
@@ -277,7 +279,7 @@ def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset()) -> Survey:
     return Survey(
         dead=frozenset(node["NodeID"] for node in nodes if not node["Alive"]),
         draining={node: _seconds_until(deadline_ms) for node, deadline_ms in drain_deadlines.items()},
-        others_waiting=_competing_group_names(spec, pending_groups, live_nodes),
+        others=_assess_others(spec, groups, [node for node in live_nodes if node["NodeID"] not in drain_deadlines]),
         nodes=len(usable_nodes),
         enough=capacity >= spec.bounds.min_units and not is_infeasible,
         growth=_cluster_growth(usable_nodes),
@@ -294,24 +296,135 @@ def _seconds_until(deadline_ms: int) -> float | None:
     return max(0.0, deadline_ms / 1000 - time.time())
 
 
-def _competing_group_names(
-    spec: RunSpec, pending_groups: Sequence[Mapping[str, Any]], nodes: Sequence[Mapping[str, Any]]
-) -> tuple[str, ...]:
-    """Return the names of the pending placement groups that take precedence over this run's growth.
+def _existing_groups() -> list[Mapping[str, Any]]:
+    return [info for info in ask_ray(placement_group_table).values() if info["state"] != "REMOVED"]
 
-    The growth requests of other runs don't count, because two growing runs would block each other. Neither do placement
-    groups that could never be placed.
+
+def _is_pending(group: Mapping[str, Any]) -> bool:
+    return group["state"] in ("PENDING", "RESCHEDULING")
+
+
+def _assess_others(
+    spec: RunSpec, groups: Sequence[Mapping[str, Any]], nodes: Sequence[Mapping[str, Any]]
+) -> OthersWaiting:
+    """Read the waiting requests from Ray, and estimate what they need from this run. `nodes` accept new bundles."""
+    if spec.borrowed:  # A run that uses its caller's bundles takes no resources from other jobs.
+        return OthersWaiting(waiting=False)
+
+    reservations = _reservations(groups)
+    requests = _group_requests(groups, reservations, nodes)
+    if any(bundle.run == spec.run_id and bundle.growth_group for bundle in reservations):
+        requests += starved_requests(spec)
+    if not requests:
+        return OthersWaiting(waiting=False)
+    return demand.assess(
+        spec,
+        requests,
+        reservations=reservations,
+        total={node["NodeID"]: node["Resources"] for node in nodes},
+        free=free_resources(),
+        capacities=_capacity_by_node(spec, [node for node in nodes if not _is_excluded(spec.exclude_nodes, node)]),
+    )
+
+
+def _reservations(groups: Iterable[Mapping[str, Any]]) -> list[demand.Reservation]:
+    """Return the placed bundles of the given placement groups."""
+    reservations = []
+    for info in groups:
+        run, growth_group = _owner(info)
+        reservations += [
+            demand.Reservation(node=node, resources=info["bundles"][index], run=run, growth_group=growth_group)
+            for index, node in info["bundles_to_node_id"].items()
+            if node != NO_NODE
+        ]
+    return reservations
+
+
+def _owner(group: Mapping[str, Any]) -> tuple[str, int]:
+    """Return `Reservation.run` and `Reservation.growth_group` for a placement group."""
+    match = _GROUP_NAME_PATTERN.fullmatch(group["name"])
+    if match is None:
+        return "", 0
+    return match[1], int(match[3]) if match[2] == "growth" else 0
+
+
+def _group_requests(
+    groups: Sequence[Mapping[str, Any]], reservations: Sequence[demand.Reservation], nodes: Sequence[Mapping[str, Any]]
+) -> list[demand.Request]:
+    """Return the pending placement groups, with the oldest first.
+
+    The requests of a run that has its minimum size don't count, because two elastic runs would take turns forever.
     """
-    if spec.borrowed:
-        return ()  # A run that uses its caller's bundles takes no resources from other jobs.
+    run_sizes = Counter(bundle.run for bundle in reservations if bundle.run)
+    requests = {}
+    for info in filter(_is_pending, groups):
+        run, growth_group = _owner(info)
+        is_infeasible = not run and info["stats"]["scheduling_state"] == "INFEASIBLE"
+        if growth_group or run_sizes[run] >= len(info["bundles"]) or is_infeasible:
+            continue
 
-    names = []
-    for info in pending_groups:
-        name = info["name"]
-        belongs_to_this_run = name.startswith(f"raylaunch:{spec.run_id}:")
-        if not belongs_to_this_run and not _is_for_growth(name) and _fits_idle_cluster(info, nodes):
-            names.append(name or "(without a name)")
-    return tuple(names)
+        requested_at, selectors = ask_ray(ray_private.group_details, info["placement_group_id"])
+        bundle_nodes = info["bundles_to_node_id"]
+        used_nodes = set(bundle_nodes.values()) if info["strategy"] == "STRICT_SPREAD" else set()
+        allowed_nodes = [node for node in nodes if node["NodeID"] not in used_nodes]
+        counts = Counter(
+            (frozenset(resources.items()), frozenset(selectors.get(index, {}).items()))
+            for index, resources in info["bundles"].items()
+            if bundle_nodes[index] == NO_NODE
+        )
+        shapes = tuple(
+            _shape(dict(resources), selector=dict(selector), count=count, nodes=allowed_nodes)
+            for (resources, selector), count in counts.items()
+        )
+        size = " and ".join(f"{shape.count} x {describe_resources(shape.resources)}" for shape in shapes)
+        name = f"the placement group {info['name']}" if info["name"] else f"a placement group of {size}"
+        requests[requested_at, info["placement_group_id"]] = demand.Request(
+            name=f"run {run}" if run else name,
+            shapes=shapes,
+            strategy=info["strategy"],
+            run=run,
+            is_rescheduling=info["state"] == "RESCHEDULING",
+        )
+    return [requests[age] for age in sorted(requests)]
+
+
+def _shape(
+    resources: Mapping[str, float], *, selector: Mapping[str, str], count: int, nodes: Sequence[Mapping[str, Any]]
+) -> demand.Shape:
+    resources = {name: amount for name, amount in sorted(resources.items()) if amount}
+    suitable = [node for node in nodes if count_fitting(resources, node["Resources"]) and _has_labels(node, selector)]
+    return demand.Shape(resources=resources, count=count, nodes=frozenset(node["NodeID"] for node in suitable))
+
+
+def starved_requests(spec: RunSpec, caller_cpus: float = 0.0) -> list[demand.Request]:
+    """Return the waiting tasks and actors that wouldn't fit on any node even after all running tasks have finished.
+
+    Requests that don't compete with the run for any resource are ignored. So are requests that are too large for every
+    node, because Ray reports these itself. `caller_cpus` is the number of CPUs of the task that has started the run.
+    """
+    pending = [
+        (resources, selector, count)
+        for resources, selector, count in ask_ray(ray_private.pending_requests)
+        if any(resources.get(name) for name in spec.bundle_resources)
+    ]
+    if not pending:
+        return []
+
+    nodes = _live_nodes()
+    draining_nodes = ask_ray(ray_private.draining_nodes)
+    caller = (ask_ray(ray.get_runtime_context).get_node_id(), {"CPU": caller_cpus})
+    actors = [caller, *ask_ray(ray_private.actors_outside_of_groups)]
+    reservations = [demand.Reservation(node=node, resources=resources) for node, resources in actors]
+    total = {node["NodeID"]: node["Resources"] for node in nodes if node["NodeID"] not in draining_nodes}
+    unreserved = demand.changed(total, taken=reservations + _reservations(_existing_groups()))
+
+    requests = []
+    for resources, selector, count in pending:
+        shape = _shape(resources, selector=selector, count=1, nodes=nodes)
+        request = demand.Request(name=f"a task or an actor with {describe_resources(shape.resources)}", shapes=(shape,))
+        if shape.nodes and not demand.fits(request, unreserved):
+            requests += [request] * min(count, MAX_EQUAL_REQUESTS)
+    return sorted(requests, key=lambda request: request.name)
 
 
 def cpus_and_capacity(spec: RunSpec) -> tuple[float, int]:
@@ -323,39 +436,6 @@ def cpus_and_capacity(spec: RunSpec) -> tuple[float, int]:
     return cpus, capacity
 
 
-def _fits_idle_cluster(group: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]]) -> bool:
-    """Estimate whether a pending placement group could be placed if the cluster were idle.
-
-    The estimate is greedy: it places the largest bundles first, each on the smallest node on which it fits.
-    """
-    if group["stats"]["scheduling_state"] == "INFEASIBLE":
-        return False
-
-    free_by_node = sorted((dict(node["Resources"]) for node in nodes), key=_size_key)
-    # A shape is a hashable form of a bundle's resources. Bundles of the same shape are placed together.
-    shape_counts = Counter(tuple(sorted(bundle.items())) for bundle in group["bundles"].values())
-    largest_shapes_first = sorted(shape_counts, key=lambda shape: _size_key(dict(shape)), reverse=True)
-
-    for shape in largest_shapes_first:
-        bundle = dict(shape)
-        unplaced_count = shape_counts[shape]
-        for node_resources in free_by_node:
-            placed_count = min(unplaced_count, count_fitting(bundle, node_resources))
-            if not placed_count:
-                continue
-            unplaced_count -= placed_count
-            for name, amount in bundle.items():
-                if amount:
-                    node_resources[name] -= placed_count * amount
-        if unplaced_count:
-            return False
-    return True
-
-
-def _size_key(resources: Mapping[str, float]) -> tuple[float, float]:
-    return resources.get("GPU", 0.0), resources.get("CPU", 0.0)
-
-
 def _cluster_growth(nodes: Sequence[Mapping[str, Any]]) -> Growth:
     """Return how the cluster may grow. KubeRay, `ray up` and similar tools label each node with its node group."""
     if any(NODE_GROUP_LABEL in node["Labels"] for node in nodes):
@@ -363,16 +443,12 @@ def _cluster_growth(nodes: Sequence[Mapping[str, Any]]) -> Growth:
     return Growth.NONE if ray_private.owns_cluster() else Growth.BY_HAND
 
 
-def _is_for_growth(name: str) -> bool:
-    return name.startswith("raylaunch:") and ":growth:" in name
-
-
 def describe_shortage(
     spec: RunSpec, groups: list[PlacementGroup], describe_caller: Callable[[RunSpec, Mapping[str, float]], str | None]
 ) -> str:
     """Return a text that helps the user understand why a run can't be placed.
 
-    The text lists the requested resources, the run's pending placement groups, and the free resources of each node.
+    The text lists the requested resources, the pending placement groups, other runs, and each node's free resources.
     `describe_caller` may add a line about the resources of the calling task (see `Caller.describe`).
     """
     bundle = describe_resources(spec.bundle_resources)
@@ -396,12 +472,28 @@ def describe_shortage(
         info = ask_ray(placement_group_table, group)
         if info and info["state"] not in ("CREATED", "REMOVED"):
             lines.append(f"Ray: group {info['name']} is {info['state']} ({info['stats']['scheduling_state']})")
+    lines += _describe_other_runs(spec)
     lines += _describe_nodes(spec)
 
     omitted_count = len(lines) - MAX_SHORTAGE_LINES
     if omitted_count > 0:
-        lines = [*lines[:MAX_SHORTAGE_LINES], f"... and {omitted_count} more nodes"]
+        lines = [*lines[:MAX_SHORTAGE_LINES], f"... and {omitted_count} more lines"]
     return "\n".join(lines)
+
+
+def _describe_other_runs(spec: RunSpec) -> list[str]:
+    """Return a line for each raylaunch run that holds resources that this run could use."""
+    nodes = suitable_nodes(spec)
+    counts = Counter(
+        (bundle.run, describe_resources(dict(sorted(bundle.resources.items()))))
+        for bundle in _reservations(_existing_groups())
+        if bundle.node in nodes and any(bundle.resources.get(name) for name in spec.bundle_resources)
+    )
+    return [
+        f"run {run} holds {count} x {resources} (see `raylaunch status {run}`)"
+        for (run, resources), count in counts.most_common()
+        if run not in ("", spec.run_id)
+    ]
 
 
 def _describe_nodes(spec: RunSpec) -> list[str]:

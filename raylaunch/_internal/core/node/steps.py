@@ -191,6 +191,7 @@ def _step_reached(steps: RankSteps, generation: int) -> StepReached | None:
             first=steps.first,
             seconds=steps.seconds,
             loaded=steps.loaded,
+            answers_notices=steps.polls_for_notices,
         )
         report.saved = None if steps.saved is None else StateReport(*steps.saved)
         return report
@@ -208,4 +209,5 @@ def _step_reached(steps: RankSteps, generation: int) -> StepReached | None:
         seconds=seconds,
         loaded=loaded,
         source=source,
+        answers_notices=steps.polls_for_notices,
     )

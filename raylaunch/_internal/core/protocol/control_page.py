@@ -86,6 +86,8 @@ class RankSteps:
     first_optimizer_step: int = 0
     #: None unless the program has entered the training loop of a `raylaunch.State`.
     saved: SaveStatistics | None = None
+    #: Whether the program polls for notices.
+    polls_for_notices: bool = False
 
 
 class ControlPage(ctypes.Structure):
@@ -111,7 +113,7 @@ class ControlPage(ctypes.Structure):
         ("checkpoint", ctypes.c_int64),
         ("blocked", ctypes.c_double),
         ("loop_seconds", ctypes.c_double),
-        ("polls_for_notices", ctypes.c_uint64),  # whether the program polls for notices
+        ("polls_for_notices", ctypes.c_uint64),
         ("left", ctypes.c_uint64),
         # The agent writes these fields, which contain the latest notice.
         ("leaves", ctypes.c_uint64),  # whether the rank should exit after saving
@@ -169,6 +171,7 @@ def read_steps(path: Path) -> RankSteps:
         optimizer_steps=page.optimizer_steps,
         first_optimizer_step=page.first_optimizer_step,
         saved=save_statistics,
+        polls_for_notices=bool(page.polls_for_notices),
     )
 
 

@@ -217,12 +217,31 @@ class NoticeIgnored(Event):
     leaves: bool = True
 
 
+@dataclass(frozen=True, kw_only=True)
+class WaitingRequest:
+    """A placement group, a task or an actor that could use the run's resources. `driver/demand.py` finds the fields."""
+
+    #: A description for the user, which also identifies the request.
+    name: str
+    #: The run's growth groups without which the request would fit. The tuple is empty if no such groups exist.
+    needed_groups: tuple[int, ...] = ()
+    #: The number of other runs that could make room too, and that go first.
+    turn: int = 0
+    #: Whether the request comes from a run that could train if this run, which waits too, released all its workers.
+    needs_all: bool = False
+    #: Whether that run holds workers while it waits.
+    holds_workers: bool = False
+
+
 @dataclass(kw_only=True)
 class OthersWaiting(Event):
-    """Other jobs or runs have started or stopped waiting for resources. `groups` names their placement groups."""
+    """The requests that wait for resources of the kind that this run uses have changed."""
 
+    #: Whether requests wait for all nodes on which the run could grow.
     waiting: bool
-    groups: tuple[str, ...] = ()
+    requests: tuple[WaitingRequest, ...] = ()
+    #: If `waiting` is false, the nodes for which requests wait.
+    nodes: tuple[str, ...] = ()
 
 
 class Growth(str, enum.Enum):
@@ -310,6 +329,8 @@ class StepReached(Event):
     saved: StateReport | None = None
     #: The number of loops that the rank has left behind. A new loop begins when the program reports a lower step.
     loop: int = 0
+    #: Whether the program polls for notices, so that a planned change loses no steps.
+    answers_notices: bool = False
 
     def is_beyond(self, previous: StepReached) -> bool:
         """Return whether this event supersedes another `StepReached` event.

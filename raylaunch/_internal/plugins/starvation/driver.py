@@ -10,16 +10,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
-import ray
-from ray.util.placement_group import placement_group_table
-
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
-from raylaunch._internal.core.driver.placement import ask_ray
 from raylaunch._internal.core.protocol.events import FirstStep, StepReached
 from raylaunch._internal.core.system.background import restart_after_errors
 from raylaunch._internal.options import RunSpec, count_fitting, describe_resources
@@ -118,67 +113,11 @@ class StarvationMonitor:
         if time.monotonic() < self._quiet_until or not self._has_bundles():
             return set()
         try:
-            return await asyncio.to_thread(starved_requests, self._spec, self._caller_cpus)
+            requests = await asyncio.to_thread(placement.starved_requests, self._spec, self._caller_cpus)
         except Exception as error:  # Ray's GCS may be restarting.
             logger.debug("can't read Ray's pending requests: %r", error)
             return set()
-
-
-def starved_requests(spec: RunSpec, caller_cpus: float) -> set[str]:
-    """Return a description of the resources that each starved task or actor has requested.
-
-    A pending request is starved if it wouldn't fit on any node even after all running tasks have finished. Requests
-    that don't compete with the run for any resource are ignored. So are requests that are too large for every node,
-    because Ray reports these itself. `caller_cpus` is the number of CPUs reserved by the task that started the run.
-    """
-    pending_requests = ask_ray(ray_private.pending_requests)
-    requests = [request for request in pending_requests if _competes_with_run(request, spec)]
-    if not requests:
-        return set()
-
-    live_nodes = [node for node in ask_ray(ray.nodes) if node["Alive"]]
-    draining_nodes = ask_ray(ray_private.draining_nodes)
-    usable_nodes = [node for node in live_nodes if node["NodeID"] not in draining_nodes]
-    groups = ask_ray(placement_group_table).values()
-    caller = (ray.get_runtime_context().get_node_id(), {"CPU": caller_cpus})
-    actors = [caller, *ask_ray(ray_private.actors_outside_of_groups)]
-    unreserved_by_node = _unreserved_resources(usable_nodes, groups, actors)
-
-    descriptions = set()
-    for request in requests:
-        is_feasible = any(count_fitting(request, node["Resources"]) for node in live_nodes)
-        can_start = any(count_fitting(request, resources) > 0 for resources in unreserved_by_node)
-        if is_feasible and not can_start:
-            descriptions.add(describe_resources(request))
-    return descriptions
-
-
-def _competes_with_run(request: Mapping[str, float], spec: RunSpec) -> bool:
-    return any(request.get(name) for name in spec.bundle_resources)
-
-
-def _unreserved_resources(
-    nodes: Iterable[Mapping[str, Any]],
-    groups: Iterable[Mapping[str, Any]],
-    actors: Iterable[tuple[str, Mapping[str, float]]],
-) -> list[dict[str, float]]:
-    """Return the resources that remain on each node after subtracting the placement groups and actors.
-
-    Each entry of `actors` is a pair of a node id and the resources that an actor has reserved on that node.
-    """
-    reservations = list(actors)
-    for info in groups:
-        if info["state"] != "REMOVED":
-            for index, node_id in info["bundles_to_node_id"].items():
-                reservations.append((node_id, info["bundles"][index]))
-
-    resources_by_node = {node["NodeID"]: dict(node["Resources"]) for node in nodes}
-    for node_id, reservation in reservations:
-        node_resources = resources_by_node.get(node_id, {})
-        for name, amount in reservation.items():
-            if name in node_resources:
-                node_resources[name] -= amount
-    return list(resources_by_node.values())
+        return {describe_resources(request.shapes[0].resources) for request in requests}
 
 
 def hooks(driver: Driver) -> RunHooks:

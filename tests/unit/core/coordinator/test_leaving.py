@@ -272,7 +272,7 @@ def test_a_save_that_fails_during_a_stop(asks: bool):
 def test_the_user_learns_what_blocks_growth():
     scenario = Scenario((2, 4))
     scenario.place(1, "a", "b")
-    scenario.send(e.OthersWaiting, True, ("their-group",))  # before anything could grow
+    scenario.send(e.OthersWaiting, True, (e.WaitingRequest(name="their-group"),))  # before anything could grow
     scenario.start()
     scenario.wait(5)
     scenario.join()

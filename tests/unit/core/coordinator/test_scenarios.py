@@ -616,7 +616,7 @@ def test_half_the_placement_timeout_renews_everything_once():
 def test_a_rebooting_node_costs_no_other_node():
     """Ray would give released nodes to other jobs at once."""
     scenario = Scenario(2, timeouts={"placement": 600}).run("a", "b").warm()
-    scenario.send(e.OthersWaiting, True, ("queued",))
+    scenario.send(e.OthersWaiting, True, (e.WaitingRequest(name="queued"),))
     scenario.send(e.NodeLost, "b")
     scenario.start()
     del scenario.where[1, 1]
@@ -679,7 +679,7 @@ def test_a_small_cluster_is_reported_at_once(growth, timeouts, longest):
 def test_a_run_keeps_its_turn_in_a_busy_cluster(growth):
     scenario = Scenario(2)
     scenario.send(e.ClusterMeasured, 2, True, growth)
-    scenario.send(e.OthersWaiting, True, ("queued",))
+    scenario.send(e.OthersWaiting, True, (e.WaitingRequest(name="queued"),))
     scenario.mark()
     scenario.wait(5 * 3600)
     assert scenario.phase is Phase.RENDEZVOUS

@@ -13,7 +13,7 @@ from ray.util.placement_group import placement_group_table
 from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.driver.executor import Executor
-from raylaunch._internal.core.driver.placement import _cluster_growth, _fits_idle_cluster, node_condition, survey
+from raylaunch._internal.core.driver.placement import _cluster_growth, node_condition, survey
 from raylaunch._internal.core.protocol.commands import RequestBundles, StartWorker
 from raylaunch._internal.core.protocol.events import Growth
 from raylaunch._internal.core.system.background import Background
@@ -74,38 +74,6 @@ def test_a_full_name_means_a_short_hostname_too():
 )
 def test_how_many_bundles_an_empty_node_holds(wanted, there, bundles):
     assert count_fitting(wanted, there) == bundles
-
-
-@pytest.mark.parametrize(
-    ("bundles", "nodes", "fits"),
-    [
-        ([3, 3], [4, 4], True),
-        ([3, 3], [4, 2], False),  # there are enough CPUs, but not together
-        ([5, 5, 6], [10, 6], True),
-        ([1] * 100, [50, 49], False),
-    ],
-)
-def test_impossible_groups_do_not_block_growth(bundles, nodes, fits):
-    group = {
-        "bundles": {index: {"CPU": float(cpus), "GPU": 0.0} for index, cpus in enumerate(bundles)},
-        "stats": {"scheduling_state": "QUEUED"},
-    }
-    assert _fits_idle_cluster(group, [{"Resources": {"CPU": float(cpus)}} for cpus in nodes]) == fits
-
-
-def test_a_group_may_need_an_excluded_node(monkeypatch):
-    node = {"NodeID": "a", "Alive": True, "NodeManagerAddress": "10.0.0.7", "NodeManagerHostname": "gpu-12"}
-    group = {"name": "theirs", "state": "PENDING", "bundles": {0: {"CPU": 4.0}}, "stats": {"scheduling_state": ""}}
-    group["bundles_to_node_id"] = {0: ""}
-    answers = {
-        ray.nodes: [{**node, "Resources": {"CPU": 4.0}, "Labels": {}}],
-        placement_group_table: {"theirs": group},
-        ray_private.draining_nodes: {},
-    }
-    monkeypatch.setattr(placement, "ask_ray", answers.get)
-    monkeypatch.setattr(placement, "_cluster_growth", lambda _: Growth.BY_HAND)  # it would start Ray
-    seen = survey(make_spec(num_workers=2, run_id="ours", exclude_nodes=("gpu-12",)))
-    assert (seen.others_waiting, seen.nodes) == (("theirs",), 0)
 
 
 @pytest.mark.parametrize(("workers", "enough"), [(4, True), (5, False)])

@@ -22,5 +22,6 @@ Failures:
 
 Planned changes:
     scaling.py            growing, and moving off nodes that are being drained
+    sharing.py            releasing resources for other jobs
     graceful_exit.py      asking the ranks to save and exit
 """

@@ -12,7 +12,8 @@ The other ranks usually fail a moment later, and `record_late_failure` adds thei
 seconds at most, the incident is *settled*, which makes its root cause final (see `root_cause.py`).
 
 A program may not support the size to which the run has grown, for example because its mesh needs an even size. So if a
-grown generation fails before its first step, step 3 waits for the root cause. See `review_failed_growth`.
+grown generation fails before its first step, step 3 waits for the root cause. See `review_failed_growth`. The same
+applies after the run has given resources back.
 
 If the run can't be restarted, `fail_run` enters `Phase.SETTLING`, which waits for the root cause so that the error
 message can include it. Every run, successful or not, ends in `finish_run`.
@@ -99,10 +100,12 @@ def advice_on_unequal_nodes(state: CoordinatorState, incident: root_cause.Incide
 
 
 def _is_unproven_growth(state: CoordinatorState, incident: root_cause.Incident) -> bool:
-    """Return whether an incident may be due to a larger world size, with which the program has never trained."""
+    """Return whether an incident may be due to a world size that the run has chosen, and that has never trained."""
     sizes = state.run.sizes
     world_size = state.generation.world_size
-    is_unproven = 0 < sizes.latest_working < world_size and world_size not in sizes.working
+    has_grown = 0 < sizes.latest_working < world_size
+    has_given_back = state.generation.number == sizes.shrunk_generation and world_size > state.spec.bounds.min_workers
+    is_unproven = (has_grown or has_given_back) and world_size not in sizes.working
     # `charge_restart` recognizes the loss of a draining node only while the incident is open.
     has_draining_node = not incident.member_nodes().isdisjoint(state.cluster.draining_nodes)
     return is_unproven and incident.generation == state.generation.number and not has_draining_node
@@ -131,10 +134,16 @@ def review_failed_growth(state: CoordinatorState) -> bool:
     sizes.failed.add(state.generation.world_size)
     state.rank_order.return_to(sizes.working_layout)
     state.rendezvous.expect(formation.available_bundle_count(state))
+    world_size = state.generation.world_size
+    change = (
+        f"has grown to {world_size} ranks, and has failed before its first step: it returns to {sizes.latest_working}"
+    )
+    if world_size < sizes.latest_working:
+        change = f"has shrunk to {world_size} ranks, and has failed before its first step: it shrinks further"
+        sizes.shrunk_generation = state.generation.number + 1
     state.log(
-        f"the run has grown to {state.generation.world_size} ranks, and has failed before its first step: it returns to"
-        f" {sizes.latest_working}, and won't try {state.generation.world_size} again. If the program supports only"
-        f" certain sizes, list them in world_sizes (--world-sizes){advice_on_unequal_nodes(state, incident)}",
+        f"the run {change}, and won't try {world_size} again. If the program supports only certain sizes, list them in"
+        f" world_sizes (--world-sizes){advice_on_unequal_nodes(state, incident)}",
         Level.WARNING,
     )
     return True

@@ -22,7 +22,8 @@ A shortage of capacity doesn't always resolve itself. Ray never moves a bundle o
 placed a bundle on a node that is unreachable. Two partly lost placement groups can also deadlock, when each reserves
 resources that the other needs (ray#65147). So before the rendezvous gives up, it tries one *renewal*: it releases all
 of its placement groups, and requests them again. A queued run does the same, although it never gives up. A run that
-has reserved nothing can't be part of a deadlock, so it keeps its request and its place in Ray's queue.
+has reserved nothing can't be part of a deadlock, so it keeps its request and its place in Ray's queue. If the
+other placement group belongs to a raylaunch run, `sharing.py` brings the renewal forward.
 
 If the user has set `world_sizes`, the generation takes the largest listed size that the usable bundles allow, and
 `ranks.py` selects the bundles.
@@ -33,7 +34,7 @@ from __future__ import annotations
 import math
 
 from raylaunch._internal.core.coordinator.cluster_state import Bundle, BundleState, Node, WorkerState
-from raylaunch._internal.core.coordinator.decisions import exclusion, latest_checkpoint, spares
+from raylaunch._internal.core.coordinator.decisions import exclusion, latest_checkpoint, sharing, spares
 from raylaunch._internal.core.coordinator.generation import Reminder, Shortage
 from raylaunch._internal.core.coordinator.ranks import build_promotions, select_bundles
 from raylaunch._internal.core.coordinator.restart_policy import jitter
@@ -126,21 +127,9 @@ def predict_ranks(state: CoordinatorState) -> None:
 def _order_ranks(state: CoordinatorState, candidates: list[Bundle]) -> list[list[Bundle]]:
     """Select as many candidates as the allowed world sizes permit, and return them grouped by node, in rank order."""
     rank_order = state.rank_order
-    count = fitting_units(state, len(candidates))
+    count = state.fitting_units(len(candidates))
     bundles = select_bundles(candidates, count, last_layout=rank_order.last_layout, domains=rank_order.domains)
     return rank_order.order(bundles, state.cluster.nodes)
-
-
-def fitting_units(state: CoordinatorState, available: int) -> int:
-    """Return how many of the available bundles the next generation can use, without a size that has failed."""
-    bounds = state.spec.bounds
-    sizes = state.run.sizes
-    if state.generation.world_size in sizes.failed:  # The run trains again before it tries another size.
-        available = min(available, sizes.latest_working // bounds.unit)
-    count = bounds.fitting_units(available)
-    while count * bounds.unit in sizes.failed:
-        count = bounds.fitting_units(count - 1)
-    return count
 
 
 def _bundles_in(state: CoordinatorState, *bundle_states: BundleState) -> list[Bundle]:
@@ -282,12 +271,16 @@ def _wait_for_capacity(state: CoordinatorState) -> None:
     if elapsed >= timeout:
         raise CapacityTimeoutError(_describe_capacity_timeout(state, elapsed))
 
+    if blocked_run := sharing.poll_blocked_run(state):
+        _renew_placement_groups(state, f"the run is below its minimum size, and keeps {blocked_run} from training")
+        return
+
     has_resources = cluster.reserved or cluster.workers
     if has_resources and not rendezvous.renewed:
         if any(_has_stuck_bundles(state, cluster.nodes[node_id]) for node_id in cluster.draining_nodes):
             _renew_placement_groups(state, "a node is being drained")
             return
-        fraction = CONTENDED_RENEWAL_FRACTION if state.placement.others_waiting else RENEWAL_FRACTION
+        fraction = CONTENDED_RENEWAL_FRACTION if state.placement.others.requests else RENEWAL_FRACTION
         if rendezvous.is_queued:
             renew_after = state.spec.timeouts.longest_placement * fraction
         else:

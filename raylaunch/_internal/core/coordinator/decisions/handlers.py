@@ -146,9 +146,11 @@ def bundles_lost(state: CoordinatorState, event: events.BundlesLost) -> None:
 
 
 def others_waiting(state: CoordinatorState, event: events.OthersWaiting) -> None:
-    """Record whether other jobs are waiting for resources. While they are, the run requests no growth."""
+    """Record the requests of other jobs. `sharing.py` describes how the run responds."""
+    was_growth_blocked = state.placement.others.waiting
     state.placement.record_others_waiting(event)
-    if state.phase is Phase.RUNNING:
+    state.cluster.mark_nodes_changed()
+    if state.phase is Phase.RUNNING and not was_growth_blocked:
         scaling.log_blocked_growth(state)
 
 

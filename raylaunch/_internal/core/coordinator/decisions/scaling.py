@@ -8,7 +8,8 @@ are placement groups of one bundle each. Ray places them when resources become f
 demand. The transition functions call `update_placement_groups` to keep these requests up to date.
 
 In Ray 2.60, all pending placement groups compete for freed resources. Growth could therefore starve another job, or
-the run's own minimum group. So the run withdraws its growth requests while either of them is waiting for resources.
+the run's own minimum group. So the growth requests avoid the nodes for which another job waits, and are withdrawn
+while the minimum group waits.
 
 With `world_sizes`, new bundles stay reserved but unused until they add up to the next listed size. If the run released
 them, it could never collect enough bundles, and an autoscaler would remove their nodes. The same applies after a
@@ -21,8 +22,8 @@ Planned changes
 A process group can't be resized, so adding or removing nodes takes a restart. Unlike a restart after a failure, such a
 *planned change* can be prepared while the ranks keep training. `transitions.running` drives these steps:
 
-1. `advance_planned_change` notices that new bundles are ready, or that ranks run on a draining node. It starts a spare
-   in every slot that will remain in use, unless the user has set `spares=0`.
+1. `advance_planned_change` notices that new bundles are ready, that ranks run on a draining node, or that another job
+   needs bundles (see `sharing.py`). It starts a spare in every slot, unless the user has set `spares=0`.
 2. When the spares are ready, it asks the ranks to save a checkpoint and exit (see `graceful_exit.py`).
 3. When the ranks have exited, `restart` begins a rendezvous, which promotes the spares.
 
@@ -51,6 +52,7 @@ from raylaunch._internal.core.coordinator.decisions import (
     formation,
     graceful_exit,
     recovery,
+    sharing,
     spares,
 )
 from raylaunch._internal.core.coordinator.generation import PlannedChange
@@ -66,8 +68,6 @@ MAX_PENDING_GROWTH = 16
 #: To grow beyond a failed size, a run collects bundles for this long in each period. The values are chosen.
 COLLECTION_SECONDS = 300.0
 COLLECTION_PERIOD_SECONDS = 1800.0
-#: The maximum number of placement groups that a message lists.
-MAX_LISTED_GROUPS = 8
 #: The `Notice.reason` that the ranks receive before the run grows.
 GROWTH_REASON = "new resources are available"
 #: The `Notice.reason` that the ranks receive before they move back into the minimum group.
@@ -165,14 +165,17 @@ def _may_request_growth(state: CoordinatorState, missing_count: int) -> bool:
     # Ray places the lost bundles of the minimum group all at once. If some of these bundles have been replaced, the run
     # needs fewer resources than Ray is waiting for.
     awaits_minimum_group = 0 < cluster.minimum_pending <= missing_count or state.placement.retry_at is not None
-    # A run that has released its minimum group depends on growth groups even for its minimum size.
-    has_minimum = cluster.reserved + cluster.minimum_pending >= state.spec.bounds.min_units
-    gives_way = state.placement.others_waiting and has_minimum
+    gives_way = _has_minimum(state) and (state.placement.others.waiting or not sharing.poll_handover(state))
     if awaits_minimum_group or gives_way:
         return False
     # Even with `grow=False`, a new generation starts as large as it can, and a drain leads to a new generation.
     expects_generation = state.phase is Phase.RENDEZVOUS or bool(_draining_nodes_with_ranks(state))
     return expects_generation or _wants_more_bundles(state)
+
+
+def _has_minimum(state: CoordinatorState) -> bool:
+    """Return whether growth is optional. A run that has released its minimum group may depend on growth groups."""
+    return state.cluster.reserved + state.cluster.minimum_pending >= state.spec.bounds.min_units
 
 
 def _wants_more_bundles(state: CoordinatorState) -> bool:
@@ -192,15 +195,17 @@ def _wants_more_bundles(state: CoordinatorState) -> bool:
 def log_blocked_growth(state: CoordinatorState) -> None:
     """Tell the user if the run would grow, but is giving way to the placement groups of other jobs."""
     wants_to_grow = state.spec.grow and state.generation.world_size < state.spec.bounds.max_workers
-    if wants_to_grow and state.placement.others_waiting:
-        names = ", ".join(state.placement.other_groups[:MAX_LISTED_GROUPS])
-        state.log(f"the run doesn't grow while other placement groups wait for resources: {names}")
+    if wants_to_grow and state.placement.others.waiting:
+        names = ", ".join(dict.fromkeys(request.name for request in state.placement.others.requests))
+        state.log(f"the run doesn't grow while other jobs wait for resources: {names}")
 
 
 def _growth_constraints(state: CoordinatorState) -> NodeConstraints:
     """Return the constraints that keep growth groups on healthy nodes, and extend the placement strategy to them."""
     used_ids = {node.id for node in state.cluster.nodes.values() if node.bundles and not node.lost}
     avoided_ids = _nodes_to_avoid(state)
+    if _has_minimum(state):
+        avoided_ids.update(state.placement.others.nodes)
     if state.spec.placement_strategy == "STRICT_SPREAD":
         avoided_ids |= used_ids
     required_ids = used_ids if state.spec.placement_strategy == "STRICT_PACK" else set()
@@ -262,7 +267,7 @@ def _release_leftover_bundles(state: CoordinatorState) -> None:
     The run keeps these groups for as long as it may request further bundles.
     """
     has_gaps = state.spec.world_sizes or state.run.sizes.failed
-    more_may_follow = _wants_more_bundles(state) and not state.placement.others_waiting
+    more_may_follow = _wants_more_bundles(state) and not state.placement.others.waiting
     if not has_gaps or more_may_follow or state.phase is not Phase.RUNNING:
         return
 
@@ -303,21 +308,38 @@ def advance_planned_change(state: CoordinatorState) -> None:
 
     drain_reason = _reason_to_vacate_nodes(state)
     is_drain = drain_reason is not None
+    sharing_reason = _poll_giving_back(state)
     plan = generation.plan
     if plan is None:
-        if not is_drain and not _poll_growth(state):
+        if not is_drain and not sharing_reason and not _poll_growth(state):
             _log_unused_workers(state)
             _continue_unchanged(state)
             return
-        growth_reason = SURPLUS_REASON if _may_give_up_surplus(state) else GROWTH_REASON
-        plan = _plan_change(state, drain_reason or growth_reason, is_drain=is_drain)
+        plan = _plan_change(state, drain_reason or sharing_reason or _growth_reason(state), is_drain=is_drain)
 
     if is_drain:
         _advance_drain(state, plan)
-    elif _allows_larger_size(state, _unused_bundle_count(state)) or _may_give_up_surplus(state):
+    elif sharing_reason or _allows_larger_size(state, _unused_bundle_count(state)) or _may_give_up_surplus(state):
+        plan.reason = sharing_reason or _growth_reason(state)
         _request_exit_when_ready(state, plan, is_drain=False)
     else:  # The reason for the change no longer applies.
         _continue_unchanged(state)
+
+
+def _growth_reason(state: CoordinatorState) -> str:
+    return SURPLUS_REASON if _may_give_up_surplus(state) else GROWTH_REASON
+
+
+def _poll_giving_back(state: CoordinatorState) -> str | None:
+    """Return the reason for a restart that gives resources back, if one is due. Unused bundles need no restart."""
+    owed = sharing.poll_owed_groups(state)
+    if any(group.bundles[0].occupied for group in owed):
+        return sharing.describe(owed) if _poll_restart_allowed(state) else None
+    if owed:
+        state.log(sharing.describe(owed))
+        sharing.give_back(state, owed)
+        update_placement_groups(state)
+    return None
 
 
 def _continue_unchanged(state: CoordinatorState) -> None:
@@ -408,10 +430,14 @@ def _starting_spares(state: CoordinatorState) -> set[int]:
 def restart(state: CoordinatorState) -> None:
     """Complete a planned change after the ranks have exited, by ending the generation and beginning a rendezvous."""
     assert state.generation.exit_request is not None
-    expected_bundles = _next_bundle_count(state)
     reason = state.generation.exit_request.reason
-    message = _describe_restart(state, reason, expected_bundles)
+    owed = sharing.poll_owed_groups(state, have_ranks_exited=True)
     failures.end_generation(state)
+    if owed or reason.startswith(sharing.REASON):  # Even if nothing can be released, the next attempt has to wait.
+        sharing.give_back(state, owed)
+        state.run.sizes.shrunk_generation = state.generation.number + 1
+    expected_bundles = _next_bundle_count(state)
+    message = _describe_restart(state, sharing.describe(owed) if owed else reason, expected_bundles)
     surplus = _unused_bundle_count(state) - state.spec.bounds.max_units
     if reason == SURPLUS_REASON and surplus > 0:
         state.release_groups([bundle.group for bundle in state.cluster.growth_bundles()[-surplus:]])
@@ -434,21 +460,23 @@ def _describe_restart(state: CoordinatorState, reason: str, expected_bundles: in
 
 
 def _poll_growth(state: CoordinatorState) -> bool:
-    """Return whether the run should restart now to use new bundles. Request a `Tick` for `min_generation_age`."""
+    """Return whether the run should restart now to use new bundles."""
     if not state.spec.grow:
         return False
     has_new_bundles = _allows_larger_size(state, state.cluster.unoccupied[BundleState.USABLE])
     would_grow = has_new_bundles and _next_bundle_count(state) > _current_bundle_count(state)
-    if not would_grow and not _may_give_up_surplus(state):
-        return False
+    return (would_grow or _may_give_up_surplus(state)) and _poll_restart_allowed(state)
 
+
+def _poll_restart_allowed(state: CoordinatorState) -> bool:
+    """Return whether the run may restart by choice now. Request a `Tick` for `min_generation_age`."""
     progress = state.run.progress
     program_reports_steps = progress.highest_step >= 0
     has_resumed = progress.last_report is not None and progress.last_report.generation == state.generation.number
     if program_reports_steps and not has_resumed:
         return False  # The ranks are still loading their checkpoint, and wouldn't see a notice.
 
-    assert state.generation.formed_at is not None, "only a running generation grows"
+    assert state.generation.formed_at is not None, "only a running generation changes its size"
     earliest_time = state.generation.formed_at + state.spec.timeouts.min_generation_age
     if state.now < earliest_time:
         state.output.wake_at(earliest_time)
@@ -490,7 +518,7 @@ def _next_bundle_count(state: CoordinatorState) -> int:
         node = state.cluster.nodes[node_id]
         if node.accepts_ranks and not node.suspect and node_id not in state.cluster.outages:
             bundle_keys.update(key for key in used_keys if key in node.bundles)
-    return formation.fitting_units(state, len(bundle_keys))
+    return state.fitting_units(len(bundle_keys))
 
 
 def _allows_larger_size(state: CoordinatorState, added_bundles: int) -> bool:
@@ -498,7 +526,7 @@ def _allows_larger_size(state: CoordinatorState, added_bundles: int) -> bool:
     if not added_bundles:  # This is the usual case.
         return False
     current_count = _current_bundle_count(state)
-    return formation.fitting_units(state, current_count + added_bundles) > current_count
+    return state.fitting_units(current_count + added_bundles) > current_count
 
 
 def _log_unused_workers(state: CoordinatorState) -> None:
@@ -571,7 +599,7 @@ def _awaits_replacement(state: CoordinatorState, plan: PlannedChange) -> bool:
     """Return whether a drain should wait for further bundles, so that the run shrinks less. If so, request a `Tick`."""
     cluster = state.cluster
     staying_count = _staying_bundle_count(state)
-    ready_count = formation.fitting_units(state, staying_count + cluster.unoccupied[BundleState.USABLE])
+    ready_count = state.fitting_units(staying_count + cluster.unoccupied[BundleState.USABLE])
     if ready_count >= _current_bundle_count(state):
         return False
 
@@ -581,7 +609,7 @@ def _awaits_replacement(state: CoordinatorState, plan: PlannedChange) -> bool:
     halfway_times = [node.draining_since + seconds / 2 for node, seconds in warnings.items()]
     deadline = min([plan.deadline, *halfway_times])
 
-    is_starting = formation.fitting_units(state, staying_count + _unused_bundle_count(state)) > ready_count
+    is_starting = state.fitting_units(staying_count + _unused_bundle_count(state)) > ready_count
     if not is_starting:
         if not cluster.bundle_states[BundleState.PENDING]:
             return False

@@ -1,0 +1,130 @@
+"""Decides when a run releases resources for the other jobs of a shared cluster (ADR 58).
+
+A run owns its minimum size, and borrows the rest. The event `OthersWaiting` tells which requests could use the run's
+resources, and which resources each request needs. There are three responses:
+
+- The run doesn't grow on the nodes for which a request waits (see `scaling.py`).
+- A training run *gives back* growth groups to a request that has waited for a minute. This is a planned change, and
+  happens only if no step is lost.
+- A run that is below its minimum size releases all of its workers if another run can then train (see `formation.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from raylaunch._internal.core.coordinator.cluster_state import BundleState, Group
+from raylaunch._internal.core.coordinator.ranks import snapshot_holders
+from raylaunch._internal.core.coordinator.state import CoordinatorState
+from raylaunch._internal.core.protocol.commands import Level
+
+#: A request must wait this long before a run releases resources, because a shorter wait isn't worth a restart.
+PATIENCE_SECONDS = 60.0
+#: If several runs could give back, each run leaves this much time to the previous run. The value is chosen.
+TURN_SECONDS = 30.0
+#: Runs that hold each other's workers wait only long enough for Ray to find idle nodes.
+DEADLOCK_SECONDS = 5.0
+#: After giving back, a run requests no growth for this long, so that the other job gets the resources.
+HANDOVER_SECONDS = 10.0
+#: The beginning of the `Notice.reason` that the ranks receive before the run gives back.
+REASON = "the run gives resources back"
+
+
+def poll_blocked_run(state: CoordinatorState) -> str | None:
+    """Return the name of the run for which this waiting run should release its workers now, if there is such a run."""
+    for wait in state.placement.waits(state.now, with_lapsed=False):
+        if wait.request.needs_all:
+            patience = DEADLOCK_SECONDS if wait.request.holds_workers else PATIENCE_SECONDS
+            if _poll_time(state, max(wait.since, state.rendezvous.shortage_began_at) + patience):
+                return wait.request.name
+    return None
+
+
+def poll_handover(state: CoordinatorState) -> bool:
+    """Return whether other jobs have had enough time to take the resources that the run has given back."""
+    return _poll_time(state, state.placement.gave_back_at + HANDOVER_SECONDS)
+
+
+def poll_owed_groups(state: CoordinatorState, *, have_ranks_exited: bool = False) -> dict[Group, str]:
+    """Return the growth groups that the run should give back now, each with the name of the request that needs it."""
+    owed: dict[Group, str] = {}
+    for wait in state.placement.waits(state.now, with_lapsed=have_ranks_exited):
+        request = wait.request
+        is_outdated = any(group_id not in state.cluster.groups for group_id in request.needed_groups)
+        if not request.needed_groups or is_outdated or not state.spec.grow:
+            continue
+        due_at = max(wait.since, state.placement.gave_back_at) + PATIENCE_SECONDS + request.turn * TURN_SECONDS
+        groups = [state.cluster.groups[group_id] for group_id in request.needed_groups]
+        needs_restart = have_ranks_exited or any(group.bundles[0].occupied for group in groups)
+        if not _poll_time(state, due_at) or (needs_restart and not _answers_notices(state, request.name)):
+            continue
+        if len(_remaining_bundle_nodes(state, {*owed, *groups})) < state.spec.bounds.min_units:
+            continue
+
+        # If the snapshot allows only some of the groups, the next generation gives back the others.
+        for group in groups:
+            if not needs_restart or _keeps_all_steps(state, {*owed, group}, have_ranks_exited=have_ranks_exited):
+                owed[group] = request.name
+        if not owed:
+            _explain_refusal(state, request.name, "its State is only in memory, and needs a path on shared storage")
+    return owed
+
+
+def give_back(state: CoordinatorState, owed: dict[Group, str]) -> None:
+    state.release_groups(list(owed))
+    state.placement.record_giving_back(state.now)
+
+
+def describe(owed: dict[Group, str]) -> str:
+    """Return the reason for giving back, which the user and the ranks see."""
+    first_name, *other_names = dict.fromkeys(owed.values())
+    others = f" and {len(other_names)} more" if other_names else ""
+    return f"{REASON} for {first_name}{others}"
+
+
+def _answers_notices(state: CoordinatorState, request_name: str) -> bool:
+    """Return whether the live ranks are known to save and exit when they are asked to."""
+    report = state.run.progress.steps.report
+    if report is None or report.generation != state.generation.number:
+        return False
+    if not report.answers_notices:
+        _explain_refusal(state, request_name, "the program uses neither State nor Context.between_steps")
+    return report.answers_notices
+
+
+def _explain_refusal(state: CoordinatorState, request_name: str, reason: str) -> None:
+    if state.run.first_warning(reason):
+        state.log(
+            f"{request_name} waits for resources, but the run would lose steps if it shrank: {reason}", Level.WARNING
+        )
+
+
+def _remaining_bundle_nodes(state: CoordinatorState, released: Collection[Group]) -> list[str]:
+    """Return the node of each bundle that the next generation could use without the released groups."""
+    bundles = [bundle for bundle in state.cluster.bundles() if bundle.group not in released]
+    return [bundle.node for bundle in bundles if bundle.state in (BundleState.USABLE, BundleState.STARTING)]
+
+
+def _keeps_all_steps(state: CoordinatorState, released: Collection[Group], *, have_ranks_exited: bool) -> bool:
+    """Return whether the next generation can load the ranks' last step without the released groups."""
+    saved = state.run.progress.steps.saved()
+    if saved is None:  # The program writes its own checkpoints.
+        return True
+    expects_checkpoint = not have_ranks_exited and bool(state.run.state_history.interrupted_path)
+    if expects_checkpoint or not saved.steps_since_checkpoint:
+        return True
+
+    # Each node's part of the snapshot has one mirror, on the next node of the ring.
+    bundle_nodes = _remaining_bundle_nodes(state, released)
+    ring = list(state.rank_order.last_layout)
+    holders = set(snapshot_holders(ring, available=set(bundle_nodes)))
+    is_complete = all(ring[index - 1] in holders or node in holders for index, node in enumerate(ring))
+    are_holders_used = len(holders) <= state.fitting_units(len(bundle_nodes))
+    return saved.snapshot_step is not None and is_complete and are_holders_used
+
+
+def _poll_time(state: CoordinatorState, at: float) -> bool:
+    """Return whether a time has come. If not, request a `Tick`."""
+    if state.now < at:
+        state.output.wake_at(at)
+    return state.now >= at
