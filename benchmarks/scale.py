@@ -241,6 +241,7 @@ class Simulation:
         )
         for where, name, new in (
             (placement, "create_group", self._create_group),
+            (placement, "node_names", lambda _nodes: {node: node for node in survey.needed}),
             (placement, "nodes_of", lambda group: group.placed),
             (placement, "survey", lambda _spec, _unhealthy: survey),
             (executor, "remove_placement_group", lambda _: None),

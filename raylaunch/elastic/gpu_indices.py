@@ -25,7 +25,7 @@ from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.node.gpu_probe import probe_devices
 from raylaunch._internal.options import Options, RunSpec
 from raylaunch._internal.text import plural
-from raylaunch.errors import ConfigError, short_id
+from raylaunch.errors import ConfigError
 
 #: How long Ray may take to reserve the free GPUs and to report their indices, in seconds.
 CLAIM_TIMEOUT = 30.0
@@ -158,6 +158,7 @@ def _claim_free_gpus(spec: RunSpec, highest_index: int) -> list[GpuClaim]:
 
 def _describe_busy_gpus(spec: RunSpec, indices: tuple[int, ...], claims: list[GpuClaim]) -> str:
     free_gpus_by_node = {claim.node: sorted(claim.groups) for claim in claims}
+    names = placement.node_names(placement.all_nodes())
     details = []
     for node, resources in placement.total_resources().items():
         free_gpus = free_gpus_by_node.get(node, [])
@@ -165,7 +166,7 @@ def _describe_busy_gpus(spec: RunSpec, indices: tuple[int, ...], claims: list[Gp
         if busy_gpus and resources.get("GPU", 0) > max(indices):
             busy_text = ", ".join(map(str, busy_gpus))
             free_text = ", ".join(map(str, free_gpus)) or "none"
-            details.append(f"node {short_id(node)}: in use by others: GPU {busy_text}; free: {free_text}")
+            details.append(f"node {names.get(node, node)}: in use by others: GPU {busy_text}; free: {free_text}")
 
     indices_text = ",".join(map(str, indices))
     required_nodes = plural(spec.bounds.min_units, "node")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import socket
 import time
 
 import pytest
@@ -66,7 +67,7 @@ def used_by_another_job(bundles, **options):
 def test_chosen_gpus_are_taken_from_a_node_where_they_are_free(on_gpus, gpu_nodes):
     node = gpu_nodes.nodes[0].node_id
     with used_by_another_job([{"GPU": 2}], bundle_label_selector=[{"ray.io/node-id": node}]):  # GPUs 0 and 1
-        with pytest.raises(ConfigError, match=rf"node {node[:8]}: .*GPU 1; free: 2, 3"):
+        with pytest.raises(ConfigError, match=rf"node {socket.gethostname()}\S*: .*GPU 1; free: 2, 3"):
             on_gpus("cuda:1,3", nnodes=2)
         values = on_gpus("cuda:1,3")
     devices = ["cuda:0", "cuda:1"]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+import socket
 import sys
 import time
 from pathlib import Path
@@ -71,8 +72,7 @@ def test_a_failed_job_ends_with_its_cause(cluster, tmp_path):
     module = (job.gates / "module").read_text()
     assert module.startswith(f"{cluster.folder}/ray/session_")  # Ray's copy, not the folder that was submitted
 
-    (node,) = cluster.rows("nodes")
-    cause = f"rank 0 (node {node['node_id'][:8]}, pid "
+    cause = f"rank 0 (node {socket.gethostname()}, pid "
     what = "raised ValueError: no such column: price while running"
     log = job.log()
     # The journal's path follows, and sometimes Ray's own messages about killed workers.

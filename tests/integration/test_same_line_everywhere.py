@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import signal
+import socket
 
 import pytest
 import ray
@@ -85,7 +86,7 @@ def test_every_launcher_reports_the_failure(one_node, command, tmp_path):
     new_job = command("LOGS --rdzv-id=same-a missing.py")
     assert new_job.exit_code() == 1, new_job.stderr
     assert new_job.stderr.count(f"no script {tmp_path / 'missing.py'}") == 1
-    assert f"node {one_node.nodes[0].node_id[:8]}" in new_job.stderr
+    assert f"node {socket.gethostname()}" in new_job.stderr
 
 
 def test_elastic_launch_on_every_node_has_one_result(one_node, tmp_path):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import os
 import re
+import socket
 import sys
 from importlib import metadata
 
@@ -40,7 +41,7 @@ def test_a_module_of_the_driver_alone_is_named(one_node, start, tmp_path, monkey
     assert "No module named 'only_on_the_driver'" in str(error)
     assert "runtime_env={'working_dir': ...}" in str(error)
     assert error.root_cause.node == one_node.nodes[0].node_id
-    assert one_node.nodes[0].node_id[:8] in str(error)
+    assert socket.gethostname() in str(error)
 
 
 #: A sitecustomize.py that hides raylaunch.
@@ -59,7 +60,7 @@ def test_a_node_without_raylaunch_is_named(one_node, start, tmp_path):
     (tmp_path / "sitecustomize.py").write_text(HIDES_RAYLAUNCH)
     error = fails_at_once(start(os.getpid, runtime_env={"env_vars": {"PYTHONPATH": str(tmp_path)}}))
     assert re.search("'raylaunch'.*import.*install", str(error))
-    assert one_node.nodes[0].node_id[:8] in str(error)
+    assert socket.gethostname() in str(error)
 
 
 @pytest.mark.nightly
@@ -75,7 +76,7 @@ def test_a_node_with_other_versions_is_named(one_node, start, tmp_path):
     (tmp_path / "torch-9.9.9.dist-info").mkdir()
     (tmp_path / "torch-9.9.9.dist-info" / "METADATA").write_text("Metadata-Version: 2.1\nName: torch\nVersion: 9.9.9\n")
     error = fails_at_once(start(os.getpid, runtime_env={"env_vars": {"PYTHONPATH": str(tmp_path)}}))
-    node = one_node.nodes[0].node_id[:8]
+    node = socket.gethostname()
     assert re.search(message_pattern(f"node {node} has torch 9.9.9 ... {metadata.version('torch')}"), str(error))
     assert error.root_cause.rank is None
 
@@ -133,7 +134,7 @@ def test_too_many_workers_are_refused_with_the_resources(one_node, start):
     error = start(os.getpid, num_workers=9).error()
     assert isinstance(error, raylaunch.PlacementTimeout)
     assert error.root_cause is None
-    for fact in ("timeouts.placement", "9 x {CPU: 1}", one_node.nodes[0].node_id[:8], "4/4 CPU free", "PENDING"):
+    for fact in ("timeouts.placement", "9 x {CPU: 1}", socket.gethostname(), "4/4 CPU free", "PENDING"):
         assert fact in str(error)
 
 

@@ -39,7 +39,7 @@ class FakePlacement:
         self.nodes[name] = FakeNode(name, f"10.0.0.{len(self.nodes)}", list(range(slots)))
         if self.spec.topology_label:  # not from the random stream: all recorded schedules would change
             rack = ("", "a", "b")[zlib.crc32(f"{name} {slots} {self.spec.timeouts}".encode()) % 3]
-            self.clock.post_once(0.0, e.DomainsFound, {name: rack})
+            self.clock.post_once(0.0, e.NodesFound, {name: rack})
         self.change()
 
     def change(self) -> None:

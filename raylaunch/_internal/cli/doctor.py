@@ -31,6 +31,7 @@ from raylaunch._internal.cli.node_probe import TORCH_TIMEOUT, NodeInfo, NodeProb
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name
 from raylaunch._internal.core.coordinator.decisions.handlers import version_mismatch
 from raylaunch._internal.core.driver.discovery import NO_CLUSTER, with_other_users_clusters
+from raylaunch._internal.core.driver.placement import node_names
 from raylaunch._internal.core.system import cuda_driver
 from raylaunch._internal.core.system.paths import ray_session_directory
 from raylaunch._internal.options import Timeouts
@@ -38,7 +39,7 @@ from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.driver import forget
 from raylaunch._internal.text import plural
 from raylaunch.api import run
-from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, short_id
+from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError
 from raylaunch.result import Report, RunResult
 from raylaunch.version import versions
 
@@ -136,8 +137,11 @@ def _check_connected_cluster() -> Iterator[Check]:
         probe: Any = ray.remote(NodeProbe)
         probes[node] = probe.options(num_cpus=0, scheduling_strategy=affinity).remote()
     gpu_counts = {node: int(entry["Resources"].get("GPU", 0)) for node, entry in nodes.items()}
-    node_infos, errors = _gather({node: probe.facts.remote(gpu_counts[node]) for node, probe in probes.items()})
-    names = {node: f"{short_id(node)} ({entry['NodeManagerAddress']})" for node, entry in nodes.items()}
+    host_names = node_names(list(nodes.values()))
+    node_infos, errors = _gather(
+        {node: probe.facts.remote(host_names[node], gpu_counts[node]) for node, probe in probes.items()}
+    )
+    names = {node: f"{host_names[node]} ({entry['NodeManagerAddress']})" for node, entry in nodes.items()}
     yield _check_cluster(names, errors)
 
     token = ray_private.token_required()
@@ -217,7 +221,7 @@ def check_nodes(node_infos: Sequence[NodeInfo], local_versions: Mapping[str, str
 
     def check(name: str, problem: Callable[[NodeInfo], str], found: str, remedy: str) -> Check:
         """Check all nodes. The callback `problem` describes a node's problem, or returns "" for a healthy node."""
-        problems = {f"{short_id(info.node)} ({info.host})": text for info in node_infos if (text := problem(info))}
+        problems = {f"{info.node} ({info.host})": text for info in node_infos if (text := problem(info))}
         return (
             Check(name, ok=False, found=_group_by_problem(problems), remedy=remedy)
             if problems
@@ -414,9 +418,9 @@ def _group_by_problem(problems: Mapping[str, str]) -> str:
     for node_name, problem in problems.items():
         nodes_by_problem[problem].append(node_name)
     texts = []
-    for problem, node_names in nodes_by_problem.items():
-        more = f" and {len(node_names) - MAX_NAMED_NODES} more" if len(node_names) > MAX_NAMED_NODES else ""
-        texts.append(f"{', '.join(node_names[:MAX_NAMED_NODES])}{more}: {problem}")
+    for problem, names in nodes_by_problem.items():
+        more = f" and {len(names) - MAX_NAMED_NODES} more" if len(names) > MAX_NAMED_NODES else ""
+        texts.append(f"{', '.join(names[:MAX_NAMED_NODES])}{more}: {problem}")
     return "; ".join(texts)
 
 

@@ -25,11 +25,12 @@ from raylaunch._internal.cli.clusters import FoundCluster
 from raylaunch._internal.cli.runs import RunFinder
 from raylaunch._internal.cli.status import last_event
 from raylaunch._internal.core.coordinator.root_cause import format_ranks
+from raylaunch._internal.core.driver.placement import node_names
 from raylaunch._internal.core.node.rank_output import Followers, Output, Source
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.paths import LOG_SUBDIRECTORY, log_root, rank_folder
 from raylaunch._internal.plugins.status.coordinator import ENDED, RunStatus
-from raylaunch.errors import ConfigError, short_id
+from raylaunch.errors import ConfigError
 
 #: The default number of lines to show from each file.
 SINGLE_RANK_LINES = 100
@@ -230,7 +231,7 @@ class _ClusterLogReader:
             try:
                 output += ray.get(self._readers[node].read.remote(ended=ended), timeout=NODE_TIMEOUT)
             except ray.exceptions.RayError as error:
-                self._log(f"node {short_id(node)} sends no more output: {type(error).__name__}")
+                self._log(f"node {node_names(ray.nodes())[node]} sends no more output: {type(error).__name__}")
                 self._drop(node)
         return output
 

@@ -33,6 +33,7 @@ _CAP_IPC_LOCK = 1 << 14  # linux/capability.h
 class NodeInfo:
     """A node's versions, GPUs and limits."""
 
+    #: The node's name in messages.
     node: str
     host: str
     versions: dict[str, str]
@@ -53,11 +54,11 @@ class NodeInfo:
 class NodeProbe:
     """A Ray actor that inspects the node on which it runs."""
 
-    def facts(self, ray_gpus: int) -> NodeInfo:
+    def facts(self, name: str, ray_gpus: int) -> NodeInfo:
         root = log_root()
         shm = "/dev/shm"  # noqa: S108 - NCCL and DataLoader use it
         return NodeInfo(
-            node=ray.get_runtime_context().get_node_id(),
+            node=name,
             host=ray.util.get_node_ip_address(),
             versions=versions(),
             ray_gpus=ray_gpus,

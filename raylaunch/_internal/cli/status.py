@@ -173,7 +173,7 @@ def _idle_lines(status: RunStatus) -> list[str]:
 def _node_lines(nodes: Sequence[NodeRanks]) -> list[str]:
     """Return a line for each node. If there are many nodes, nodes with the same number of ranks share a line."""
     if len(nodes) <= NODE_LINES:
-        return [f"{short_id(node.node)} ({node.host}): {_format_node_ranks([node])}" for node in nodes]
+        return [f"{node.name} ({node.host}): {_format_node_ranks([node])}" for node in nodes]
 
     nodes_by_count: dict[int, list[NodeRanks]] = defaultdict(list)
     for node in nodes:
@@ -183,7 +183,7 @@ def _node_lines(nodes: Sequence[NodeRanks]) -> list[str]:
         node = group[0]
         size = plural(node.count, "rank")
         if len(group) == 1:
-            lines.append(f"{short_id(node.node)} ({node.host}) with {size}: {_format_node_ranks(group)}")
+            lines.append(f"{node.name} ({node.host}) with {size}: {_format_node_ranks(group)}")
         else:
             lines.append(f"{len(group)} nodes with {size} each: {_format_node_ranks(group)}")
     return lines[:NODE_LINES]

@@ -18,7 +18,14 @@ from raylaunch._internal.core.coordinator.machine import Coordinator, Decision
 from raylaunch._internal.core.coordinator.root_cause import Incident
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol.commands import Finish, Promote
-from raylaunch._internal.core.protocol.events import Event, FirstStep, RunRequested, StepReached, WorkerStarted
+from raylaunch._internal.core.protocol.events import (
+    Event,
+    FirstStep,
+    NodesFound,
+    RunRequested,
+    StepReached,
+    WorkerStarted,
+)
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.costs import Costs, Recovery, Saved
 from raylaunch._internal.options import RunSpec
@@ -122,7 +129,8 @@ class History:
         self.generations: list[GenerationRecord] = []
         self.failures: list[FailureRecord] = []
         self.exclusions: list[Exclusion] = []
-        #: The host names, by node id.
+        #: The nodes' names and addresses, by node id.
+        self.node_names: dict[str, str] = {}
         self.hosts: dict[str, str] = {}
         #: The reported steps, as pairs of a time and a step.
         self.curve: list[tuple[float, int]] = []
@@ -196,6 +204,8 @@ class History:
         if isinstance(event, RunRequested):
             self.began = now - event.ray_start_seconds
             self.run = RunRecord(event.spec, self.began, now)
+        elif isinstance(event, NodesFound):
+            self.node_names.update(event.names)
         elif isinstance(event, WorkerStarted):
             self.hosts[event.node] = event.host
         elif isinstance(event, StepReached):

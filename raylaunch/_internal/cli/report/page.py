@@ -217,7 +217,8 @@ def _summarize_names(names: list[str]) -> str:
 
 def _node_name(history: History, node: str) -> str:
     host = history.hosts.get(node)
-    return f"{short_id(node)} ({host})" if host else short_id(node)
+    name = history.node_names.get(node) or short_id(node)
+    return f"{name} ({host})" if host else name
 
 
 def _last_failure(history: History, ask_cluster: bool) -> tuple[str, str, list[tuple[str, str]]]:

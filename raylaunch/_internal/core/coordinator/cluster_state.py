@@ -27,7 +27,7 @@ from typing import NamedTuple
 
 from raylaunch._internal.core.protocol.commands import Assignment, Process, Promote
 from raylaunch._internal.core.protocol.events import WorkerReady
-from raylaunch.errors import Ending, Failure
+from raylaunch.errors import Ending, Failure, short_id
 
 #: The id of a bundle's placement group, and the bundle's index in that placement group.
 BundleKey = tuple[int, int]
@@ -86,6 +86,7 @@ class Worker:
     slot: Slot
     state: WorkerState = WorkerState.STARTING
     node: str = ""
+    node_name: str = ""
     host: str = ""
     process: Process | None = None
     #: When the worker's start times out, as `timeouts.start` requires.
@@ -116,6 +117,7 @@ class Worker:
             rank=self.rank,
             local_rank=self.local_rank,
             node=self.node or self.slot.bundle.node,
+            node_name=self.node_name,
             host=self.host,
             pid=ending.pid or (self.process.pid if self.process else 0),
             generation=self.generation,
@@ -204,8 +206,6 @@ class Node:
     id: str
     #: The number of nodes that the run had seen before this node.
     order: int
-    #: The name of the node's host, once a worker has started there.
-    hostname: str = ""
     #: The position in the order of the ranks that the node's launcher has requested, or None for any position.
     requested_rank: int | None = None
     #: The number of CPUs that the node's processes may use, or None if the number is unknown.
@@ -277,6 +277,8 @@ class ClusterState:
         #: All workers whose processes may exist, by id.
         self.workers: dict[int, Worker] = {}
         self.nodes: dict[str, Node] = {}
+        #: See `NodesFound.names`.
+        self.node_names: dict[str, str] = {}
         #: The highest ids that have been assigned so far.
         self.last_worker = 0
         self.last_group = 0
@@ -435,6 +437,10 @@ class ClusterState:
         if node not in self.nodes:
             self.nodes[node] = Node(node, order=len(self.nodes))
         return self.nodes[node]
+
+    def name_of(self, node: str) -> str:
+        """Return the name by which messages refer to the node with the given id."""
+        return self.node_names.get(node) or short_id(node)
 
     def mark_nodes_changed(self) -> None:
         self.nodes_changed = True

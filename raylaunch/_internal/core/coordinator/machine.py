@@ -207,7 +207,7 @@ HANDLERS: dict[type[events.Event], Handler[CoordinatorState]] = {
     events.ResultCollected: handlers.result_collected,
     events.WorkerFailed: handlers.worker_failed,
     events.WorkerLost: handlers.worker_lost,
-    events.DomainsFound: handlers.domains_found,
+    events.NodesFound: handlers.nodes_found,
     events.NodeLost: handlers.node_lost,
     events.NodeUnreachable: outages.node_unreachable,
     events.NodesProbed: outages.nodes_probed,

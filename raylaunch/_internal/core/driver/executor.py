@@ -44,7 +44,7 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.messages import AgentEvent, UserMessage
 from raylaunch._internal.core.system.background import Background
 from raylaunch._internal.core.system.masking import without_values
-from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
+from raylaunch.errors import UNHEALTHY, Ending, EndKind
 
 logger = logging.getLogger("raylaunch")
 
@@ -300,23 +300,26 @@ class Executor:
             await group.ready()
             nodes = await asyncio.get_running_loop().run_in_executor(None, placement.nodes_of, group)
 
-        if self._spec.topology_label is not None:
-            await self._report_domains(self._spec.topology_label, nodes)
+        await self._report_new_nodes(nodes)
         if group_id in self._groups:
             self._bundle_nodes[group_id] = nodes
             self._previously_used_nodes.update(nodes)
             self._prestarted_nodes.difference_update(nodes)
         return nodes
 
-    async def _report_domains(self, label: str, nodes: Sequence[str]) -> None:
-        """Post the topology domain, which is the value of `label`, of each node that is new to the run."""
-        if any(node not in self._domains for node in nodes):
-            self._domains |= await asyncio.get_running_loop().run_in_executor(None, placement.label_values, label)
-        new_domains = {node: self._domains.get(node, "") for node in nodes if node not in self._previously_used_nodes}
-        if new_domains:
-            self._post(events.DomainsFound(domains=new_domains))
+    async def _report_new_nodes(self, nodes: Sequence[str]) -> None:
+        """Post the name and the topology domain of each node that is new to the run."""
+        label = self._spec.topology_label
+        if any(node not in self._nodes.names for node in nodes):
+            table = await asyncio.to_thread(placement.all_nodes)
+            self._nodes.names |= placement.node_names(table)
+            self._domains |= {node["NodeID"]: node["Labels"].get(label, "") for node in table}
+        names = {node: self._nodes.name_of(node) for node in nodes if node not in self._previously_used_nodes}
+        domains = {} if label is None else {node: self._domains.get(node, "") for node in names}
+        if names:
+            self._post(events.NodesFound(domains=domains, names=names))
 
-        unlabeled_nodes = [short_id(node) for node, domain in new_domains.items() if not domain]
+        unlabeled_nodes = [names[node] for node, domain in domains.items() if not domain]
         if unlabeled_nodes:
             location = f"node {unlabeled_nodes[0]}"
             if len(unlabeled_nodes) > 1:

@@ -109,6 +109,8 @@ class Nodes:
         self._console = console
         self._links: dict[str, NodeLink] = {}
         self._addresses: dict[str, Address] = {}
+        #: The result of `placement.node_names`, which the executor updates.
+        self.names: dict[str, str] = {}
         #: How many agents each node has had.
         self._incarnations: Counter[str] = Counter()
         self._background = Background()
@@ -249,6 +251,9 @@ class Nodes:
         await self._shutdowns.finish(AGENT_SHUTDOWN_TIMEOUT + self._config.spec.timeouts.stop + SIGKILL_TIMEOUT)
         self._background.cancel()
 
+    def name_of(self, node: str) -> str:
+        return self.names.get(node) or short_id(node)
+
     async def finish_output(self) -> None:
         """Wait until the console has shown all output. There is no timeout, because the reader may pause at will."""
         await self._last_outputs.finish(seconds=None)
@@ -256,7 +261,7 @@ class Nodes:
     async def _warn_about_slow_exit(self, links: list[NodeLink]) -> None:
         await asyncio.sleep(SLOW_EXIT_WARNING_DELAY)
         remaining_seconds = self._config.spec.timeouts.stop - SLOW_EXIT_WARNING_DELAY
-        nodes = [short_id(link.node) for link in links if not link.has_shut_down]
+        nodes = [self.name_of(link.node) for link in links if not link.has_shut_down]
         if remaining_seconds > 0 and nodes:
             logger.warning(
                 "waiting for the processes on %s to exit after SIGTERM (SIGKILL within %.0f s). To wait less,"
@@ -330,7 +335,7 @@ class Nodes:
             # A shorter silence may be an outage, after which the agent's workers continue.
             has_lease_expired = time.monotonic() - link.waiting_since > self._config.spec.lease_seconds
             if has_lease_expired and await self._is_reachable(link.node):
-                logger.warning("the agent on node %s doesn't answer; starting another", short_id(link.node))
+                logger.warning("the agent on node %s doesn't answer; starting another", self.name_of(link.node))
                 self._declare_lost(link, AGENT_LOST)
 
     async def _is_reachable(self, node: str) -> bool:
@@ -382,11 +387,13 @@ class Nodes:
             survivors = await asyncio.wait_for(self._await_while_reachable(link.node, answer), timeout)
             link.has_shut_down = True
             if survivors:
-                logger.warning("node %s: processes %s are still running after SIGKILL", short_id(link.node), survivors)
+                logger.warning(
+                    "node %s: processes %s are still running after SIGKILL", self.name_of(link.node), survivors
+                )
         except Exception as error:
             logger.info(
                 "node %s: can't confirm that all processes have exited (%s)",
-                short_id(link.node),
+                self.name_of(link.node),
                 type(error).__name__,
             )
         finally:

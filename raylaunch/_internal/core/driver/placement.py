@@ -124,9 +124,20 @@ def check_topology_label(spec: RunSpec) -> None:
     )
 
 
-def label_values(label: str) -> dict[str, str]:
-    """Return the value of a label on each node, or "" where it is missing."""
-    return {node["NodeID"]: node["Labels"].get(label, "") for node in ask_ray(ray.nodes)}
+def node_names(nodes: Sequence[Mapping[str, Any]]) -> dict[str, str]:
+    """Return each node's name for messages: "gpu-12", or "gpu-12/31f1bc35" if another live node shares the host."""
+    live_counts = Counter(node["NodeManagerHostname"] for node in nodes if node["Alive"])
+    names = {}
+    for node in nodes:
+        host = node["NodeManagerHostname"]
+        shares_host = live_counts[host] > (1 if node["Alive"] else 0)
+        names[node["NodeID"]] = f"{host}/{short_id(node['NodeID'])}" if shares_host else host
+    return names
+
+
+def all_nodes() -> list[dict[str, Any]]:
+    """Return the live and the dead nodes."""
+    return list(ask_ray(ray.nodes))
 
 
 def node_condition(user_condition: str | None, only_nodes: Sequence[str], avoid_nodes: Sequence[str]) -> str | None:
@@ -500,7 +511,9 @@ def _describe_nodes(spec: RunSpec) -> list[str]:
     """Return a line for each live node, with its free resources and any reason why the run can't use the node."""
     free_by_node = free_resources()
     draining_nodes = ask_ray(ray_private.draining_nodes)
-    nodes = sorted(_live_nodes(), key=lambda node: str(node["NodeID"]))
+    nodes = _live_nodes()
+    names = node_names(nodes)
+    nodes.sort(key=lambda node: names[node["NodeID"]])
     connection_errors = connect([(node["NodeManagerAddress"], node["NodeManagerPort"]) for node in nodes])
 
     lines = []
@@ -510,7 +523,7 @@ def _describe_nodes(spec: RunSpec) -> list[str]:
         totals = node["Resources"]
         amounts = [f"{free_amounts.get(name, 0):g}/{totals.get(name, 0):g} {name}" for name in spec.bundle_resources]
 
-        line = f"node {short_id(node_id)} ({node['NodeManagerAddress']}): {', '.join(amounts)} free"
+        line = f"node {names[node_id]} ({node['NodeManagerAddress']}): {', '.join(amounts)} free"
         if node_id in draining_nodes:
             line += " (draining)"
         if _is_excluded(spec.exclude_nodes, node):

@@ -435,7 +435,7 @@ class NodeAgent:
 
     async def _diagnose_node(self, command: StartWorker, process: Process, devices: tuple[str, ...]) -> Ending | None:
         """Return an `Ending` that explains why the run must not use this node, or None if the node is usable."""
-        node_label = f"node {short_id(self._node)} ({self._host})"
+        node_label = f"node {socket.gethostname()} ({self._host}, id {short_id(self._node)})"
 
         # A node in `exclude_nodes` can receive workers if it joined the cluster after the run began.
         excluded_name = matching_exclusion(

@@ -15,7 +15,7 @@ faster.
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from raylaunch._internal.core.protocol.commands import BorrowedDirectory
 from raylaunch._internal.options import RunSpec
@@ -156,11 +156,13 @@ class WorkerLost(Event):
 
 
 @dataclass(kw_only=True)
-class DomainsFound(Event):
-    """The driver has looked up the topology domains of new nodes. This event precedes other events about the nodes."""
+class NodesFound(Event):
+    """The driver has looked up new nodes in Ray. This event precedes other events about the nodes."""
 
     #: The value of `topology_label` by node id. The value is "" if a node lacks the label.
     domains: dict[str, str]
+    #: The names by which messages refer to the nodes, by node id. See `placement.node_names`.
+    names: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(kw_only=True)

@@ -10,7 +10,6 @@ from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.events import WorkerStarted
 from raylaunch._internal.core.system.env import CUDA, HIP, ROCR, device_order, violated_mask
 from raylaunch._internal.ray_private import gpu_uuids
-from raylaunch.errors import short_id
 
 logger = logging.getLogger("raylaunch")
 
@@ -44,7 +43,7 @@ class MaskChecker:
                 " (--standalone, RAY_ADDRESS=local)",
                 mask,
                 ",".join(worker.devices),
-                short_id(worker.node),
+                worker.hostname,
             )
 
     def _mask_has_other_names_for(self, worker: WorkerStarted) -> bool:

@@ -89,7 +89,7 @@ async def check_node(
         return failure.ending
 
     config = agent.config
-    node_name = f"node {short_id(agent.node)} ({config.host})"
+    node_name = f"node {socket.gethostname()} ({config.host}, id {short_id(agent.node)})"
     environ = {
         **config.process_env(),
         "RAYLAUNCH_TOKEN": worker_token(config.token, process),

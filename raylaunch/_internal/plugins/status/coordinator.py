@@ -51,6 +51,8 @@ class NodeRanks:
     host: str
     first: int
     count: int
+    #: See `Failure.node_name`.
+    name: str = ""
 
 
 @dataclass(frozen=True)
@@ -246,6 +248,6 @@ def _node_ranks(state: CoordinatorState) -> tuple[NodeRanks, ...]:
         if worker is not None:
             ranks[worker.node, worker.host].append(rank)
     return tuple(
-        NodeRanks(node=node, host=host, first=node_ranks[0], count=len(node_ranks))
+        NodeRanks(node=node, host=host, first=node_ranks[0], count=len(node_ranks), name=state.cluster.name_of(node))
         for (node, host), node_ranks in ranks.items()
     )

@@ -59,3 +59,14 @@ def test_a_node_that_starts_nothing_can_be_excluded_by_the_name_in_the_message()
     assert keyword_in(reason, "exclude_nodes") == {"exclude_nodes": [node[:8]]}
     words = re.findall(r"--exclude-node \w+", reason)[0].split()
     assert plan(parse([*words, "train.py"]), {}, "/").options.exclude_nodes == (node[:8],)
+
+
+@pytest.mark.parametrize("kind", [EndKind.KILLED, EndKind.NODE_LOST])
+def test_messages_name_the_host_instead_of_the_id(kind):
+    scenario = Scenario(2, max_restarts=0)
+    scenario.send(e.NodesFound, domains={}, names={"31f1bc35": "gpu-12"})
+    scenario.run("a", "31f1bc35")
+    scenario.lose(scenario.rank(1), Ending(kind))
+    scenario.wait(10)
+    assert "gpu-12" in scenario.finish.reason
+    assert "31f1bc35" not in scenario.logged()

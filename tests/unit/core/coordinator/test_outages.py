@@ -18,6 +18,7 @@ from tests.helpers.specs import make_spec
 
 def stay_silent(scenario: Scenario, seconds: range, **answer: bool) -> None:
     """Report node b once per second. `answer` is the result of each probe."""
+    scenario.send(e.NodesFound, domains={}, names={"b": "host-b"})
     for second in seconds:
         scenario.send(e.NodeUnreachable, "b", float(second), **answer)
         scenario.wait(1)

@@ -32,7 +32,7 @@ FIELDS: dict[type[e.Event], tuple[Any, ...]] = {
     e.ResultCollected: (1, 1),
     e.WorkerFailed: (1, 1, RAISED),
     e.WorkerLost: (1, KILLED),
-    e.DomainsFound: ({"a": "rack-1"},),
+    e.NodesFound: ({"a": "rack-1"},),
     e.NodeLost: ("a",),
     e.NodeUnreachable: ("a", 3.0),
     e.NodeDraining: ("a", "spot instance reclaimed"),

@@ -58,10 +58,18 @@ def test_the_nodes_of_a_group(own, only, avoid, condition):
         ("GPU-12.cluster.example", True),
         ("gpu-12.other.example", False),
         ("gpu-1", False),
+        ("gpu-12/3f2a90c1", True),
+        ("gpu-12/00000000", False),
     ],
 )
 def test_the_names_of_a_node(name, excluded):
     assert bool(matching_exclusion([name], "3f2a90c1d4e5", "10.0.0.7", "gpu-12.cluster.example")) == excluded
+
+
+def test_a_name_has_the_id_only_if_live_nodes_share_the_host():
+    hosts = {"dead": "gpu-1", "a": "gpu-1", "b": "gpu-2", "c": "gpu-2"}
+    nodes = [{"NodeID": node, "NodeManagerHostname": host, "Alive": node != "dead"} for node, host in hosts.items()]
+    assert [placement.node_names(nodes)[node] for node in "abc"] == ["gpu-1", "gpu-2/b", "gpu-2/c"]
 
 
 def test_a_full_name_means_a_short_hostname_too():
@@ -153,7 +161,7 @@ def test_ray_is_asked_once_where_a_group_is(monkeypatch):
     executor._background, executor._groups, executor._bundle_nodes, executor._worker_nodes = Background(), {}, {}, {}
     executor._previously_used_nodes, executor._prestarted_nodes, executor._borrowed = set(), set(), None
     executor.hooks = ()
-    executor._nodes = SimpleNamespace(send=lambda *order, **_: orders.append(order))
+    executor._nodes = SimpleNamespace(send=lambda *order, **_: orders.append(order), names={"a": "a"}, name_of=str)
 
     async def main() -> None:
         executor.carry_out([RequestBundles(group=1, bundles=4, minimum=True)])
@@ -162,5 +170,5 @@ def test_ray_is_asked_once_where_a_group_is(monkeypatch):
         await executor._background.finish(60)
 
     asyncio.run(main())
-    assert [event.nodes for event in events] == [("a",) * 4]
+    assert [event.nodes for event in events[1:]] == [("a",) * 4]
     assert len(orders) == len(reads) == 1

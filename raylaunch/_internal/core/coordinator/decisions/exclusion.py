@@ -27,7 +27,7 @@ from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Level
 from raylaunch._internal.core.protocol.events import CudaDelayed
 from raylaunch._internal.text import duration
-from raylaunch.errors import EndKind, Failure, short_id
+from raylaunch.errors import EndKind, Failure
 
 #: An incident counts against its node for this many seconds. The value is chosen. Meta reports one failure in about 150
 #: days for an average node (arXiv:2410.21680), so several failures within this time are no coincidence.
@@ -121,7 +121,7 @@ def cuda_delayed(state: CoordinatorState, event: CudaDelayed) -> None:
     if node is None:
         return
     limit = f"{event.seconds:g} s (half of timeouts.start, --start-timeout)"
-    state.log(f"waiting up to {limit} for node {short_id(node.id)}, where {event.problem}", Level.WARNING)
+    state.log(f"waiting up to {limit} for node {state.cluster.name_of(node.id)}, where {event.problem}", Level.WARNING)
     exclude(state, node, reason="can't start CUDA yet", first_seconds=START_EXCLUSION_SECONDS)
 
 
@@ -130,7 +130,7 @@ def exclude(
 ) -> None:
     """Exclude a node temporarily, if another node could replace it. `reason` completes the sentence "node X ..."."""
     if node.accepts_ranks and _can_replace_nodes(state):
-        _begin_exclusion(state, node, f"node {short_id(node.id)} {reason}", first_seconds=first_seconds)
+        _begin_exclusion(state, node, f"node {state.cluster.name_of(node.id)} {reason}", first_seconds=first_seconds)
 
 
 def reject(state: CoordinatorState, node: Node, description: str) -> None:
@@ -181,7 +181,7 @@ def _has_passed_check(node: Node) -> bool:
 
 def _readmit(state: CoordinatorState, node: Node, *, reason: str) -> None:
     state.cluster.set_healthy(node)
-    state.log(f"node {short_id(node.id)} is no longer excluded: {reason}", Level.WARNING)
+    state.log(f"node {state.cluster.name_of(node.id)} is no longer excluded: {reason}", Level.WARNING)
     if state.phase is Phase.RUNNING:
         spares.request(state)
 

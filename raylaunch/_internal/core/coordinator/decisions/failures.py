@@ -183,7 +183,8 @@ def _require_health_check(state: CoordinatorState, worker: Worker, ending: Endin
 
 
 def make_failure(state: CoordinatorState, worker: Worker, ending: Ending) -> Failure:
-    return worker.failure(ending, worker.state, state.now)
+    failure = worker.failure(ending, worker.state, state.now)
+    return replace(failure, node_name=state.cluster.name_of(failure.node))  # The worker may not have started yet.
 
 
 def find_or_open_incident(state: CoordinatorState, worker: Worker, ending: Ending) -> root_cause.Incident:

@@ -43,7 +43,6 @@ from raylaunch._internal.core.protocol.commands import Level
 from raylaunch._internal.core.protocol.events import Growth
 from raylaunch._internal.options import describe_resources
 from raylaunch._internal.text import plural
-from raylaunch.errors import short_id
 
 #: The lower bound of `timeouts.placement`. Ray places a feasible placement group in about 5 ms.
 PLACEMENT_FLOOR_SECONDS = 1.0
@@ -385,6 +384,8 @@ def _log_waiting(state: CoordinatorState, *, seconds_left: float) -> None:
         message = _describe_small_cluster(state)
     else:
         message = f"waiting for capacity: {_describe_available_bundles(state)}"
+    if silent_nodes := sorted(map(state.cluster.name_of, state.cluster.outages)):
+        message += f"; no answer from {', '.join(silent_nodes[:MAX_LISTED_NODES])}"
     if state.rendezvous.is_queued:
         message += "; the cluster is large enough, but its resources are in use (timeouts.placement can limit the wait)"
     else:
@@ -412,7 +413,7 @@ def _describe_starting_workers(state: CoordinatorState, *, with_hint: bool) -> s
     if not with_hint:
         return text
     if late_workers and late_workers[0].process:
-        return f"{text}; process {late_workers[0].process.pid} on node {short_id(late_workers[0].node)} isn't ready"
+        return f"{text}; process {late_workers[0].process.pid} on node {late_workers[0].node_name} isn't ready"
     # Ray 2.60 retries a failing start without reporting the error.
     return f"{text}; if Ray can't start raylaunch's agent, the reason is in raylet.err in Ray's logs on that node"
 
@@ -487,12 +488,12 @@ def _describe_capacity_timeout(state: CoordinatorState, elapsed: float) -> str:
 
 
 def _describe_start_timeout(state: CoordinatorState, elapsed: float) -> str:
-    descriptions = {_describe_starting_bundle(bundle) for bundle in _bundles_in(state, BundleState.STARTING)}
+    descriptions = {_describe_starting_bundle(state, bundle) for bundle in _bundles_in(state, BundleState.STARTING)}
     details = "; ".join(sorted(descriptions)[:MAX_LISTED_NODES])
     return f"not ready after {elapsed:.0f} s (timeouts.start, --start-timeout): {details}"
 
 
-def _describe_starting_bundle(bundle: Bundle) -> str:
+def _describe_starting_bundle(state: CoordinatorState, bundle: Bundle) -> str:
     worker_states = {slot.spare.state.value if slot.spare else "not started" for slot in bundle.slots}
     worker_states.discard(WorkerState.READY.value)
-    return f"a worker on node {bundle.node[:8]} is {', '.join(sorted(worker_states))}"
+    return f"a worker on node {state.cluster.name_of(bundle.node)} is {', '.join(sorted(worker_states))}"

@@ -34,7 +34,7 @@ from raylaunch._internal.core.protocol import events
 from raylaunch._internal.core.protocol.commands import CollectResult, Level, Outcome, Process
 from raylaunch._internal.options import RunSpec, silent_worker_seconds
 from raylaunch._internal.text import plural
-from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
+from raylaunch.errors import UNHEALTHY, Ending, EndKind
 
 #: The delay before the minimum group is requested again, after Ray has rejected or removed it.
 PLACEMENT_RETRY_SECONDS = 1.0
@@ -186,6 +186,7 @@ def worker_started(state: CoordinatorState, event: events.WorkerStarted) -> None
     if worker is None:
         return
     worker.node = event.node
+    worker.node_name = state.cluster.name_of(event.node)
     worker.host = event.host
     worker.process = Process(pid=event.pid, started=event.pid_started)
     worker.own_devices = event.own_devices
@@ -196,7 +197,6 @@ def worker_started(state: CoordinatorState, event: events.WorkerStarted) -> None
     if not bundle.placed or bundle.node != event.node:
         state.cluster.place(bundle, event.node)
     node = state.cluster.node(event.node)
-    node.hostname = event.hostname or event.host
     node.cpus = event.cpus
     node.requested_rank = event.node_rank
     state.cluster.set_state(worker, WorkerState.WARMING)
@@ -204,7 +204,7 @@ def worker_started(state: CoordinatorState, event: events.WorkerStarted) -> None
 
     mismatch = version_mismatch(state.spec.versions, event.versions)
     if mismatch:
-        message = f"node {short_id(event.node)} has {mismatch}"
+        message = f"node {state.cluster.name_of(event.node)} has {mismatch}"
         ending = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message, fatal=True)
         startup_failures.handle_spare_failure(state, worker, ending)
     elif worker.deferred_ready is not None:
@@ -366,7 +366,7 @@ def heartbeat_missed(state: CoordinatorState, event: events.HeartbeatMissed) -> 
         failures.handle_rank_exit(state, worker, ending, ago=event.silent)
     elif state.generation.first_warning(f"heartbeat of {worker.id}"):
         state.log(
-            f"rank {worker.rank} (node {short_id(worker.node)}) has sent no heartbeat for {event.silent:.0f} s"
+            f"rank {worker.rank} (node {worker.node_name}) has sent no heartbeat for {event.silent:.0f} s"
             f" (timeout after {timeouts.unresponsive:.0f} s)",
             Level.WARNING,
         )
@@ -394,8 +394,9 @@ def _expect_rank(
 # -- nodes -----------------------------------------------------------------------------------------------------------
 
 
-def domains_found(state: CoordinatorState, event: events.DomainsFound) -> None:
-    """Record the nodes' values of `topology_label`, which affect the order of ranks."""
+def nodes_found(state: CoordinatorState, event: events.NodesFound) -> None:
+    """Record the nodes' names, and their values of `topology_label`, which affect the order of ranks."""
+    state.cluster.node_names.update(event.names)
     state.rank_order.record_domains(event.domains)
     state.output.skip_transitions()
 
@@ -426,7 +427,7 @@ def node_lost(state: CoordinatorState, event: events.NodeLost) -> None:
         if worker.state is WorkerState.DYING and worker.node == node.id:
             cluster.set_state(worker, WorkerState.GONE)
     _handle_lost_bundles(state, [bundle for bundle in node.bundles.values() if bundle.group.id in cluster.groups])
-    state.output.explain(f"Ray has declared node {short_id(event.node)} dead")
+    state.output.explain(f"Ray has declared node {state.cluster.name_of(event.node)} dead")
 
 
 def node_draining(state: CoordinatorState, event: events.NodeDraining) -> None:
@@ -445,7 +446,7 @@ def node_draining(state: CoordinatorState, event: events.NodeDraining) -> None:
         state.generation.cancel_change()
     if node.bundles:
         detail = f": {event.reason}" if event.reason else ""
-        state.log(f"node {short_id(event.node)} is being drained{detail}")
+        state.log(f"node {state.cluster.name_of(event.node)} is being drained{detail}")
 
 
 # -- training --------------------------------------------------------------------------------------------------------

@@ -25,7 +25,7 @@ from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol import events
 from raylaunch._internal.core.protocol.commands import Level
 from raylaunch._internal.options import LEASE_RETRY_SECONDS, MAX_RETRANSMISSION_SECONDS
-from raylaunch.errors import Ending, EndKind, short_id
+from raylaunch.errors import Ending, EndKind
 
 #: The coordinator waits this much longer than a node that is cut off, because the two sides may notice the outage up
 #: to a second apart.
@@ -101,7 +101,7 @@ def _give_up(state: CoordinatorState, node: Node, event: events.NodeUnreachable)
             startup_failures.handle_spare_failure(state, slot.spare, Ending(EndKind.NODE_LOST))
     state.cluster.set_suspect(node.id, suspect=True)
 
-    message = f"{node.hostname} has not answered for {event.seconds:.0f} s; to wait longer, raise {_SETTING}"
+    message = f"no answer for {event.seconds:.0f} s; to wait longer, raise {_SETTING}"
     ending = Ending(EndKind.NODE_LOST, message="its raylet has exited" if event.refused else message)
     for slot in slots:
         if slot.member is not None:
@@ -116,7 +116,7 @@ def _log_wait(state: CoordinatorState, node: Node, event: events.NodeUnreachable
     cluster.outage_logged_at = state.now
 
     other_nodes = [cluster.nodes[node_id] for node_id in cluster.outages if node_id != node.id]
-    hosts = ", ".join(_describe(each) for each in [node, *other_nodes][:MAX_LISTED_HOSTS])
+    hosts = ", ".join(cluster.name_of(each.id) for each in [node, *other_nodes][:MAX_LISTED_HOSTS])
     if len(cluster.outages) > MAX_LISTED_HOSTS:
         hosts += f" and {len(cluster.outages) - MAX_LISTED_HOSTS} more hosts"
     problem = f"no answer from {hosts} for {event.seconds:.0f} s"
@@ -124,10 +124,6 @@ def _log_wait(state: CoordinatorState, node: Node, event: events.NodeUnreachable
         problem += ", although connections succeed: the host may be frozen, or a cut may have just ended"
     condition = "" if state.spec.has_own_ray else ", unless Ray gives up first"
     state.log(f"{problem}; waiting for up to {seconds_left:.0f} s more ({_SETTING}){condition}", Level.WARNING)
-
-
-def _describe(node: Node) -> str:
-    return f"{node.hostname} (node {short_id(node.id)})"
 
 
 def node_declared_dead(state: CoordinatorState, node_id: str) -> None:
@@ -148,8 +144,8 @@ def node_declared_dead(state: CoordinatorState, node_id: str) -> None:
     follows_outage = bool(consequence) or (node.occupied and may_explain_wait(state, math.inf))
     if follows_outage and state.run.first_warning(f"Ray has given up {node_id}"):  # Ray reports each worker too.
         state.log(
-            f"Ray has given up {_describe(node)} after an outage.{consequence} To raise Ray's limit, see"
-            " docs/how-to/clusters.md#outages",
+            f"Ray has given up {state.cluster.name_of(node.id)} after an outage.{consequence} To raise Ray's limit,"
+            " see docs/how-to/clusters.md#outages",
             Level.WARNING,
         )
 
@@ -172,7 +168,7 @@ def end_past_outages(state: CoordinatorState) -> None:
         was_logged = math.isfinite(cluster.outage_logged_at)
         cluster.end_outage(node)
         if was_logged and not cluster.outages and node.occupied:
-            state.log(f"{_describe(node)} answers again", Level.WARNING)
+            state.log(f"{state.cluster.name_of(node.id)} answers again", Level.WARNING)
 
 
 def delays_rendezvous(state: CoordinatorState) -> bool:

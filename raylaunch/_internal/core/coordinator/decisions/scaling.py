@@ -59,7 +59,7 @@ from raylaunch._internal.core.coordinator.generation import PlannedChange
 from raylaunch._internal.core.coordinator.state import CoordinatorState, NodeConstraints, Phase
 from raylaunch._internal.core.protocol.commands import Level
 from raylaunch._internal.core.protocol.events import Growth
-from raylaunch.errors import EndKind, short_id
+from raylaunch.errors import EndKind
 
 #: How long a planned change waits for further new bundles that are starting, so that one restart can add them all.
 BATCH_SECONDS = 2.0
@@ -583,7 +583,7 @@ def _reason_to_vacate_nodes(state: CoordinatorState) -> str | None:
         return None
     if _staying_bundle_count(state) + state.cluster.unoccupied[BundleState.USABLE] < state.spec.bounds.min_units:
         return None
-    return f"node {', '.join(short_id(node.id) for node in nodes)} is being drained"
+    return f"node {', '.join(state.cluster.name_of(node.id) for node in nodes)} is being drained"
 
 
 def _advance_drain(state: CoordinatorState, plan: PlannedChange) -> None:
@@ -638,7 +638,7 @@ def _save_before_termination(state: CoordinatorState) -> None:
             if state.now < final_save_at:
                 state.output.wake_at(final_save_at)
             elif state.generation.ignores_notices and not state.generation.has_finished_rank:
-                reason = f"node {short_id(node.id)} is being drained"
+                reason = f"node {state.cluster.name_of(node.id)} is being drained"
                 graceful_exit.request_exit(state, reason, signal_first=True, seconds=_seconds_until_termination(state))
                 return
             else:
@@ -650,5 +650,5 @@ def _request_save(state: CoordinatorState, node: Node, *, due_saves: int) -> Non
     """Ask the ranks to save and keep training, unless this node's drain has already caused `due_saves` requests."""
     if node.requested_saves < due_saves:
         node.requested_saves = due_saves
-        reason = f"node {short_id(node.id)} is being drained"
+        reason = f"node {state.cluster.name_of(node.id)} is being drained"
         graceful_exit.send_notice(state, reason, then_exit=False, seconds=_seconds_until_termination(state))
