@@ -149,11 +149,11 @@ def pending_requests() -> list[tuple[dict[str, float], dict[str, str], int]]:
 
 
 @functools.lru_cache(maxsize=1024)
-@_optional_feature("read the ages and the labels of placement groups", fallback=lambda: (0, {}))
-def group_details(group_id: str) -> tuple[int, dict[int, dict[str, str]]]:
-    """Return when a placement group was requested, in Unix nanoseconds, and the label selector of each bundle.
+@_optional_feature("read the ages and the labels of placement groups", fallback=lambda: (0, "unknown", {}))
+def group_details(group_id: str) -> tuple[int, str, dict[int, dict[str, str]]]:
+    """Return when a placement group was requested, in Unix nanoseconds, its job's id, and its bundles' labels.
 
-    `ray.util.placement_group_table` omits both in Ray 2.60.
+    `ray.util.placement_group_table` omits these fields in Ray 2.60.
     """
     from ray.core.generated import gcs_pb2
 
@@ -161,7 +161,7 @@ def group_details(group_id: str) -> tuple[int, dict[int, dict[str, str]]]:
     row = accessor.get_placement_group_info(ray.PlacementGroupID(bytes.fromhex(group_id)))
     group = gcs_pb2.PlacementGroupTableData.FromString(row or b"")
     selectors = {bundle.bundle_id.bundle_index: dict(bundle.label_selector) for bundle in group.bundles}
-    return group.stats.creation_request_received_ns, selectors
+    return group.stats.creation_request_received_ns, group.creator_job_id.hex(), selectors
 
 
 @_optional_feature("tell whether the driver is a task", fallback=bool)

@@ -137,14 +137,10 @@ def test_growth_yields_to_other_jobs_and_an_agent_stays_only_while_it_is_useful(
     eventually(pending_groups, "the run requests the second node")
     eventually(agent_pids, "an agent starts while the other job has the node")
 
-    queued_job = placement_group([WHOLE_NODE] * 2, name="queued-job")  # It needs more than the node that becomes free.
+    queued_job = placement_group([WHOLE_NODE], name="queued-job")
     try:
         eventually(lambda: pending_groups() == {"queued-job"}, "the run withdraws its request")
         eventually(lambda: not agent_pids(), "the agent ends while a third job waits")
-        remove_placement_group(other_job)
-        eventually(lambda: ray.available_resources().get("CPU") == 2, "the run leaves the free node alone")
-        assert len(run.running().members) == 1
-        other_job = occupy(node)
     finally:
         remove_placement_group(queued_job)
     early_pids = eventually(agent_pids, "another agent starts")

@@ -143,7 +143,7 @@ class SharedCluster:
         if function is placement_group_table:
             return self._group_table()
         if function is ray_private.group_details:
-            return self._group_table()[arguments[0]]["requested_at"], {}
+            return self._group_table()[arguments[0]]["requested_at"], "01000000", {}
         if function is ray_private.free_resources:
             return {name: {"CPU": len(self.nodes[name].free)} for name in self.cpus}
         if function is ray.util.list_named_actors:

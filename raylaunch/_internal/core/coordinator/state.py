@@ -59,7 +59,7 @@ FIRST_ATTEMPT_FRACTION = 0.1
 MIN_FIRST_ATTEMPT_SECONDS = 30.0
 #: Another job's request that returns within this time continues its wait. Ray Train 2.60 withdraws its placement group
 #: every minute, and requests the group again.
-LAPSE_SECONDS = 10.0
+LAPSE_SECONDS = 4.0
 
 
 class NodeConstraints(NamedTuple):

@@ -49,6 +49,8 @@ class Request:
     run: str = ""
     #: Whether the request is for the bundles that a placement group has lost.
     is_rescheduling: bool = False
+    #: Whether growth groups stand in for the lost bundles, so that the run doesn't wait after all.
+    is_optional: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,26 +87,38 @@ def assess(
     borrowed = [bundle for bundle in own_bundles if bundle.growth_group]
     own_counts = Counter(bundle.node for bundle in own_bundles)
     suitable_nodes = set(own_counts if own_counts and spec.placement_strategy == "STRICT_PACK" else capacities)
-    blocked_run = _blocked_run(spec.run_id, requests, reservations, free)
-    reported = [blocked_run] if blocked_run else []
-    contested_nodes: set[str] = set()
+    own_request = next((request for request in requests if request.run == spec.run_id), None)
+    requests = [request for request in requests if not request.is_optional]
+    reported = []
+    if own_request is None or own_request.is_optional:
+        # A request that needs the run's minimum can't start before the run ends.
+        total = changed(total, taken=[bundle for bundle in own_bundles if not bundle.growth_group])
+    elif blocked_run := _blocked_run(own_request, requests, reservations, free):
+        reported.append(blocked_run)
+
+    # Ray 2.60 places no new group before the lost bundles of the run's minimum group (ray#65970).
+    repair: list[Reservation] = []
     remaining = free
+    if own_request is not None:
+        repair = _needed_bundles(own_request, borrowed, free) or []
+        unplaced, remaining = _place(own_request, changed(free, released=repair))
+        borrowed = [] if unplaced else [bundle for bundle in borrowed if bundle not in repair]
+
+    contested_nodes: set[str] = set()
     for request in requests:
-        if request.run == spec.run_id or not fits(request, total):
+        if request is own_request or not fits(request, total):
             continue
         nodes = _contested_nodes(request, spec, free) & suitable_nodes
         needed = _needed_bundles(request, borrowed, remaining)
         contested_nodes |= nodes
-        if needed or (nodes and len(reported) < MAX_REPORTED_REQUESTS):
-            groups = tuple(bundle.growth_group for bundle in needed)
+        groups = () if needed is None else tuple(bundle.growth_group for bundle in repair + needed)
+        if groups or (nodes and len(reported) < MAX_REPORTED_REQUESTS):
             turn = _count_earlier_lenders(spec.run_id, request, reservations, free) if needed else 0
             reported.append(WaitingRequest(name=request.name, needed_groups=groups, turn=turn))
 
-        # One restart can serve several requests, so each request sees what the earlier requests leave.
-        borrowed = [bundle for bundle in borrowed if bundle not in needed]
-        unplaced, rest = _place(request, changed(remaining, released=needed))
-        if not unplaced:
-            remaining = rest
+        if needed is not None:  # One restart can serve several requests, so the next request sees the remainder.
+            borrowed = [bundle for bundle in borrowed if bundle not in needed]
+            _, remaining = _place(request, changed(remaining, released=needed))
 
     nodes_for_growth = {node for node in suitable_nodes if own_counts[node] < capacities.get(node, 0)}
     blocks_growth = bool(contested_nodes) and nodes_for_growth <= contested_nodes
@@ -126,8 +140,8 @@ def _contested_nodes(request: Request, spec: RunSpec, free: Resources) -> set[st
     return {node for shape in shapes for node in shape.nodes}
 
 
-def _needed_bundles(request: Request, borrowed: Sequence[Reservation], free: Resources) -> list[Reservation]:
-    """Return the growth bundles to release for a request. The list is empty if a release wouldn't help."""
+def _needed_bundles(request: Request, borrowed: Sequence[Reservation], free: Resources) -> list[Reservation] | None:
+    """Return the growth bundles to release for a request, or None if no release would make the request fit."""
     candidates = [bundle for bundle in borrowed if any(bundle.node in shape.nodes for shape in request.shapes)]
     counts = Counter(bundle.node for bundle in candidates)
 
@@ -137,7 +151,7 @@ def _needed_bundles(request: Request, borrowed: Sequence[Reservation], free: Res
         return -free_count, -counts[bundle.node], bundle.node, -bundle.growth_group
 
     choices = [[bundle] for bundle in sorted(candidates, key=preference)]
-    return _smallest_release(request, choices, free) or []
+    return _smallest_release(request, choices, free)
 
 
 def _count_earlier_lenders(run_id: str, request: Request, reservations: Sequence[Reservation], free: Resources) -> int:
@@ -150,14 +164,10 @@ def _count_earlier_lenders(run_id: str, request: Request, reservations: Sequence
 
 
 def _blocked_run(
-    run_id: str, requests: Sequence[Request], reservations: Sequence[Reservation], free: Resources
+    own_request: Request, requests: Sequence[Request], reservations: Sequence[Reservation], free: Resources
 ) -> WaitingRequest | None:
     """Find the oldest waiting run that could train, and return its request if it needs this waiting run's workers."""
     waiting_runs = [request for request in requests if request.run]
-    own_request = next((request for request in waiting_runs if request.run == run_id), None)
-    if own_request is None:
-        return None
-
     held = {request.run: [bundle for bundle in reservations if bundle.run == request.run] for request in waiting_runs}
     for request in waiting_runs:
         choices = [held[other.run] for other in reversed(waiting_runs) if other is not request]
@@ -168,7 +178,7 @@ def _blocked_run(
             continue
         # Ray 2.60 places no new group while it is retrying the lost bundles of another group (ray#65970).
         blocks_queue = own_request.is_rescheduling and not request.is_rescheduling
-        if blocks_queue or any(bundle.run == run_id for bundle in needed):
+        if blocks_queue or any(bundle.run == own_request.run for bundle in needed):
             return WaitingRequest(name=request.name, needs_all=True, holds_workers=bool(held[request.run]))
         break
     return None

@@ -364,17 +364,17 @@ def _group_requests(
 ) -> list[demand.Request]:
     """Return the pending placement groups, with the oldest first.
 
-    The requests of a run that has its minimum size don't count, because two elastic runs would take turns forever.
+    Growth groups don't count, because two elastic runs would take turns forever.
     """
     run_sizes = Counter(bundle.run for bundle in reservations if bundle.run)
     requests = {}
     for info in filter(_is_pending, groups):
         run, growth_group = _owner(info)
         is_infeasible = not run and info["stats"]["scheduling_state"] == "INFEASIBLE"
-        if growth_group or run_sizes[run] >= len(info["bundles"]) or is_infeasible:
+        if growth_group or is_infeasible:
             continue
 
-        requested_at, selectors = ask_ray(ray_private.group_details, info["placement_group_id"])
+        requested_at, job, selectors = ask_ray(ray_private.group_details, info["placement_group_id"])
         bundle_nodes = info["bundles_to_node_id"]
         used_nodes = set(bundle_nodes.values()) if info["strategy"] == "STRICT_SPREAD" else set()
         allowed_nodes = [node for node in nodes if node["NodeID"] not in used_nodes]
@@ -390,11 +390,12 @@ def _group_requests(
         size = " and ".join(f"{shape.count} x {describe_resources(shape.resources)}" for shape in shapes)
         name = f"the placement group {info['name']}" if info["name"] else f"a placement group of {size}"
         requests[requested_at, info["placement_group_id"]] = demand.Request(
-            name=f"run {run}" if run else name,
+            name=f"run {run}" if run else f"{name} (Ray job {job})",
             shapes=shapes,
             strategy=info["strategy"],
             run=run,
             is_rescheduling=info["state"] == "RESCHEDULING",
+            is_optional=run_sizes[run] >= len(info["bundles"]),
         )
     return [requests[age] for age in sorted(requests)]
 

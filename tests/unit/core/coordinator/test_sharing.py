@@ -118,6 +118,16 @@ def test_a_run_stays_if_its_next_size_cannot_hold_the_snapshot():
     assert "path" in scenario.logged()
 
 
+@pytest.mark.parametrize(("checkpoint", "remaining"), [(-1, True), (5, False)])
+def test_a_waiting_run_does_not_risk_its_only_copy_for_a_queued_run(checkpoint, remaining):
+    scenario = Scenario(2).run("a", "b")
+    scenario.send(e.StepReached, 5, 1, saved=e.StateReport(snapshot=5, checkpoint=checkpoint))
+    scenario.send(e.NodeLost, "b")
+    scenario.send(e.OthersWaiting, True, (e.WaitingRequest(name="run queued", needs_all=True),))
+    scenario.wait(70)
+    assert bool(reserved_nodes(scenario)) == remaining
+
+
 def test_growth_avoids_only_the_nodes_for_which_others_wait():
     scenario = training((1, 2), "a")
     scenario.send(e.OthersWaiting, False, nodes=("b",))
@@ -146,6 +156,16 @@ def test_only_one_of_two_elastic_runs_gives_back():
     start_in_turn(cluster, (1, 2), (1, 2), 1)
     cluster.wait(300)
     assert [(run.size, run.coordinator.generation.number) for run in cluster.runs] == [(1, 2), (2, 1), (1, 1)]
+
+
+@pytest.mark.parametrize("wanted", [1, 4])
+def test_a_run_gives_back_after_it_has_lost_the_node_of_its_minimum(wanted):
+    cluster = SharedCluster([4, 4, 4], random.Random(0))
+    start_in_turn(cluster, (4, 12))
+    cluster.lose("node0")
+    start_in_turn(cluster, wanted)
+    cluster.wait(70)
+    assert [run.size for run in cluster.runs] == [8 - wanted, wanted]
 
 
 def draw_spec(rng: random.Random, run_id: str) -> RunSpec:

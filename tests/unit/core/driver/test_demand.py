@@ -59,7 +59,7 @@ def test_a_request_that_cannot_use_the_runs_resources_has_no_effect():
     trial_driver = Shape(resources={"CPU": 1}, count=1, nodes=frozenset("abc"))
     assert estimate(job(trial_driver, gpus(1, on="c")), ours="aa", theirs="cccc", usable="ab") == nothing
     assert estimate(job(gpus(4)), ours="aa", theirs="abc", use_gpu=False) == nothing
-    assert estimate(job(gpus(4, count=4)), ours="aa") == nothing
+    assert estimate(job(gpus(4, count=3)), ours="aa") == nothing, "it needs the run's minimum"
 
 
 def test_growth_gives_way_on_the_nodes_that_a_request_could_use():

@@ -195,7 +195,7 @@ def _wants_more_bundles(state: CoordinatorState) -> bool:
 def log_blocked_growth(state: CoordinatorState) -> None:
     """Tell the user if the run would grow, but is giving way to the placement groups of other jobs."""
     wants_to_grow = state.spec.grow and state.generation.world_size < state.spec.bounds.max_workers
-    if wants_to_grow and state.placement.others.waiting:
+    if wants_to_grow and state.placement.others.waiting and sharing.poll_handover(state):
         names = ", ".join(dict.fromkeys(request.name for request in state.placement.others.requests))
         state.log(f"the run doesn't grow while other jobs wait for resources: {names}")
 
@@ -436,8 +436,9 @@ def restart(state: CoordinatorState) -> None:
     if owed or reason.startswith(sharing.REASON):  # Even if nothing can be released, the next attempt has to wait.
         sharing.give_back(state, owed)
         state.run.sizes.shrunk_generation = state.generation.number + 1
+        reason = sharing.describe(owed)
     expected_bundles = _next_bundle_count(state)
-    message = _describe_restart(state, sharing.describe(owed) if owed else reason, expected_bundles)
+    message = _describe_restart(state, reason, expected_bundles)
     surplus = _unused_bundle_count(state) - state.spec.bounds.max_units
     if reason == SURPLUS_REASON and surplus > 0:
         state.release_groups([bundle.group for bundle in state.cluster.growth_bundles()[-surplus:]])

@@ -32,8 +32,11 @@ REASON = "the run gives resources back"
 
 def poll_blocked_run(state: CoordinatorState) -> str | None:
     """Return the name of the run for which this waiting run should release its workers now, if there is such a run."""
+    saved = state.run.progress.steps.saved()
+    is_only_in_memory = saved is not None and saved.checkpoint_step is None
     for wait in state.placement.waits(state.now, with_lapsed=False):
-        if wait.request.needs_all:
+        # The run may continue on other nodes, so only a deadlock justifies the risk of losing all of its steps.
+        if wait.request.needs_all and (wait.request.holds_workers or not is_only_in_memory):
             patience = DEADLOCK_SECONDS if wait.request.holds_workers else PATIENCE_SECONDS
             if _poll_time(state, max(wait.since, state.rendezvous.shortage_began_at) + patience):
                 return wait.request.name
@@ -58,15 +61,19 @@ def poll_owed_groups(state: CoordinatorState, *, have_ranks_exited: bool = False
         needs_restart = have_ranks_exited or any(group.bundles[0].occupied for group in groups)
         if not _poll_time(state, due_at) or (needs_restart and not _answers_notices(state, request.name)):
             continue
-        if len(_remaining_bundle_nodes(state, {*owed, *groups})) < state.spec.bounds.min_units:
-            continue
 
         # If the snapshot allows only some of the groups, the next generation gives back the others.
+        extended = dict(owed)
         for group in groups:
-            if not needs_restart or _keeps_all_steps(state, {*owed, group}, have_ranks_exited=have_ranks_exited):
-                owed[group] = request.name
-        if not owed:
+            if not needs_restart or _keeps_all_steps(state, {*extended, group}, have_ranks_exited=have_ranks_exited):
+                extended.setdefault(group, request.name)
+        if not extended:
             _explain_refusal(state, request.name, "its State is only in memory, and needs a path on shared storage")
+
+        # The needed groups include the room for the lost bundles of the minimum group.
+        returning_count = state.cluster.minimum_pending if extended.keys() >= set(groups) else 0
+        if len(_remaining_bundle_nodes(state, extended)) + returning_count >= state.spec.bounds.min_units:
+            owed = extended
     return owed
 
 
@@ -77,6 +84,8 @@ def give_back(state: CoordinatorState, owed: dict[Group, str]) -> None:
 
 def describe(owed: dict[Group, str]) -> str:
     """Return the reason for giving back, which the user and the ranks see."""
+    if not owed:
+        return "the ranks have exited for another job, but that job no longer waits or the checkpoint has failed"
     first_name, *other_names = dict.fromkeys(owed.values())
     others = f" and {len(other_names)} more" if other_names else ""
     return f"{REASON} for {first_name}{others}"
