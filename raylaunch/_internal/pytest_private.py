@@ -1,8 +1,13 @@
-"""The private parts of pytest that the plugin uses. `make matrix` tests them with pytest 8 and the newest release."""
+"""The private parts of pytest that the plugin uses, and those of pytest-rerunfailures and Hypothesis.
+
+`make matrix` tests them with pytest 8 and the newest release.
+"""
 
 from __future__ import annotations
 
+import inspect
 import os
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -12,6 +17,9 @@ import pytest
 from _pytest.assertion.rewrite import rewrite_asserts  # pytest 9.2 rewrites publicly only within a session.
 
 __all__ = ["rewrite_asserts"]
+
+#: The attribute that holds a test's settings. Hypothesis 6.170 refuses a second `@settings` for a test.
+HYPOTHESIS_SETTINGS = "_hypothesis_internal_use_settings"
 
 
 def temporary_directories(config: Any) -> pytest.TempPathFactory:
@@ -55,3 +63,40 @@ def tear_down_until(session: pytest.Session, next_item: pytest.Item | None) -> N
 def skip_at_test(reason: str) -> BaseException:
     """Return a skip that pytest reports at the line of the test, instead of the line that raises the skip."""
     return pytest.skip.Exception(reason, _use_item_location=True)
+
+
+def allows_rerun(plugin: Any, item: pytest.Item, report: pytest.TestReport, excinfo: Any) -> bool:
+    """Return whether a failure meets `only_rerun`, `rerun_except` and `condition` of pytest-rerunfailures."""
+    # In older releases, such as 15.0, neither the condition nor the filters receive the error.
+    arguments = [[(report.when, id(report), excinfo)]] if hasattr(plugin, "_get_reruns_condition_failures") else []
+    try:
+        excludes = plugin._should_hard_fail_on_error
+        takes_error = "excinfo" in inspect.signature(excludes).parameters
+        is_excluded = excludes(item, report, excinfo) if takes_error else excludes(item, report)
+        return not is_excluded and bool(plugin.get_reruns_condition(item, *arguments))
+    except (AttributeError, TypeError):  # Without the plugin, or if these functions change, the failure is final.
+        return False
+
+
+def reserve_rerun(plugin: Any, item: Any, *, attempt: int) -> float | None:
+    """Return the seconds until the next attempt, or None if the limits of pytest-rerunfailures allow no attempt."""
+    config = item.config
+    is_excluded = config.getoption("rerun_exclude_path", None) and plugin._is_rerun_path_excluded(item)
+    if is_excluded or attempt > (plugin.get_reruns_count(item) or 0):
+        return None
+    suite_limit = config.getoption("max_suite_reruns", None)
+    if suite_limit is not None and not config.failures_db.try_increment_suite_reruns(suite_limit):
+        return None
+    backoff = plugin.get_reruns_delay_backoff_factor(item) if hasattr(plugin, "get_reruns_delay_backoff_factor") else 1
+    return float(plugin.get_reruns_delay(item) * backoff ** (attempt - 1))
+
+
+def seed_hypothesis() -> None:
+    """Make `--hypothesis-seed=0` the default. Unlike `@seed`, this option also reaches state machines and helpers."""
+    core: Any = sys.modules["hypothesis.core"]
+    core.global_force_seed = getattr(core, "global_force_seed", None) or 0
+
+
+def is_generated_example() -> bool:
+    """Return whether Hypothesis has generated the current example. An `@example` may be expected to fail."""
+    return not sys.modules["hypothesis.control"].current_build_context().is_final

@@ -58,6 +58,10 @@ def test_each_test_has_the_outcome_in_its_name(folder):
         ("after_an_exit", ["[rank 1]", "code 0"]),
         ("at_a_breakpoint", ["--showlocals"]),
         ("through_a_warning_filter", ["UserWarning"]),
+        ("in_each_attempt", ["AssertionError: attempt 2"]),
+        ("for_an_example_on_one_rank", ["failure of rank 1", "* 1) < 20"]),
+        ("for_a_draw_on_one_rank", ["failure of rank 1", "* 1) < 20"]),
+        ("at_a_chosen_deadline", ["DeadlineExceeded"]),
     ],
 )
 def test_a_failure_shows_its_cause(folder, name, texts):

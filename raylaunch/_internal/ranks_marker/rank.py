@@ -52,6 +52,8 @@ class Task:
     #: The `id` of the test's item, which is the same in all forks.
     item_id: int
     size: int
+    #: The number of this attempt, which exceeds 1 only with pytest-rerunfailures.
+    attempt: int
     directory: Path
     coverage: RankCoverage
     backend: str | None = "auto"
@@ -81,6 +83,7 @@ class Rank:
         self._has_inherited_cuda = has_inherited_cuda
         self._has_failed = False
         self._has_joined = False
+        self._rerun_plugin = item.config.pluginmanager.get_plugin("rerunfailures")
         # The test may patch `open`, pickle or the clock.
         self._dump = pickle.dump
         self._reports = task.file(rank, "reports").open("wb", buffering=0)
@@ -98,6 +101,9 @@ class Rank:
         task.file(rank, "tmp").mkdir()
         pytest_private.use_directories(config, tmp_path=task.directory / "shared", base=task.file(rank, "tmp"))
         pytest_private.capture_into(config, stdout=task.file(rank, "stdout"), stderr=task.file(rank, "stderr"))
+        if self._rerun_plugin is not None:  # pytest's process repeats the test instead, on all ranks.
+            config.pluginmanager.unregister(self._rerun_plugin)
+            vars(self._item)["execution_count"] = task.attempt
         pytest_private.remove_implementations(config, _HOOKS_OF_THE_SESSION)
         config.pluginmanager.register(self, name="raylaunch-rank")
         task.coverage.start()
@@ -158,13 +164,19 @@ class Rank:
             torch.cuda.set_device(self._rank)
 
         torch_private.separate_store_keys()
-        if task.backend is not None and not self._has_joined:  # pytest-rerunfailures repeats the setup.
+        if task.backend is not None and not self._has_joined:  # Another plugin may repeat the setup.
             default_backend = "nccl" if task.use_gpu else "gloo"
             backend = default_backend if task.backend == "auto" else task.backend
             # A file outlives rank 0, and leaves MASTER_PORT to the test.
             store = dist.FileStore(str(task.directory / "store"))
             dist.init_process_group(backend, store=store, rank=self._rank, world_size=task.size)
             self._has_joined = True
+
+    def pytest_runtest_call(self, item: pytest.Item) -> None:
+        if self._task.size > 1 and "hypothesis" in sys.modules and isinstance(item, pytest.Function):
+            from raylaunch._internal.ranks_marker.properties import keep_in_step
+
+            keep_in_step(item)
 
     @pytest.hookimpl(optionalhook=True, tryfirst=True)
     def pytest_timeout_set_timer(self, settings: Any) -> bool:
@@ -184,6 +196,8 @@ class Rank:
     def pytest_runtest_makereport(self, call: pytest.CallInfo[None]) -> Generator[None, Any, Any]:
         report = yield
         report.is_collateral = call.excinfo is not None and is_collateral(call.excinfo.value)
+        if report.failed:
+            report.allows_rerun = pytest_private.allows_rerun(self._rerun_plugin, self._item, report, call.excinfo)
         return report
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
@@ -191,7 +205,7 @@ class Rank:
         config = self._item.config
         config.hook.pytest_report_teststatus(report=report, config=config)  # Here pytest 9 counts failed subtests.
         self._dump(config.hook.pytest_report_to_serializable(config=config, report=report), self._reports)
-        if report.failed and not is_subtest(report):
+        if report.failed and not is_subtest(report) and not is_unexpected_pass(report):
             self._set_deadline(GRACE_SECONDS)
             self._has_failed = True
 
@@ -205,3 +219,9 @@ class Rank:
 
 def is_subtest(report: pytest.TestReport) -> bool:
     return hasattr(report, "context")
+
+
+def is_unexpected_pass(report: pytest.TestReport) -> bool:
+    """Return whether a rank has passed despite a strict `xfail` or unittest's `expectedFailure`."""
+    text = report.longreprtext
+    return text.startswith("[XPASS(strict)]") or text.removeprefix("Failed: ") == "Unexpected success"

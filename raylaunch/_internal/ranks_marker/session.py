@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import pickle
 import re
 import time
@@ -14,7 +15,7 @@ import pytest
 from raylaunch._internal import pytest_private
 from raylaunch._internal.options import is_int
 from raylaunch._internal.rank_coverage import RankCoverage
-from raylaunch._internal.ranks_marker.rank import CUDA_ADVICE, NO_DEBUGGER, Task, is_subtest
+from raylaunch._internal.ranks_marker.rank import CUDA_ADVICE, NO_DEBUGGER, Task, is_subtest, is_unexpected_pass
 from raylaunch._internal.ranks_marker.template import Template
 from raylaunch.errors import signal_name
 
@@ -28,7 +29,7 @@ _UNREADABLE_REPORT = "a report couldn't be unpickled. Pass only numbers and stri
 def run_test(template: Template, item: pytest.Item, *, size: Any, next_item: pytest.Item | None) -> None:
     """Take the place of pytest's protocol for a marked test."""
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-    reports = _run_on_ranks(template, item, size=size)
+    reports = _run_attempts(template, item, size=size)
 
     # Earlier tests without the marker may have set up fixtures in this process, whose scope ends with this test.
     call = pytest.CallInfo.from_call(
@@ -43,7 +44,26 @@ def run_test(template: Template, item: pytest.Item, *, size: Any, next_item: pyt
     item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
 
 
-def _run_on_ranks(template: Template, item: pytest.Item, *, size: Any) -> list[pytest.TestReport]:
+def _run_attempts(template: Template, item: pytest.Item, *, size: Any) -> list[pytest.TestReport]:
+    """Run a test on new ranks as often as pytest-rerunfailures allows, and return the reports of the last attempt."""
+    plugin = item.config.pluginmanager.get_plugin("rerunfailures")
+    for attempt in itertools.count(1):
+        reports = _run_on_ranks(template, item, size=size, attempt=attempt)
+        for report in reports:
+            vars(report)["rerun"] = attempt - 1
+        worst: Any = max(reports, key=_severity)
+        allows_rerun = getattr(worst, "allows_rerun", False)
+        delay = pytest_private.reserve_rerun(plugin, item, attempt=attempt) if allows_rerun else None
+        if delay is None:
+            break
+        worst.outcome = "rerun"
+        item.ihook.pytest_runtest_logreport(report=worst)
+        vars(item)["execution_count"] = attempt + 1  # --fail-on-flaky reads this attribute.
+        time.sleep(delay)
+    return reports
+
+
+def _run_on_ranks(template: Template, item: pytest.Item, *, size: Any, attempt: int) -> list[pytest.TestReport]:
     marker = next(item.iter_markers("ranks"))
     has_valid_keywords = all(isinstance(value, _KEYWORDS.get(name, ())) for name, value in marker.kwargs.items())
     has_valid_size = is_int(size) and size >= 1 and size in marker.args
@@ -59,7 +79,7 @@ def _run_on_ranks(template: Template, item: pytest.Item, *, size: Any) -> list[p
     directory = pytest_private.temporary_directories(item.config).mktemp("ranks")
     (directory / "shared").mkdir()
     coverage = RankCoverage(directory, start_directory=item.config.invocation_params.dir)
-    task = Task(item_id=id(item), size=size, directory=directory, coverage=coverage, **marker.kwargs)
+    task = Task(item_id=id(item), size=size, attempt=attempt, directory=directory, coverage=coverage, **marker.kwargs)
     started_at = time.monotonic()
     try:
         exit_codes = template.run(task)
@@ -72,6 +92,10 @@ def _run_on_ranks(template: Template, item: pytest.Item, *, size: Any) -> list[p
     for warning in {str(warning): warning for rank in ranks for warning in rank.warnings}.values():
         arguments = {"warning_message": warning, "nodeid": item.nodeid, "when": "runtest", "location": None}
         item.ihook.pytest_warning_recorded.call_historic(kwargs=arguments)
+
+    xfailed = next((rank for rank in ranks if rank.has_xfailed()), None)
+    if xfailed is not None and all(rank.agrees_with_xfail() for rank in ranks):
+        return [report for report in xfailed.reports if not report.failed]
 
     worst = max(ranks, key=_RankOutcome.severity)
     overview = [rank.summary() for rank in ranks]
@@ -105,19 +129,30 @@ class _RankOutcome:
                     self.reports.append(item.ihook.pytest_report_from_serializable(config=item.config, data=entry))
         phases = [report.when for report in self.reports if not is_subtest(report)]
         is_done = task.file(rank, "done").exists()
-        if is_done and "teardown" in phases:
+        self._has_finished = is_done and "teardown" in phases
+        if self._has_finished:
             return
 
         self._stack = _FRAMES_OF_PYTEST.sub("", _read(task, rank, "stack"))
         text = _UNREADABLE_REPORT if is_done else _describe_end(exit_code, seconds=seconds)
         report = _failure(item, text, when="teardown" if "call" in phases else "call", seconds=seconds)
         vars(report)["is_collateral"] = exit_code is None  # The rank may have been waiting for a rank that has failed.
+        rerun_plugin = item.config.pluginmanager.get_plugin("rerunfailures")
+        vars(report)["allows_rerun"] = pytest_private.allows_rerun(rerun_plugin, item, report, excinfo=None)
         for stream in ("stdout", "stderr"):
             if output := _read(task, rank, stream):
                 report.sections.append((f"Captured {stream} call", output))
         self.reports.append(report)
 
-    def severity(self) -> tuple[bool, bool, bool]:
+    def has_xfailed(self) -> bool:
+        phases = [report for report in self.reports if report.when != "teardown" and not is_subtest(report)]
+        return any(report.skipped and hasattr(report, "wasxfail") for report in phases)
+
+    def agrees_with_xfail(self) -> bool:
+        """Return whether the expected failure of any rank explains this outcome. It never explains a timeout."""
+        return self._has_finished and not any(map(_is_own_failure, self.reports))
+
+    def severity(self) -> tuple[bool, ...]:
         return max(map(_severity, self.reports))
 
     def summary(self) -> str:
@@ -127,10 +162,18 @@ class _RankOutcome:
         return f"rank {self.rank} {report.outcome}: {reason}\n{self._stack}".rstrip(": \n")
 
 
-def _severity(report: pytest.TestReport) -> tuple[bool, bool, bool]:
-    """Order the outcomes: a rank's own failure, a failure through a peer, a skip or an expected failure, a pass."""
-    is_own_failure = report.failed and not getattr(report, "is_collateral", False)
-    return is_own_failure, report.failed, report.skipped and not is_subtest(report)
+def _is_own_failure(report: pytest.TestReport) -> bool:
+    return report.failed and not getattr(report, "is_collateral", False) and not is_unexpected_pass(report)
+
+
+def _severity(report: pytest.TestReport) -> tuple[bool, ...]:
+    """Order the outcomes: a rank's own failure, a failure through a peer, a skip or an expected failure, a pass.
+
+    An unexpected pass is the mildest failure. Among equal failures, a failure that forbids a rerun is the worst.
+    """
+    is_error = report.failed and not is_unexpected_pass(report)
+    forbids_rerun = not getattr(report, "allows_rerun", True)
+    return _is_own_failure(report), is_error, report.failed, forbids_rerun, report.skipped and not is_subtest(report)
 
 
 def _describe_end(exit_code: int | None, *, seconds: float) -> str:

@@ -4,6 +4,7 @@ import logging
 import os
 import random
 import signal
+import time
 import unittest
 import warnings
 
@@ -11,6 +12,8 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
+from hypothesis import assume, example, given, settings
+from hypothesis import strategies as st
 
 import raylaunch
 
@@ -113,6 +116,94 @@ def test_fails_despite_the_expected_error_of_a_peer():
     raise [KeyError, ValueError][dist.get_rank()]
 
 
+@pytest.mark.xfail(strict=True)
+def test_skips_with_a_known_bug_on_one_rank():
+    assert dist.get_rank() == 0
+
+
+@pytest.mark.xfail(raises=AssertionError)
+def test_skips_with_a_known_bug_before_a_collective():
+    assert dist.get_rank() == 0
+    dist.barrier()
+
+
+def test_skips_with_an_imperative_xfail():
+    if dist.get_rank() == 1:
+        pytest.xfail("a known bug")
+    dist.barrier()
+
+
+@pytest.mark.xfail(strict=True)
+def test_fails_without_the_known_bug():
+    pass
+
+
+@pytest.mark.ranks(2, timeout=2)
+@pytest.mark.xfail
+def test_fails_in_a_hang_beside_a_known_bug():
+    assert dist.get_rank() == 0
+    time.sleep(1000)
+
+
+@pytest.mark.flaky(reruns=2, only_rerun="AssertionError")
+def test_passes_in_the_last_attempt(request):
+    assert gather(request.node.execution_count) == [3, 3] or dist.get_rank() == 0
+    dist.barrier()
+
+
+@pytest.mark.flaky(reruns=1)
+def test_passes_in_the_attempt_after_a_crash(request):
+    if request.node.execution_count == 1:
+        os._exit(1)
+
+
+@pytest.mark.flaky(reruns=1)
+def test_fails_in_each_attempt(request):
+    dist.barrier()
+    assert dist.get_rank() == 0, f"attempt {request.node.execution_count}"
+
+
+@pytest.mark.flaky(reruns=1, only_rerun="KeyError")
+def test_fails_despite_the_flaky_error_of_a_peer(request):
+    dist.barrier()
+    if request.node.execution_count == 1:
+        raise [KeyError, ValueError][dist.get_rank()]
+
+
+@settings(max_examples=20, derandomize=False)
+@example(number=-1).xfail()
+@given(number=st.integers(min_value=0))
+def test_passes_with_the_same_examples(number):
+    assume(number % 2)
+    assert gather(number) == [abs(number)] * 2
+
+
+@given(size=st.integers(1, 50))
+def test_fails_for_an_example_on_one_rank(size):
+    dist.all_reduce(torch.ones(size))
+    assert size * dist.get_rank() < 20
+    dist.barrier()
+
+
+@given(data=st.data())
+def test_fails_for_a_draw_on_one_rank(data):
+    assert data.draw(st.integers(1, 50)) * dist.get_rank() < 20
+    dist.barrier()
+
+
+@settings(deadline=200)
+@given(size=st.integers(1, 50))
+def test_fails_at_a_chosen_deadline(size):
+    dist.all_reduce(torch.ones(size))
+    time.sleep(0.3 * dist.get_rank())
+
+
+@given(is_slow=st.booleans())
+def test_passes_despite_the_default_deadline(is_slow):
+    time.sleep(0.3 * is_slow * dist.get_rank())
+    dist.barrier()
+
+
 class TestWithUnittest(unittest.TestCase):
     @pytest.fixture(autouse=True)
     def _use_doubles(self):
@@ -129,6 +220,10 @@ class TestWithUnittest(unittest.TestCase):
 
     def test_fails_despite_the_skip_of_a_peer(self):
         raise [unittest.SkipTest, ValueError][self.rank]
+
+    @unittest.expectedFailure
+    def test_skips_as_unittest_expects(self):
+        assert self.rank == 0
 
     def test_fails_in_a_subtest(self):
         for number in range(3):
