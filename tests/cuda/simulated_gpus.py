@@ -61,7 +61,7 @@ class GpuNode:
     env: dict[str, str]
 
     def inject(self, call: str, error: int) -> None:
-        """Let `cuInit`, `cudaHostRegister` or `ncclCommGetAsyncError` report this error, until the test ends."""
+        """Let a call that checks `injected_error`, such as `cuInit`, report this error, until the test ends."""
         Path(self.env["SIMULATED_GPU_FAULTS"], call).write_text(str(error))
 
     def repair(self) -> None:

@@ -52,3 +52,19 @@ def test_the_watchdogs_reason_is_reported(start, nodes, code, name, is_collatera
     ending = start(train, **light_forks()).error().root_cause.ending
     assert name in ending.message
     assert ending.collateral is is_collateral
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("code", "name", "details"),
+    [(2, "ncclSystemError", ("No space left", "--shm-size")), (3, "ncclInternalError", ("internal error",))],
+)
+def test_an_error_of_nccl_on_all_ranks_is_shown(start, nodes, capfd, caplog, *, code, name, details):
+    def train():
+        torch.distributed.all_reduce(torch.tensor([1.0], device="cuda"))
+
+    nodes["four"].inject("ncclCommInitRankConfig", code)
+    summary = start(train, num_workers=2, max_restarts=1, **light_forks()).error().message
+    assert all(detail in summary for detail in details), summary
+    assert "lost a peer" not in summary
+    assert name in capfd.readouterr().err + caplog.text

@@ -163,3 +163,17 @@ def test_a_thread_or_an_exit_handler_that_never_ends_is_killed_with_a_warning(on
     assert list(result) == ["trained"] * 2
     for rank in range(2):
         assert re.search(f"rank {rank}.*killed.*timeouts.exit", caplog.text)
+
+
+@pytest.mark.nightly
+def test_mismatched_collectives_show_their_line_and_are_tried_twice(actors):
+    def train():
+        import torch
+
+        torch.distributed.all_reduce(torch.zeros(1 if is_last_rank() else 100))
+
+    error = error_of(actors, train, max_restarts=None, spares=0)
+    assert "op.nbytes" in error.message
+    assert __file__ in error.message
+    assert "all_reduce(torch.zeros(" in str(error)
+    assert error.root_cause.generation == 2

@@ -39,7 +39,7 @@ from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.driver import forget
 from raylaunch._internal.text import plural
 from raylaunch.api import run
-from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError
+from raylaunch.errors import SHARED_MEMORY_REMEDY, ConfigError, PlacementTimeout, RunFailedError
 from raylaunch.result import Report, RunResult
 from raylaunch.version import versions
 
@@ -253,7 +253,7 @@ def check_nodes(node_infos: Sequence[NodeInfo], local_versions: Mapping[str, str
         "/dev/shm",  # noqa: S108 - its name
         lambda info: f"{_gigabytes(info.free_shm)} free" if info.free_shm < MIN_SHM_BYTES else "",
         f"at least {_gigabytes(min(info.free_shm for info in node_infos))} free",
-        "start the container with a larger --shm-size; in Kubernetes mount an emptyDir with medium: Memory",
+        SHARED_MEMORY_REMEDY,
     )
     yield check(
         "open files",

@@ -86,6 +86,8 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t *comm, int size, ncclUniqueId id,
     Shared *shared = map_shared(&id);
     if (shared == MAP_FAILED || size > MAX_RANKS) return ncclInternalError;
     if (cudaGetDevice(&device)) return ncclUnhandledCudaError;
+    ncclResult_t error = injected_error("ncclCommInitRankConfig");
+    if (error) return error;
     char host[65];
     gethostname(host, sizeof host);
     snprintf(shared->gpus[rank], sizeof shared->gpus[rank], "%s:%d", host, physical_gpu(device));
@@ -134,6 +136,13 @@ ncclResult_t ncclCommCount(const ncclComm_t comm, int *size) {
 ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t *error) {
     *error = injected_error("ncclCommGetAsyncError");
     return ncclSuccess;
+}
+
+// A system error during the initialization stands for a full /dev/shm.
+const char *ncclGetLastError(ncclComm_t comm) {
+    if (injected_error("ncclCommInitRankConfig") != ncclSystemError) return "";
+    return "Error while creating shared memory segment /dev/shm/nccl-a1B2c3 (size 9637888), error: "
+           "No space left on device (28)";
 }
 
 ncclResult_t ncclCommAbort(ncclComm_t comm) {

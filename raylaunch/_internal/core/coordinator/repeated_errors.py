@@ -4,7 +4,8 @@ Two kinds of error end a run when they return:
 
 - A *bug* is an exception that a training function raises, unless it is `Ending.is_transient`. The bug has returned if
   the same exception comes from the same lines, and the run has made no progress in between. This rule applies only if
-  the user hasn't passed `max_restarts`. Scripts are restarted as under torchrun.
+  the user hasn't passed `max_restarts`. Scripts are restarted as under torchrun. gloo's abort after mismatched
+  collectives is a bug too.
 - A *divergence* is a NaN or an infinity that `State` has found. State checks only when it saves, so it finds the same
   NaN at different steps, which may look like progress. Before it raises the error, State therefore reports the range of
   steps in which the NaN has arisen. The divergence has returned if two ranges overlap. After the restart, State checks
@@ -20,7 +21,7 @@ import re
 from typing import NamedTuple
 
 from raylaunch._internal.core.protocol.events import StateUsed
-from raylaunch.errors import Ending, EndKind, Failure
+from raylaunch.errors import COLLECTIVE_MISMATCH, Ending, EndKind, Failure
 
 _FRAME = re.compile(r'^  File ".*", line \d+', re.MULTILINE)
 #: Matches the address in the `repr` of an object, which differs between processes.
@@ -67,7 +68,8 @@ class ErrorHistory:
         ending = failure.ending
         # The exception of a script is reported as an exit.
         is_exception = ending.kind in (EndKind.RAISED, EndKind.EXITED) and bool(ending.error_type)
-        if not is_exception or ending.collateral:
+        is_mismatch = ending.error_type == COLLECTIVE_MISMATCH
+        if not (is_exception or is_mismatch) or ending.collateral:
             return None
         self._generation_after_exception = next_generation
 
@@ -81,11 +83,14 @@ class ErrorHistory:
             )
             return self._record_divergence(divergence, generation=failure.generation)
 
-        is_bug = ending.kind is EndKind.RAISED and not ending.is_transient
+        is_bug = is_mismatch or (ending.kind is EndKind.RAISED and not ending.is_transient)
         if is_bug and self._ends_on_repeated_bug:
-            generation_after_bug = self._generation_after_bug.setdefault(_identity(ending), next_generation)
+            # gloo aborts in the background, so the rank and its line may vary for the same mismatch.
+            identity = (COLLECTIVE_MISMATCH,) if is_mismatch else _identity(ending)
+            generation_after_bug = self._generation_after_bug.setdefault(identity, next_generation)
             if failure.generation >= generation_after_bug:
-                return "the same line has raised this exception twice without progress (to retry it, pass max_restarts)"
+                event = "gloo has aborted in this way" if is_mismatch else "the same line has raised this exception"
+                return f"{event} twice without progress (to retry it, pass max_restarts)"
         return None
 
     def _record_divergence(self, divergence: _Divergence, *, generation: int) -> str | None:

@@ -31,7 +31,18 @@ from itertools import zip_longest
 from typing import NamedTuple
 
 from raylaunch._internal.core.coordinator.cluster_state import Worker, WorkerState
-from raylaunch.errors import SIGABRT, SIGKILL, SIGTERM, UNHEALTHY, Ending, EndKind, Failure
+from raylaunch.errors import (
+    COLLECTIVE_MISMATCH,
+    SHARED_MEMORY_FULL,
+    SHARED_MEMORY_REMEDY,
+    SIGABRT,
+    SIGKILL,
+    SIGTERM,
+    UNHEALTHY,
+    Ending,
+    EndKind,
+    Failure,
+)
 
 #: How many seconds an incident stays open after a primary failure. A better explanation may still follow, because Ray
 #: reports an out-of-memory kill 10 to 30 ms after the process has died.
@@ -46,8 +57,8 @@ _NCCL_TIMED_OUT = ("Watchdog caught collective operation timeout", "operation ti
 _TIMED_OUT = ("Timed out waiting", *_NCCL_TIMED_OUT)
 #: In NCCL's first collective, the ranks wait for rank 0 in torch's store, which reports the same timeout in this way.
 _STORE_TIMED_OUT = "wait timeout after"
-#: `State` raises these errors on all ranks, so the first rank to report such an error needn't have caused it.
-_COLLECTIVE_ERRORS = ("raylaunch.errors.CheckpointError", "raylaunch.state.tensors.NotFiniteError")
+#: These errors involve all ranks, so the first rank to report such an error needn't have caused it.
+_COLLECTIVE_ERRORS = ("raylaunch.errors.CheckpointError", "raylaunch.state.tensors.NotFiniteError", COLLECTIVE_MISMATCH)
 
 
 class _Priority(enum.IntEnum):
@@ -311,6 +322,8 @@ class Incident:
         has_waited_too_long = has_timed_out and cause.ending.collateral and not self.joining_ranks
         if has_waited_too_long or cause in self.absences.values():
             text += f"; {self.timeout_advice}"
+        if SHARED_MEMORY_FULL.search(cause.ending.message):
+            text += f"; the node has too little shared memory: {SHARED_MEMORY_REMEDY}"
         return text
 
 

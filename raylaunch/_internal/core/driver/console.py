@@ -166,9 +166,10 @@ def _log_collateral_failure(source: Source, error: str) -> None:
     error_type, _, message = error.partition(": ")
     ending = Ending(EndKind.RAISED, error_type=error_type, message=message, collateral=True)
     logger.info(
-        "rank %d %s (traceback hidden: probably caused by another rank's failure)",
+        "rank %d %s (traceback hidden: %s caused by another rank's failure)",
         source.rank,
         ending.describe(),
+        "possibly" if ending.ambiguous else "probably",
     )
 
 

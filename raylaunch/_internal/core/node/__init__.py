@@ -15,7 +15,7 @@ Read these modules first:
 
 1. `agent.py` has the actor, and follows a worker from its start to its exit.
 2. `worker.py` defines how the agent creates and calls workers. `workers/` implements this for actors and for forks.
-3. `deaths.py` detects that a worker has died, and determines why. It builds on `processes.py`.
+3. `deaths.py` detects that a worker has died, and determines why. It builds on `processes.py` and `aborts.py`.
 
 The other modules can be read in any order:
 

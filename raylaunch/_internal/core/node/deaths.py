@@ -5,7 +5,7 @@ report how an actor died. Instead, the agent opens a pidfd for each worker, whic
 exits. It then takes the cause from the first of these sources that has an answer:
 
 1. The worker's exit record (`protocol/exit_record.py`). A worker writes to this file when it crashes or calls
-   `os._exit`. If torch's NCCL watchdog aborted the process, the reason is added from the rank's stderr.
+   `os._exit`. If torch has aborted the process, the reason is added from the rank's stderr.
 2. `WorkerKind.explain_death`, which knows if a helper process has taken the worker with it.
 3. The wait status, which Linux provides through /proc or the pidfd.
 
@@ -42,6 +42,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from raylaunch._internal.core.node.aborts import explain_abort
 from raylaunch._internal.core.node.helper_process import read_log_tail, startup_log_name
 from raylaunch._internal.core.node.processes import (
     ProcessHandle,
@@ -62,7 +63,6 @@ from raylaunch._internal.core.protocol.exit_record import (
     request_exit,
     write_exit_record,
 )
-from raylaunch._internal.core.rank.collateral import watchdog_ending
 from raylaunch._internal.core.system.background import Background, restart_after_errors
 from raylaunch._internal.core.system.linux import may_signal
 from raylaunch.errors import Ending, EndKind
@@ -254,7 +254,7 @@ class DeathMonitor:
         """Return the cause of a worker's exit, or None if it is unknown. `status` is the wait status, if available."""
         ending = read_exit_record(self._directory, process)
         if ending is not None:
-            return await self._add_watchdog_reason(ending, process)
+            return await self._add_abort_reason(ending, process)
 
         ending = self._worker_kind.explain_death()
         if ending is not None:
@@ -272,11 +272,13 @@ class DeathMonitor:
         message = f"its process exited unexpectedly with code {code}"
         return Ending(EndKind.KILLED, message=message, traceback=output)
 
-    async def _add_watchdog_reason(self, ending: Ending, process: Process) -> Ending:
-        """Return `ending`, extended by the message of torch's NCCL watchdog if the watchdog aborted the process."""
+    async def _add_abort_reason(self, ending: Ending, process: Process) -> Ending:
+        """Return `ending`, extended by torch's reason if torch has aborted the process."""
         await wait_for_relays(self._directory)
         stderr_path = recorded_stderr(self._directory, process)
-        search = asyncio.get_running_loop().run_in_executor(self._log_reader, watchdog_ending, ending, stderr_path)
+        search = asyncio.get_running_loop().run_in_executor(
+            self._log_reader, explain_abort, ending, stderr_path, ending.traceback
+        )
         try:
             return await asyncio.wait_for(search, LOG_READ_TIMEOUT) or ending
         except asyncio.TimeoutError:  # The file system with the logs hangs.

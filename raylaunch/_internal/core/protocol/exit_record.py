@@ -7,9 +7,10 @@ file open in its agent's directory, and the agent reads the file after the worke
     raylaunch: stderr PATH          the file to which the worker's stderr is redirected
     raylaunch: exit CODE: REASON    a call of `os._exit`, or the reason why the worker was killed
     raylaunch: ending JSON          an error that the worker hadn't reported yet, as an `Ending`
-    Fatal Python error: ...         the stack that faulthandler writes after a crash
+    Fatal Python error: ...         the stacks that faulthandler writes after a crash
 
-Next to the file is a FIFO, through which the agent can ask the worker to record any pending error and exit.
+Next to the file is a FIFO, through which the agent can ask the worker to record any pending error and exit. A script
+runs in a separate process, so faulthandler writes the script's stacks to another file, the *crash dump*.
 
 The class `ExitRecord` is the worker's side, and most of the functions after it are the agent's side. This module
 imports no third-party libraries.
@@ -84,8 +85,9 @@ class ExitRecord:
         with contextlib.suppress(OSError):  # The disk may be full.
             self._file.write(_session_line(process))
 
-        # Like Ray, dump only the crashing thread. Reading the frames of other threads without the GIL is unsafe.
-        faulthandler.enable(self._file, all_threads=False)
+        # gloo aborts in a thread that has no Python stack, so all threads are dumped. Reading their frames without the
+        # GIL may cause a second crash, but faulthandler has recorded the first signal by then.
+        faulthandler.enable(self._file, all_threads=True)
         os.register_at_fork(after_in_child=self._redirect_faulthandler)
         os._exit = self.exit
 
@@ -130,7 +132,7 @@ def read_exit_record(directory: str, process: Process) -> Ending | None:
 
     crash = re.search(r"Fatal Python error: (.*)", text)
     if crash and crash[1] in _SIGNALS_BY_DESCRIPTION:
-        return Ending(EndKind.SIGNALED, signal=int(_SIGNALS_BY_DESCRIPTION[crash[1]]), traceback=text[crash.start() :])
+        return Ending(EndKind.SIGNALED, signal=int(_SIGNALS_BY_DESCRIPTION[crash[1]]), traceback=crash_stack(text))
 
     ending_line = re.search(r"raylaunch: ending (\{.*\})", text)
     if ending_line:
@@ -144,6 +146,24 @@ def read_exit_record(directory: str, process: Process) -> Ending | None:
         return None
     exit_code = int(exit_line[1]) & 0xFF  # The kernel keeps only the lowest byte.
     return Ending(EndKind.EXITED, exit_code=exit_code, message=exit_line[2])
+
+
+def crash_stack(text: str) -> str:
+    """Return the title of faulthandler's last dump in a text, and the stack of the thread that has crashed.
+
+    If that thread runs no Python code, the result has the stack of the main thread, which faulthandler writes last.
+    """
+    _, title, dump = text.rpartition("Fatal Python error: ")
+    if not title:
+        return ""
+    reason = dump.partition("\n")[0]
+    stacks = re.findall(r"^(?:Current thread|Thread|Stack) .*\n(?:  .*\n)*", dump, re.MULTILINE)
+    crashed_stacks = [stack for stack in stacks if stack.startswith("Current thread")]
+    return f"{title}{reason}\n\n" + "".join(crashed_stacks or stacks[-1:])
+
+
+def crash_dump_path(exit_record: str | Path) -> Path:
+    return Path(exit_record).with_suffix(".crash")
 
 
 def recorded_stderr(directory: str, process: Process) -> str:
@@ -187,6 +207,7 @@ def remove_exit_record(directory: str, process: Process) -> None:
     path = exit_record_path(directory, process)
     path.unlink(missing_ok=True)
     _fifo_path(path).unlink(missing_ok=True)
+    crash_dump_path(path).unlink(missing_ok=True)
 
 
 def _read_text(directory: str, process: Process) -> str:

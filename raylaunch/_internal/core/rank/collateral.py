@@ -10,13 +10,11 @@ torch's error file, and `watchdog_ending` to the reason for which torch's NCCL w
 
 from __future__ import annotations
 
-import os
 import re
 import sys
 from dataclasses import replace
 
-from raylaunch._internal.core.system import shared_folders
-from raylaunch.errors import Ending, RaylaunchError, signal_name
+from raylaunch.errors import SHARED_MEMORY_FULL, Ending, RaylaunchError
 
 #: Phrases with which gloo reports a lost peer (torch 2.13). gloo raises RuntimeErrors that name its source file.
 _GLOO_COLLATERAL = (
@@ -55,8 +53,6 @@ _WATCHDOG_MESSAGES = {
     "watchdog thread terminated with exception: ": r"(?s:(.+?))(?=\nException raised from|\n\n|\Z)",  # torch 2.13
     "Aborting process on rank ": r"\d+ due to (.+(?:\nNCCL Last Error: .*)?)",  # torch 2.16
 }
-#: The size of the tail of stderr that is searched. It is large because stack dumps follow the watchdog's message.
-_WATCHDOG_SEARCH_BYTES = 200_000
 
 
 def is_collateral(error: BaseException) -> bool:
@@ -117,26 +113,15 @@ def _is_collateral_runtime_error(text: str) -> bool:
 
 
 def _is_local_fault(text: str) -> bool:
-    return any(phrase in text for phrases in _LOCAL_FAULTS.values() for phrase in phrases)
+    has_phrase = any(phrase in text for phrases in _LOCAL_FAULTS.values() for phrase in phrases)
+    return has_phrase or bool(SHARED_MEMORY_FULL.search(text))
 
 
-def watchdog_ending(ending: Ending, stderr_path: str) -> Ending | None:
-    """Return a copy of `ending` that says why torch's NCCL watchdog aborted the process, or None if it didn't.
-
-    The watchdog raises no Python exception. It prints its reason to stderr, and then aborts the process with SIGABRT.
-    """
-    if signal_name(ending.signal) != "SIGABRT":
-        return None
-    try:
-        with open(stderr_path, "rb", opener=shared_folders.opener) as file:
-            file.seek(max(0, os.fstat(file.fileno()).st_size - _WATCHDOG_SEARCH_BYTES))
-            text = file.read().decode(errors="replace")
-    except OSError:
-        return None
-
+def watchdog_ending(ending: Ending, stderr: str) -> Ending | None:
+    """Return a copy of `ending` that says why torch's NCCL watchdog aborted the process, or None if it didn't."""
     reasons = []
     for prefix, pattern in _WATCHDOG_MESSAGES.items():
-        reasons += re.findall(prefix + pattern, text)
+        reasons += re.findall(prefix + pattern, stderr)
     if not reasons:
         return None
 

@@ -157,10 +157,8 @@ def _raise_with_explanation(error: BaseException, assignment: Assignment) -> NoR
         raise JoinSetupError(f"gloo finds no address for {interface}") from error
     if is_collateral(error):
         first_line = text.partition("\n")[0]
-        nccl_details = text.partition("\nLast error:\n")[2]
-        nccl_reason = nccl_details.partition("\n")[0]
-        reason = f"{first_line}: {nccl_reason}" if nccl_reason else first_line
-        raise _join_error(assignment, reason) from error
+        _, title, last_nccl_error = text.partition("\nLast error:\n")  # `Ending.describe` quotes this part.
+        raise _join_error(assignment, first_line, details=title + last_nccl_error) from error
     raise error
 
 
@@ -247,10 +245,10 @@ def _select_device(device: str) -> None:
     torch.cuda.set_device(device)  # This creates the CUDA context.
 
 
-def _join_error(assignment: Assignment, reason: str) -> JoinError:
+def _join_error(assignment: Assignment, reason: str, *, details: str = "") -> JoinError:
     return JoinError(
         f"rank {assignment.rank} of {assignment.world_size} could not join the process group at "
         f"{assignment.master_addr}:{assignment.master_port} (GLOO_SOCKET_IFNAME="
         f"{os.environ.get('GLOO_SOCKET_IFNAME', '')!r}): {reason}. Another rank is missing, or a firewall or a wrong "
-        f"network interface blocks the connection"
+        f"network interface blocks the connection{details}"
     )

@@ -26,7 +26,7 @@ from raylaunch._internal.core.node.worker import WorkerFailedError, WorkerGoneEr
 from raylaunch._internal.core.protocol.commands import Assignment, Process
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.events import Match
-from raylaunch._internal.core.protocol.exit_record import worker_token
+from raylaunch._internal.core.protocol.exit_record import crash_dump_path, worker_token
 from raylaunch._internal.core.protocol.rank_command import Entry
 from raylaunch._internal.core.system.background import Background
 from raylaunch._internal.workers.forks.agent_forkserver import (
@@ -224,13 +224,19 @@ class CommandWorker(ForkWorker):
 
     async def _build_ending(self, status: int) -> Ending:
         """Build an `Ending` from the rank's wait status, its error file and its stderr."""
+        # Read the dump before any wait, because the file is removed soon after the generation has ended.
+        crash_dump = ""
+        with contextlib.suppress(OSError):
+            crash_dump = crash_dump_path(self._rank_request.exit_record).read_text(errors="replace")
         if self._terminal.output is not None:
             await self._in_thread(self._terminal.output.flush)
         await wait_for_relays(self._directory)
         ending = replace(ending_from_status(status), pid=self._rank_process.pid)
         error_file = self._rank_request.env["TORCHELASTIC_ERROR_FILE"]
         is_script = self._rank_request.entry is not Entry.PROGRAM
-        return await self._in_thread(explain_ending, ending, error_file, self._rank_request.stderr, is_script)
+        return await self._in_thread(
+            explain_ending, ending, error_file, self._rank_request.stderr, is_script, crash_dump
+        )
 
     async def _report_exiting(self, status: int) -> None:
         """Report the failure of a rank that was already exiting when it was asked to stop."""

@@ -5,6 +5,10 @@ calls `write_error_file`, which writes the same format as torch's `@record` deco
 node agent calls `explain_ending`, which reads the file. Other programs may write no error file, so `explain_ending`
 then quotes the end of the rank's stderr. That text is only shown, and never interpreted: a traceback in stderr may come
 from an exception that the program has handled.
+
+Hydra prints a program's exception, adds a footer, and calls `sys.exit(1)` in its `except` clause. The rank records such
+an exception in a second file. That exception explains the exit only if the program has printed it, because libraries
+such as click also use exceptions for their control flow.
 """
 
 from __future__ import annotations
@@ -17,10 +21,13 @@ import signal
 import time
 from dataclasses import replace
 
-from raylaunch._internal.core.rank.collateral import is_collateral, is_collateral_text, watchdog_ending
+from raylaunch._internal.core.node.aborts import explain_abort
+from raylaunch._internal.core.rank.collateral import is_collateral, is_collateral_text
 from raylaunch._internal.core.system import shared_folders
 from raylaunch.errors import TRACEBACK_LIMIT, Ending, EndKind, ending_of
 
+#: The suffix of the error file for the exception that a script was handling when it called `sys.exit`.
+HANDLED_SUFFIX = ".handled"
 #: The number of lines to show from the end of stderr.
 _TAIL_LINES = 40
 #: torch's `@record` stores only the name of an exception's class. An error with one of these names is permanent.
@@ -28,7 +35,7 @@ _PERMANENT_ERRORS = ("raylaunch.errors.StateError", "raylaunch.errors.StateUsage
 
 
 def write_error_file(error: BaseException, path: str, *, skip_frames: int) -> None:
-    """Write an uncaught exception to the rank's error file.
+    """Write the exception that has ended a script to an error file.
 
     This replaces a record of torch's `@record`, which may describe an exception that the program has handled since.
 
@@ -55,7 +62,9 @@ def write_error_file(error: BaseException, path: str, *, skip_frames: int) -> No
         return
 
 
-def explain_ending(ending: Ending, error_file: str, stderr: str, is_script: bool = False) -> Ending:
+def explain_ending(
+    ending: Ending, error_file: str, stderr: str, is_script: bool = False, crash_dump: str = ""
+) -> Ending:
     """Return `ending` with the error message and traceback from the rank's error file or stderr file.
 
     If the rank succeeded or was killed from outside, `ending` is returned unchanged. This function never raises.
@@ -64,10 +73,11 @@ def explain_ending(ending: Ending, error_file: str, stderr: str, is_script: bool
     crashed = ending.kind is EndKind.SIGNALED and ending.signal not in (signal.SIGKILL, signal.SIGTERM)
     if ending.kind is not EndKind.EXITED and not crashed:
         return ending
+    handled = _explain_from_error_file(ending, error_file + HANDLED_SUFFIX, is_script=is_script)
     return (
-        watchdog_ending(ending, stderr)
+        explain_abort(ending, stderr, crash_dump)
         or _explain_from_error_file(ending, error_file, is_script=is_script)
-        or _quote_stderr(ending, stderr)
+        or _quote_stderr(ending, stderr, handled=handled)
     )
 
 
@@ -111,8 +121,8 @@ def _explain_from_error_file(ending: Ending, error_file: str, *, is_script: bool
     )
 
 
-def _quote_stderr(ending: Ending, stderr: str) -> Ending:
-    """Return `ending` with the last lines of the rank's stderr file."""
+def _quote_stderr(ending: Ending, stderr: str, *, handled: Ending | None) -> Ending:
+    """Return `ending` with the last lines of the rank's stderr file, and with a `handled` exception that it shows."""
     try:
         with open(stderr, "rb", opener=shared_folders.opener) as file:
             file.seek(max(0, os.fstat(file.fileno()).st_size - TRACEBACK_LIMIT))
@@ -120,6 +130,8 @@ def _quote_stderr(ending: Ending, stderr: str) -> Ending:
     except OSError:
         return ending
     tail = "\n".join(text.splitlines()[-_TAIL_LINES:])
+    if handled is not None and _is_printed(handled, text):
+        return replace(handled, traceback=tail, is_permanent=False, fatal=False)
 
     # A full disk would explain why there is no error file. Some file systems report zero for all sizes.
     log_directory = os.path.dirname(stderr)
@@ -131,3 +143,10 @@ def _quote_stderr(ending: Ending, stderr: str) -> Ending:
     if last_line and ending.kind is EndKind.SIGNALED:  # The line may have nothing to do with the crash.
         last_line = f"last line of stderr: {last_line}"
     return replace(ending, message=last_line, traceback=tail)
+
+
+def _is_printed(exception: Ending, stderr_text: str) -> bool:
+    """Return whether stderr has a line with an exception. Hydra omits the type of an error in the configuration."""
+    first_line = exception.message.partition("\n")[0]
+    forms = {first_line.removesuffix(": "), first_line.partition(": ")[2]}
+    return any(line in forms for line in stderr_text.splitlines() if line)

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import faulthandler
+import functools
 import importlib
 import importlib.machinery
 import io
@@ -36,7 +37,7 @@ from types import TracebackType
 from typing import Any, NoReturn
 
 from raylaunch._internal.core.protocol.agent_socket import show_message
-from raylaunch._internal.core.protocol.exit_record import record_session
+from raylaunch._internal.core.protocol.exit_record import crash_dump_path, record_session
 from raylaunch._internal.core.protocol.rank_command import Entry
 from raylaunch._internal.core.rank import rank_setup, seeds
 from raylaunch._internal.core.rank.function_rank import ending_from_setup_error
@@ -46,7 +47,7 @@ from raylaunch._internal.core.system.linux import high_descriptor, open_memory_f
 from raylaunch._internal.core.system.temporary_env import set_environment
 from raylaunch._internal.plugins.early_imports.forkserver import ScriptHead, script_directory
 from raylaunch._internal.plugins.early_imports.rank import EarlyImports
-from raylaunch._internal.workers.forks.failure_report import write_error_file
+from raylaunch._internal.workers.forks.failure_report import HANDLED_SUFFIX, write_error_file
 from raylaunch._internal.workers.forks.messages import SIZE_BYTES, ForkRequest, ImportRequest, encode_message
 from raylaunch._internal.workers.forks.rank_function import ForkedRank
 from raylaunch._internal.workers.forks.rank_store import StoreProcess
@@ -66,6 +67,7 @@ def run_in_fork(connection: socket.socket, early_imports: EarlyImports, head: Sc
     set_title("raylaunch spare")
     send(connection, own_process())
     _reseed(head)
+    _enable_faulthandler()
 
     request = _wait_for_fork_request(connection, early_imports, head)
     worker_connection = None
@@ -143,6 +145,9 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
     """Serve the agent's calls if there is a `connection`, and otherwise run the user's script or module."""
     if request.title:
         set_title(request.title)
+    if connection is None:
+        with contextlib.suppress(OSError), crash_dump_path(request.exit_record).open("wb") as crash_dump:
+            os.dup2(crash_dump.fileno(), _enable_faulthandler(), inheritable=False)
     if os.environ.get("PYTHONFAULTHANDLER"):  # Python reads this variable only at startup
         faulthandler.enable()
     main = _reset_main_module()
@@ -150,6 +155,7 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
     python_flags = ["-u", "-m"] if request.entry is Entry.MODULE else ["-u"]
     sys.orig_argv = [sys.executable, *python_flags, *sys.argv]
 
+    error_file = request.env.get("TORCHELASTIC_ERROR_FILE")
     try:
         if connection is not None:
             set_environment(early_imports.env_changes)
@@ -164,14 +170,28 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
         script = "" if request.entry is Entry.MODULE else os.path.abspath(request.target)
         early_imports.start_program(os.path.dirname(request.exit_record), script)
         _RUNNERS[request.entry](request.target, main)
-    except SystemExit:
+    except SystemExit as system_exit:
+        if error_file and system_exit.code and isinstance(system_exit.__context__, Exception):
+            write_error_file(system_exit.__context__, error_file + HANDLED_SUFFIX, skip_frames=0)
         raise
     except BaseException as error:
-        if error_file := request.env.get("TORCHELASTIC_ERROR_FILE"):
+        if error_file:
             write_error_file(error, error_file, skip_frames=_count_raylaunch_frames(error.__traceback__))
         # Let the interpreter print the exception, through the script's own hook if the script has set one.
         sys.excepthook = _hide_raylaunch_frames(sys.excepthook)
         raise
+
+
+@functools.cache
+def _enable_faulthandler() -> int:
+    """Enable faulthandler once, and return its file descriptor, which `_run` redirects to the crash dump.
+
+    This must precede the early imports, so that a library's own signal handlers take precedence. A Java runtime, for
+    example, receives SIGSEGV in normal operation.
+    """
+    descriptor = high_descriptor(os.open(os.devnull, os.O_WRONLY))
+    faulthandler.enable(descriptor, all_threads=True)
+    return descriptor
 
 
 def _reset_main_module() -> types.ModuleType:

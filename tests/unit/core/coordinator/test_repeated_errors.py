@@ -9,13 +9,17 @@ import pytest
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
-from raylaunch.errors import Ending, EndKind
+from raylaunch.errors import COLLECTIVE_MISMATCH, Ending, EndKind
 from tests.helpers.scenario import CLOSED, SIGKILL, Scenario
 
 
 def typo(line=7, error_type="AttributeError", message="no attribute 'evl'"):
     frames = f'  File "train.py", line {line}, in train\n  File "module.py", line 1962, in __getattr__\n'
     return Ending(EndKind.RAISED, error_type=error_type, message=message, traceback=frames)
+
+
+def mismatch(line=7):
+    return replace(typo(line, COLLECTIVE_MISMATCH), kind=EndKind.SIGNALED, signal=6)
 
 
 def nan(finite_step, step, kind=EndKind.RAISED, error_type="raylaunch.state.tensors.NotFiniteError"):
@@ -52,6 +56,8 @@ def fail(scenario, ending, *, step):
     [
         pytest.param(typo(), typo(), 10, False, id="the same bug"),
         pytest.param(typo(message="<A at 0x7f01>"), typo(message="<A at 0x7fa2>"), 10, False, id="another address"),
+        pytest.param(mismatch(), mismatch(line=8), 10, False, id="gloo's abort"),
+        pytest.param(mismatch(), mismatch(), 11, True, id="gloo's abort after progress"),
         pytest.param(typo(), typo(), 11, True, id="progress"),
         pytest.param(typo(), typo(line=8), 10, True, id="another line"),
         pytest.param(*[replace(typo(), is_transient=True)] * 2, 10, True, id="not a bug"),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from raylaunch._internal.core.coordinator.state import Phase
@@ -639,3 +641,13 @@ def test_the_step_at_which_a_run_begins_is_not_progress(step, loaded, loop, is_p
     scenario.fail(0, after=1)
     scenario.wait(5)
     assert (scenario.phase is not Phase.DONE) is is_progress
+
+
+@pytest.mark.parametrize(("other_ending", "is_shown"), [(CLOSED, True), (SIGKILL, False)])
+def test_a_collateral_error_is_shown_in_full_unless_another_failure_explains_it(other_ending, is_shown):
+    scenario = Scenario(2, max_restarts=1).run("a", "a").warm()
+    other_worker = scenario.rank(1)
+    scenario.fail(0, replace(CLOSED, traceback="line 7, in train"))
+    scenario.lose(other_worker, other_ending)
+    scenario.wait(5)
+    assert ("line 7, in train" in scenario.logged()) is is_shown

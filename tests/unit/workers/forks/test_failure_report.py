@@ -168,3 +168,19 @@ def test_only_a_crash_has_an_explanation(told):
 
 def test_only_the_end_of_stderr_is_read(told):
     assert told(printed="x" * 5_000_000 + "\nthe end\n").message == "the end"
+
+
+@pytest.mark.parametrize("title", ["Last error:\n", "NCCL Last Error: "])
+@pytest.mark.parametrize(
+    ("name", "last_error", "collateral", "ambiguous"),
+    [
+        ("ncclSystemError", "creating /dev/shm/nccl-a (size 9), error: No space left on device (28)", False, False),
+        ("ncclSystemError", "attaching to /dev/shm/nccl-a (size 9), error: No such file or directory (2)", True, True),
+        ("ncclInternalError", "Message truncated", True, True),
+        ("ncclInternalError", "Connection closed by remote peer", True, False),
+    ],
+)
+def test_the_last_error_of_nccl_decides_and_is_quoted(told, *, title, name, last_error, collateral, ambiguous):
+    ending = told(recorded=record(f"DistBackendError: NCCL error\n{name}: failed.\n{title}{last_error}"))
+    assert (ending.collateral, ending.ambiguous) == (collateral, ambiguous)
+    assert last_error in ending.describe()

@@ -346,6 +346,48 @@ def test_a_crash_prints_its_stack_if_wanted(shared):
     assert "Segmentation fault" in err
 
 
+def explained_ending(node, text, folder):
+    client = node.client()
+    client.start(node.order(text, env={"TORCHELASTIC_ERROR_FILE": str(folder / "error.json")}))
+    return client.ended.result()
+
+
+@pytest.mark.parametrize(
+    ("handler", "message"),
+    [("traceback.print_exc()", "KeyError: 'lr'"), ("print(error, file=sys.stderr)", "KeyError: 'lr'"), ("", "footer")],
+)
+def test_an_exception_explains_the_exit_of_a_handler_that_prints_it(shared, tmp_path, handler, message):
+    """Hydra ends a program in this way."""
+    text = f"""
+        import sys, traceback
+        try:
+            raise KeyError("lr")
+        except KeyError as error:
+            {handler}
+            print("footer", file=sys.stderr)
+            sys.exit(3)
+        """
+    ending = explained_ending(shared, text, tmp_path)
+    assert (ending.message, ending.exit_code) == (message, 3)
+
+
+@pytest.mark.parametrize("setup", ["", "faulthandler.enable()"])
+def test_an_abort_like_gloos_shows_the_line_of_the_main_thread(shared, tmp_path, setup):
+    text = f"""
+        import ctypes, faulthandler, sys, time
+        {setup}
+        print("  what():  [enforce fail at pair.cc:1] op.preamble.length <= op.nbytes. 24 vs 4 /a.so", file=sys.stderr)
+        libc = ctypes.CDLL(None)
+        libc.pthread_create(ctypes.byref(ctypes.c_ulong()), None, libc.abort, None); time.sleep(60)
+        """
+    ending = explained_ending(shared, text, tmp_path)
+    assert "24 vs 4" in ending.message
+    assert "a.so" not in ending.message
+    assert f"script{shared.orders}.py:6" in ending.message
+    assert "pthread_create" in ending.traceback
+    assert "rank_fork" not in ending.traceback
+
+
 def test_a_rank_leads_its_own_session(node):
     clients = [node.client() for _ in range(3)]
     _, out, _ = node.run(
@@ -354,14 +396,8 @@ def test_a_rank_leads_its_own_session(node):
     pid, session, stdin, descriptors = json.loads(out)
     assert pid == session
     assert stdin == "/dev/null"
-    assert set(descriptors) == {
-        "0",
-        "1",
-        "2",
-        "3",
-        "100",
-        "101",
-    }  # 3: of listdir; 100: identifies forks; 101: for stacks
+    # 3: of listdir; 100: the crash dump; 101: identifies forks; 102: for stacks
+    assert set(descriptors) == {"0", "1", "2", "3", "100", "101", "102"}
     for client in clients:
         client.close()
 

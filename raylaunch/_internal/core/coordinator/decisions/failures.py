@@ -303,6 +303,14 @@ def settle(state: CoordinatorState, incident: root_cause.Incident) -> None:
     text = incident.describe()
     if incident.logged_cause and text != incident.logged_cause:
         state.log(f"generation {incident.generation} ended because {text}", Level.WARNING)
+
+    # The console hides collateral exceptions. If the incident ends the run, the run's error shows the traceback.
+    cause = incident.cause().failure
+    is_hidden = cause.ending.collateral and cause.ending.kind is not EndKind.SIGNALED
+    if incident.logged_cause and is_hidden and cause.ending.traceback:
+        title = f"no other failure explains the error of rank {cause.rank} in generation {cause.generation}"
+        # This bypasses `state.log`, which would copy the traceback into the run's status.
+        state.output.add(Log(text=f"{title}:\n{cause.ending.traceback.rstrip()}", level=Level.WARNING))
     exclusion.blame(state, incident)
 
 

@@ -1,0 +1,71 @@
+"""Explains why torch has aborted a rank with SIGABRT. The agent calls `explain_abort` after the rank has died.
+
+Neither torch's NCCL watchdog nor the thread that receives gloo's messages can raise a Python exception. Both threads
+print their reason to stderr, and then abort the process.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sysconfig
+import traceback
+from dataclasses import replace
+from pathlib import Path
+
+from raylaunch._internal.core.protocol.exit_record import crash_stack
+from raylaunch._internal.core.rank.collateral import watchdog_ending
+from raylaunch._internal.core.system import shared_folders
+from raylaunch.errors import COLLECTIVE_MISMATCH, SIGABRT, Ending
+
+#: The size of the tail of stderr that is searched. It is large because stack dumps follow the reason.
+_SEARCH_BYTES = 200_000
+#: The C++ runtime prints this line if gloo has received more data than the rank's collective expects (torch 2.13).
+#: In an actor, Ray 2.60 continues the line with the path of a C++ frame.
+_GLOO_MISMATCH = re.compile(r"what\(\): .*(op\.preamble\.length <= op\.nbytes[^/\n]*)")
+#: A frame in the format of faulthandler.
+_FRAME = re.compile(r'File "(.*)", line (\d+) in (.*)')
+#: The files that call the user's function or script. All frames further out belong to raylaunch or Ray.
+_CALLERS = ("/core/rank/function_rank.py", "/workers/forks/rank_fork.py")
+#: A path that contains one of these parts belongs to a library.
+_LIBRARY_PATHS = ("/site-packages/", "/dist-packages/", sysconfig.get_path("stdlib"), f"{Path(__file__).parents[3]}/")
+
+
+def explain_abort(ending: Ending, stderr_path: str, crash_dump: str) -> Ending | None:
+    """Return a copy of `ending` that says why torch has aborted the process, or None if torch hasn't done so.
+
+    `crash_dump` is the text that faulthandler has written to raylaunch's file.
+    """
+    if ending.signal != SIGABRT:
+        return None
+    try:
+        with open(stderr_path, "rb", opener=shared_folders.opener) as file:
+            file.seek(max(0, os.fstat(file.fileno()).st_size - _SEARCH_BYTES))
+            stderr = file.read().decode(errors="replace")
+    except OSError:
+        return None
+
+    mismatch = _GLOO_MISMATCH.search(stderr)
+    if mismatch is None:
+        return watchdog_ending(ending, stderr)
+
+    # A program may have directed faulthandler to stderr, as torch's `@record` does.
+    frames = _program_frames(crash_stack(crash_dump or stderr))
+    own_frames = [frame for frame in frames if not any(part in frame.filename for part in _LIBRARY_PATHS)]
+    location = f", and this rank was at {own_frames[-1].filename}:{own_frames[-1].lineno}" if own_frames else ""
+    message = (
+        f"the ranks have probably called different collectives{location}. All ranks must call the same collectives in"
+        f' the same order, with matching sizes. gloo says: "{mismatch[1].strip()}"'
+    )
+    stack = "".join(["Traceback (most recent call last):\n", *traceback.format_list(frames)]) if frames else ""
+    return replace(ending, error_type=COLLECTIVE_MISMATCH, message=message, traceback=stack)
+
+
+def _program_frames(stack: str) -> list[traceback.FrameSummary]:
+    """Return the program's part of a stack that faulthandler has written, beginning with the outermost frame."""
+    frames = []
+    for path, line, function in _FRAME.findall(stack):
+        if path.endswith(_CALLERS):
+            break
+        frames.append(traceback.FrameSummary(path, int(line), function))
+    return frames[::-1]
