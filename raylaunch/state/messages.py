@@ -82,6 +82,14 @@ def announce_long_wait(action: str, *, rank: int) -> Iterator[None]:
         timer.join()
 
 
+def announce_wait_between_steps(rank: int) -> None:
+    Messages(rank=0, client=Client()).warn_once_per_run(
+        f"rank {rank} is waiting for the other ranks between two steps. This is harmless if they are only busy. All"
+        " ranks must take the same number of steps, so DDP's join() belongs inside a step, and not around the loop",
+        topic="wait between steps",
+    )
+
+
 def summarize(descriptions: Collection[str], limit: int = 4) -> str:
     """Join descriptions for a message, and replace those beyond `limit` with a count."""
     text = "; ".join(list(descriptions)[:limit])

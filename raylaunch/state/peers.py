@@ -7,6 +7,7 @@ State has three groups: for the training thread, for the snapshots' thread, and 
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 import os
 import pickle
@@ -20,6 +21,7 @@ import torch.distributed as dist
 
 from raylaunch.client import new_group
 from raylaunch.errors import StateError
+from raylaunch.state.messages import LONG_WAIT_SECONDS
 
 T = TypeVar("T")
 #: The timeout of a collective, in seconds. It is long because peers may be saving. A dead peer causes an error at once.
@@ -53,6 +55,8 @@ class PeerGroup:
         self.rank: int = dist.get_rank() if is_distributed else 0
         self.size: int = dist.get_world_size() if is_distributed else 1
         self.group: Any = None
+        #: Called the first time that this rank has waited long for the result of `start_maximum`.
+        self.on_long_wait: Callable[[], None] | None = None
         self._pending_exchange: _StepExchange | None = None
         if self.size > 1:
             self.group = new_group(GROUP_TIMEOUT)
@@ -133,6 +137,13 @@ class PeerGroup:
         work = dist.all_reduce(tensor, op=dist.ReduceOp.MAX, group=self.group, async_op=True)
 
         def wait() -> list[float]:
+            if self.on_long_wait is not None:
+                # This timeout doesn't cancel the collective. The second wait raises any other error again.
+                with contextlib.suppress(RuntimeError):
+                    work.wait(dt.timedelta(seconds=LONG_WAIT_SECONDS))
+                if not work.is_completed():
+                    self.on_long_wait()
+                    self.on_long_wait = None
             work.wait()
             return list(tensor.tolist())
 

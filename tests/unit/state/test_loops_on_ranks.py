@@ -14,6 +14,7 @@ import torch.distributed as dist
 
 import raylaunch
 from raylaunch._internal.core.rank.current import step_loop
+from raylaunch.state import messages, peers
 from tests.helpers.trainings import die
 from tests.unit.state.loops import epochs_with_accumulation_and_early_stopping, epochs_with_evaluation
 from tests.unit.state.test_state import error_of
@@ -210,3 +211,53 @@ def test_a_call_on_rank_0_alone_saves_or_is_named(cluster, tmp_path, place):
     else:
         assert isinstance(outcome, raylaunch.StateError)
         assert ("State.peek()" if place == "peek" else "state.save()") in str(outcome)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(("ends_by", "steps"), [("break", 0), ("break", 4), ("total", 4)])
+def test_a_join_around_the_loop_names_the_wait(cluster, ends_by, steps):
+    def train():
+        become_a_rank()
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+        state = raylaunch.State({"model": model}, overhead=1.0)
+        is_short = dist.get_rank() == 0
+        messages.LONG_WAIT_SECONDS = peers.LONG_WAIT_SECONDS = 1.0
+
+        def warn_and_end_the_hang(self, text, *, topic):
+            self.warn(text)
+            die()
+
+        messages.Messages.warn_once_per_run = warn_and_end_the_hang
+        with model.join():
+            for step in state.steps(steps if is_short and ends_by == "total" else 9):
+                if is_short and step == steps:
+                    break
+                model(torch.ones(1)).backward()
+                model.zero_grad()
+
+    cluster.run("ab", train)
+    assert any("is waiting" in message for message in cluster.messages)
+
+
+@pytest.mark.matrix
+def test_a_join_inside_a_step_resumes_exactly(cluster):
+    def train(after_step):
+        torch.manual_seed(0)
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+        optimizer = torch.optim.Adam(model.parameters())
+        peers.LONG_WAIT_SECONDS = 0.001  # A wait that has been announced must still deliver its result.
+        with raylaunch.State({"model": model}, per_rank={"optimizer": optimizer}, overhead=1.0) as state:
+            for _ in state.steps(5):
+                with model.join():
+                    for batch in torch.ones(2 + dist.get_rank(), 1):
+                        model(batch).square().backward()
+                        optimizer.step()
+                        optimizer.zero_grad()
+                time.sleep(0.05 * dist.get_rank())
+                after_step(state)
+        return model.module.weight.item()
+
+    expected = cluster.run("ab", train, lambda _: None, agents=False)
+    assert isinstance(expected[0], float), expected
+    cluster.run("ab", train, dies_at(3))
+    assert cluster.run("ab", train, lambda _: None) == expected
