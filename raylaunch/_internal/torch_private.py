@@ -134,6 +134,19 @@ def group_timeouts() -> list[tuple[str, float]]:
     return timeouts
 
 
+def group_configs() -> dict[str, dict[str, str]]:
+    """Describe this rank's process groups like a flight recorder's "pg_config". This may raise any exception."""
+    c10d = sys.modules["torch.distributed.distributed_c10d"]
+    return {
+        group.group_name: {
+            "name": group.group_name,
+            "desc": group.group_desc,
+            "ranks": str(c10d.get_process_group_ranks(group)),
+        }
+        for group in list(c10d._world.pg_map)
+    }
+
+
 def dump_flight_recorders(*, entries: bool) -> list[dict[str, Any]]:
     """Return a dump of each backend's flight recorder, or an empty list if the recorder is disabled.
 

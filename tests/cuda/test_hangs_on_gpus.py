@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import time
+from pathlib import Path
 
 import pytest
 
@@ -37,7 +40,7 @@ def test_the_rank_that_spinning_ranks_wait_for_is_named(start):
     assert (failed.value.root_cause.rank, failed.value.root_cause.ending.kind) == (3, EndKind.HUNG)
 
 
-def test_a_script_names_the_rank_and_the_collective(script):
+def test_a_script_names_the_rank_and_the_collective(script, tmp_path):
     text = """
 import torch, torch.distributed as dist
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
@@ -49,10 +52,13 @@ for step in range(3):
     dist.all_reduce(one)
     one.item()
 """
-    line = script("--num-workers=2 --max-restarts=0 --hang-timeout=3 --preload=torch", text)
+    line = script(f"--num-workers=2 --log-dir={tmp_path} --max-restarts=0 --hang-timeout=3 --preload=torch", text)
     assert line.exit_code() != 0
     assert "rank 0 in <module> (train.py:" in line.stderr
     assert "rank 1 waiting in all_reduce (train.py:" in line.stderr
+    (traces,) = tmp_path.rglob("flight_recorder_nccl")
+    command = [Path(sys.executable).with_name("torchfrtrace"), traces]
+    assert "missing ranks: {0}" in subprocess.check_output(command, stderr=subprocess.STDOUT, text=True)
 
 
 def long_backward():

@@ -49,7 +49,7 @@ import sys
 if any("default_worker" in word for word in sys.orig_argv):
     from raylaunch._internal.core.node import steps
     from raylaunch._internal.plugins.hangs import agent as hang_watch
-    hang_watch.MIN_AUTO_TIMEOUT = hang_watch.MIN_WARMUP_TIMEOUT = 3.0
+    hang_watch.MIN_AUTO_TIMEOUT = 3.0
     steps.POLL_INTERVAL = hang_watch.POLL_INTERVAL = 0.4
 """
 
@@ -73,7 +73,13 @@ def test_by_default_a_hang_is_reported_and_ended_only_with_proof(one_node, start
             dist.all_reduce(torch.ones(1))
 
     (tmp_path / "sitecustomize.py").write_text(SHORT_LIMITS)
-    options = {"runtime_env": {"env_vars": {"PYTHONPATH": str(tmp_path)}}, "max_restarts": 1}
+    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho GPU is lost\nexit 15")
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    env = {
+        "PYTHONPATH": f"{tmp_path}:{Path(raylaunch.__file__).parents[1]}",
+        "PATH": f"{tmp_path}:{os.environ['PATH']}",
+    }
+    options = {"runtime_env": {"env_vars": env}, "max_restarts": 1}
     run = start(train, args=(gate("go on"),), num_workers=2, **options)
     stacks = run.journal.with_name("generation_1") / "stacks.txt"
     run.wait_until(stacks.exists, "a report of the hang")
@@ -82,6 +88,11 @@ def test_by_default_a_hang_is_reported_and_ended_only_with_proof(one_node, start
     (recovery,) = run.result().recoveries
     assert "barrier on rank 1" in recovery.cause
     assert "all_reduce" in stacks.read_text()
+    assert [file.read_text() for file in stacks.parent.glob("nvidia-smi*")] == ["GPU is lost\n"]
+    torchfrtrace = Path(sys.executable).with_name("torchfrtrace")
+    command = [torchfrtrace, stacks.with_name("flight_recorder_gloo")]
+    analysis = subprocess.check_output(command, stderr=subprocess.STDOUT, text=True)
+    assert "COLLECTIVE_TYPE_MISMATCH" in analysis
 
 
 @pytest.mark.nightly

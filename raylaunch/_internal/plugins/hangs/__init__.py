@@ -20,6 +20,7 @@ code holds the GIL. Just before such a rank is killed, the agent sends it a sign
 
     agent.py                  decides whether a rank is idle, and inspects ranks before they are killed
     agent_activity.py         measures the CPU time and the I/O of a rank and its child processes
+    agent_evidence.py         saves torch's flight recorder and the output of nvidia-smi
     agent_survivors.py        kills a script's ranks that are blocked after a peer has failed
     coordinator.py            decides whether the generation hangs, and whether to kill its ranks
     driver.py                 writes the stacks of a hung generation to a file

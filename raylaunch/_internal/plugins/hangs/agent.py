@@ -13,6 +13,9 @@ waits for the GPU in a busy loop.
 If a rank shows none of these signs for the whole hang timeout, the agent emits `RankIdle`. If the rank later continues,
 the agent emits `RankActive`. An idle rank may just be waiting for a peer on another node, so only the coordinator can
 decide whether the generation hangs (`coordinator.py`).
+
+With `timeouts.hang="auto"`, the first report comes early: about a minute after the last sign of activity, even during
+the first steps. An early report can cause a warning, but it ends the generation only if collectives are mismatched.
 """
 
 from __future__ import annotations
@@ -35,7 +38,9 @@ from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.background import Background
 from raylaunch._internal.core.system.linux import start_time
 from raylaunch._internal.plugins.hangs.agent_activity import Usage, measure_usage
+from raylaunch._internal.plugins.hangs.agent_evidence import EvidenceSaver
 from raylaunch._internal.plugins.hangs.agent_survivors import kill_if_blocked
+from raylaunch._internal.plugins.hangs.commands import KeepStacks
 from raylaunch._internal.plugins.hangs.events import RankAbsent, RankActive, RankIdle
 from raylaunch._internal.plugins.hangs.messages import STACKS_SIGNAL, Inspection, inspect_rank
 
@@ -61,6 +66,7 @@ RANK_GRACE_SECONDS = 0.1
 
 def hooks(agent: AgentServices) -> AgentHooks:
     monitor = IdleMonitor(agent.config.spec.timeouts.hang, agent.emit)
+    evidence = EvidenceSaver()
 
     def watch(rank: JoinedRank) -> None:
         if rank.exit_record is None:
@@ -72,19 +78,35 @@ def hooks(agent: AgentServices) -> AgentHooks:
             stacks_path=Path(rank.folder, "stacks.txt"),
             store_port=rank.assignment.master_port,
             at_prompt=rank.worker.at_prompt,
+            rank=rank.assignment.rank,
         )
         monitor.watch(rank.number, monitored_rank)
+
+    def save_evidence(command: KeepStacks) -> None:
+        ranks = monitor.ranks_of(command.generation)
+        if ranks:
+            generation_directory = ranks[0].stacks_path.parent.parent
+            evidence.start(generation_directory, exit_records={rank.rank: rank.exit_record for rank in ranks})
 
     def before_kill(worker: int, command: KillWorkers) -> Awaitable[None] | None:
         if command.after_failure and not agent.config.calls_function:
             monitor.watch_survivor(worker)
-        if not monitor.needs_inspection(worker, peer_failed=command.collect_errors):
-            return None
-        return monitor.inspect_before_kill(worker, peer_failed=command.collect_errors)
+        pending = evidence.pending()
+        if monitor.needs_inspection(worker, peer_failed=command.collect_errors):
+            pending.append(monitor.inspect_before_kill(worker, peer_failed=command.collect_errors))
+        return _wait_for_all(pending) if pending else None
 
     return AgentHooks(
-        rank_joined=watch, steps_polled=monitor.poll, worker_ended=monitor.forget, before_kill=before_kill
+        commands={KeepStacks: save_evidence},
+        rank_joined=watch,
+        steps_polled=monitor.poll,
+        worker_ended=monitor.forget,
+        before_kill=before_kill,
     )
+
+
+async def _wait_for_all(pending: list[Awaitable[None]]) -> None:
+    await asyncio.gather(*pending)
 
 
 @dataclass
@@ -102,13 +124,16 @@ class MonitoredRank:
     store_port: int = 0
     #: A function that returns whether the rank is waiting for the user's input. Such a rank doesn't count as idle.
     at_prompt: Callable[[], bool] = lambda: False
+    rank: int = 0
 
     #: The resource usage at the latest poll, or None if that poll didn't need to measure it.
     usage: Usage | None = None
     polled_at: float = 0.0
     #: The inspection from the latest poll, or None if the rank was active.
     inspection: Inspection | None = None
-    #: The time since the last sign of activity.
+    #: The time of the latest poll that found a sign of activity.
+    active_at: float = 0.0
+    #: The time for which inspections have confirmed that the rank is idle. It begins up to two polls after `active_at`.
     idle_seconds: float = 0.0
     #: The value of `idle_seconds` in the latest `RankIdle` event. It is reset to 0 when the rank becomes active.
     reported_seconds: float = 0.0
@@ -159,6 +184,9 @@ class IdleMonitor:
         rank = self._ranks.pop(worker, None)
         if rank is not None:
             self._record_pause(rank.read_steps())
+
+    def ranks_of(self, generation: int) -> list[MonitoredRank]:
+        return [rank for rank in self._ranks.values() if rank.generation == generation]
 
     def watch_survivor(self, worker: int) -> None:
         if rank := self._ranks.get(worker):
@@ -235,15 +263,19 @@ class IdleMonitor:
             return
 
         # The coordinator reconsiders a hang only when it receives `RankIdle`. So the event is repeated after every hang
-        # timeout, and also as soon as the process group's timeout expires.
-        hang_timeout_expired = rank.idle_seconds >= rank.reported_seconds + self.timeout_for(rank)
-        group_timeout_just_expired = (
-            rank.is_reported_idle
-            and inspection.timeout is not None
-            and rank.reported_seconds < inspection.timeout <= rank.idle_seconds
-        )
-        if hang_timeout_expired or group_timeout_just_expired:
+        # timeout, and also as soon as the first hang timeout or the process group's timeout expires.
+        timeout = self.timeout_for(rank)
+        deadlines = (timeout, rank.reported_seconds + timeout, max(timeout, inspection.timeout or 0.0))
+        has_passed_deadline = any(rank.reported_seconds < deadline <= rank.idle_seconds for deadline in deadlines)
+        if has_passed_deadline or self._is_early_report_due(rank):
             self._report_idle(worker, rank, inspection)
+
+    def _is_early_report_due(self, rank: MonitoredRank) -> bool:
+        if self._timeout_setting != "auto" or rank.is_reported_idle:
+            return False
+        # The second limit leaves out any time during which the whole node was suspended.
+        quiet_seconds = min(rank.polled_at - rank.active_at, rank.idle_seconds + 2 * POLL_INTERVAL)
+        return quiet_seconds >= hang_timeout("auto", steps=WARMUP_STEPS, longest_pause=self._longest_pause)
 
     def _report_idle(self, worker: int, rank: MonitoredRank, inspection: Inspection) -> None:
         """Emit `RankIdle`, and save the rank's stacks next to its logs."""
@@ -262,6 +294,7 @@ class IdleMonitor:
             stopped=inspection.stopped,
             timeout=inspection.timeout,
             pid=rank.pid(),
+            hang_timeout=self.timeout_for(rank),
         )
         self._emit(event)
 
@@ -283,12 +316,13 @@ class IdleMonitor:
                 rank.inspection = None
                 rank.idle_seconds = 0.0
                 rank.polled_at = now
+                rank.active_at = now
             else:
                 _update_idle_time(rank, now)
 
 
 def hang_timeout(setting: float | str | None, steps: int, longest_pause: float) -> float:
-    """Return the number of seconds for which a rank must be idle before the agent reports it.
+    """Return the number of seconds for which a rank must be idle before the rank counts as hanging.
 
     Args:
         setting: The value of `timeouts.hang`.
@@ -320,6 +354,9 @@ def _update_idle_time(rank: MonitoredRank, now: float) -> None:
         rank.idle_seconds += min(elapsed, 3 * POLL_INTERVAL)
     else:
         rank.idle_seconds = 0.0
+        is_first_inspection = rank.inspection is None and inspection is not None
+        if previous_usage is not None and not is_first_inspection:
+            rank.active_at = now
     rank.inspection = inspection
 
 

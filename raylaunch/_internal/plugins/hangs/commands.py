@@ -16,3 +16,5 @@ class KeepStacks(Command):
 
     generation: int
     text: str
+    #: The driver forwards the command to the agents of these nodes, which save further evidence.
+    nodes: tuple[str, ...] = ()

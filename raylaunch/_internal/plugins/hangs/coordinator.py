@@ -14,6 +14,9 @@ allowed to restart, and one of these conditions holds:
   have called mismatched collectives, such as `all_reduce` on one rank and `broadcast` on another.
 - The process group's timeout has expired, and the run has not already been restarted for a hang at the same step.
   If one restart didn't help, the program is probably waiting on purpose, and further restarts wouldn't help either.
+
+The agents' first reports arrive before the hang timeout, which is long during the first steps. Until that timeout, only
+mismatched collectives end the generation, and each line of code causes at most one warning.
 """
 
 from __future__ import annotations
@@ -51,6 +54,8 @@ class Idleness:
     reports: dict[int, RankIdle] = field(default_factory=dict)
     #: The description of the hang that the user has been warned about. It is empty if there is no such hang.
     hang: str = ""
+    #: The places of the ranks that were blamed in warnings.
+    warned_places: set[str] = field(default_factory=set)
 
 
 @dataclass(slots=True, eq=False)
@@ -152,6 +157,9 @@ class Hang:
         self.may_be_server = not any(report.trains or report.stopped for report in reports.values())
         #: The longest timeout of any process group in seconds, or None if no timeout is known.
         self.timeout = max((report.timeout for report in reports.values() if report.timeout), default=None)
+        #: The longest hang timeout of any rank, in seconds.
+        self.hang_timeout = max(report.hang_timeout for report in reports.values())
+        self.is_early = any(report.seconds < report.hang_timeout for report in reports.values())
         self.proof = self._find_stopped_ranks() or self._find_mismatched_collectives()
         self.suspects = self._find_suspects()
 
@@ -159,11 +167,12 @@ class Hang:
         self._place_groups = self._group_by_place(suspects)
         #: The suspect that is reported as the root cause.
         self.cause = next(worker for worker in self._place_groups[0] if worker in suspects)
+        self.place = reports[self.cause].place
 
     def _find_stopped_ranks(self) -> HangProof | None:
         """Return a proof if a signal such as SIGSTOP has stopped any rank."""
         stopped_workers = [worker for worker, report in self._reports.items() if report.stopped]
-        if not stopped_workers:
+        if not stopped_workers or self.is_early:
             return None
         return HangProof("a stopped rank doesn't continue by itself", stopped_workers)
 
@@ -209,7 +218,7 @@ class Hang:
         if reported_step < 0:
             # The program reports no step numbers, so the count restarts at 0 in every generation, and the same hang
             # may recur at a different count. Therefore two hangs on the same line of code also count as the same.
-            positions.add(self._reports[self.cause].place)
+            positions.add(self.place)
         return positions
 
     def describe(self) -> str:
@@ -223,7 +232,7 @@ class Hang:
             parts.append("...")
         if self.proof is not None:
             parts.append(self.proof.explanation)
-        return f"all ranks idle for {self.seconds:.0f} s: {'; '.join(parts)}"
+        return f"all ranks idle for at least {self.seconds:.0f} s: {'; '.join(parts)}"
 
     def ending(self, worker: Worker) -> Ending:
         return Ending(EndKind.HUNG, message=self.describe(), traceback=self.stacks(), pid=self._reports[worker].pid)
@@ -279,6 +288,8 @@ def _reason_to_keep_waiting(state: CoordinatorState, hang: Hang) -> str | None:
     advice = "To restart sooner, set Timeouts(hang=SECONDS) or --hang-timeout"
     if hang.timeout is None:
         return f"The ranks keep running, because the process group's timeout is unknown. {advice}"
+    if hang.is_early and hang.timeout < hang.hang_timeout:
+        return f"The ranks will be restarted after {hang.hang_timeout:.0f} s. {advice}"
     if hang.seconds < hang.timeout:
         return f"The ranks will be restarted after the process group's timeout of {hang.timeout:g} s. {advice}"
     return None
@@ -288,16 +299,24 @@ def _warn_once(state: CoordinatorState, hang: Hang, reason: str) -> None:
     """Log a warning and save the stacks if the hang is new. In any case, update its description for the status."""
     idleness = state.generation.plugins.get(Idleness)
     if not idleness.hang:
+        if hang.is_early and hang.place in idleness.warned_places:
+            return  # The ranks have continued from this place before.
+        idleness.warned_places.add(hang.place)
         state.log(f"possible hang: {hang.describe()}. {reason}", Level.WARNING)
-        state.output.add(KeepStacks(generation=state.generation.number, text=hang.stacks()))
+        _keep_stacks(state, hang)
     idleness.hang = hang.describe()
+
+
+def _keep_stacks(state: CoordinatorState, hang: Hang) -> None:
+    nodes = tuple(sorted({member.node for member in state.members()}))
+    state.output.add(KeepStacks(generation=state.generation.number, text=hang.stacks(), nodes=nodes))
 
 
 def _fail_generation(state: CoordinatorState, hang: Hang) -> None:
     """Save the stacks, and treat the hang as a failure of the rank that caused it."""
     if hang.proof is None:
         state.run.plugins.get(HangHistory).add(hang.positions, state.generation.number)
-    state.output.add(KeepStacks(generation=state.generation.number, text=hang.stacks()))
+    _keep_stacks(state, hang)
     ending = hang.ending(hang.cause)
     has_reached_group_timeout = hang.proof is None and state.spec.timeouts.hang == "auto"
     if has_reached_group_timeout:

@@ -40,5 +40,11 @@ def _write_stacks(config: WorkerConfig, command: KeepStacks) -> None:
     thread.join(WRITE_TIMEOUT)
 
 
+def _keep_stacks(driver: Driver, command: KeepStacks) -> None:
+    for node in command.nodes:
+        driver.workers.reply(node, KeepStacks(generation=command.generation, text=""))
+    _write_stacks(driver.config, command)
+
+
 def hooks(driver: Driver) -> RunHooks:
-    return RunHooks(commands={KeepStacks: functools.partial(_write_stacks, driver.config)})
+    return RunHooks(commands={KeepStacks: functools.partial(_keep_stacks, driver)})

@@ -2,16 +2,20 @@
 
 The agent and `raylaunch stacks` call `inspect_rank` on the rank's node. Connecting to the rank's Unix socket is the
 whole request. The rank's inspector thread (`rank.py`) answers with an `Inspection`, encoded as one line of JSON.
+If the client then sends a byte instead of closing the connection, a second line follows with the flight recorder.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 import signal
 import socket
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any, BinaryIO
 
 from raylaunch._internal.core.protocol.control_page import inspector_path
 from raylaunch._internal.core.system.linux import STATE, short_path, stat_fields
@@ -73,10 +77,7 @@ def inspect_rank(pid: int, exit_record: Path) -> Inspection | None:
 
     socket_path = inspector_path(exit_record)
     try:
-        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as reply:
-            connection.settimeout(ANSWER_TIMEOUT)
-            with short_path(socket_path) as address:
-                connection.connect(address)
+        with _connect(socket_path) as (_, reply):
             answer = json.loads(reply.readline())
     except (TimeoutError, BlockingIOError):  # BlockingIOError means that unanswered requests have filled the backlog.
         return _explain_silence(pid, socket_path)
@@ -85,6 +86,24 @@ def inspect_rank(pid: int, exit_record: Path) -> Inspection | None:
 
     answer["collectives"] = tuple(Collective(**collective) for collective in answer["collectives"])
     return Inspection(**answer)
+
+
+def request_traces(exit_record: Path, timeout: float) -> dict[str, Any]:
+    """Return the result of `export_traces` in a rank. Raise OSError or ValueError if the rank doesn't answer."""
+    with _connect(inspector_path(exit_record)) as (connection, reply):
+        reply.readline()
+        connection.settimeout(timeout)
+        connection.sendall(b"\n", socket.MSG_NOSIGNAL)
+        return dict(json.loads(reply.readline()))
+
+
+@contextlib.contextmanager
+def _connect(socket_path: Path) -> Iterator[tuple[socket.socket, BinaryIO]]:
+    with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as reply:
+        connection.settimeout(ANSWER_TIMEOUT)
+        with short_path(socket_path) as address:
+            connection.connect(address)
+        yield connection, reply
 
 
 def _explain_silence(pid: int, socket_path: Path) -> Inspection | None:

@@ -39,6 +39,7 @@ from raylaunch._internal.core.system.linux import high_descriptor, short_path
 from raylaunch._internal.plugins.hangs.messages import ANSWER_TIMEOUT, STACKS_SIGNAL, Inspection
 from raylaunch._internal.plugins.hangs.rank_flight_recorder import (
     FlightRecorder,
+    export_traces,
     is_enqueuing_collective,
     longest_timeout,
 )
@@ -118,12 +119,14 @@ def _serve(listener: socket.socket, path: Path, inspection_lock: threading.Lock)
         # After an error, the client sees the connection close without an answer.
         with connection, inspection_lock, contextlib.suppress(Exception):
             connection.settimeout(ANSWER_TIMEOUT)
-            # Clients send no data, so a connection becomes readable only when the client closes it.
+            # Clients send no data before the answer, so the connection is readable only if the client has closed it.
             client_has_left = _is_readable(connection, timeout_ms=0)
             if not client_has_left:
                 # When the generation ends, the agent removes this path, and uses a link (`agent_survivors.py`).
                 answer = json.dumps(asdict(_inspect(recorder, is_survivor=not path.exists())))
                 connection.sendall(f"{answer}\n".encode(), socket.MSG_NOSIGNAL)
+                if connection.recv(1):
+                    connection.sendall(f"{json.dumps(export_traces())}\n".encode(), socket.MSG_NOSIGNAL)
     listener.detach()
 
 

@@ -83,6 +83,25 @@ def is_enqueuing_collective() -> bool:
     return False
 
 
+def export_traces() -> dict[str, dict[str, Any]]:
+    """Return the program's recent collectives by backend. `torchfrtrace` reads a pickle of each value.
+
+    torch 2.13 can write such a pickle itself, but `torchfrtrace` fails on that file, because gloo doesn't record the
+    members of its groups. The entries have no stacks, because torch would import its compiler to format them.
+    """
+    groups = {
+        name: config for name, config in torch_private.group_configs().items() if config["desc"] != AGREEMENT_GROUP
+    }
+    traces: dict[str, dict[str, Any]] = {}
+    for dump in torch_private.dump_flight_recorders(entries=True):
+        for entry in dump.get("entries", ()):
+            if entry["process_group"][0] in groups:
+                backend, _, _ = entry["profiling_name"].partition(":")
+                trace = traces.setdefault(backend, {**dump, "pg_config": groups, "entries": []})
+                trace["entries"].append(entry)
+    return traces
+
+
 def longest_timeout() -> float | None:
     """Return the longest timeout of the program's own process groups in seconds, or None if it has no group."""
     timeouts = [seconds for name, seconds in torch_private.group_timeouts() if name != AGREEMENT_GROUP]

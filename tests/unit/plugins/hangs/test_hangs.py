@@ -210,3 +210,22 @@ def test_a_rank_that_has_timed_out_is_not_absent():
     for rank in (0, 2):
         scenario.send(RankAbsent, workers[rank], 1, LOAD)
     assert blamed(scenario) == ["c"]
+
+
+def test_mismatched_collectives_end_a_generation_in_its_first_steps():
+    scenario = Scenario(2).run("a", "b").warm()
+    waits(scenario, 0, operation="barrier", hang_timeout=600.0)
+    waits(scenario, 1, hang_timeout=600.0)
+    assert scenario.generation == 2
+    assert [kept.nodes for kept in scenario.all(KeepStacks)] == [("a", "b")]
+
+
+@pytest.mark.parametrize("fields", [{"timeout": 30.0}, {"stopped": True}], ids=["a short timeout", "a stopped rank"])
+def test_other_early_reports_cause_one_warning_and_no_restart(fields):
+    scenario = Scenario(1).run("a").warm()
+    for _ in range(3):
+        idle(scenario, 0, hang_timeout=600.0, **fields)
+        scenario.send(RankActive, scenario.rank(0), 1)
+    assert (scenario.generation, scenario.logged().count(LOAD)) == (1, 1)
+    idle(scenario, 0, 600.0, hang_timeout=600.0, **fields)
+    assert scenario.generation == 2
