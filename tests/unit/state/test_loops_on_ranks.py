@@ -6,6 +6,8 @@ import contextlib
 import itertools
 import random
 import signal
+import subprocess
+import sys
 import time
 
 import pytest
@@ -136,6 +138,42 @@ def test_the_other_ranks_wait_for_an_export_between_the_break_and_close(cluster,
         return True
 
     assert cluster.run("aa", exports, agents=False) == [True, True]
+
+
+KEPT_ITERATORS = """
+import sys, torch, torch.distributed as dist, raylaunch
+
+def steps_in_a_block():
+    with raylaunch.State({"weights": torch.zeros(9)}) as state:
+        yield from state.steps(9)
+
+def begin_loops():
+    state = raylaunch.State({"weights": torch.zeros(9)})
+    loaders = [state.loader(range(8), global_batch_size=2) for _ in range(3)]
+    loops = [raylaunch.State({}).steps(9), steps_in_a_block(), state.epochs(2), *loaders[:2], loaders[2].endless()]
+    iterators = [iter(loop) for loop in loops]
+    for iterator in iterators:
+        next(iterator)
+    return iterators
+
+def train():
+    kept_by_the_traceback = begin_loops()
+    dist.barrier()
+    raise ValueError("a bad batch")
+
+dist.init_process_group("gloo", init_method=sys.argv[1], rank=int(sys.argv[2]), world_size=2)
+kept_by_the_module = begin_loops()
+train()
+"""
+
+
+@pytest.mark.nightly
+def test_iterators_that_live_until_the_interpreter_shuts_down_end_quietly(tmp_path):
+    command = [sys.executable, "-c", KEPT_ITERATORS, (tmp_path / "store").as_uri()]
+    ranks = [subprocess.Popen([*command, rank], stderr=subprocess.PIPE, text=True) for rank in "01"]
+    outputs = [rank.communicate()[1] for rank in ranks]
+    assert [rank.returncode for rank in ranks] == [1, 1], outputs
+    assert all(output.endswith("a bad batch\n") for output in outputs), outputs
 
 
 def test_a_seed_that_differs_between_the_ranks_is_refused(cluster):
