@@ -212,3 +212,42 @@ def test_an_interrupted_start_leaves_nothing(one_node, tmp_path, monkeypatch, ca
         raylaunch.run(print, num_workers=4, preload=(), log_dir=tmp_path / "runs")
     assert "ERROR" not in caplog.text  # A shutdown that has to wait for its timeout logs an error.
     nothing_is_left(tmp_path / "runs")
+
+
+@pytest.mark.nightly
+def test_a_second_interrupt_during_the_release_is_quiet_and_leaves_nothing(one_node, drive):
+    driver = drive("""
+import gc, threading
+from raylaunch._internal.core.driver.loop import DriverLoop
+from raylaunch._internal.core.driver.signals import DEBOUNCE_SECONDS
+
+def train():
+    say("up")
+    wait_for("never")
+
+async def interrupted_shut_down(loop, shut_down=DriverLoop._shut_down):
+    time.sleep(DEBOUNCE_SECONDS)
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+    wait_for("abandoned")
+    await shut_down(loop)
+
+def announced_abandon(loop, abandon=DriverLoop.abandon):
+    abandon(loop)
+    say("abandoned")
+
+DriverLoop._shut_down = interrupted_shut_down
+DriverLoop.abandon = announced_abandon
+try:
+    raylaunch.run(train, spares=0, run_id=run_id, log_dir=log_dir, backend=None, preload=())
+except KeyboardInterrupt:
+    say("interrupted")
+gc.collect()
+sys.stdin.read()
+""")
+    driver.wait_for("up")
+    driver.signal(signal.SIGINT)
+    driver.wait_for("interrupted")
+    nothing_is_left(driver.log_dir)
+    assert driver.exit_code() == 0
+    for noise in ("Event loop is closed", "Task was destroyed", "Exception ignored", "never retrieved"):
+        assert noise not in driver.said()

@@ -503,7 +503,13 @@ class Executor:
             task.cancel()
         self._first_survey.cancel()
 
-        await self._nodes.shut_down(immediately=self.kill_immediately)
+        try:
+            await self._nodes.shut_down(immediately=self.kill_immediately)
+        finally:  # Ctrl-C ends the wait for the processes, but the driver may live on, as a notebook does.
+            if ray.is_initialized():
+                await self._release_resources()
+
+    async def _release_resources(self) -> None:
         for group_id in list(self._groups):
             self._release_group(group_id)
         for hooks in self.hooks:

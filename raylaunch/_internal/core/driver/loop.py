@@ -309,6 +309,7 @@ class DriverLoop:
     def _close(self) -> None:
         with self._close_lock:
             self._closed = True
+        self._cancel_remaining_tasks()
 
         for hooks in self.hooks:
             hooks.close()
@@ -325,6 +326,17 @@ class DriverLoop:
         self.released.set()
         self._done.set()
         _running_loops.discard(self)
+
+    def _cancel_remaining_tasks(self) -> None:
+        """Let all tasks clean up while the event loop is open. A task's clean-up may start another task.
+
+        This isn't part of the main task, which `abandon` may cancel at any point.
+        """
+        deadline = time.monotonic() + CANCEL_TIMEOUT
+        while (tasks := asyncio.all_tasks(self._loop)) and time.monotonic() < deadline:
+            for task in tasks:
+                task.cancel()
+            self._loop.run_until_complete(asyncio.wait(tasks, timeout=CANCEL_TIMEOUT))
 
     async def _main(self) -> None:
         """Exchange events and commands until the coordinator is done, and then clean up the cluster."""
@@ -370,7 +382,7 @@ class DriverLoop:
             raise ConfigError(_RAY_SHUTDOWN_MESSAGE)
 
     async def _shut_down(self) -> None:
-        """Remove the run's actors and placement groups, if Ray is still available, and cancel all asyncio tasks.
+        """Remove the run's actors and placement groups, if Ray is still available.
 
         The remaining output comes after the resources, because the console's reader may pause, as `less` does.
         """
@@ -378,17 +390,14 @@ class DriverLoop:
         self._background.cancel()
         # Ray 2.60 would reinitialize itself if it were called after a shutdown.
         if ray.is_initialized() and self._link.is_local_raylet_alive():
-            await self._executor.shut_down()
-            ray.kill(self._coordinator)
+            try:
+                await self._executor.shut_down()
+            finally:
+                if ray.is_initialized():
+                    ray.kill(self._coordinator)
             self.released.set()
             with contextlib.suppress(asyncio.CancelledError):  # `abandon` ends this wait.
                 await self._executor.finish_output()
-
-        remaining_tasks = asyncio.all_tasks() - {self._main_task}
-        for task in remaining_tasks:
-            task.cancel()
-        if remaining_tasks:
-            await asyncio.wait(remaining_tasks, timeout=CANCEL_TIMEOUT)
 
     def post(self, event: events.Event) -> None:
         """Set the event's time, and add the event to the inbox. Call this method only on the loop's thread."""
