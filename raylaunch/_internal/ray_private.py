@@ -37,6 +37,8 @@ logger = logging.getLogger("raylaunch")
 STORE_SECONDS = 10.0
 #: Ray's log monitor doesn't forward lines with this prefix from a worker's log to the driver's console.
 UNFORWARDED_LINE_PREFIX = ":task_name:"
+#: In a worker, `ray.experimental.tqdm_ray` prints each update as such a line, for Ray's log monitor (Ray 2.60).
+PROGRESS_BAR_UPDATE = re.compile(rb'\{"__magic_token__": "__ray_tqdm_magic_token__".*\n')
 #: How long a new raylet and its agent for runtime environments may take to start, in seconds.
 RAYLET_START_TIMEOUT = 150.0
 #: The exceptions that indicate that a private API was removed, or has changed its signature or its result.

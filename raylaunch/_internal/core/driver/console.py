@@ -25,6 +25,7 @@ from raylaunch._internal.core.protocol.rank_command import Logs
 from raylaunch._internal.core.rank.collateral import is_collateral_text
 from raylaunch._internal.core.system.background import log_failure
 from raylaunch._internal.core.system.shared_folders import opener
+from raylaunch._internal.ray_private import PROGRESS_BAR_UPDATE
 from raylaunch.errors import Ending, EndKind
 
 logger = logging.getLogger("raylaunch")
@@ -103,7 +104,7 @@ class Console:
     def _write(self, output: Output) -> None:
         self._write_status_line("")
         for source, data in output:
-            visible_data = self._traceback_filter.feed(source, data)
+            visible_data = self._traceback_filter.feed(source, PROGRESS_BAR_UPDATE.sub(b"", data))
             if visible_data:
                 self._mergers[source.stream].show(source, visible_data)
                 self._track_cursor(source.stream, visible_data)

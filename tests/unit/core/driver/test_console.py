@@ -11,6 +11,8 @@ import time
 from dataclasses import replace
 
 import pytest
+import ray
+from ray.experimental import tqdm_ray
 
 from raylaunch._internal.core.driver import console_logging
 from raylaunch._internal.core.driver.console import Console, TracebackFilter
@@ -173,6 +175,20 @@ def test_a_blocked_console_delays_no_end(monkeypatch, tmp_path):
 
     asyncio.run(end())
     assert written == ["text"]
+
+
+def test_the_updates_of_rays_progress_bar_are_left_out(tmp_path, monkeypatch, capsysbinary):
+    with monkeypatch.context() as patch:
+        patch.setattr("ray._private.worker.global_worker.mode", ray.WORKER_MODE)
+        for _ in tqdm_ray.tqdm(range(2), flush_interval_s=0):
+            print('{"loss": 1}', end="")
+    output = capsysbinary.readouterr().out
+    assert b"tqdm" in output
+
+    console = Console(Logs(), str(tmp_path))
+    asyncio.run(console.show([(OUT, output)]))
+    console.close()
+    assert capsysbinary.readouterr().err == b'{"loss": 1}' * 2
 
 
 def test_a_full_disk_ends_only_the_filter(tmp_path, capfdbinary, caplog):
