@@ -18,7 +18,7 @@ from tests.helpers.scenario import Scenario
 
 def test_a_label_selector_is_named_if_the_cluster_is_too_small():
     scenario = Scenario(1, label_selector={"rack": "misspelt"})
-    scenario.send(e.ClusterMeasured, 2, False, e.Growth.NONE)
+    scenario.send(e.ClusterMeasured, 2, False, e.Growth.BY_HAND)
     assert "misspelt" in scenario.logged()
 
 
@@ -41,7 +41,8 @@ def slow_stop(scenario: Scenario) -> None:
 def test_an_expired_timeout_can_be_raised_on_the_command_line(name, waits):
     waits(scenario := Scenario(1, max_restarts=0))
     assert scenario.phase is Phase.DONE
-    flag = re.findall(rf"timeouts\.{name}\b.*?(--[a-z-]+(?: \w+_timeout)?)", scenario.logged())[0]
+    shown = f"{scenario.logged()}\n{scenario.finish.reason}"
+    flag = re.findall(rf"timeouts\.{name}\b.*?(--[a-z-]+(?: \w+_timeout)?)", shown)[0]
     asked = plan(parse([*f"{flag}=1000".split(), "train.py"]), {}, "/")
     waits(scenario := Scenario(1, max_restarts=0, timeouts={name: getattr(asked.options.timeouts, name)}))
     assert scenario.phase is not Phase.DONE

@@ -666,13 +666,15 @@ def test_a_cluster_without_room_ends_the_run():
 def test_a_small_cluster_is_reported_at_once(growth, timeouts, longest):
     scenario = Scenario(4, timeouts=timeouts, exclude_nodes=["gpu-12"])
     scenario.send(e.ClusterMeasured, 2, False, growth, after=0.5)
-    assert "too small for 4 workers" in scenario.logged()
-    assert "exclude_nodes" in scenario.logged(), "the reason may be there"
+    warnings = 0 if longest <= 5 else 1  # An error that follows within seconds needs no warning.
+    assert scenario.logged().count("too small for 4 workers") == warnings
     scenario.wait(longest / 2)
     assert scenario.phase is Phase.RENDEZVOUS
     scenario.wait(longest / 2)
     assert scenario.finish.outcome is Outcome.NO_ROOM
     assert "fewer workers" in scenario.finish.reason
+    assert "exclude_nodes" in scenario.finish.reason, "the reason may be there"
+    assert scenario.logged().count("fewer workers") == warnings, "the log doesn't repeat the error's advice"
 
 
 @pytest.mark.parametrize("growth", e.Growth)

@@ -291,8 +291,10 @@ def finish_run(
 
 
 def _summary(state: CoordinatorState, outcome: Outcome, cause: Failure | None) -> str:
-    """Return a short last line for a run whose function has raised, because the run's error shows the full reason."""
-    if cause is None or cause.rank is None or cause.ending.kind is not EndKind.RAISED or outcome is Outcome.NO_ROOM:
+    """Return a short last line if the run's error will show the full reason, and otherwise an empty text."""
+    if outcome is Outcome.NO_ROOM:
+        return f"run {state.spec.run_id} failed: its workers could not be placed" if cause is None else ""
+    if cause is None or cause.rank is None or cause.ending.kind is not EndKind.RAISED:
         return ""
     return f"run {state.spec.run_id} failed: rank {cause.rank} raised {cause.ending.error_type}"
 

@@ -50,6 +50,8 @@ PLACEMENT_FLOOR_SECONDS = 1.0
 NODE_JOIN_SECONDS = 40.0
 #: How long to wait if a local cluster seems too small. Ray may not have registered its resources yet.
 LOCAL_REGISTRATION_SECONDS = 3.0
+#: A run that will fail for lack of capacity within this many seconds gives no warning first.
+BRIEF_WAIT_SECONDS = LOCAL_REGISTRATION_SECONDS + 1.0
 #: If this many nodes have failed the health check and no node has passed it, the check itself is probably at fault. The
 #: run then doesn't wait for an autoscaler to add further nodes. The value is chosen.
 MAX_FAILED_NODES = 3
@@ -291,7 +293,9 @@ def _wait_for_capacity(state: CoordinatorState) -> None:
 
     if not rendezvous.is_queued:
         state.output.wake_at(state.now + timeout - elapsed)
-    if not exclusion.excluded_nodes(state):  # Such nodes are readmitted in a moment, which may end the shortage.
+    is_about_to_fail = timeout - elapsed < BRIEF_WAIT_SECONDS  # The error would repeat the warning.
+    # Excluded nodes are readmitted in a moment, which may end the shortage.
+    if not is_about_to_fail and not exclusion.excluded_nodes(state):
         _log_waiting(state, seconds_left=timeout - elapsed)
 
 
