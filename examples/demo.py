@@ -150,6 +150,9 @@ def check_claims(
     difference = torch.stack(differences).max().item()
     accuracy = result[0]["accuracy"]
     recovery_times = " and ".join(f"{recovery.seconds:.1f} s" for recovery in result.recoveries)
+    # The surviving rank may have reported its loss for the step that a failure has interrupted. That step was never
+    # finished, so the run and its report don't count it as repeated.
+    repeated_finished_steps = " and ".join(str(recovery.repeated_steps) for recovery in result.recoveries)
 
     return [
         (
@@ -159,10 +162,7 @@ def check_claims(
         (trained_steps == set(range(STEPS)), f"All {STEPS} steps were trained."),
         (
             repeated_for_rank <= 1 and repeated_for_node <= 1,
-            (
-                "Each failure repeated at most one step:"
-                f" {repeated_for_rank} for the rank, {repeated_for_node} for the node."
-            ),
+            f"Each failure cost at most one step. Of the finished steps, {repeated_finished_steps} were repeated.",
         ),
         (repeated_for_growth == 0 and result.restarts == 2, "Growing repeated no step, and didn't count as a restart."),
         (
