@@ -203,7 +203,7 @@ def test_runs_at_once_do_not_disturb_each_other(one_node, start, gate):
 @pytest.mark.nightly
 @pytest.mark.parametrize("interrupted_call", ["runner.Journal", "executor.Executor.prestart", "runner._request_run"])
 def test_an_interrupted_start_leaves_nothing(one_node, tmp_path, monkeypatch, caplog, interrupted_call):
-    def interrupt(*_):
+    def interrupt(*_args, **_kwargs):
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
     monkeypatch.setattr(f"raylaunch._internal.core.driver.{interrupted_call}", interrupt)
