@@ -77,7 +77,7 @@ def test_a_node_with_other_versions_is_named(one_node, start, tmp_path):
     (tmp_path / "torch-9.9.9.dist-info" / "METADATA").write_text("Metadata-Version: 2.1\nName: torch\nVersion: 9.9.9\n")
     error = fails_at_once(start(os.getpid, runtime_env={"env_vars": {"PYTHONPATH": str(tmp_path)}}))
     node = socket.gethostname()
-    assert re.search(message_pattern(f"node {node} has torch 9.9.9 ... {metadata.version('torch')}"), str(error))
+    assert re.search(message_pattern(f"node {node} ... has torch 9.9.9 ... {metadata.version('torch')}"), str(error))
     assert error.root_cause.rank is None
 
 

@@ -125,14 +125,10 @@ def check_topology_label(spec: RunSpec) -> None:
 
 
 def node_names(nodes: Sequence[Mapping[str, Any]]) -> dict[str, str]:
-    """Return each node's name for messages: "gpu-12", or "gpu-12/31f1bc35" if another live node shares the host."""
-    live_counts = Counter(node["NodeManagerHostname"] for node in nodes if node["Alive"])
-    names = {}
-    for node in nodes:
-        host = node["NodeManagerHostname"]
-        shares_host = live_counts[host] > (1 if node["Alive"] else 0)
-        names[node["NodeID"]] = f"{host}/{short_id(node['NodeID'])}" if shares_host else host
-    return names
+    """Return each node's name for messages: "gpu-12", or "gpu-12/31f1bc35" if the host has had several nodes."""
+    hosts = {node["NodeID"]: node["NodeManagerHostname"] for node in nodes}
+    counts = Counter(hosts.values())
+    return {node: f"{host}/{short_id(node)}" if counts[host] > 1 else host for node, host in hosts.items()}
 
 
 def all_nodes() -> list[dict[str, Any]]:
@@ -513,7 +509,7 @@ def _describe_nodes(spec: RunSpec) -> list[str]:
     free_by_node = free_resources()
     draining_nodes = ask_ray(ray_private.draining_nodes)
     nodes = _live_nodes()
-    names = node_names(nodes)
+    names = node_names(all_nodes())
     nodes.sort(key=lambda node: names[node["NodeID"]])
     connection_errors = connect([(node["NodeManagerAddress"], node["NodeManagerPort"]) for node in nodes])
 

@@ -66,9 +66,9 @@ def test_the_names_of_a_node(name, excluded):
     assert bool(matching_exclusion([name], "3f2a90c1d4e5", "10.0.0.7", "gpu-12.cluster.example")) == excluded
 
 
-def test_a_name_has_the_id_only_if_live_nodes_share_the_host():
-    hosts = {"dead": "gpu-1", "a": "gpu-1", "b": "gpu-2", "c": "gpu-2"}
-    nodes = [{"NodeID": node, "NodeManagerHostname": host, "Alive": node != "dead"} for node, host in hosts.items()]
+def test_a_name_has_the_id_only_if_nodes_share_the_host():
+    hosts = {"a": "gpu-1", "b": "gpu-2", "c": "gpu-2"}
+    nodes = [{"NodeID": node, "NodeManagerHostname": host} for node, host in hosts.items()]
     assert [placement.node_names(nodes)[node] for node in "abc"] == ["gpu-1", "gpu-2/b", "gpu-2/c"]
 
 
