@@ -13,6 +13,7 @@ import pytest
 
 import raylaunch
 from raylaunch import Timeouts
+from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch.errors import EndKind
 from tests.helpers.harness import LONGEST, light_forks
 from tests.integration.programs import hangs
@@ -93,6 +94,35 @@ def test_by_default_a_hang_is_reported_and_ended_only_with_proof(one_node, start
     command = [torchfrtrace, stacks.with_name("flight_recorder_gloo")]
     analysis = subprocess.check_output(command, stderr=subprocess.STDOUT, text=True)
     assert "COLLECTIVE_TYPE_MISMATCH" in analysis
+
+
+HANGS_ONCE = """
+import os, pathlib, time
+pid_file = pathlib.Path(__file__).with_name("pid")
+if not pid_file.exists():
+    pid_file.write_text(str(os.getpid()))
+    time.sleep(600)
+"""
+
+
+@pytest.mark.nightly
+def test_the_next_generation_waits_until_the_evidence_of_a_script_is_saved(one_node, start_command, tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(HANGS_ONCE)
+    # This nvidia-smi is slower than the restart.
+    (tmp_path / "nvidia-smi").write_text(f"#!/bin/sh\nsleep 2\nkill -0 $(cat {tmp_path}/pid) && echo alive")
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    run = start_command(
+        RankCommand(Entry.SCRIPT, str(script)),
+        num_workers=1,
+        max_restarts=1,
+        preload=(),
+        timeouts=Timeouts(hang=2),
+        runtime_env={"env_vars": {"PATH": f"{tmp_path}:{os.environ['PATH']}"}},
+    )
+    assert run.result().restarts == 1
+    outputs = run.journal.with_name("generation_1").glob("nvidia-smi*")
+    assert [file.read_text() for file in outputs] == ["alive\n"]
 
 
 @pytest.mark.nightly

@@ -211,6 +211,8 @@ class NodeAgent:
         after_poll = [plugin.steps_polled for plugin in self._plugins if plugin.steps_polled is not None]
         self._steps = StepMonitor(config.spec.timeouts.hang, self._emit, after_poll)
         self._background = Background()
+        #: The kills that are waiting for a plugin's `before_kill` hook.
+        self._pending_kills = Background()
 
         self._handlers: dict[type[Command], Callable[[Any, CommandBatch], None]] = {
             StartWorker: self._start_worker,
@@ -528,6 +530,9 @@ class NodeAgent:
         generation = assignment.generation
         try:
             worker.rank_label = f"rank {assignment.rank} on {socket.gethostname()}"
+            if not self._config.calls_function:
+                # A script's `join` terminates the earlier ranks, whose evidence a plugin may still be saving.
+                await self._pending_kills.finish(seconds=None)
             await self._wait_for_gpu_release(assignment.predecessors, worker.rank_label)
             worker.end_spare_phase()
             await worker.join(assignment, function=self._function, shards=shards)
@@ -608,7 +613,7 @@ class NodeAgent:
             hook_results = [hook(worker_id, command) for hook in hooks]
             pending = [work for work in hook_results if work is not None]
             if pending:
-                self._background.start(self._kill_after(pending, worker_id, collect_errors=command.collect_errors))
+                self._pending_kills.start(self._kill_after(pending, worker_id, collect_errors=command.collect_errors))
             else:
                 ready_to_kill.append(worker_id)
         self._kill_now(ready_to_kill, collect_errors=command.collect_errors)
