@@ -314,7 +314,7 @@ def _is_pending(group: Mapping[str, Any]) -> bool:
 def _assess_others(
     spec: RunSpec, groups: Sequence[Mapping[str, Any]], nodes: Sequence[Mapping[str, Any]]
 ) -> OthersWaiting:
-    """Read the waiting requests from Ray, and estimate what they need from this run. `nodes` accept new bundles."""
+    """Read the waiting requests from Ray, and pass them to `demand.assess`. `nodes` accept new bundles."""
     if spec.borrowed:  # A run that uses its caller's bundles takes no resources from other jobs.
         return OthersWaiting(waiting=False)
 

@@ -259,7 +259,7 @@ def _explain_mismatch(sequence: int, callers: dict[str, list[Worker]]) -> HangPr
     is_tie = len(suspects) > minority_size
     if is_tie:
         explanation += ", and either may be wrong"
-    return HangProof(explanation, suspects)
+    return HangProof(f"{explanation}; all ranks must call the same collectives in the same order", suspects)
 
 
 def _handle_hang(state: CoordinatorState, hang: Hang) -> None:

@@ -33,7 +33,7 @@ def _write_stacks(config: WorkerConfig, command: KeepStacks) -> None:
             shared_folders.make_log_folder(path.parent.parent)
             shared_folders.make_folder(path.parent, mode=0o777)
             shared_folders.write_text(path, command.text)
-            logger.warning("rank stacks saved to %s", path)
+            logger.warning("rank stacks saved to %s (each node adds torch's flight recorder to its logs)", path)
 
     thread = threading.Thread(target=write, name="raylaunch-stacks", daemon=True)
     thread.start()
