@@ -274,7 +274,7 @@ class OverdrawnBudget(Mutant):
 class RepeatedHangs(Mutant):
     """Ends a generation for silence at a step where it has done so before."""
 
-    seeds = range(99_755, 120_000)  # few find it
+    seeds = range(16658, 36658)  # few find it
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
         if decision.after is not Phase.NEW:
