@@ -1,4 +1,4 @@
-"""The private parts of pytest that the plugin uses, and those of pytest-rerunfailures and Hypothesis.
+"""Wraps the private APIs of pytest, pytest-rerunfailures and Hypothesis for the pytest plugin.
 
 `make matrix` tests them with pytest 8 and the newest release.
 """

@@ -49,7 +49,7 @@ class Request:
     run: str = ""
     #: Whether the request is for the bundles that a placement group has lost.
     is_rescheduling: bool = False
-    #: Whether growth groups stand in for the lost bundles, so that the run doesn't wait after all.
+    #: Whether the run still has its minimum size, because growth groups replace the lost bundles.
     is_optional: bool = False
 
 
@@ -170,7 +170,7 @@ def _blocked_run(
     waiting_runs = [request for request in requests if request.run]
     held = {request.run: [bundle for bundle in reservations if bundle.run == request.run] for request in waiting_runs}
     for request in waiting_runs:
-        choices = [held[other.run] for other in reversed(waiting_runs) if other is not request]
+        choices = [held[rival.run] for rival in reversed(waiting_runs) if rival is not request]
         # Ray replaces all lost bundles of a group at once, so a run may even be blocked by its own growth groups.
         choices.append([bundle for bundle in held[request.run] if bundle.growth_group])
         needed = _smallest_release(request, choices, free)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -234,9 +235,8 @@ class CommandWorker(ForkWorker):
         ending = replace(ending_from_status(status), pid=self._rank_process.pid)
         error_file = self._rank_request.env["TORCHELASTIC_ERROR_FILE"]
         is_script = self._rank_request.entry is not Entry.PROGRAM
-        return await self._in_thread(
-            explain_ending, ending, error_file, self._rank_request.stderr, is_script, crash_dump
-        )
+        explain = functools.partial(explain_ending, is_script=is_script, crash_dump=crash_dump)
+        return await self._in_thread(explain, ending, error_file, self._rank_request.stderr)
 
     async def _report_exiting(self, status: int) -> None:
         """Report the failure of a rank that was already exiting when it was asked to stop."""
