@@ -600,6 +600,20 @@ def test_a_needed_node_returns_when_it_passes_its_check():
     assert scenario.logged().count(BAD.message) == 1
 
 
+def test_a_run_keeps_only_its_minimum_of_replacements_on_rejected_nodes():
+    """The check fails everywhere during an outage of a file server, while other jobs free one node after another."""
+    scenario = Scenario(2, health_check=["nvidia-smi"]).run("a", "a").warm()
+    fail_on(scenario, "a")
+    fail_checks(scenario, 1)
+    for freed_node in "bcdefg":
+        scenario.place(scenario.all(c.RequestBundles)[-1].group, freed_node)
+        fail_checks(scenario, 1)
+    released_groups = {group for release in scenario.all(c.ReleaseBundles) for group in release.groups}
+    held_nodes = {node for (group, _), node in scenario.where.items() if group not in released_groups}
+    assert len(held_nodes - {"a"}) == 2
+    assert recover(scenario) < 15
+
+
 def test_a_run_does_not_wait_forever_for_a_node_that_fails_its_check():
     scenario = with_rejected_node()
     fail_checks(scenario, scenario.spec.timeouts.longest_placement + 10)

@@ -189,7 +189,7 @@ def test_no_further_schedule_breaks_the_coordinator():
         (1798795096074232, draw(1798795096074232).faults),
         # the simulator took a rank that was still exiting after its SIGKILL for a cut-off rank
         (1798803594061327, draw(1798803594061327).faults),
-        # the simulator allowed a draining run to keep its bundles on only one excluded node
+        # during drains and an outage, a run of two workers collected nine bundles on excluded nodes
         (1798803594078085, draw(1798803594078085).faults),
     ],
 )

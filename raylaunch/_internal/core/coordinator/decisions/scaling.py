@@ -233,16 +233,20 @@ def _release_surplus_replacements(state: CoordinatorState) -> None:
 def _release_bundles_on_bad_nodes(state: CoordinatorState) -> None:
     """Release unused growth groups on unhealthy or draining nodes. A draining node can then terminate sooner."""
     cluster = state.cluster
-    node_ids = cluster.draining_nodes | cluster.unhealthy_nodes
-    if formation.available_bundle_count(state) < state.spec.bounds.min_units:
-        # The run may have to readmit its excluded nodes, and another job could take released resources.
-        node_ids = cluster.draining_nodes
-
-    groups = []
-    for node_id in sorted(node_ids):
+    bad_bundles = []
+    for node_id in sorted(cluster.draining_nodes | cluster.unhealthy_nodes):
         bundles = cluster.nodes[node_id].bundles.values()
-        groups += [bundle.group for bundle in bundles if not bundle.group.minimum and not bundle.occupied]
-    state.release_groups(groups)
+        bad_bundles += [bundle for bundle in bundles if not bundle.group.minimum and not bundle.occupied]
+
+    kept_bundles = set()
+    if formation.available_bundle_count(state) < state.spec.bounds.min_units:
+        # The run may have to readmit its excluded nodes, and another job could take released resources. Without a
+        # limit, an outage on all nodes would make the run collect every resource that becomes free.
+        fallback_ids = {node.id for node in exclusion.excluded_nodes(state)}
+        candidates = [bundle for bundle in bad_bundles if bundle.node not in cluster.draining_nodes]
+        candidates.sort(key=lambda bundle: (bundle.node not in fallback_ids, bundle.group.id))
+        kept_bundles = set(candidates[: state.spec.bounds.min_units])
+    state.release_groups([bundle.group for bundle in bad_bundles if bundle not in kept_bundles])
 
 
 def _release_drained_minimum_group(state: CoordinatorState) -> None:
