@@ -1,4 +1,4 @@
-"""Simulate a day of training in half a minute, on a local Ray cluster: `python examples/hangs_and_drains.py`.
+"""Simulate a day of training in a few minutes, on a local Ray cluster: `python examples/hangs_and_drains.py`.
 
 A node joins, a rank hangs, a node is drained, and another node keeps failing. The run continues each time. At the end,
 the example checks that no step was repeated after a planned change, that is, after growth or a drain.
@@ -75,22 +75,23 @@ def main() -> None:
 
         narrate("08:00  a node joins")
         added_node = cluster.add_node()
-        wait_for_world_size(cluster, run, 4)
+        wait_for_step(cluster, run, directory, world_size=4)
 
         narrate("11:00  a rank hangs")
+        hung_generation = cluster.status(run).generation
         (directory / "hang").touch()
-        run.wait_until(lambda: not (directory / "hang").exists(), "the hanging rank", seconds=TIMEOUT)
-        run.running(generation=cluster.status(run).generation + 1, seconds=TIMEOUT)
+        run.running(generation=hung_generation + 1, seconds=TIMEOUT)
+        wait_for_step(cluster, run, directory, world_size=4)
 
         narrate("14:00  the node is drained")
         cluster.drain_node(added_node, seconds=60)
-        wait_for_world_size(cluster, run, 2)
+        wait_for_step(cluster, run, directory, world_size=2)
 
         narrate("17:00  another node joins, which is broken")
         cluster.add_node()
-        wait_for_world_size(cluster, run, 4)
+        wait_for_step(cluster, run, directory, world_size=4)
         (directory / "bad").touch()
-        wait_for_world_size(cluster, run, 2)
+        wait_for_step(cluster, run, directory, world_size=2)
 
         narrate("20:00  the day is over")
         (directory / "evening").touch()
@@ -99,14 +100,22 @@ def main() -> None:
     check_result(directory, result)
 
 
-def wait_for_world_size(cluster: LocalCluster, run: BackgroundRun, world_size: int) -> None:
-    """Wait until the run is training with the given number of ranks."""
+def wait_for_step(cluster: LocalCluster, run: BackgroundRun, directory: Path, *, world_size: int) -> None:
+    """Wait until the run is training with the given number of ranks.
 
-    def has_world_size() -> bool:
+    The next fault must wait for a step, because a run gives up a new size that fails before its first step.
+    """
+
+    def is_training() -> bool:
         status = cluster.status(run)
-        return status.phase == "running" and len(status.members) == world_size
+        if status.phase != "running" or len(status.members) != world_size:
+            return False
+        step_log = directory / "steps-0"
+        lines = step_log.read_text().splitlines() if step_log.exists() else []
+        # A rank writes its line before the step has ended, so only the second line proves a finished step.
+        return sum(line.startswith(f"{status.generation} ") for line in lines) >= 2
 
-    run.wait_until(has_world_size, f"a world size of {world_size}", seconds=TIMEOUT)
+    run.wait_until(is_training, f"step with {world_size} ranks", seconds=TIMEOUT)
 
 
 def narrate(text: str) -> None:
@@ -146,7 +155,7 @@ def check_result(directory: Path, result: raylaunch.RunResult) -> None:
     for recovery in result.recoveries:
         assert any(cause in recovery.cause for cause in expected_causes)
     # The broken node must have been excluded from the run.
-    assert "it is excluded" in Path(result.journal).read_text()
+    assert "the node is excluded" in Path(result.journal).read_text()
 
 
 if __name__ == "__main__":
