@@ -58,7 +58,13 @@ class RankCoverage:
             data.read()
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # Coverage warns if this process hasn't executed any measured line yet.
-                _current_measurement().get_data().update(data)
+                own_data = _current_measurement().get_data()
+            # `update` doesn't change the hash by which coverage 7.16 finds duplicate files, so the ranks' lines would
+            # be dropped if two workers of pytest-xdist have executed the same lines themselves.
+            if data.has_arcs():
+                own_data.add_arcs({path: data.arcs(path) for path in data.measured_files()})
+            elif data.measured_files():
+                own_data.add_lines({path: data.lines(path) for path in data.measured_files()})
 
 
 def _current_measurement() -> Any:

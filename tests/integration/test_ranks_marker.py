@@ -75,6 +75,26 @@ def test_coverage_includes_all_ranks(folder):
     assert any("Only rank 1" in SUITE.splitlines()[line - 1] for line in executed)
 
 
+ONE_TEST_FOR_EACH_WORKER = """
+import pytest
+
+@pytest.mark.ranks(1)
+@pytest.mark.parametrize("number", [0, 1])
+def test_branch(number):
+    if number:
+        print("one")
+    else:
+        print("zero")
+"""
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("options", [[], ["--cov-branch"]])
+def test_coverage_includes_the_ranks_of_workers_that_execute_the_same_lines(start_pytest, options):
+    session = start_pytest(ONE_TEST_FOR_EACH_WORKER, "-n2", "--cov=.", "--cov-fail-under=100", *options)
+    assert session.process.wait(BUSY) == pytest.ExitCode.OK, session.said()
+
+
 @pytest.mark.nightly
 def test_a_session_stops_at_a_failure_and_the_next_session_repeats_that_test(start_pytest):
     first = start_pytest(SUITE, "-x", "--pdb", "-k", "with_a_diff or after_an_exit")
