@@ -191,6 +191,10 @@ def test_no_further_schedule_breaks_the_coordinator():
         (1798803594061327, draw(1798803594061327).faults),
         # during drains and an outage, a run of two workers collected nine bundles on excluded nodes
         (1798803594078085, draw(1798803594078085).faults),
+        # the simulator took an outage for harmless that began 2 ms after a promotion, and outlasted torch's timeout
+        (1798818528054387, draw(1798818528054387).faults),
+        # the simulator expected a frozen node to report that one of its ranks was exiting
+        (1798818528083883, draw(1798818528083883).faults),
     ],
 )
 def test_schedules_that_once_broke_it(seed: int, faults: tuple[Fault, ...]):
