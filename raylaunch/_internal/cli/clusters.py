@@ -18,7 +18,7 @@ import ray
 
 from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver import discovery
-from raylaunch._internal.core.driver.connection import check_cluster_access
+from raylaunch._internal.core.driver.connection import check_address, check_cluster_access
 from raylaunch._internal.core.system.linux import stat_fields
 from raylaunch._internal.core.system.shared_folders import is_own_folder
 from raylaunch._internal.plugins.status import driver_files as status_files
@@ -133,6 +133,8 @@ def ended_clusters() -> list[FoundCluster]:
 @contextlib.contextmanager
 def connected(address: str) -> Iterator[None]:
     """Connect to a cluster for the duration of the block. Raises `ConfigError` if it doesn't answer."""
+    if address == address_from_env():
+        check_address("RAY_ADDRESS", address)
     auth_mode = os.environ.get("RAY_AUTH_MODE")
     token = os.environ.get("RAY_AUTH_TOKEN")
     try:

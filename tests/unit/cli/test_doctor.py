@@ -184,6 +184,13 @@ def test_a_failed_check_is_in_the_exit_code(monkeypatch, capsys):
     assert "FAILED  cluster" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("address", ["http://localhost:8265", "ray://localhost:10001"])
+def test_the_address_for_jobs_gets_the_command_for_a_job(monkeypatch, capsys, address):
+    monkeypatch.setenv("RAY_ADDRESS", address)
+    assert cli.main(["doctor"]) == 1
+    assert f"ray job submit --address {address}" in capsys.readouterr().out
+
+
 def test_the_doctor_ends_in_time():
     program = """
 import time

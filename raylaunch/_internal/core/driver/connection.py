@@ -109,7 +109,7 @@ def connect(
         before_start()
         _start_private_ray(spec, init_options)
     elif address not in ("", "auto"):
-        _check_address(setting_name, address)
+        check_address(setting_name, address)
         advice = f"Correct {setting_name}, or leave it out to run on this machine"
         _join(address, init_options, origin=f"{setting_name}={address}", advice=advice)
     elif found_address and (address == "auto" or (may_search and is_usable(found_address))):
@@ -190,13 +190,13 @@ def _join(address: str, init_options: Mapping[str, Any], *, origin: str, advice:
         raise ConnectionError(f"{origin}: no Ray cluster answers there: {error}. {advice}") from error
 
 
-def _check_address(setting_name: str, address: str) -> None:
+def check_address(setting_name: str, address: str) -> None:
     """Raise `ConfigError` for an invalid address. Ray 2.60 would raise an obscure error or start a new cluster."""
     if address.startswith(("ray://", "http://", "https://")):
         kind = "a Ray Client address" if address.startswith("ray://") else "the address of Ray's dashboard"
         raise ConfigError(
-            f"{setting_name}={address}: a run can't use {kind}, because its driver must be in the cluster; use"
-            f" `ray job submit --address {address} --working-dir . -- COMMAND`"
+            f"{setting_name}={address}: raylaunch can't use {kind}, because it must run on a node of the cluster; use"
+            f" `ray job submit --address {address} --working-dir . -- COMMAND`, or omit {setting_name} on a node"
         )
 
     host, _, port = address.rpartition(":")
