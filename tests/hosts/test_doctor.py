@@ -1,4 +1,4 @@
-"""`raylaunch doctor` compares the links of three hosts."""
+"""`raylaunch doctor` finds faulty links and lost nodes among three hosts."""
 
 from __future__ import annotations
 
@@ -32,6 +32,26 @@ def failed_checks(cluster: Hosts) -> dict[str, str]:
 
 def limit_link(cluster: Hosts, host: int, rate: str) -> None:
     cluster.run(host, f"tc qdisc add dev eth0 root tbf rate {rate} burst 128k latency 50ms".split())
+
+
+def test_a_link_that_drops_large_packets_is_named(cluster):
+    for host in (2, 3):  # The switch between the hosts keeps the usual MTU of 1500.
+        cluster.run(host, "ip link set eth0 mtu 9000".split())
+    doctor = cluster.start(1, ["raylaunch", "doctor"])
+    line = next(line for line in doctor.stdout if "TCP" in line)
+    assert line.startswith("FAILED")
+    assert "MTU" in line
+    assert set(re.findall(r"\bh\d\b", line)) == {"h2", "h3"}
+
+
+@pytest.mark.parametrize("fault", [Hosts.kill, Hosts.cut])
+def test_a_node_that_is_lost_during_the_checks_is_named(cluster, fault):
+    doctor = cluster.start(1, ["raylaunch", "doctor"])
+    next(line for line in doctor.stdout if line.startswith("(training"))
+    fault(cluster, 3)
+    (failure,) = [line for line in doctor.stdout if line.startswith("FAILED")]
+    assert re.findall(r"\bh\d\b", failure) == ["h3"]
+    assert doctor.wait() == 1
 
 
 def test_equal_hosts_on_a_busy_machine_pass(cluster):

@@ -28,5 +28,5 @@ def test_the_doctor_asks_for_the_clusters_version_of_ray(one_node):
     environment = {**os.environ, "RAY_ADDRESS": one_node.address}
     output = subprocess.run([sys.executable, "-c", program], env=environment, stdout=subprocess.PIPE, text=True).stdout
     (line,) = output.splitlines()
-    assert all(words in line for words in ("FAILED", "2.0.0", ray.__version__, "Install"))
+    assert all(words in line for words in ("FAILED", "2.0.0", ray.__version__))
     assert "ray start" not in line

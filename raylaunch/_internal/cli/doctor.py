@@ -30,7 +30,7 @@ from raylaunch._internal.cli import doctor_speed
 from raylaunch._internal.cli.clusters import NoAnswerError, address_from_env, connected, running_clusters
 from raylaunch._internal.cli.doctor_speed import Measurements, Speed
 from raylaunch._internal.cli.doctor_training import EARLIEST_RESUMED_STEP, KILLED_STEP, TOLERANCE, train_and_compare
-from raylaunch._internal.cli.node_probe import TORCH_TIMEOUT, NodeInfo, NodeProbe
+from raylaunch._internal.cli.node_probe import NO_LARGE_PACKETS, TORCH_TIMEOUT, NodeInfo, NodeProbe
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name
 from raylaunch._internal.core.coordinator.decisions.handlers import version_mismatch
 from raylaunch._internal.core.driver.connection import connect, disconnecting
@@ -184,9 +184,26 @@ def _check_connected_cluster() -> Iterator[Check]:
     if not node_infos:
         return
     yield from check_nodes(list(node_infos.values()), versions())
-    yield _check_connections({node: probes[node] for node in node_infos}, names)
     probes = {node: probes[node] for node in node_infos}
+    yield _check_connections(probes, names)
 
+    for check in _check_in_runs(nodes, node_infos=node_infos, probes=probes):
+        # A lost node would look like a busy cluster, or like a fault of the other nodes.
+        _, lost_nodes = _gather({node: probe.ping.remote() for node, probe in probes.items()})
+        if lost_nodes:
+            found = _group_by_problem({names[node]: "lost during the checks" for node in lost_nodes})
+            remedy = (
+                "unless an autoscaler has removed the node, check its network and its log raylet.out; then try again"
+            )
+            yield Check("cluster", ok=False, found=found, remedy=remedy)
+            return
+        yield check
+
+
+def _check_in_runs(
+    nodes: Mapping[str, Any], *, node_infos: Mapping[str, NodeInfo], probes: Mapping[str, Any]
+) -> Iterator[Check]:
+    """Train and measure on the nodes that have answered. `nodes` has Ray's entries for all nodes, by their ids."""
     # Test gloo with a rank on each node that has CPUs.
     gloo_nodes = [node for node in node_infos if nodes[node]["Resources"].get("CPU")] or list(node_infos)
     gloo_options = {
@@ -194,7 +211,7 @@ def _check_connected_cluster() -> Iterator[Check]:
         "placement_strategy": "STRICT_SPREAD" if len(gloo_nodes) > 1 else "PACK",
         "exclude_nodes": tuple(nodes.keys() - gloo_nodes),
     }
-    gpus = sum(gpu_counts[node] for node in node_infos)
+    gpus = sum(info.ray_gpus for info in node_infos.values())
     gloo_isolations = ["process"] if gpus else list(WORKER_KINDS)  # Actors start slowly, so they are tested only once.
     for isolation in gloo_isolations:
         yield _check_training("gloo", isolation=isolation, probes=probes, options=gloo_options)
@@ -209,7 +226,7 @@ def _check_connected_cluster() -> Iterator[Check]:
     elif used > 0:
         yield Check("NCCL", ok=None, found=f"{used}/{gpus} GPUs are in use", remedy="try again when they are free")
     else:
-        nccl_options = {"num_workers": gpus, "use_gpu": True, "exclude_nodes": tuple(errors)}
+        nccl_options = {"num_workers": gpus, "use_gpu": True, "exclude_nodes": tuple(nodes.keys() - node_infos)}
         for isolation in WORKER_KINDS:
             yield _check_training("nccl", isolation=isolation, probes=probes, options=nccl_options)
         yield from _measure_speeds("nccl", node_infos=node_infos, probes=probes, options=nccl_options)
@@ -341,19 +358,17 @@ def _check_connections(probes: Mapping[str, Any], names: Mapping[str, str]) -> C
         peers[node] = {names[peer]: endpoints[peer] for peer in successors[:PEERS]}
 
     answers, connect_errors = _gather({node: probes[node].unreachable.remote(peers[node]) for node in nodes})
-    problems = {
-        f"from {names[node]}": f"no connection to {', '.join(found[:MAX_NAMED_NODES])}"
-        for node, found in answers.items()
-        if found
-    }
+    problems = {}
+    remedy = "open all ports between the nodes: runs use arbitrary free ports"
+    for node, found in answers.items():
+        texts = [f"{problem} {peer}" for peer, problem in found.items()]
+        if texts:
+            problems[names[node]] = ", ".join(texts[:MAX_NAMED_NODES])
+        if NO_LARGE_PACKETS in found.values():
+            remedy = "give the nodes no larger MTU than the network between them has; `ip link` shows a node's MTU"
     problems.update({names[node]: error for node, error in (errors | connect_errors).items()})
     if problems:
-        return Check(
-            "TCP",
-            ok=False,
-            found=_group_by_problem(problems),
-            remedy="open all ports between the nodes: runs use arbitrary free ports",
-        )
+        return Check("TCP", ok=False, found=_group_by_problem(problems), remedy=remedy)
     if len(nodes) == 1 and len(names) > 1:
         return Check("TCP", ok=None, found="only one node answers")
     return Check("TCP", ok=True, found="every node reaches the others" if len(nodes) > 1 else "there is only one node")

@@ -13,6 +13,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -27,6 +28,12 @@ from raylaunch.version import versions
 #: How long torch may take to count the GPUs, in seconds.
 TORCH_TIMEOUT = 35.0
 CONNECT_TIMEOUT = 5.0
+#: A connection needs only small packets, so it works despite a wrong MTU. The second block fills the largest packet of
+#: any link. The first block fits into one jumbo frame, because Linux's bridges don't check packets in a batch (GSO).
+BLOCK_SIZES = (8000, 128 << 10)
+BLOCK_TIMEOUT = 10.0
+NO_CONNECTION = "no connection to"
+NO_LARGE_PACKETS = "a connection, but no large packets from"
 _TORCH_SCRIPT = "import json, torch; print(json.dumps([torch.cuda.device_count(), torch.version.cuda]))"
 _CAP_IPC_LOCK = 1 << 14  # linux/capability.h
 
@@ -82,20 +89,34 @@ class NodeProbe:
         )
 
     def listen(self) -> tuple[str, int]:
-        """Listen on a free port, and return the endpoint."""
+        """Send blocks of data to each peer that connects to a free port, and return the endpoint."""
         host = ray.util.get_node_ip_address()
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._listener = socket.create_server((host, 0), family=family)  # The reference keeps the socket open.
-        return host, int(self._listener.getsockname()[1])
+        listener = socket.create_server((host, 0), family=family)
+        threading.Thread(target=_serve_blocks, args=(listener,), daemon=True).start()
+        return host, int(listener.getsockname()[1])
 
-    def unreachable(self, peers: Mapping[str, tuple[str, int]]) -> list[str]:
-        failed_peers = []
+    def unreachable(self, peers: Mapping[str, tuple[str, int]]) -> dict[str, str]:
+        """Return the problem with each peer whose blocks don't arrive, as words that precede the peer's name."""
+        problems = {}
         for name, address in peers.items():
             try:
-                socket.create_connection(address, CONNECT_TIMEOUT).close()
+                connection = socket.create_connection(address, CONNECT_TIMEOUT)
             except OSError:
-                failed_peers.append(name)
-        return failed_peers
+                problems[name] = NO_CONNECTION
+                continue
+            connection.settimeout(BLOCK_TIMEOUT)
+            with connection, connection.makefile("rb") as stream:
+                try:
+                    for size in BLOCK_SIZES:
+                        connection.sendall(b"?")
+                        stream.read(size)
+                except OSError:
+                    problems[name] = NO_LARGE_PACKETS
+        return problems
+
+    def ping(self) -> None:
+        """Do nothing. The answer shows that the node is still in the cluster."""
 
     def kill(self, process: Process) -> None:
         kill_and_wait(process, seconds=0)
@@ -103,6 +124,19 @@ class NodeProbe:
     def remove_logs(self, run_id: str) -> None:
         with contextlib.suppress(OSError), shared_folders.own_folder(log_root()) as root:
             shutil.rmtree(root / run_id, ignore_errors=True)
+
+
+def _serve_blocks(listener: socket.socket) -> None:
+    def send_blocks(connection: socket.socket) -> None:
+        with connection, contextlib.suppress(OSError):
+            for size in BLOCK_SIZES:
+                connection.recv(1)  # The peer requests each block separately.
+                connection.sendall(bytes(size))
+
+    while True:
+        connection, _ = listener.accept()
+        # A faulty link blocks its sender, and must not delay the other peers.
+        threading.Thread(target=send_blocks, args=(connection,), daemon=True).start()
 
 
 def _has_active_rdma_port() -> bool:
