@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import random
 import signal
 import subprocess
@@ -23,7 +22,7 @@ from tests.unit.state.test_state import error_of
 
 
 def dies_at(number):
-    points = itertools.count()
+    points = iter(range(10**9))  # Python 3.14 can't pickle `itertools.count`.
     return lambda _: die() if next(points) == number and dist.get_rank() == 1 else None
 
 
