@@ -195,6 +195,8 @@ def test_no_further_schedule_breaks_the_coordinator():
         (1798818528054387, draw(1798818528054387).faults),
         # the simulator expected a frozen node to report that one of its ranks was exiting
         (1798818528083883, draw(1798818528083883).faults),
+        # the simulator expected the release of a drained minimum group that nothing had replaced
+        (1798819907042935, draw(1798819907042935).faults),
     ],
 )
 def test_schedules_that_once_broke_it(seed: int, faults: tuple[Fault, ...]):
