@@ -109,7 +109,10 @@ def time_limit(seconds: float) -> Iterator[None]:
     """Exit this process if the block takes more than `seconds`. Ray then frees this process's cluster resources."""
 
     def abort() -> None:
-        text = f"raylaunch doctor: stopped after {seconds:g} s: the cluster doesn't answer; `ray status` may show more"
+        text = (
+            f"raylaunch doctor: stopped after {seconds:g} s: the cluster doesn't answer. `ray status` may show more."
+            " A wrong MTU has this effect too"
+        )
         print(text, file=sys.__stderr__, flush=True)  # A test run redirects sys.stderr.
         os._exit(1)
 
@@ -159,6 +162,7 @@ def _check_this_machine() -> Iterator[Check]:
 
 
 def _check_connected_cluster() -> Iterator[Check]:
+    _show_activity("waiting for the head and the nodes to answer")
     nodes = {node["NodeID"]: node for node in ray.nodes() if node["Alive"]}
     probes: dict[str, Any] = {}
     for node in nodes:
@@ -232,6 +236,10 @@ def _check_in_runs(
         yield from _measure_speeds("nccl", node_infos=node_infos, probes=probes, options=nccl_options)
 
 
+def _show_activity(activity: str) -> None:
+    print(f"({activity} ...)", file=sys.stderr, flush=True)  # noqa: T201 - A check may take minutes.
+
+
 def _gather(calls: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
     """Return the answers of the nodes that answer in time, and the errors of the others."""
     nodes = {call: node for node, call in calls.items()}
@@ -254,7 +262,7 @@ def check_cluster(names: Mapping[str, str], errors: Mapping[str, str]) -> Check:
         )
     remedy = "restart Ray there, with the same Python packages as here; look at its log raylet.out"
     if NO_ANSWER in errors.values():
-        remedy = f"open all ports between the nodes, or {remedy}"
+        remedy = f"open all ports between the nodes and check their MTU, or {remedy}"
     elif all("No module named 'raylaunch" in error for error in errors.values()):
         remedy = "install raylaunch there, or submit `raylaunch doctor` as a job with a wheel, as the README shows"
     return Check(
@@ -377,7 +385,7 @@ def _check_connections(probes: Mapping[str, Any], names: Mapping[str, str]) -> C
 @contextlib.contextmanager
 def _test_run(activity: str, *, probes: Mapping[str, Any]) -> Iterator[str]:
     """Provide the id for a run, and remove the run's status and logs afterwards. Only a failed run shows its output."""
-    print(f"({activity} ...)", file=sys.stderr, flush=True)  # noqa: T201 - A test run may take minutes.
+    _show_activity(activity)
     run_id = f"doctor-{uuid.uuid4().hex[:8]}"
     output = io.StringIO()
     try:
