@@ -112,6 +112,10 @@ class Executor:
         self.values: dict[int, Any] = {}
         #: The node of the latest generation's rank 0.
         self._first_node = ""
+        #: The nodes whose ranks have fetched the stored function.
+        self._function_holders: set[str] = set()
+        #: The nodes that have been reported as silent since the function was stored. The driver loop adds them.
+        self.silent_nodes: set[str] = set()
         #: The shards of the latest generation. See `CommandBatch.shards`.
         self._shards: Any = None
         #: Whether `shut_down` sends SIGKILL to scripts without first giving them time to handle SIGTERM.
@@ -243,10 +247,16 @@ class Executor:
         return workers_by_node
 
     def _before_generation(self, promotions: Sequence[Promote]) -> None:
-        """Tell the plugins which workers and nodes make up the new generation."""
+        """Make the function available to the new generation, and tell the plugins about its workers and nodes."""
         by_rank = sorted(promotions, key=lambda promotion: promotion.first.rank)
         workers = [worker for promotion in by_rank for worker in promotion.workers]
         nodes = [self._worker_nodes.get(worker, "") for worker in workers]
+        has_new_node = not self._function_holders.issuperset(nodes)
+        if has_new_node and self._function_holders & self.silent_nodes:
+            self._nodes.store_function_again()
+            self._function_holders.clear()
+            self.silent_nodes.clear()
+        self._function_holders.update(nodes)
         for hooks in self.hooks:
             hooks.before_generation(workers, nodes)
 

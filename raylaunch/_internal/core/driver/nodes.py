@@ -13,6 +13,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
+import pickle
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -33,6 +35,7 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.inline import to_pieces
 from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReport, CommandBatch
 from raylaunch._internal.core.system.background import Background, restart_after_errors
+from raylaunch._internal.options import MAX_RETRANSMISSION_SECONDS
 from raylaunch.errors import Ending, EndKind, short_id
 
 logger = logging.getLogger("raylaunch")
@@ -72,6 +75,8 @@ class NodeLink:
     unacknowledged: dict[int, CommandBatch] = field(default_factory=dict)
     #: When the driver began to wait for the next acknowledgment.
     waiting_since: float = 0.0
+    #: When the node was last found unreachable during such a wait.
+    unreachable_at: float = -math.inf
     #: The sequence number of the last event that was received.
     last_received_event: int = 0
     #: Whether the driver has begun to poll for events. Until then, `send` only queues its batches, and the first poll
@@ -117,8 +122,6 @@ class Nodes:
         self._shutdowns = Background()
         #: The tasks that wait for the remaining output of agents that have shut down.
         self._last_outputs = Background()
-        # The plugins' settings may be large, as they contain the user's health check, so all agents share one copy.
-        self._plugin_settings = ray.put(config.plugin_settings)
         plain_config = replace(config, coordinator=None, ray_options={}, plugin_settings={})
         self._local_pieces = to_pieces(plain_config)
         self._remote_pieces = to_pieces(replace(plain_config, inherited_locally=None))
@@ -151,8 +154,9 @@ class Nodes:
         is_local = address is not None and address[0] == self._config.coordinator_node[0]
         pieces = self._local_pieces if is_local else self._remote_pieces
         try:
+            # The agents don't share a stored copy of the plugins' settings, for the reason in `store_function_again`.
             return self._agent_class.options(**options).remote(
-                node, incarnation, self._config.coordinator, self._plugin_settings, *pieces
+                node, incarnation, self._config.coordinator, self._config.plugin_settings, *pieces
             )
         except Exception as error:  # Ray validates some options, such as runtime_env, at this point.
             raise RefusedError(f"Ray can't start workers with these settings: {error}") from error
@@ -187,6 +191,20 @@ class Nodes:
         link.unacknowledged[link.last_sent_batch] = batch
         if link.is_polling:
             link.actor.apply.remote(batch)
+
+    def store_function_again(self) -> None:
+        """Replace `function` by a copy that only the driver's node holds.
+
+        Ray 2.60 fetches an object from a random node that holds it. If that node is silent, Ray tries again after
+        10 s, and doubles that pause each time.
+        """
+        if self.function is None:
+            return
+        call = ray.get(self.function)
+        buffers = tuple(data if isinstance(data, bytearray) else pickle.PickleBuffer(data) for data in call.buffers)
+        self.function = ray.put(replace(call, buffers=buffers))
+        for link in self._links.values():
+            link.has_function = False
 
     async def result(self, node: str, worker: int) -> Any:
         """Ask an agent for a worker's result (see `NodeAgent.result`). Return None if the agent is lost."""
@@ -332,9 +350,11 @@ class Nodes:
         except ray.exceptions.RayError:
             return  # `_listen` handles the death of the agent.
         except asyncio.TimeoutError:
-            # A shorter silence may be an outage, after which the agent's workers continue.
-            has_lease_expired = time.monotonic() - link.waiting_since > self._config.spec.lease_seconds
-            if has_lease_expired and await self._is_reachable(link.node):
+            if not await self._is_reachable(link.node):
+                link.unreachable_at = time.monotonic()
+            # An agent may hold snapshots, so it must outlast a cut of any length, and TCP's pause after that cut.
+            silent_since = max(link.waiting_since, link.unreachable_at + MAX_RETRANSMISSION_SECONDS)
+            if time.monotonic() - silent_since > self._config.spec.lease_seconds:
                 logger.warning("the agent on node %s doesn't answer; starting another", self.name_of(link.node))
                 self._declare_lost(link, AGENT_LOST)
 

@@ -25,7 +25,7 @@ class CommandBatch:
     commands: tuple[Command, ...]
     #: The placement groups to which the batch's `StartWorker` commands refer, by group id.
     groups: Mapping[int, Any]
-    #: The `ObjectRef` of the run's `PickledCall`. Each agent receives it once, before its first promotion.
+    #: The `ObjectRef` of the run's `PickledCall`. Each agent receives it before its first promotion.
     function: Any = None
     #: The `ObjectRef` of the shards for the batch's `Promote` command, by dataset and rank, if the run has `datasets`.
     shards: Any = None
