@@ -58,6 +58,8 @@ class Costs:
         repeated_steps: The number of steps that were repeated after restarts, or None if it is unknown.
         repeated_seconds: The time spent on repeated steps, or None if it is unknown.
         goodput: The fraction of the elapsed time that was spent on new steps, from 0 to 1, or None if it is unknown.
+        outage_seconds: The time between observed steps in which a node with ranks didn't answer. An outage that has
+            caused a restart is a part of `recovery_seconds` instead.
 
     Example:
         Print a summary after a run::
@@ -74,6 +76,7 @@ class Costs:
     repeated_steps: int | None = None
     repeated_seconds: float | None = None
     goodput: float | None = None
+    outage_seconds: float = 0.0
 
     def with_time(self) -> str:
         """Return the elapsed time followed by `describe()`, for example `6 h 12 min; 3 recoveries cost ...`."""
@@ -84,7 +87,7 @@ class Costs:
     def describe(self) -> str:
         """Return a summary such as `1 recovery cost 9 s (re-forming 1 s, set-up 8 s); goodput 99.2 %`.
 
-        The summary is empty if the run had no recovery and repeated no step.
+        The summary is empty if the run had no recovery and no outage, and repeated no step.
         """
         parts = []
         if self.recoveries:
@@ -102,9 +105,13 @@ class Costs:
             else:  # The time of a generation's first step counts as setup time.
                 parts.append(f"{steps} during the set-up")
 
+        if self.outage_seconds:
+            parts.append(f"outages cost {duration(self.outage_seconds)}")
+
+        has_lost_time = self.recoveries or self.outage_seconds
         if self.goodput is None and self.recoveries:
             parts.append("repeated steps and goodput unknown")
-        elif self.repeated_steps or (self.recoveries and self.goodput):
+        elif self.repeated_steps or (has_lost_time and self.goodput):
             percent = 100 * (self.goodput or 0.0)
             parts.append(f"goodput {percent:.1f} %")
         return "; ".join(parts)

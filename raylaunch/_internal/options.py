@@ -56,7 +56,7 @@ SPOT_CLOUDS = ("aws", "gcp", "azure")
 #: With its default settings, Ray 2.60 declares a silent node dead after about a minute, and a cut-off node must
 #: have killed its ranks by then.
 ELASTIC_OUTAGE_SECONDS = 9.0
-EXISTING_CLUSTER_OUTAGE_SECONDS = 50.0
+DEFAULT_OUTAGE_SECONDS = 50.0
 LONG_OUTAGE_SECONDS = 300.0
 #: The shortest lease in seconds. A busy node may stall for many seconds, and so may the coordinator.
 MIN_LEASE_SECONDS = 50.0
@@ -134,8 +134,8 @@ class Timeouts:
     #: for RAY_JOB_STOP_WAIT_TIME_S if that is longer, and `ray job stop` never waits longer than that variable.
     stop: float = 10.0
     #: How long the run waits for a node that is cut off. The node's ranks then exit, and one second later the run
-    #: treats the node as lost. With None, an elastic run that may restart waits for 9 s, because it can go on without
-    #: the node. Any other run waits for 300 s, or for 50 s on a cluster that raylaunch hasn't started.
+    #: treats the node as lost. With None, a run that may restart waits for 50 s, or for 9 s if it is elastic. A run
+    #: that may not restart waits for 300 s, or for 50 s on a cluster that raylaunch hasn't started.
     unreachable: float | None = None
     #: A worker is considered failed if it sends no heartbeat for this long, although its node answers.
     unresponsive: float = 300.0
@@ -565,10 +565,10 @@ class RunSpec(SharedOptions):
         """The value of `timeouts.unreachable`, or its default. All other limits for outages derive from this value."""
         if self.timeouts.unreachable is not None:
             return self.timeouts.unreachable
-        can_go_on_without_node = self.bounds.min_workers < self.bounds.max_workers and self.max_restarts != 0
-        if can_go_on_without_node:
-            return ELASTIC_OUTAGE_SECONDS
-        return LONG_OUTAGE_SECONDS if self.has_own_ray else EXISTING_CLUSTER_OUTAGE_SECONDS
+        if self.max_restarts == 0:  # Giving up a node ends the run, so the run waits as long as Ray allows.
+            return LONG_OUTAGE_SECONDS if self.has_own_ray else DEFAULT_OUTAGE_SECONDS
+        can_go_on_without_node = self.bounds.min_workers < self.bounds.max_workers
+        return ELASTIC_OUTAGE_SECONDS if can_go_on_without_node else DEFAULT_OUTAGE_SECONDS
 
     @property
     def lease_seconds(self) -> float:

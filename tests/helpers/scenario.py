@@ -78,7 +78,7 @@ class Scenario:
             elif isinstance(command, c.WakeAt):
                 self.wake = command.at
         self.witness.observe(fact, decision)
-        check(self.coordinator)
+        check(self.coordinator, self.witness.overdue_nodes)
         if not self.asks and any(isinstance(x, c.Notify) for x in decision.commands):
             return self.send(e.NoticeIgnored, self.generation)
         if self.probes_at_once and self.coordinator.awaits_probe and decision.before is not Phase.RENDEZVOUS:

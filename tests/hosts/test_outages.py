@@ -5,11 +5,13 @@ from __future__ import annotations
 import re
 import signal
 import subprocess
+import sys
 import time
 from pathlib import Path
 
 import pytest
 
+from raylaunch._internal.core.system import own_ray
 from tests.helpers.harness import eventually
 from tests.helpers.several_hosts import Hosts
 from tests.hosts.test_lost_hosts import PROGRAM, steps
@@ -71,6 +73,37 @@ def test_a_job_outlasts_a_cut(hosts, seconds):
 
 
 @pytest.mark.nightly
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("seconds", "generation"), [(40, 1), (295, 2)])
+def test_only_a_long_cut_costs_a_restart(hosts, seconds, generation):
+    job = Job(hosts(2), "--max-restarts=1")
+    job.hosts.cut(2)
+    time.sleep(seconds)
+    job.hosts.heal(2)
+    job.wait_for_step(generation=generation)
+    job.finish()
+
+
+@pytest.mark.parametrize(
+    ("options", "faults"),
+    [
+        pytest.param(["--unreachable-timeout=5"], [Hosts.cut, Hosts.kill], id="short limit"),
+        pytest.param([], [Hosts.cut, Hosts.kill], id="default limit", marks=pytest.mark.nightly),
+        pytest.param([], [Hosts.kill, Hosts.cut], id="the processes die first", marks=pytest.mark.nightly),
+    ],
+)
+def test_a_vanished_host_is_replaced_before_rays_verdict(hosts, options, faults):
+    """The job's own Ray needs over seven minutes to declare the host dead, which exceeds `PATIENCE`."""
+    job = Job(hosts(3), "--max-restarts=1", *options)
+    for fault in faults:
+        fault(job.hosts, 2)
+    job.launchers[1] = job.start_launcher(3)
+    job.wait_for_step(generation=2)
+    assert steps(job.folder / "2-1")[0].host == "h3"
+    job.finish()
+
+
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("host", "containing"), [(2, ""), (1, ""), (1, "gcs_server")], ids=["follower", "head", "control store"]
 )
@@ -126,4 +159,38 @@ def test_cut_off_ranks_end_before_a_shared_cluster_replaces_them(hosts, tmp_path
     cluster.run(2, ["sh", "-c", f"! kill -0 {pid}"])
     (tmp_path / "enough").touch()
     output, _ = driver.communicate(timeout=60)
+    assert driver.returncode == 0, output
+
+
+FUNCTION_WITH_ARGUMENTS = """
+import pathlib, socket, sys, time
+import numpy, ray, raylaunch
+
+def train(folder, large, medium, reference):
+    context = raylaunch.get_context()
+    pathlib.Path(folder, f"rank-{context.rank}").touch()
+    while context.generation == 1:
+        time.sleep(1)
+    return socket.gethostname(), int(large.sum() + medium.sum()) + ray.get(reference)
+
+ray.init(address="auto")
+arguments = (sys.argv[1], numpy.ones(2_000_000), numpy.ones(2_000), ray.put(7))
+timeouts = raylaunch.Timeouts(unreachable=5)
+result = raylaunch.run(train, args=arguments, num_workers=2, workers_per_node=1, timeouts=timeouts)
+assert sorted(result) == [("h1", 2_002_007), ("h3", 2_002_007)], list(result)
+"""
+
+
+@pytest.mark.nightly
+def test_a_replacement_gets_the_arguments_that_the_vanished_host_holds_too(hosts, tmp_path: Path):
+    """With these variables, Ray neither declares the host dead nor repeats a request for an object in time."""
+    variables = {**own_ray.VARIABLES, **own_ray.outage_variables(600), "RAY_object_manager_pull_timeout_ms": "600000"}
+    cluster = hosts(3)
+    cluster.start_ray(1, **variables)
+    cluster.start_ray(2, **variables)
+    driver = cluster.start(1, [sys.executable, "-c", FUNCTION_WITH_ARGUMENTS, str(tmp_path)])
+    eventually(lambda: len(list(tmp_path.glob("rank-*"))) == 2, "both ranks", PATIENCE)
+    cluster.cut(2)
+    cluster.start_ray(3, **variables)
+    output, _ = driver.communicate(timeout=PATIENCE)
     assert driver.returncode == 0, output

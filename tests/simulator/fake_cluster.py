@@ -52,9 +52,9 @@ class FakeCluster:
         self.no_script_until = 0.0
         #: The world size that the program doesn't support, or 0.
         self.bad_size = 0
-        #: How many more generations of that size fail. A run keeps the size if the size has trained before, or if no
-        #: size has trained. With unlimited restarts, such a run can end only because the fault passes.
-        self.bad_size_failures = 20
+        #: The generations that have failed because of that size.
+        self.bad_size_failures: list[int] = []
+        self.verdict_seconds = schedule.verdict_seconds
         self.asks = schedule.asks
         #: How many more generations fail on each bad node.
         self.coming_errors: list[Ending] = []
@@ -239,8 +239,8 @@ class FakeCluster:
             worker.state = "running"
             self.say(worker, e.WorkerJoined, worker.id, generation.number)
             self.act(worker, seconds + self.clock.any(0.0, 0.2), self._return)
-        if generation.world_size == self.bad_size and self.bad_size_failures:
-            self.bad_size_failures -= 1
+        if generation.world_size == self.bad_size:
+            self.bad_size_failures.append(generation.number)
             ending = Ending(EndKind.RAISED, error_type="RuntimeError", message="the mesh doesn't fit")
             self.act(self.clock.rng.choice(generation.members), 0.02, self.fail, ending)
         elif generation.number % 3 == 1:

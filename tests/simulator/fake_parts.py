@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import math
 import random
 from collections.abc import Callable
 from typing import Any
@@ -153,7 +154,9 @@ class FakeClock:
         return low + (high - low) * self.rng.random()
 
     def after(self, delay: float, function: Callable[..., None], *args: Any) -> None:
-        """Call a function later."""
+        """Call a function later, or never if the delay is infinite."""
+        if delay == math.inf:
+            return
         self._order += 1
         heapq.heappush(self.queue, (self.now + delay, self._order, None, function, args))
 

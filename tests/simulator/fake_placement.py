@@ -157,13 +157,18 @@ class FakePlacement:
                     held[name] += 1
         return self._spots(FakeGroup(0, bundles, (), ()), bundles, held) is not None
 
+    def is_overdue(self, name: str) -> bool:
+        """Return whether a node has been cut off for longer than the run waits, and Ray still counts it as alive."""
+        node = self.nodes[name]
+        return node.alive and node.cut_at is not None and self.clock.now > node.cut_at + self.spec.unreachable_seconds
+
     def units(self) -> int:
         """Return how many bundles the run could use: those that it holds on good nodes, and those that would fit.
 
-        A bundle on a node that is silent counts towards the run's maximum until that node is gone.
+        A bundle on a node that is silent counts towards the run's maximum until the run's limit has expired.
         """
         placed = [name for group in self.groups.values() for name in group.nodes if name]
-        placed = [name for name in placed if not self.nodes[name].draining]
+        placed = [name for name in placed if not self.nodes[name].draining and not self.is_overdue(name)]
         held = [name for name in placed if self.nodes[name].usable]
         strategy = self.spec.placement_strategy
         unit = self.spec.bounds.unit

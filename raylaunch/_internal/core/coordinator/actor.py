@@ -232,8 +232,8 @@ class CoordinatorActor:
     async def next_silent(self) -> list[Event]:
         """Long-poll for workers that have missed heartbeats, and for unreachable nodes.
 
-        Nodes are probed if their heartbeat is overdue, if an incident suspects them, or if a rendezvous waits for a
-        probe. They are reported at every poll while they don't answer.
+        Nodes are probed if their heartbeat is overdue, if none of their workers has started, if an incident suspects
+        them, or if a rendezvous waits for a probe. They are reported at every poll while they don't answer.
         """
         await self._state_ready.wait()
         while True:
@@ -252,9 +252,11 @@ class CoordinatorActor:
             return [*silent_workers]
 
         cutoff = now - self._heartbeats.interval(self._node_count)
-        self._node_count = sum(1 for node in machine.cluster.nodes.values() if node.bundles)
+        used_nodes = {node.id for node in machine.cluster.nodes.values() if node.bundles}
+        self._node_count = len(used_nodes)
         overdue_seconds = {node: cutoff - seen_at for node, seen_at in self._heartbeats.last_seen.items()}
-        suspect_nodes = machine.run.incidents.suspect_nodes()
+        nodes_without_heartbeats = used_nodes - overdue_seconds.keys()
+        suspect_nodes = machine.run.incidents.suspect_nodes() | nodes_without_heartbeats
         confirmations = []
         if machine.awaits_probe:
             suspect_nodes.update(overdue_seconds)

@@ -286,6 +286,8 @@ class ClusterState:
         self.usable_bundles: dict[BundleKey, Bundle] = {}
         self.draining_nodes: set[str] = set()
         self.unhealthy_nodes: set[str] = set()
+        #: The silent nodes that the run has given up, but that Ray still counts as alive. See `decisions/outages.py`.
+        self.abandoned_nodes: set[str] = set()
         #: The outages of the nodes that were recently reported as unreachable, by node id.
         self.outages: dict[str, Outage] = {}
         #: When the outage of a node with ranks was last reported, and when the user was last told.
@@ -442,6 +444,16 @@ class ClusterState:
         """Return the name by which messages refer to the node with the given id."""
         return self.node_names.get(node) or short_id(node)
 
+    @property
+    def leaving_nodes(self) -> set[str]:
+        """The ids of the nodes that Ray is expected to declare dead."""
+        return self.draining_nodes | self.abandoned_nodes
+
+    @property
+    def nodes_to_replace(self) -> set[str]:
+        """The ids of the nodes that the run can't use, although Ray leaves the run's bundles there."""
+        return self.leaving_nodes | self.unhealthy_nodes
+
     def mark_nodes_changed(self) -> None:
         self.nodes_changed = True
 
@@ -454,6 +466,15 @@ class ClusterState:
         if record is not None and record.suspect != suspect:
             record.suspect = suspect
             self._refresh_bundles(record)
+        if not suspect and node in self.abandoned_nodes:
+            self.abandoned_nodes.remove(node)
+            self.nodes_changed = True
+
+    def abandon(self, node: Node) -> None:
+        """Have the bundles of a suspect node replaced, for as long as the node stays suspect."""
+        if node.id not in self.abandoned_nodes:
+            self.abandoned_nodes.add(node.id)
+            self.nodes_changed = True
 
     def set_outage(self, node: Node, outage: Outage) -> None:
         """Keep the bundles of a node out of new generations until `end_outage` is called."""
@@ -464,7 +485,7 @@ class ClusterState:
         del self.outages[node.id]
         if not self.outages:
             self.outage_logged_at = -math.inf
-        self._refresh_bundles(node)
+        self.refresh_node(node)
 
     def set_unhealthy(self, node: Node, reason: str, *, until: float) -> None:
         """Prevent ranks from starting on a node until the given time."""

@@ -166,12 +166,13 @@ class Reachability:
             overdue_seconds: How long ago the heartbeat of each node was due. A negative value means that it isn't due.
             suspects: Further nodes to probe.
         """
-        suspects = {*suspects, *(node for node, seconds in overdue_seconds.items() if seconds > 0)}
-        new_nodes = [node for node in overdue_seconds if node not in suspects and self._needs_first_connection(node)]
+        overdue_nodes = {node for node, seconds in overdue_seconds.items() if seconds > 0}
+        other_nodes = {*overdue_seconds, *suspects} - overdue_nodes
+        new_nodes = [node for node in other_nodes if self._needs_first_connection(node)]
         if new_nodes:
             self._make_first_connections(new_nodes)
 
-        probed_nodes = [node for node in suspects if node in self._addresses]
+        probed_nodes = [node for node in overdue_nodes.union(suspects) if node in self._addresses]
         started_at = time.monotonic()
         errors = connect([self._addresses[node] for node in probed_nodes])
         error_by_node = dict(zip(probed_nodes, errors, strict=True))

@@ -38,11 +38,12 @@ MAX_STATE_PATHS = 30
 
 
 class StepTotals(NamedTuple):
-    """How the training time divides into steps that were repeated after a restart, and new steps."""
+    """How the training time divides into steps that were repeated after a restart, new steps, and outages."""
 
     repeated_steps: int = 0
     repeated_seconds: float = 0.0
     new_seconds: float = 0.0
+    outage_seconds: float = 0.0
 
 
 class StepStatistics:
@@ -62,6 +63,16 @@ class StepStatistics:
         #: The sums of `StateReport.blocked` and `StateReport.seconds` over those generations.
         self._earlier_blocked_seconds = 0.0
         self._earlier_loop_seconds = 0.0
+        #: The start and the end of each generation's outages, in seconds since that generation's first step.
+        self._outages: dict[int, list[tuple[float, float]]] = {}
+
+    def record_outage(self, generation: int, *, start: float, end: float) -> None:
+        """Record that a node with ranks has been silent. Repeated reports and simultaneous outages count once."""
+        outages = self._outages.setdefault(generation, [])
+        while outages and start <= outages[-1][1]:
+            earlier_start, _ = outages.pop()
+            start = min(start, earlier_start)
+        outages.append((start, end))
 
     def record(self, report: StepReached) -> bool:
         """Record a report, and return whether it contained anything new. Several nodes report the same steps."""
@@ -79,6 +90,7 @@ class StepStatistics:
     def _close_generation(self, final_report: StepReached) -> None:
         """Add the final report of a generation to the figures of the earlier generations."""
         self._earlier_totals = self.totals()
+        self._outages.pop(final_report.generation, None)
         self.earlier_highest = self.highest
         self._previous_final_report = final_report
         if final_report.source is StepSource.COUNT or final_report.loop > 0:
@@ -150,15 +162,20 @@ class StepStatistics:
 
     def totals(self) -> StepTotals:
         """Return the totals of all generations, assuming that the steps within a generation take equally long."""
-        repeated_steps, repeated_seconds, new_seconds = self._earlier_totals
+        repeated_steps, repeated_seconds, new_seconds, outage_seconds = self._earlier_totals
         repeated_steps += self.repeated_in_latest_generation
         report = self.report
         if report is not None and report.step > report.first:
             last_repeated_step = min(report.step, self.earlier_highest)
             repeated_fraction = max(0, last_repeated_step - report.first) / (report.step - report.first)
-            repeated_seconds += report.seconds * repeated_fraction
-            new_seconds += report.seconds * (1 - repeated_fraction)
-        return StepTotals(repeated_steps, repeated_seconds, new_seconds)
+            # An outage after the generation's last step belongs to the next recovery.
+            outages = self._outages.get(report.generation, [])
+            waited_seconds = sum(min(end, report.seconds) - start for start, end in outages if start < report.seconds)
+            training_seconds = report.seconds - waited_seconds
+            outage_seconds += waited_seconds
+            repeated_seconds += training_seconds * repeated_fraction
+            new_seconds += training_seconds * (1 - repeated_fraction)
+        return StepTotals(repeated_steps, repeated_seconds, new_seconds, outage_seconds)
 
 
 @dataclass(slots=True, eq=False)
@@ -460,17 +477,18 @@ class Run:
         reforming_seconds = sum((record.formed_at - record.failed_at for record in records), 0.0)
         setup_times = [self._setup_seconds(record, now) for record in records]
         known_setup_seconds = sum((seconds for seconds in setup_times if seconds is not None), 0.0)
+        totals = self.progress.steps.totals()
         costs = Costs(
             seconds=run_seconds,
             recoveries=len(records),
             recovery_seconds=reforming_seconds + known_setup_seconds,
             reforming_seconds=reforming_seconds,
             setup_seconds=None if None in setup_times else known_setup_seconds,
+            outage_seconds=totals.outage_seconds,
         )
         if not self.progress.steps.known or not run_seconds:
             return costs
 
-        totals = self.progress.steps.totals()
         return replace(
             costs,
             repeated_steps=totals.repeated_steps,

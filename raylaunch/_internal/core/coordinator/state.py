@@ -137,6 +137,8 @@ class PlacementState:
 
     #: When to request the minimum group again, or None if no request is scheduled.
     retry_at: float | None = None
+    #: The silent nodes that the latest request for the minimum group avoids. `decisions/scaling.py` sets this field.
+    avoided_silent_nodes: set[str] = field(default_factory=set)
     #: The constraints with which the pending growth groups were requested.
     growth_constraints: NodeConstraints = field(default_factory=NodeConstraints)
     #: The latest report on the requests of other jobs and runs.

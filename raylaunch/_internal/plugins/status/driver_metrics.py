@@ -101,6 +101,7 @@ def _samples(status: RunStatus) -> Iterator[GaugeSample]:
     seconds_by_category = {
         "new steps": costs.seconds * (costs.goodput or 0.0),
         "repeated steps": costs.repeated_seconds or 0.0,
+        "outages": costs.outage_seconds,
         "re-forming": costs.reforming_seconds,
         "set-up": costs.recovery_seconds - costs.reforming_seconds,
     }

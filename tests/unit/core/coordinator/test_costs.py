@@ -198,3 +198,36 @@ def test_every_run_ends_with_its_costs(end):
         assert {"failure": "no such column", "stop": "Ctrl-C"}[end] in status_of(scenario.coordinator, 0).messages[
             -1
         ].text
+
+
+def cut(scenario: Scenario, nodes: str, *, seconds: int) -> None:
+    for second in range(1, seconds + 1):
+        scenario.wait(1)
+        for node in nodes:
+            scenario.send(e.NodeUnreachable, node, float(second))
+
+
+def test_outages_are_lost_time():
+    scenario = Scenario(3, spares=0).run("a", "b", "c")
+    train(scenario, 0, 101)
+    for nodes in ("b", "bc"):
+        cut(scenario, nodes, seconds=40)
+        scenario.wait(10)
+    scenario.send(e.StepReached, 121, 1, first=1, seconds=200.0, loaded=0, source=e.StepSource.OPTIMIZER)
+    costs = scenario.succeed().costs
+    assert costs.outage_seconds == pytest.approx(80)
+    assert costs.goodput == pytest.approx(120 / scenario.now)
+    assert "outages" in costs.describe()
+
+
+def test_an_outage_that_causes_a_restart_counts_only_as_a_recovery():
+    scenario = Scenario(2, spares=0).run("a", "b")
+    train(scenario, 0, 101)
+    cut(scenario, "b", seconds=60)
+    scenario.wait(4)
+    scenario.start()
+    scenario.join()
+    train(scenario, 101, 202)
+    costs = scenario.succeed().costs
+    assert (costs.outage_seconds, costs.reforming_seconds) == pytest.approx((0, 64), abs=0.01)
+    assert costs.goodput == pytest.approx(200 / scenario.now)

@@ -129,7 +129,7 @@ class AnyOrder(RuleBasedStateMachine):
     @invariant()
     def holds(self) -> None:
         self.broken = True
-        check(self.coordinator)
+        check(self.coordinator, self.witness.overdue_nodes)
         if self.coordinator.phase not in (Phase.RUNNING, Phase.DONE):
             assert self.witness.wake is not None, "the coordinator waits, and has not asked to be woken"
         self.broken = False
@@ -292,7 +292,7 @@ class AnyOrder(RuleBasedStateMachine):
         self.send(e.StopRequested, "the end")
         self.send(e.StopRequested, "at once")
         self.send(e.Tick)
-        check(self.coordinator)
+        check(self.coordinator, self.witness.overdue_nodes)
         assert not self.witness.running
         assert self.coordinator.phase is Phase.DONE
 

@@ -40,12 +40,14 @@ def elastic_run(**timeouts: float) -> Scenario:
         ({"num_workers": (2, 4)}, True, 9),
         ({"world_sizes": (2, 4), "max_restarts": -1}, False, 9),
         ({"num_workers": (2, 4), "max_restarts": 0}, True, 300),
-        ({"num_workers": 4}, True, 300),
+        ({"num_workers": 4, "max_restarts": 0}, True, 300),
+        ({"num_workers": 4, "max_restarts": 0}, False, 50),
+        ({"num_workers": 4}, True, 50),
         ({"num_workers": 4}, False, 50),
         ({"num_workers": (2, 4), "timeouts": Timeouts(unreachable=900)}, False, 900),
     ],
 )
-def test_only_a_run_that_can_go_on_without_a_node_gives_up_soon(options, has_own_ray, seconds):
+def test_the_limit_depends_on_what_giving_up_costs(options, has_own_ray, seconds):
     spec = replace(make_spec(**options), has_own_ray=has_own_ray)
     assert spec.unreachable_seconds == seconds
 

@@ -1,4 +1,4 @@
-"""A draining node is replaced during its warning, and the run otherwise shrinks or stays."""
+"""A draining node is replaced during its warning, and a silent node is replaced before Ray declares it dead."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FIXED_AND_ELASTIC = pytest.mark.parametrize("num_workers", [2, (1, 2)])
 
 def training(num_workers: int | tuple[int, int], nodes: str, *, asks: bool = True, **spec: Any) -> Scenario:
     """Return a run with one rank and one ready spare on each node. Each letter is a node."""
-    scenario = Scenario(num_workers, max_restarts=0, **spec)
+    scenario = Scenario(num_workers, **{"max_restarts": 0, **spec})
     scenario.asks = asks
     minimum = scenario.spec.bounds.min_units
     scenario.place(1, *nodes[:minimum])
@@ -307,3 +307,99 @@ def test_a_stop_at_the_same_moment_as_the_drains_saves(num_workers, stop_positio
     for worker in list(scenario.witness.members.values()):
         scenario.send(e.WorkerReturned, worker, 1, True)
     assert scenario.finish.outcome is Outcome.STOPPED
+
+
+# -- nodes that have vanished ----------------------------------------------------------------------------------------
+
+
+def stay_silent(scenario: Scenario, node: str, seconds: range) -> None:
+    for second in seconds:
+        scenario.send(e.NodeUnreachable, node, float(second))
+        scenario.wait(1)
+
+
+def start_on(scenario: Scenario, nodes: str) -> None:
+    """Start the workers that are due on some nodes, and let the ranks join if a generation forms."""
+    for worker in scenario.due():
+        if scenario.starts[worker].node in nodes:
+            scenario.start(worker)
+    if scenario.phase is Phase.FORMING:
+        scenario.join()
+
+
+def without_node_b(num_workers: int | tuple[int, int], nodes: str = "ab", **spec: Any) -> Scenario:
+    """Return a run that has just given up node b."""
+    scenario = training(num_workers, nodes, max_restarts=1, **spec)
+    limit = int(scenario.spec.unreachable_seconds)
+    stay_silent(scenario, "b", range(limit))
+    assert not pending(scenario)
+    stay_silent(scenario, "b", range(limit, limit + 2))
+    start_on(scenario, "a")
+    return scenario
+
+
+def nodes_with_ranks(scenario: Scenario) -> str:
+    assert scenario.phase is Phase.RUNNING
+    return "".join(sorted(node for node, *_ in scenario.ranks()))
+
+
+@pytest.mark.parametrize("do_others_wait", [False, True])
+def test_a_fixed_run_replaces_a_silent_node(do_others_wait):
+    scenario = without_node_b(2)
+    scenario.send(e.OthersWaiting, do_others_wait)
+    assert scenario.new(c.RequestBundles)[-1].avoid_nodes == ("b",)
+    offer(scenario, "c")
+    start_on(scenario, "c")
+    scenario.send(e.NodeLost, "b", after=400)
+    assert nodes_with_ranks(scenario) == "ac"
+    assert scenario.succeed().restarts == 1
+
+
+@pytest.mark.parametrize("nodes", ["ab", "ba"], ids=["growth group", "minimum group"])
+def test_an_elastic_run_shrinks_and_grows_onto_the_replacement(nodes):
+    scenario = without_node_b((1, 2), nodes)
+    assert nodes_with_ranks(scenario) == "a"
+    offer(scenario, "c")
+    start_on(scenario, "c")
+    stay_silent(scenario, "b", range(11, 23))
+    start_on(scenario, "a")
+    assert restart(scenario) == "ac"
+
+
+def test_a_returning_node_cancels_the_request_for_its_replacement():
+    scenario = without_node_b(2)
+    scenario.wait(10)
+    assert pending(scenario), "only a worker's start proves that the node has returned"
+    start_on(scenario, "b")
+    assert nodes_with_ranks(scenario) == "ab"
+    assert not pending(scenario)
+
+
+def test_a_node_that_returns_after_its_replacement_was_placed_leaves_no_surplus():
+    scenario = without_node_b((1, 2))
+    offer(scenario, "c")
+    scenario.wait(4)
+    start_on(scenario, "bc")
+    assert reserved_nodes(scenario) == "ab"
+    assert not pending(scenario)
+
+
+def test_a_program_that_answers_notices_leaves_no_returned_node_idle():
+    scenario = without_node_b(2)
+    offer(scenario, "c")
+    start_on(scenario, "c")
+    scenario.send(e.StepReached, 50, scenario.generation, loaded=40, answers_notices=True)
+    scenario.wait_for_spares()
+    scenario.start()
+    assert restart(scenario) == reserved_nodes(scenario) == "ab"
+
+
+@pytest.mark.parametrize(("strategy", "nodes", "seconds"), [("PACK", "ab", 400), ("STRICT_PACK", "bb", 56)])
+def test_a_renewed_request_avoids_a_node_only_while_that_node_is_silent(strategy, nodes, seconds):
+    scenario = without_node_b(2, nodes, placement_strategy=strategy)
+    stay_silent(scenario, "b", range(52, seconds))
+    scenario.wait(5)
+    assert [request.avoid_nodes for request in scenario.new(c.RequestBundles) if request.minimum] == [("b",), ()]
+    scenario.place(*pending(scenario), *nodes)
+    start_on(scenario, nodes)
+    assert scenario.succeed().restarts == 1

@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 
+from raylaunch._internal.core.coordinator.cluster_state import ClusterState
 from raylaunch._internal.core.coordinator.decisions import exclusion
 from raylaunch._internal.core.coordinator.machine import Coordinator, Decision
 from raylaunch._internal.core.coordinator.state import Phase
@@ -341,6 +342,17 @@ class IgnoredOutages(Mutant):
         return list(decision.commands)
 
 
+class AwaitedVerdict(Mutant):
+    """Replaces a silent node only after Ray has declared the node dead."""
+
+    def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
+        return list(decision.commands)
+
+    def handle(self, event: e.Event) -> Decision:
+        with mock.patch.object(ClusterState, "abandon", lambda *_: None):
+            return super().handle(event)
+
+
 class DoublePromotion(Mutant):
     """Gives the ranks of one node to two."""
 
@@ -461,6 +473,7 @@ MUTANTS = [
     IgnoredSteps,
     KeptExclusions,
     IgnoredOutages,
+    AwaitedVerdict,
     DoublePromotion,
     WrongEndpoint,
     ScatteredRanks,

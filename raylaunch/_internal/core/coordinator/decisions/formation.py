@@ -281,6 +281,10 @@ def _wait_for_capacity(state: CoordinatorState) -> None:
         if any(_has_stuck_bundles(state, cluster.nodes[node_id]) for node_id in cluster.draining_nodes):
             _renew_placement_groups(state, "a node is being drained")
             return
+        is_on_abandoned_node = any(cluster.nodes[node_id].bundles for node_id in cluster.abandoned_nodes)
+        if is_on_abandoned_node and state.spec.placement_strategy == "STRICT_PACK":  # All bundles must move together.
+            _renew_placement_groups(state, "the run's node doesn't answer")
+            return
         fraction = CONTENDED_RENEWAL_FRACTION if state.placement.others.requests else RENEWAL_FRACTION
         if rendezvous.is_queued:
             renew_after = state.spec.timeouts.longest_placement * fraction
@@ -407,6 +411,7 @@ def _log_if_due(state: CoordinatorState, reminder: Reminder, message: str, *, sh
 
 def _describe_starting_workers(state: CoordinatorState, *, with_hint: bool) -> str:
     workers = [slot.spare for slot in state.cluster.slots() if slot.spare is not None and slot.bundle.placed]
+    workers = [worker for worker in workers if worker.slot.bundle.node not in state.cluster.abandoned_nodes]
     late_workers = [worker for worker in workers if worker.state is not WorkerState.READY]
     ready_count = len(workers) - len(late_workers)
     node_count = len({worker.slot.bundle.node for worker in workers})

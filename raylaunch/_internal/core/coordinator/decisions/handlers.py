@@ -414,6 +414,7 @@ def node_lost(state: CoordinatorState, event: events.NodeLost) -> None:
     outages.node_declared_dead(state, node.id)
     node.lost = True
     cluster.unhealthy_nodes.discard(node.id)
+    cluster.abandoned_nodes.discard(node.id)
     slots = node.slots()
     state.kill([slot.spare for slot in slots if slot.spare is not None])
     for slot in slots:

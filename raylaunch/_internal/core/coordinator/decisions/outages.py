@@ -9,7 +9,9 @@ The coordinator's actor probes such a node about once per second (`liveness.py`)
 - The host accepts the connection, but no heartbeat arrives. The node may be frozen, or a cut may have just healed, and
   TCP hasn't retransmitted yet. The node is lost when the leases of its workers have expired.
 
-The bundles of a lost node stay reserved. New workers start there if the node returns before Ray declares it dead.
+Ray may count a silent node as alive for several more minutes. So the run *abandons* the node, and `scaling.py` requests
+replacements for its bundles. The run also keeps starting workers on that node, and uses the node again if one of these
+workers reports.
 
 A generation can also end during a cut, for example because Ray declares the node dead. The next generation then waits
 until the ranks on that node have been killed, so that two generations never run at the same time.
@@ -67,6 +69,7 @@ def node_unreachable(state: CoordinatorState, event: events.NodeUnreachable) -> 
     # The reports go on for minutes after the run has given up the node, but then they explain no wait of the ranks.
     if node.occupied and not event.refused:
         state.cluster.outage_reported_at = state.now
+        _record_lost_time(state, seconds=event.seconds)
 
     is_lost = seconds_left <= 0
     explains_incident = event.seconds >= SUSPECT_SECONDS and node.id in state.run.incidents.suspect_nodes()
@@ -78,6 +81,13 @@ def node_unreachable(state: CoordinatorState, event: events.NodeUnreachable) -> 
         _give_up(state, node, event)
     elif is_awaited and event.seconds >= FIRST_MESSAGE_SECONDS:
         _log_wait(state, node, event, seconds_left=seconds_left)
+
+
+def _record_lost_time(state: CoordinatorState, *, seconds: float) -> None:
+    generation = state.generation
+    if generation.first_step_at is not None:  # The time before the first step doesn't count as training anyway.
+        end = state.now - generation.first_step_at
+        state.run.progress.steps.record_outage(generation.number, start=max(0.0, end - seconds), end=end)
 
 
 def _limit(state: CoordinatorState, event: events.NodeUnreachable) -> float:
@@ -100,6 +110,8 @@ def _give_up(state: CoordinatorState, node: Node, event: events.NodeUnreachable)
         if slot.spare is not None and slot.spare.process is not None:
             startup_failures.handle_spare_failure(state, slot.spare, Ending(EndKind.NODE_LOST))
     state.cluster.set_suspect(node.id, suspect=True)
+    if not event.refused:  # A refusal fails Ray's health checks at once, so Ray moves the bundles within 15 s.
+        state.cluster.abandon(node)
 
     message = f"no answer for {event.seconds:.0f} s; to wait longer, raise {_SETTING}"
     ending = Ending(EndKind.NODE_LOST, message="its raylet has exited" if event.refused else message)
@@ -169,6 +181,10 @@ def end_past_outages(state: CoordinatorState) -> None:
         cluster.end_outage(node)
         if was_logged and not cluster.outages and node.occupied:
             state.log(f"{state.cluster.name_of(node.id)} answers again", Level.WARNING)
+
+    for node_id in cluster.abandoned_nodes - cluster.outages.keys():
+        if not cluster.nodes[node_id].bundles:  # No worker can start there, and report the node's return.
+            cluster.set_suspect(node_id, suspect=False)
 
 
 def delays_rendezvous(state: CoordinatorState) -> bool:

@@ -1,4 +1,4 @@
-"""Grows a run when resources become available, and moves it off nodes that are being drained.
+"""Grows a run when resources become available, and replaces the nodes that it can no longer use.
 
 Requesting resources
 --------------------
@@ -30,16 +30,19 @@ A process group can't be resized, so adding or removing nodes takes a restart. U
 A planned change doesn't count against `max_restarts`. Users can make growth less frequent with
 `timeouts.min_generation_age`, or disable it with `grow=False`.
 
-Drains
-------
+Replacing nodes
+---------------
 
-The bundles on a draining node don't count towards the maximum size, so the growth requests also ask for their
-replacements. The ranks save a checkpoint and keep training, and one planned change moves them when the replacements are
+Ray moves a bundle only when it declares the bundle's node dead. The run doesn't wait for that if a node is draining,
+unhealthy (see `exclusion.py`) or abandoned (see `outages.py`). The bundles on such a node don't count towards the
+maximum size, so the growth requests also ask for their replacements.
+
+During a drain, the ranks save and keep training, and one planned change moves them when the replacements are
 ready. The run shrinks instead if no replacement is in sight, or if half of the warning has passed. If the run would
 fall below its minimum size, it keeps training on the draining node for as long as it can.
 
 Ray 2.60 can't release a single bundle of the minimum group. While ranks use other bundles of that group, the bundle
-stays on the draining node, and Ray places it again after that node has terminated. The run then has more bundles than
+stays on the replaced node, and Ray places it again after that node has terminated. The run then has more bundles than
 it can use. Another planned change moves the ranks back into the minimum group, and releases the replacement.
 """
 
@@ -86,8 +89,9 @@ def update_placement_groups(state: CoordinatorState) -> None:
     exclusion.review_exclusions(state)
     _release_surplus_replacements(state)
     _release_bundles_on_bad_nodes(state)
-    _release_drained_minimum_group(state)
+    _release_replaced_minimum_group(state)
     _release_leftover_bundles(state)
+    _withdraw_outdated_minimum_group(state)
     _retry_minimum_group(state)
     _update_growth_requests(state)
 
@@ -95,11 +99,20 @@ def update_placement_groups(state: CoordinatorState) -> None:
 def _is_fully_placed(state: CoordinatorState) -> bool:
     """Return whether the run has reserved its maximum size on healthy nodes, so that there is nothing to update."""
     cluster = state.cluster
-    if cluster.nodes_changed or cluster.draining_nodes or cluster.unhealthy_nodes:
+    if cluster.nodes_changed or cluster.nodes_to_replace:
         return False
     if state.placement.retry_at is not None or state.run.sizes.failed:
         return False
     return cluster.reserved == cluster.requested == state.spec.bounds.max_units
+
+
+def _withdraw_outdated_minimum_group(state: CoordinatorState) -> None:
+    """Request a pending minimum group anew if it avoids a node that is no longer silent."""
+    cluster = state.cluster
+    is_pending = cluster.minimum_pending == state.spec.bounds.min_units
+    if is_pending and state.placement.avoided_silent_nodes - _silent_nodes(state) - cluster.dead_nodes:
+        state.release_groups([group for group in cluster.groups.values() if group.minimum])
+        state.placement.schedule_retry(state.now)
 
 
 def _retry_minimum_group(state: CoordinatorState) -> None:
@@ -113,7 +126,8 @@ def _retry_minimum_group(state: CoordinatorState) -> None:
     state.placement.schedule_retry(None)
     # Excluded nodes are allowed unless they were rejected, because the minimum group may not fit without them.
     excluded_ids = {node.id for node in exclusion.excluded_nodes(state)}
-    avoided_ids = _nodes_to_avoid(state) - excluded_ids
+    state.placement.avoided_silent_nodes = _silent_nodes(state)
+    avoided_ids = (state.cluster.nodes_to_replace - excluded_ids) | _silent_nodes(state)
     state.request_group(state.spec.bounds.min_units, minimum=True, avoid=tuple(sorted(avoided_ids)))
 
 
@@ -145,16 +159,16 @@ def _update_growth_requests(state: CoordinatorState) -> None:
 
 
 def _count_bundles_to_replace(state: CoordinatorState) -> int:
-    """Return the number of bundles that are on draining nodes, or that sit unused on unhealthy nodes."""
+    """Return the number of bundles that are on draining or abandoned nodes, or that sit unused on unhealthy nodes."""
     if state.spec.placement_strategy == "STRICT_PACK":  # A replacement would have to be on the same node.
         return 0
     cluster = state.cluster
     is_pinned_to_nodes = "ray.io/node-id" in (state.spec.label_selector or {})
-    draining_ids = set() if is_pinned_to_nodes else cluster.draining_nodes
+    leaving_ids = set() if is_pinned_to_nodes else cluster.leaving_nodes
     count = 0
-    for node_id in draining_ids | cluster.unhealthy_nodes:
+    for node_id in leaving_ids | cluster.unhealthy_nodes:
         for bundle in cluster.nodes[node_id].bundles.values():
-            if node_id in draining_ids or not bundle.occupied:
+            if node_id in leaving_ids or not bundle.occupied:
                 count += 1
     return count
 
@@ -175,7 +189,9 @@ def _may_request_growth(state: CoordinatorState, missing_count: int) -> bool:
 
 def _has_minimum(state: CoordinatorState) -> bool:
     """Return whether growth is optional. A run that has released its minimum group may depend on growth groups."""
-    return state.cluster.reserved + state.cluster.minimum_pending >= state.spec.bounds.min_units
+    cluster = state.cluster
+    abandoned_count = sum(len(cluster.nodes[node_id].bundles) for node_id in cluster.abandoned_nodes)
+    return cluster.reserved - abandoned_count + cluster.minimum_pending >= state.spec.bounds.min_units
 
 
 def _wants_more_bundles(state: CoordinatorState) -> bool:
@@ -203,7 +219,7 @@ def log_blocked_growth(state: CoordinatorState) -> None:
 def _growth_constraints(state: CoordinatorState) -> NodeConstraints:
     """Return the constraints that keep growth groups on healthy nodes, and extend the placement strategy to them."""
     used_ids = {node.id for node in state.cluster.nodes.values() if node.bundles and not node.lost}
-    avoided_ids = _nodes_to_avoid(state)
+    avoided_ids = state.cluster.nodes_to_replace | _silent_nodes(state)
     if _has_minimum(state):
         avoided_ids.update(state.placement.others.nodes)
     if state.spec.placement_strategy == "STRICT_SPREAD":
@@ -212,9 +228,9 @@ def _growth_constraints(state: CoordinatorState) -> NodeConstraints:
     return NodeConstraints(avoid=tuple(sorted(avoided_ids)), only=tuple(sorted(required_ids)))
 
 
-def _nodes_to_avoid(state: CoordinatorState) -> set[str]:
-    """Return the ids of the nodes that are alive, but draining or unhealthy."""
-    return {node.id for node in state.cluster.nodes.values() if not node.lost and not node.accepts_ranks}
+def _silent_nodes(state: CoordinatorState) -> set[str]:
+    """Return the ids of the nodes that don't answer. While Ray 2.60 waits for such a node, it places no other group."""
+    return state.cluster.abandoned_nodes.union(state.cluster.outages)
 
 
 def _release_surplus_replacements(state: CoordinatorState) -> None:
@@ -231,7 +247,10 @@ def _release_surplus_replacements(state: CoordinatorState) -> None:
 
 
 def _release_bundles_on_bad_nodes(state: CoordinatorState) -> None:
-    """Release unused growth groups on unhealthy or draining nodes. A draining node can then terminate sooner."""
+    """Release unused growth groups on unhealthy or draining nodes. A draining node can then terminate sooner.
+
+    The groups on an abandoned node stay, because Ray would otherwise try to place a waiting group there.
+    """
     cluster = state.cluster
     bad_bundles = []
     for node_id in sorted(cluster.draining_nodes | cluster.unhealthy_nodes):
@@ -249,19 +268,20 @@ def _release_bundles_on_bad_nodes(state: CoordinatorState) -> None:
     state.release_groups([bundle.group for bundle in bad_bundles if bundle not in kept_bundles])
 
 
-def _release_drained_minimum_group(state: CoordinatorState) -> None:
-    """Release the minimum group if only draining nodes have its bundles, and growth groups have taken its place.
+def _release_replaced_minimum_group(state: CoordinatorState) -> None:
+    """Release the minimum group if only leaving nodes have its bundles, and growth groups have taken its place.
 
-    Ray then terminates these nodes, so a run releases the group only when its move is complete, after the first step.
+    Ray then terminates a draining node, so a run releases the group only when it has moved, and has made a step.
     """
     cluster = state.cluster
     has_moved = state.phase is Phase.RUNNING and not recovery.is_setting_up(state)
-    if not cluster.draining_nodes or not has_moved:
+    leaving_ids = cluster.leaving_nodes
+    if not leaving_ids or not has_moved:
         return
     bundles = [bundle for bundle in cluster.bundles() if bundle.group.minimum and bundle.placed]
-    is_drained = all(bundle.node in cluster.draining_nodes and not bundle.occupied for bundle in bundles)
+    is_unusable = all(bundle.node in leaving_ids and not bundle.occupied for bundle in bundles)
     is_replaced = cluster.reserved - len(bundles) >= state.spec.bounds.min_units
-    if bundles and is_drained and is_replaced:
+    if bundles and is_unusable and is_replaced:
         state.release_groups([bundles[0].group])
 
 
@@ -500,7 +520,8 @@ def _may_give_up_surplus(state: CoordinatorState) -> bool:
     progress = state.run.progress
     saved = progress.steps.saved()
     is_only_in_memory = saved is not None and saved.checkpoint_step is None
-    if not progress.exits_on_notice or is_only_in_memory:
+    polls_for_notices = progress.steps.report is not None and progress.steps.report.answers_notices
+    if not (progress.exits_on_notice or polls_for_notices) or is_only_in_memory:
         return False
     unused_bundles = [bundle for bundle in cluster.usable_bundles.values() if not bundle.occupied]
     return any(not cluster.nodes[bundle.node].exclusions for bundle in unused_bundles)

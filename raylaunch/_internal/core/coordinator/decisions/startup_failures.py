@@ -69,7 +69,8 @@ def handle_start_timeout(state: CoordinatorState, reason: str) -> None:
 
 def check_first_attempt(state: CoordinatorState, spare: Worker) -> None:
     """Replace a spare that still has no process when the early timer of `CoordinatorState.start_worker` expires."""
-    if spare.state is WorkerState.STARTING:
+    is_node_silent = spare.slot.bundle.node in state.cluster.outages
+    if spare.state is WorkerState.STARTING and not is_node_silent:
         ending = Ending(EndKind.TIMED_OUT, message="its process has not started")
         handle_spare_failure(state, spare, ending)
     else:
