@@ -20,13 +20,16 @@ RESULTS = "benchmarks/results.json"
 ROUNDS = 5
 #: The tables of benchmarks/README.md, by the names of their markers, with their scenarios.
 SECTIONS = {
-    "scripts": ("lora", "compiled", "script", "eight", "hosts"),
+    "scripts": ("lora", "compiled", "script", "eight", "hosts", "vanished"),
     "functions": ("lora-function", "function"),
     "tests": ("test",),
 }
 #: The tables of the project's README, by their peers: a heading, and the scenario and figure of each row.
 OVERVIEW = {
-    TORCHRUN: ("A script", [("lora", "launch"), ("lora", "kill"), ("lora", "memory"), ("compiled", "kill")]),
+    TORCHRUN: (
+        "A script",
+        [("lora", "launch"), ("lora", "kill"), ("lora", "memory"), ("compiled", "kill"), ("vanished", "replacement")],
+    ),
     RAY_TRAIN: ("A function", [("lora-function", "launch"), ("lora-function", "kill")]),
 }
 

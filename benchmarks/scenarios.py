@@ -107,6 +107,18 @@ def launch_script(launcher: str, folder: str, *, module: str, ranks: int, nodes:
         yield "exit", time_to_exit(experiment, order)
 
 
+def replace_host(launcher: str, folder: str) -> Figures:
+    """Launch the script on two hosts. Then let the second host vanish, and start a third host at once."""
+    order = Order(folder, launcher, ranks=2, nodes=2)
+    with Experiment("benchmarks.peers.on_two_hosts", order, ENVIRONMENTS[launcher]) as experiment:
+        experiment.wait_for_group("the first step", order.ranks, WAIT_SECONDS)
+        wait_until_quiet()
+        experiment.say("vanish")
+        cut_at = experiment.wait_for("the cut", partial(experiment.read, "vanished"), WAIT_SECONDS)
+        group = experiment.wait_for_group("a step with the new host", order.ranks, WAIT_SECONDS, after=cut_at)
+        yield "replacement", last_time(group) - cut_at
+
+
 def train_function(launcher: str, folder: str) -> Figures:
     """Launch the function on two nodes, kill a rank, and then kill the node without the driver."""
     order = Order(folder, launcher, ranks=2, nodes=2)
@@ -210,6 +222,12 @@ SCENARIOS = {
         peer=TORCHRUN,
         run=partial(launch_script, module="on_two_hosts", ranks=2, nodes=2),
         figures={"launch": "Launch on two hosts, s", "exit": "From the last step to the prompt on two hosts, s"},
+        needs_root=True,
+    ),
+    "vanished": Scenario(
+        peer=TORCHRUN,
+        run=replace_host,
+        figures={"replacement": "Toy script: replacement of a vanished host, s"},
         needs_root=True,
     ),
     "function": Scenario(
