@@ -349,7 +349,7 @@ class AwaitedVerdict(Mutant):
         return list(decision.commands)
 
     def handle(self, event: e.Event) -> Decision:
-        with mock.patch.object(ClusterState, "abandon", lambda *_: None):
+        with mock.patch.object(ClusterState, "abandon"):
             return super().handle(event)
 
 
