@@ -394,7 +394,7 @@ def test_a_program_that_answers_notices_leaves_no_returned_node_idle():
     assert restart(scenario) == reserved_nodes(scenario) == "ab"
 
 
-@pytest.mark.parametrize(("strategy", "nodes", "seconds"), [("PACK", "ab", 400), ("STRICT_PACK", "bb", 56)])
+@pytest.mark.parametrize(("strategy", "nodes", "seconds"), [("PACK", "ab", 600), ("STRICT_PACK", "bb", 56)])
 def test_a_renewed_request_avoids_a_node_only_while_that_node_is_silent(strategy, nodes, seconds):
     scenario = without_node_b(2, nodes, placement_strategy=strategy)
     stay_silent(scenario, "b", range(52, seconds))

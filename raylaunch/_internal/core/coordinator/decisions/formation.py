@@ -57,8 +57,9 @@ BRIEF_WAIT_SECONDS = LOCAL_REGISTRATION_SECONDS + 1.0
 MAX_FAILED_NODES = 3
 #: The renewal happens after this fraction of `timeouts.placement`.
 RENEWAL_FRACTION = 0.5
-#: The renewal happens later while other jobs are waiting, because they may take the released resources immediately.
-CONTENDED_RENEWAL_FRACTION = 0.9
+#: The renewal happens later while other jobs are waiting, because they may take the released resources immediately. It
+#: also happens later while an abandoned node may return with its bundles.
+LATE_RENEWAL_FRACTION = 0.9
 #: A draining node is assumed to terminate within this many seconds of its announced time. The value is chosen, not
 #: measured.
 TERMINATION_TOLERANCE_SECONDS = 30.0
@@ -285,7 +286,8 @@ def _wait_for_capacity(state: CoordinatorState) -> None:
         if is_on_abandoned_node and state.spec.placement_strategy == "STRICT_PACK":  # All bundles must move together.
             _renew_placement_groups(state, "the run's node doesn't answer")
             return
-        fraction = CONTENDED_RENEWAL_FRACTION if state.placement.others.requests else RENEWAL_FRACTION
+        renews_late = is_on_abandoned_node or state.placement.others.requests
+        fraction = LATE_RENEWAL_FRACTION if renews_late else RENEWAL_FRACTION
         if rendezvous.is_queued:
             renew_after = state.spec.timeouts.longest_placement * fraction
         else:
