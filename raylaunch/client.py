@@ -128,6 +128,12 @@ class Client:
         Raises:
             ConnectionError: `PAUSED` wasn't delivered, so the run would mistake the pause for its completion.
         """
+        loop = self._context._loop
+        if loop is not None and action in (StateAction.COMPLETED, StateAction.RAISED, StateAction.PAUSED):
+            # The library's loop has ended, so a stop has no save to wait for until another loop begins.
+            loop.page.can_save = False
+            loop.has_storage = True
+
         # Every rank reports these actions, so that the coordinator learns of them before the exit of any rank.
         precedes_exit = action in (StateAction.PAUSED, StateAction.DIVERGED)
         if self.node_directory is None or (self._context.rank > 0 and not precedes_exit):
@@ -227,7 +233,8 @@ class CostMeter:
         self._blocked_seconds = 0.0
         if self._loop is not None and self._loop.is_rank_process:
             self._loop.loaded(step, total)
-            self._loop.stop_warning.has_storage = has_storage
+            self._loop.has_storage = has_storage
+            self._page.can_save = has_storage
 
     def record_snapshot(self, step: int) -> None:
         """Record the step of the last committed snapshot, or `NOT_SAVED`."""

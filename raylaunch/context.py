@@ -184,6 +184,7 @@ class Context:
 
         page = loop.page
         page.polls_for_notices = 1
+        page.can_save = loop.has_storage
         if not page.notice:
             return None
 

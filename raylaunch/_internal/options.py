@@ -44,6 +44,10 @@ LARGEST_MINIMUM = 100_000
 MAX_LISTED_SIZES = 4096
 #: The number of restarts without progress if the user hasn't passed `max_restarts`.
 DEFAULT_MAX_RESTARTS = 3
+#: The defaults of `timeouts.stop` in seconds: the grace period between SIGTERM and SIGKILL, and the time for which a
+#: stop waits for ranks that can save.
+DEFAULT_GRACE_SECONDS = 10.0
+DEFAULT_SAVE_SECONDS = 600.0
 #: `RunSpec.spares` has this value if the user passed `spares="auto"`.
 AUTO_SPARES = -1
 PLACEMENT_STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
@@ -130,9 +134,10 @@ class Timeouts:
     process_group: float = 300.0
     #: How long to wait for additional workers once the minimum number is ready. torchrun waits 30 s.
     last_call: float = 1.0
-    #: The grace period between SIGTERM and SIGKILL. For comparison, torchrun allows 30 s. In a Ray job, a stop waits
-    #: for RAY_JOB_STOP_WAIT_TIME_S if that is longer, and `ray job stop` never waits longer than that variable.
-    stop: float = 10.0
+    #: The time from a stop, or from SIGTERM to a rank, until SIGKILL. With None, that time is 10 s, but a stop waits up
+    #: to 600 s for ranks that answer notices and have somewhere to save. In a Ray job, a stop waits for
+    #: RAY_JOB_STOP_WAIT_TIME_S if that is longer, and `ray job stop` never waits longer than that variable.
+    stop: float | None = None
     #: How long the run waits for a node that is cut off. The node's ranks then exit, and one second later the run
     #: treats the node as lost. With None, a run that may restart waits for 50 s, or for 9 s if it is elastic. A run
     #: that may not restart waits for 300 s, or for 50 s on a cluster that raylaunch hasn't started.
@@ -156,7 +161,7 @@ class Timeouts:
         for timeout_field in fields(self):
             name = timeout_field.name
             value = getattr(self, name)
-            if value is None and name in ("placement", "unreachable", "hang"):
+            if value is None and name in ("placement", "stop", "unreachable", "hang"):
                 continue
             if value == "auto" and name == "hang":
                 continue
@@ -536,6 +541,10 @@ class RunSpec(SharedOptions):
     plugins: tuple[str, ...] = ()
     #: The time from the signal of `ray job stop` until Ray kills the driver, or None outside a Ray job.
     job_stop_seconds: int | None = None
+    #: The grace period if `timeouts.stop` is None. The replacements for torchrun have torch's default instead.
+    default_grace_seconds: float = DEFAULT_GRACE_SECONDS
+    #: How long a stop waits for a save if `timeouts.stop` is None. `raylaunch cluster --shutdown-timeout` changes it.
+    default_save_seconds: float = DEFAULT_SAVE_SECONDS
     #: Whether the Ray cluster exists for this run or job, so that Ray outlasts any outage that the run outlasts.
     has_own_ray: bool = False
 
@@ -556,9 +565,19 @@ class RunSpec(SharedOptions):
         return Bounds(min_workers, max_workers, unit=self.workers_per_node or 1, listed=self.world_sizes or ())
 
     @property
+    def grace_seconds(self) -> float:
+        """The time between SIGTERM and SIGKILL, which is `timeouts.stop` or its default."""
+        return self.default_grace_seconds if self.timeouts.stop is None else self.timeouts.stop
+
+    @property
     def stop_seconds(self) -> float:
-        """How long a stop waits for the ranks. In a Ray job, raylaunch never kills the ranks sooner than Ray would."""
-        return max(self.timeouts.stop, self.job_stop_seconds or 0)
+        """How long a stop waits for ranks that can't save. In a Ray job, that is never less than Ray would wait."""
+        return max(self.grace_seconds, self.job_stop_seconds or 0)
+
+    @property
+    def save_seconds(self) -> float:
+        """How long a stop waits for ranks that can save. No stop waits longer."""
+        return max(self.default_save_seconds, self.stop_seconds) if self.timeouts.stop is None else self.stop_seconds
 
     @property
     def unreachable_seconds(self) -> float:

@@ -50,6 +50,29 @@ if not (folder / "saved").exists():
         time.sleep(0.1)
     sys.exit(3)
 """
+#: Each rank saves when the test allows it.
+SAVES_SLOWLY = """
+import itertools, os, pathlib, time
+import raylaunch
+folder = pathlib.Path(__file__).parent
+
+def save():
+    while not (folder / "go").exists():
+        time.sleep(0.1)
+    (folder / f"saved-{os.environ['RANK']}").touch()
+
+def train():
+    for step in itertools.count():
+        if not raylaunch.get_context().between_steps(step, save=save):
+            return
+        (folder / f"started-{os.environ['RANK']}").touch()
+        time.sleep(0.1)
+
+if "RANK" in os.environ:
+    train()
+else:
+    raylaunch.run(train, num_workers=2, workers_per_node=1, spares=0)
+"""
 
 
 def start(hosts: Hosts, host: int, *arguments: str, cwd: str = ".", **environment: str) -> subprocess.Popen[str]:
@@ -175,6 +198,31 @@ def test_a_follower_learns_why_the_heads_raylet_has_exited(hosts, tmp_path):
         assert code != 0
         assert "runtime_env_agent" in output
         assert "Traceback" not in output
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        pytest.param(("run", "train.py"), id="a script"),
+        pytest.param(("cluster", "--", "sh", "-c", "python train.py; true"), id="a function behind a shell"),
+    ],
+)
+def test_sigterm_to_all_launchers_waits_for_a_slow_save(hosts, tmp_path, line):
+    machines = hosts(2)
+    (tmp_path / "train.py").write_text(SAVES_SLOWLY)
+    arguments = (line[0], "--nnodes=2", "--rdzv-endpoint=h1:29400", *line[1:])
+    head, follower = (start(machines, host, *arguments, cwd=str(tmp_path)) for host in (1, 2))
+    eventually(lambda: len(list(tmp_path.glob("started-*"))) == 2, "the first steps", 180)
+    for host in (2, 1):
+        signal_launcher(machines, host, signal.SIGTERM)
+
+    for _ in range(4):  # The fourth reminder comes after 45 s, which is longer than all grace periods.
+        assert any("second Ctrl-C" in message for message in head.stdout)
+    (tmp_path / "go").touch()
+
+    codes, outputs = zip(*map(finish, (head, follower)), strict=True)
+    assert codes == (143, 143), outputs
+    assert len(list(tmp_path.glob("saved-*"))) == 2, outputs
 
 
 def test_launchers_that_find_a_stopping_job_run_the_next_job(hosts, tmp_path):

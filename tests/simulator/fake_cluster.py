@@ -282,6 +282,9 @@ class FakeCluster:
             self.say(worker, e.WorkerReturned, worker.id, generation.number)
 
     def _notify(self, command: c.Notify) -> None:
+        if command.stops_run and self.asks:
+            for worker_id in command.workers:
+                self.clock.post(0.001, e.SaveChecked, worker_id, True)
         if command.leaves and self.asks:
             self.act(self.workers[command.workers[0]], self.clock.any(0.01, 3.0), self._leave)
         elif not self.asks:

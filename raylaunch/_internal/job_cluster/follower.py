@@ -145,9 +145,11 @@ def _wait_for_end(job: Job, board: Board, node: RayNode, *, signals: deque[int],
     """Wait until the job has ended, or until this node has left after a stop signal. Return the exit code."""
     drain_deadline = math.inf
     silence_deadline = math.inf
+    is_job_stopping = False
     while True:
         try:
             record = board.read_job()
+            is_job_stopping = record.is_stopping
             if silence_deadline != math.inf:
                 log(f"the job's head at {job.endpoint} answers again")
             silence_deadline = math.inf
@@ -168,7 +170,6 @@ def _wait_for_end(job: Job, board: Board, node: RayNode, *, signals: deque[int],
                 drain_deadline = time.monotonic() + job.stop_seconds
                 log(f"{signal_name(signals[0])}; {socket.gethostname()} leaves the job when its ranks have saved")
                 _drain(job, board.address, node, log)
-            is_job_stopping = record is not None and record.is_stopping
             is_drained = not node.is_alive() or time.monotonic() > drain_deadline
             is_signal_repeated = len(signals) > 1
             if is_head_gone or is_signal_repeated or (is_drained and not is_job_stopping):

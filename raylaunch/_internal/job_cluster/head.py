@@ -24,7 +24,7 @@ import psutil
 
 from raylaunch._internal.core.driver.placement import NODE_GROUP_LABEL
 from raylaunch._internal.core.system import auth_token, own_ray
-from raylaunch._internal.core.system.env import JOB_DIRECTORY, UV_UPLOAD
+from raylaunch._internal.core.system.env import JOB_DIRECTORY, JOB_SAVE_SECONDS, UV_UPLOAD
 from raylaunch._internal.job_cluster.board import Board, FollowerRecord, JobRecord, use_job_token
 from raylaunch._internal.job_cluster.handshake import HandshakeServer, Invitation
 from raylaunch._internal.job_cluster.job import Endpoint, Job
@@ -75,7 +75,7 @@ def lead(job: Job, signals: deque[int], log: Callable[[str], None]) -> int:
             if job.endpoint is not None and job.has_store_at_endpoint:
                 _move_to_late_port(server, job.endpoint, log)
             with copying_journals(node.directory, log):
-                exit_code = _run_program(job, node, signals, announce_stop=announce_stop)
+                exit_code = _run_program(job, node, signals, board=board, announce_stop=announce_stop)
         except StoppedBeforeStart as stop:
             exit_code = stop.exit_code
             raise
@@ -190,9 +190,12 @@ def _describe_nodes(followers: Sequence[FollowerRecord]) -> str:
     return f"{text}; Ray has failed to start: {', '.join(failed_hosts)}" if failed_hosts else text
 
 
-def _run_program(job: Job, node: RayNode, signals: deque[int], *, announce_stop: Callable[[], None]) -> int:
+def _run_program(
+    job: Job, node: RayNode, signals: deque[int], *, board: Board, announce_stop: Callable[[], None]
+) -> int:
     """Run the job's program until it exits, forward signals to it, and return its exit code as a shell would."""
     environ = {UV_UPLOAD: "0", **os.environ, "RAY_ADDRESS": node.cluster_address(), JOB_DIRECTORY: node.directory}
+    environ[JOB_SAVE_SECONDS] = str(job.save_seconds)
     # The program inherits that SIGUSR1 is ignored, so that signal can't kill the program before or after its run.
     try:
         program = psutil.Popen(job.command, env=environ)
@@ -203,14 +206,14 @@ def _run_program(job: Job, node: RayNode, signals: deque[int], *, announce_stop:
 
     stop_signal = None
     stopping_processes: list[psutil.Process] = []
-    stop_deadline = 0.0
+    stopped_at = 0.0
     # A shell that has started the driver exits on a signal at once, but the driver needs time to stop its run.
-    while program.poll() is None or (_any_running(stopping_processes) and time.monotonic() < stop_deadline):
+    while program.poll() is None or (_any_running(stopping_processes) and _may_be_saving(job, board, stopped_at)):
         time.sleep(POLL_INTERVAL)
         if signals:
             stop_signal = signals.popleft()
             stopping_processes += _signal_tree(program, stop_signal)
-            stop_deadline = time.monotonic() + job.stop_seconds + DEPARTURE_TIMEOUT
+            stopped_at = time.monotonic()
             with contextlib.suppress(ConnectionError):
                 announce_stop()
 
@@ -221,6 +224,18 @@ def _run_program(job: Job, node: RayNode, signals: deque[int], *, announce_stop:
     # After SIGTERM, Ray's signal handler exits with the code 15 (Ray 2.60).
     is_ended_by_signal = code < 0 or code == stop_signal == signal.SIGTERM
     return 128 + abs(code) if is_ended_by_signal else code
+
+
+def _may_be_saving(job: Job, board: Board, stopped_at: float) -> bool:
+    """Return whether the processes that have outlived the stopped program get more time.
+
+    Only a driver gets the time for a save. Other processes may never exit: a shell's background jobs ignore SIGINT.
+    """
+    seconds = time.monotonic() - stopped_at - DEPARTURE_TIMEOUT
+    try:
+        return seconds < job.stop_seconds or (seconds < job.save_seconds and board.has_drivers())
+    except ConnectionError:  # The ranks can save while the control store is stalled.
+        return True
 
 
 def _signal_tree(program: psutil.Process, signal_number: int) -> list[psutil.Process]:

@@ -99,8 +99,10 @@ class Job:
     expected_nodes: int | None
     #: How long the launchers wait for each other, in seconds.
     join_seconds: float
-    #: How long a follower stays after a stop signal, so that its ranks can save, in seconds.
+    #: How long a follower stays after a stop signal that the head hasn't received, in seconds.
     stop_seconds: float
+    #: How long the ranks may take to save when the whole job stops, in seconds.
+    save_seconds: float
     #: How long the launchers and their Ray nodes wait for a host that is silent, in seconds.
     outage_seconds: float
     stop_signals: tuple[signal.Signals, ...]

@@ -27,7 +27,7 @@ from raylaunch._internal.core.system.inheritance import Inheritance
 from raylaunch._internal.job_cluster import slurm
 from raylaunch._internal.options import Options
 from raylaunch._internal.plugins import PLUGINS
-from raylaunch._internal.torchrun.plan import Plan, Size, most_gpus, size_for
+from raylaunch._internal.torchrun.plan import DEFAULT_SHUTDOWN_SECONDS, Plan, Size, most_gpus, size_for
 from raylaunch._internal.workers import FORKS
 from raylaunch.errors import ConfigError, signal_name
 from raylaunch.result import RunResult
@@ -201,7 +201,12 @@ def forkserver_config(plan: Plan) -> WorkerConfig | None:
     if use_gpu is None:
         use_gpu = slurm.count_gpus(os.environ) > 0 and plan.size_request.per_node != "cpu"
     options = plan.options
-    spec = replace(options.spec(plan.run_id or "early"), plugins=PLUGINS, resources_per_worker={"GPU": float(use_gpu)})
+    spec = replace(
+        options.spec(plan.run_id or "early"),
+        plugins=PLUGINS,
+        resources_per_worker={"GPU": float(use_gpu)},
+        default_grace_seconds=DEFAULT_SHUTDOWN_SECONDS,
+    )
     config = WorkerConfig(
         spec=spec,
         command=plan.command,
@@ -248,7 +253,15 @@ def run_command(plan: Plan, options: Options, run_id: str) -> RunResult:
     command = plan.command
     if "working_dir" in (options.runtime_env or {}):  # The ranks run in Ray's copy of that directory.
         command = replace(command, cwd="")
-    return execute_run(options, run_id, command=command, logs=plan.logs, workers=FORKS, plugins=PLUGINS)
+    return execute_run(
+        options,
+        run_id,
+        command=command,
+        logs=plan.logs,
+        workers=FORKS,
+        plugins=PLUGINS,
+        default_grace_seconds=DEFAULT_SHUTDOWN_SECONDS,
+    )
 
 
 def run_function(
@@ -266,4 +279,5 @@ def run_function(
         plugins=PLUGINS,
         command=plan.command,
         logs=plan.logs,
+        default_grace_seconds=DEFAULT_SHUTDOWN_SECONDS,
     )

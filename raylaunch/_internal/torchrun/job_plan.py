@@ -24,10 +24,11 @@ from raylaunch._internal.core.system.env import JOB_DIRECTORY
 from raylaunch._internal.job_cluster import slurm
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
 from raylaunch._internal.job_cluster.job import Endpoint, Job
-from raylaunch._internal.options import Timeouts
+from raylaunch._internal.options import DEFAULT_SAVE_SECONDS, Timeouts
 from raylaunch._internal.torchrun import rendezvous_options
 from raylaunch._internal.torchrun.options import DEFAULT_STOP_SIGNALS, DefaultNumber, DefaultText
 from raylaunch._internal.torchrun.plan import (
+    DEFAULT_SHUTDOWN_SECONDS,
     Plan,
     parse_bounds,
     parse_signals,
@@ -185,6 +186,7 @@ def _job(
     """Return the job for the options that `raylaunch run` and `raylaunch cluster` have in common."""
     conf = rendezvous_options.parse_conf(args.rdzv_conf)
     join_seconds = rendezvous_options.parse_timeouts(conf, "--rdzv-conf ").get("placement")
+    stop_timeout = shutdown_seconds(args.shutdown_timeout, environ)
     job = Job(
         endpoint=None,
         may_lead=True,
@@ -196,7 +198,8 @@ def _job(
         max_nodes=1,
         expected_nodes=None,
         join_seconds=JOIN_SECONDS,
-        stop_seconds=shutdown_seconds(args.shutdown_timeout, environ),
+        stop_seconds=DEFAULT_SHUTDOWN_SECONDS if stop_timeout is None else stop_timeout,
+        save_seconds=DEFAULT_SAVE_SECONDS if stop_timeout is None else stop_timeout,
         outage_seconds=own_ray.outage_seconds(parse_unreachable_timeout(args.unreachable_timeout)),
         stop_signals=parse_signals(DEFAULT_STOP_SIGNALS),
         local_address=args.local_addr,

@@ -137,7 +137,7 @@ WORKERS = (
     Option(
         ("--shutdown-timeout",),
         help="seconds between SIGTERM and SIGKILL when workers are stopped (default: TORCH_ELASTIC_SHUTDOWN_TIMEOUT,"
-        " or 30)",
+        " or 30, but a stop waits up to 600 for State or between_steps to save)",
         parse=int,
         metavar="SECONDS",
     ),

@@ -30,7 +30,7 @@ from raylaunch._internal.torchrun.options import MEETING, OPTIONS, WITHOUT_EFFEC
 from raylaunch.errors import ConfigError
 
 #: The default grace period between SIGTERM and SIGKILL, which is the same as in torch 2.13.
-DEFAULT_SHUTDOWN_SECONDS = 30
+DEFAULT_SHUTDOWN_SECONDS = 30.0
 
 #: The values of --nproc-per-node that derive the number of workers from the devices of a node.
 DEVICE_KEYWORDS = ("auto", "cpu", "gpu")
@@ -430,24 +430,28 @@ def _parse_timeouts(args: argparse.Namespace, environ: Mapping[str, str]) -> Tim
     timeouts = rendezvous_options.parse_timeouts(rdzv_conf, "--rdzv-conf ")
     if args.start_timeout is not None:
         timeouts["start"] = values.parse_seconds("--start-timeout", args.start_timeout)
-    timeouts["stop"] = shutdown_seconds(args.shutdown_timeout, environ)
 
     hang_timeout = args.hang_timeout
     if hang_timeout != "auto":
         # On the command line, 0 disables hang detection. `Timeouts` uses None for that.
         hang_timeout = values.parse_seconds("--hang-timeout", hang_timeout) or None
-    return Timeouts(hang=hang_timeout, unreachable=parse_unreachable_timeout(args.unreachable_timeout), **timeouts)
+    return Timeouts(
+        stop=shutdown_seconds(args.shutdown_timeout, environ),
+        hang=hang_timeout,
+        unreachable=parse_unreachable_timeout(args.unreachable_timeout),
+        **timeouts,
+    )
 
 
 def parse_unreachable_timeout(text: str | None) -> float | None:
     return None if text is None else values.parse_seconds("--unreachable-timeout", text)
 
 
-def shutdown_seconds(shutdown_timeout: int | None, environ: Mapping[str, str]) -> float:
-    """Return the grace period between SIGTERM and SIGKILL. As in torch, the option overrides the environment."""
+def shutdown_seconds(shutdown_timeout: int | None, environ: Mapping[str, str]) -> float | None:
+    """Return the user's value of `timeouts.stop`, or None. As in torch, the option overrides the environment."""
     if shutdown_timeout is None:
         name = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
-        return values.parse_seconds(name, environ[name]) if name in environ else DEFAULT_SHUTDOWN_SECONDS
+        return values.parse_seconds(name, environ[name]) if name in environ else None
     return values.parse_seconds("--shutdown-timeout", str(shutdown_timeout))
 
 

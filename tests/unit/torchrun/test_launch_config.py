@@ -69,6 +69,10 @@ def test_a_config_has_torchs_fields_and_defaults():
     assert isinstance(config(), torch_api.LaunchConfig)
 
 
+def test_the_default_config_leaves_time_for_a_save():
+    assert plan_from_config(config(), train, ()).options.timeouts.stop is None
+
+
 def test_torchs_own_config_asks_for_the_same():
     theirs = torch_api.LaunchConfig(min_nodes=2, max_nodes=4, nproc_per_node=8, run_id="job", rdzv_backend="etcd")
     asked = plan_from_config(theirs, train, ())

@@ -35,7 +35,7 @@ def test_the_defaults_are_torchruns():
     assert asked.bounds == (1, 1)
     assert asked.size_request.per_node == 1
     assert asked.max_restarts == 0
-    assert asked.options.timeouts.stop == 30
+    assert asked.options.timeouts.stop is None
     assert asked.run_id is None
     assert asked.options.preload == ()
     assert asked.notes == ()

@@ -219,6 +219,12 @@ class Generation:
     requested_save: RequestedSave | None = None
     #: Whether a rank has received a notice without ever having called `Context.between_steps`.
     ignores_notices: bool = False
+    #: The latest `SaveChecked.can_save`, by worker id.
+    can_save: dict[int, bool] = field(default_factory=dict)
+    #: Whether a rank has failed or was signaled after a request to exit, so that the ranks can't save together.
+    is_broken: bool = False
+    #: Whether the ranks are known to hang. A plugin sets this field.
+    is_hung: bool = False
     plugins: PluginState = field(default_factory=PluginState)
     _warned_topics: set[str] = field(default_factory=set)
 

@@ -214,6 +214,7 @@ HANDLERS: dict[type[events.Event], Handler[CoordinatorState]] = {
     events.NodeDraining: handlers.node_draining,
     events.PreemptionAnnounced: handlers.preemption_announced,
     events.NoticeIgnored: handlers.notice_ignored,
+    events.SaveChecked: handlers.save_checked,
     events.OthersWaiting: handlers.others_waiting,
     events.ClusterMeasured: handlers.cluster_measured,
     events.HeartbeatMissed: handlers.heartbeat_missed,

@@ -378,8 +378,11 @@ class Run:
     #: Why the run ends, once that is decided.
     end_reason: str = ""
     is_paused: bool = False
-    #: When the ranks of a stopped run are killed.
+    #: When the ranks of a stopped run are killed, and the latest time to which a save can postpone that.
     stop_deadline: float = 0.0
+    save_deadline: float = 0.0
+    #: When the user is next told that the stop waits for a save.
+    save_reminder_at: float = 0.0
     #: The signal that the ranks receive if they ignore a request to exit.
     stop_signal: int = SIGTERM
     _warned_topics: set[str] = field(default_factory=set)
@@ -432,9 +435,10 @@ class Run:
     def request_save(self, reason: str) -> None:
         self.save_request = SaveRequest(reason)
 
-    def stop(self, reason: str, deadline: float, signal: int) -> None:
+    def stop(self, reason: str, *, deadline: float, save_deadline: float, signal: int) -> None:
         self.end_reason = reason
         self.stop_deadline = deadline
+        self.save_deadline = save_deadline
         self.stop_signal = signal
 
     def fail(self, reason: str) -> None:

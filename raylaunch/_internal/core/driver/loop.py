@@ -154,6 +154,8 @@ class DriverLoop:
 
         self._is_stop_requested = False
         self._phase = Phase.NEW
+        #: When the coordinator last made a decision about a run that hasn't ended. The user's thread reads this time.
+        self.last_decision_at = 0.0
         self._error: BaseException | None = None
 
         #: Guards `_closed`. The lock is reentrant because signal handlers acquire it too.
@@ -414,6 +416,8 @@ class DriverLoop:
         self._journal.record(first_number, batch)
         decisions = await self._link.decide(batch)
         self._journal.record(first_number, decisions)
+        if self._phase is not Phase.DONE:
+            self.last_decision_at = time.monotonic()
 
         for event_number, decision in enumerate(decisions, first_number):
             if decision is None:

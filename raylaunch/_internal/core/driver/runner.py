@@ -24,6 +24,7 @@ import logging
 import os
 import signal
 import sys
+import time
 import uuid
 from collections.abc import Mapping
 from concurrent import futures
@@ -60,7 +61,7 @@ from raylaunch._internal.core.protocol.rank_command import Entry, Logs, RankComm
 from raylaunch._internal.core.rank import seeds, torch_settings
 from raylaunch._internal.core.rank.log_settings import current_log_settings
 from raylaunch._internal.core.system import shared_folders
-from raylaunch._internal.core.system.env import JOB_DIRECTORY
+from raylaunch._internal.core.system.env import JOB_DIRECTORY, JOB_SAVE_SECONDS
 from raylaunch._internal.core.system.inheritance import DriverEnvironment, is_upload
 from raylaunch._internal.core.system.masking import find_secrets, without_values
 from raylaunch._internal.core.system.paths import (
@@ -69,14 +70,14 @@ from raylaunch._internal.core.system.paths import (
     make_as_rays_user,
     ray_session_directory,
 )
-from raylaunch._internal.options import Options, RunSpec, plain
+from raylaunch._internal.options import DEFAULT_GRACE_SECONDS, Options, RunSpec, plain
 from raylaunch.errors import ConfigError, signal_name
 from raylaunch.result import RunResult
 from raylaunch.version import versions
 
 logger = logging.getLogger("raylaunch")
 
-#: How long a stop may take in addition to `RunSpec.stop_seconds`, in seconds.
+#: How long the coordinator may be silent during a stop, in addition to `RunSpec.stop_seconds`, in seconds.
 STOP_SLACK_SECONDS = 20.0
 #: How long the driver waits for a run to finish after a second interrupt, in seconds.
 KILL_TIMEOUT = 5.0
@@ -97,6 +98,7 @@ def execute_run(
     command: RankCommand | None = None,
     logs: Logs | None = None,
     environment: DriverEnvironment | None = None,
+    default_grace_seconds: float = DEFAULT_GRACE_SECONDS,
 ) -> RunResult:
     """Execute a run, and release its resources however the run ends. See `raylaunch.run` for the exceptions.
 
@@ -110,6 +112,7 @@ def execute_run(
             processes that call the function.
         logs: Selects the rank output that the console shows.
         environment: The driver's environment at the user's call. The default is the current environment.
+        default_grace_seconds: The time between SIGTERM and SIGKILL if `timeouts.stop` is None.
     """
     environment = environment or DriverEnvironment.capture()
     check_with_ray(options, plugins=plugins)
@@ -118,7 +121,13 @@ def execute_run(
 
     spec = replace(fit_private_ray(options.spec(run_id)), versions=versions(), plugins=plugins)
     has_own_ray = ray_private.has_private_ray() or JOB_DIRECTORY in os.environ
-    spec = replace(spec, job_stop_seconds=ray_private.job_stop_seconds(), has_own_ray=has_own_ray)
+    spec = replace(
+        spec,
+        job_stop_seconds=ray_private.job_stop_seconds(),
+        has_own_ray=has_own_ray,
+        default_grace_seconds=default_grace_seconds,
+        default_save_seconds=float(os.environ.get(JOB_SAVE_SECONDS, spec.default_save_seconds)),
+    )
     placement.check_topology_label(spec)
     for node in placement.unknown_node_names(spec.exclude_nodes):
         logger.warning("exclude_nodes: no node is called %s; one that joins later will not be used", node)
@@ -207,7 +216,7 @@ def _wait_for_result(loop: DriverLoop, future: futures.Future[RunResult], stop_t
 
 
 def _stop(loop: DriverLoop, future: futures.Future[RunResult], interrupt: BaseException, timeout: float) -> None:
-    """Stop the run, giving its ranks `RunSpec.stop_seconds` to exit. A second interrupt kills them immediately."""
+    """Stop the run, giving its ranks time to save and exit. A second interrupt kills them immediately."""
     is_signal_exit = isinstance(interrupt, SystemExit) and "forwarded_signal" in vars(interrupt)
     cause = signal_name(signal_for_ranks(interrupt)) if is_signal_exit else type(interrupt).__name__
     reason = f"{cause} in the driver"
@@ -215,6 +224,9 @@ def _stop(loop: DriverLoop, future: futures.Future[RunResult], interrupt: BaseEx
         _cancel_abort(interrupt)
         loop.stop(reason, signal_for_ranks(interrupt), by_signal=is_from_signal(interrupt))
         futures.wait([future], timeout)
+        # The coordinator decides how long a save may take, and makes a decision at least for each of its reminders.
+        while not future.done() and time.monotonic() < loop.last_decision_at + timeout:
+            futures.wait([future], POLL_INTERVAL)
     except (KeyboardInterrupt, SystemExit) as second:
         _cancel_abort(second)
         loop.stop(f"{reason}, once more")

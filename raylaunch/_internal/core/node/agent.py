@@ -390,7 +390,7 @@ class NodeAgent:
         """Wait until the processes of earlier incarnations are gone. All callers share one cleanup task."""
         if self._earlier_agents_cleanup is None:
             # A script may be saving after SIGTERM. Its forkserver outlives the agent for up to `timeouts.stop`.
-            grace_seconds = 0.0 if self._config.calls_function else self._config.spec.timeouts.stop
+            grace_seconds = 0.0 if self._config.calls_function else self._config.spec.grace_seconds
             cleanup = asyncio.to_thread(kill_earlier_agents, self._earlier_directories, grace_seconds)
             self._earlier_agents_cleanup = asyncio.get_running_loop().create_task(cleanup)
         await asyncio.shield(self._earlier_agents_cleanup)
@@ -593,6 +593,8 @@ class NodeAgent:
         pages = [control_page_path(record) for record in exit_records if record is not None]
         delivered = [write_notice(page, command) for page in pages]
         self._steps.watch_save(until_exit=command.leaves)
+        if command.stops_run:
+            self._steps.watch_stop()
         if not all(delivered):
             self._emit(NoticeIgnored(generation=command.generation, leaves=command.leaves))
 
@@ -635,7 +637,7 @@ class NodeAgent:
                 worker.close()
             elif not self._config.calls_function:
                 # A script runs in a separate process. Terminate it now, without waiting for the worker to exit.
-                worker.stop(self._config.spec.timeouts.stop)
+                worker.stop(self._config.spec.grace_seconds)
         self._background.start(self._kill_processes(workers, collect_errors=collect_errors))
 
     async def _kill_processes(self, workers: list[int], *, collect_errors: bool) -> None:

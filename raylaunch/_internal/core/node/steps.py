@@ -3,6 +3,7 @@
 A rank writes its step count to its control page, a small memory-mapped file, so that counting costs no system call. The
 agent polls these pages and emits two kinds of event. `FirstStep` marks the completion of a start or a recovery.
 `StepReached` reports further progress, which the coordinator uses, for example, to renew the restart budget.
+During a stop, the agent also emits `SaveChecked`, which tells the coordinator whether to wait for a rank.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raylaunch._internal.core.protocol.control_page import RankSteps, control_page_path, read_steps
-from raylaunch._internal.core.protocol.events import Event, FirstStep, StateReport, StepReached, StepSource
+from raylaunch._internal.core.protocol.events import Event, FirstStep, SaveChecked, StateReport, StepReached, StepSource
 from raylaunch._internal.core.system.background import restart_after_errors
 
 #: The longest interval between two polls, in seconds.
@@ -71,6 +72,7 @@ class StepMonitor:
         #: The task that polls for the generation's first step, or None once that step has been reported.
         self._first_step_task: asyncio.Task[None] | None = None
         self._save_task: asyncio.Task[None] | None = None
+        self._stop_task: asyncio.Task[None] | None = None
 
     def watch(self, worker: int, exit_record: Path, *, generation: int, node_rank: int = 0) -> None:
         self._ranks[worker] = _MonitoredRank(generation=generation, node_rank=node_rank, exit_record=exit_record)
@@ -121,6 +123,21 @@ class StepMonitor:
                 step_at_notice = latest.step
             if latest.saved.checkpoint >= step_at_notice and not until_exit:
                 return
+            await asyncio.sleep(SAVE_POLL_INTERVAL)
+
+    def watch_stop(self) -> None:
+        """Report which ranks can save, from now until the agent ends with the stopped run."""
+        self._stop_task = self._stop_task or asyncio.get_running_loop().create_task(self._poll_stop())
+
+    @restart_after_errors
+    async def _poll_stop(self) -> None:
+        reported: dict[int, bool] = {}
+        while True:
+            for worker, rank in self._ranks.items():
+                can_save = rank.read_progress().can_save
+                if can_save != reported.get(worker, False):
+                    reported[worker] = can_save
+                    self._emit(SaveChecked(worker=worker, can_save=can_save))
             await asyncio.sleep(SAVE_POLL_INTERVAL)
 
     def _poll(self, ranks: Sequence[_MonitoredRank]) -> None:

@@ -140,7 +140,7 @@ class WorkerConfig:
         environ = self.process_env()
         environ["RAYLAUNCH_AGENT"] = self.directory
         environ["RAYLAUNCH_LEASE"] = str(self.spec.lease_seconds)
-        environ["RAYLAUNCH_STOP_SECONDS"] = str(self.spec.timeouts.stop)
+        environ["RAYLAUNCH_STOP_SECONDS"] = str(self.spec.save_seconds)
         if self.spec.job_stop_seconds is not None:
             environ["RAYLAUNCH_JOB_STOP_SECONDS"] = str(self.spec.job_stop_seconds)
         environ["RAYLAUNCH_WORLD_SIZES"] = encode_world_sizes(self.spec.bounds.sizes)

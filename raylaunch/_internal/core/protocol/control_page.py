@@ -88,6 +88,8 @@ class RankSteps:
     saved: SaveStatistics | None = None
     #: Whether the program polls for notices.
     polls_for_notices: bool = False
+    #: Whether a stop should wait for the rank: it polls for notices, has somewhere to save, and isn't done with saving.
+    can_save: bool = False
 
 
 class ControlPage(ctypes.Structure):
@@ -114,6 +116,7 @@ class ControlPage(ctypes.Structure):
         ("blocked", ctypes.c_double),
         ("loop_seconds", ctypes.c_double),
         ("polls_for_notices", ctypes.c_uint64),
+        ("can_save", ctypes.c_uint64),
         ("left", ctypes.c_uint64),
         # The agent writes these fields, which contain the latest notice.
         ("leaves", ctypes.c_uint64),  # whether the rank should exit after saving
@@ -172,6 +175,7 @@ def read_steps(path: Path) -> RankSteps:
         first_optimizer_step=page.first_optimizer_step,
         saved=save_statistics,
         polls_for_notices=bool(page.polls_for_notices),
+        can_save=bool(page.can_save),
     )
 
 

@@ -219,6 +219,14 @@ class NoticeIgnored(Event):
     leaves: bool = True
 
 
+@dataclass(kw_only=True)
+class SaveChecked(Event):
+    """During a stop, an agent has found that a rank can save, or no longer can. See `RankSteps.can_save`."""
+
+    worker: int
+    can_save: bool
+
+
 @dataclass(frozen=True, kw_only=True)
 class WaitingRequest:
     """A placement group, a task or an actor that could use the run's resources. `driver/demand.py` finds the fields."""

@@ -137,6 +137,8 @@ class StepLoop:
     def __init__(self, page: ControlPage) -> None:
         self.page = page
         self.stop_warning = StopWarning()
+        #: Whether a stop writes a checkpoint. Only a library can tell that it doesn't, as for a State without a path.
+        self.has_storage = True
         self._reducer = MaxReducer()
         self._last_handled_notice = 0
         #: The program's first report. It is kept until a second report allows `_refine_resumed_step` to use it.
@@ -230,6 +232,7 @@ class StepLoop:
         if self._has_exited_loop:
             return False
         self.page.polls_for_notices = 1
+        self.page.can_save = self.has_storage
         position = step * world_size + rank
 
         def cast_vote() -> _Vote:
@@ -243,7 +246,7 @@ class StepLoop:
             _check_same_step(result, world_size)
             if result.notice_code <= self._last_handled_notice:
                 self._reducer.start(cast_vote)
-                if rank == 0:
+                if rank == 0 and self.has_storage:
                     self.stop_warning.before_step(time.monotonic(), world_size)
                 return True
 
@@ -255,6 +258,7 @@ class StepLoop:
             maxima = self._reducer.reduce(cast_vote)
             if result.requests_exit:
                 self.page.left = 1
+                self.page.can_save = save is None  # Such a program may save after its loop.
                 self._has_exited_loop = True
                 return False
 

@@ -23,8 +23,6 @@ class StopWarning:
     """Compares the time that the ranks need to save with the time that a stop allows."""
 
     def __init__(self) -> None:
-        #: Whether a stop writes a checkpoint at all.
-        self.has_storage = True
         #: The duration of the latest checkpoint, or 0 if no checkpoint has been measured.
         self.checkpoint_seconds = 0.0
         self._agent = os.environ.get("RAYLAUNCH_AGENT", "")
@@ -42,7 +40,7 @@ class StopWarning:
             self._recent_steps.append(now - self._step_started_at)
         self._step_count += 1
         self._step_started_at = now
-        expects_checkpoint = self.has_storage and self._limit > 0
+        expects_checkpoint = self._limit > 0
         has_several_steps = len(self._recent_steps) > 1
         if self._has_warned or not expects_checkpoint or not has_several_steps:
             return

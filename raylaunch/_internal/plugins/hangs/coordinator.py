@@ -17,6 +17,9 @@ allowed to restart, and one of these conditions holds:
 
 The agents' first reports arrive before the hang timeout, which is long during the first steps. Until that timeout, only
 mismatched collectives end the generation, and each line of code causes at most one warning.
+
+A stop doesn't wait for the save of ranks whose hang was reported before the stop. A suspicion that arises during the
+stop only causes a warning, because ranks that write to slow storage are idle too.
 """
 
 from __future__ import annotations
@@ -81,6 +84,7 @@ def rank_returned(state: CoordinatorState) -> None:
     """Forget which ranks are idle, because they may have been waiting for the rank that has just returned."""
     idleness = state.generation.plugins.get(Idleness)
     idleness.reports.clear()
+    state.generation.is_hung = False
     idleness.hang = ""
 
 
@@ -99,7 +103,8 @@ def rank_idle(state: CoordinatorState, event: RankIdle) -> None:
     reports = state.generation.plugins.get(Idleness).reports
     reports[event.worker] = event
 
-    if state.phase is not Phase.RUNNING or state.generation.exiting:
+    is_training = state.phase is Phase.RUNNING and not state.generation.exiting
+    if not is_training and state.phase is not Phase.STOPPING:
         return
     running_members = [member for member in state.members() if member.state is WorkerState.RUNNING]
     if all(member.id in reports for member in running_members):
@@ -115,6 +120,7 @@ def rank_active(state: CoordinatorState, event: RankActive) -> None:
     if idleness.hang:
         state.log("ranks are active again: the run is not hanging")
     del idleness.reports[event.worker]
+    state.generation.is_hung = False
     idleness.hang = ""
 
 
@@ -266,12 +272,17 @@ def _handle_hang(state: CoordinatorState, hang: Hang) -> None:
     """Ignore a hang, warn about it, or fail the generation, by the rules at the top of this module."""
     if outages.may_explain_wait(state, hang.seconds):
         return  # The agents repeat their reports if the ranks stay idle.
+    if state.phase is Phase.STOPPING:
+        state.generation.is_hung |= hang.proof is not None or state.spec.timeouts.hang != "auto"
+        _warn_once(state, hang, "The ranks may be unable to save")
+        return
     if state.spec.timeouts.hang == "auto":
         if hang.may_be_server:
             return
         reason = _reason_to_keep_waiting(state, hang)
         if reason is not None:
             _warn_once(state, hang, reason)
+            state.generation.is_hung = bool(state.generation.plugins.get(Idleness).hang)
             return
     _fail_generation(state, hang)
 

@@ -43,7 +43,7 @@ class Forks(WorkerKind):
         self._report_exiting = agent.report_exiting
         self._terminals = NodeTerminals(agent.config, output=agent.output, emit=agent.emit)
         self._sessions = RankSessions(
-            stop_seconds=self._config.spec.timeouts.stop, kill_timeout=self._config.slot_seconds
+            stop_seconds=self._config.spec.grace_seconds, kill_timeout=self._config.slot_seconds
         )
         #: The forkserver of the workers, followed by that of a script's ranks if they need another forkserver.
         self._forkservers = start_forkservers(self._config, give_up=lambda: os._exit(1))
@@ -103,7 +103,7 @@ class Forks(WorkerKind):
 
         Unless `at_once` is set, the ranks have `timeouts.stop` seconds to exit after SIGTERM.
         """
-        timeout = 0.0 if at_once else self._config.spec.timeouts.stop
+        timeout = 0.0 if at_once else self._config.spec.grace_seconds
         with contextlib.suppress(asyncio.TimeoutError):  # the agent kills the remaining processes
             await asyncio.wait_for(self._sessions.terminate_older(), timeout)
 

@@ -37,7 +37,7 @@ TIMEOUTS = st.builds(
     start=st.sampled_from([5.0, 20.0]),
     process_group=st.just(5.0),
     last_call=st.sampled_from([0.0, 1.0]),
-    stop=st.sampled_from([0.0, 2.0]),
+    stop=st.sampled_from([0.0, 2.0, None]),
     unresponsive=st.just(10.0),
     min_generation_age=st.sampled_from([0.0, 3.0]),
 )

@@ -44,6 +44,7 @@ FIELDS: dict[type[e.Event], tuple[Any, ...]] = {
     RankActive: (1, 1),
     e.PreemptionAnnounced: ("SIGUSR1",),
     e.NoticeIgnored: (1,),
+    e.SaveChecked: (1, True),
     e.CudaDelayed: ("a", "cuInit returns 802", 150.0),
     e.EarlierRanksRemain: (1, "host", (4711,), 27.0),
     e.FirstStep: (1,),

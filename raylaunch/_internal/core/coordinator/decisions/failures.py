@@ -346,6 +346,8 @@ def handle_rank_exit(state: CoordinatorState, worker: Worker, ending: Ending, *,
         if is_own_error and not is_interrupt and state.generation.first_warning("failed save"):
             failure = make_failure(state, worker, ending)
             state.log(f"{failure.describe()}; so the ranks may have saved no checkpoint", Level.WARNING)
+        if worker.state is not WorkerState.RETURNED:
+            state.generation.is_broken = True
         state.kill([worker])
     else:
         fail(state, worker, ending, ago=ago)

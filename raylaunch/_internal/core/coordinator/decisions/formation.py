@@ -321,7 +321,7 @@ def _has_stuck_bundles(state: CoordinatorState, node: Node) -> bool:
     """
     if not node.bundles:
         return False
-    tolerance = max(TERMINATION_TOLERANCE_SECONDS, state.spec.timeouts.stop)
+    tolerance = max(TERMINATION_TOLERANCE_SECONDS, state.spec.grace_seconds)
     return node.terminates_at is None or abs(node.terminates_at - state.now) > tolerance
 
 

@@ -8,6 +8,8 @@
   then receive SIGTERM, on which many frameworks save a checkpoint. If the stop was caused by a signal to the driver,
   the ranks receive that signal instead. If the reason is growth, the ranks are killed immediately.
 
+A stop waits up to `RunSpec.save_seconds` while a save is to be expected, and `RunSpec.stop_seconds` otherwise.
+
 A notice can also ask the ranks to save a checkpoint and keep training.
 
 State itself reports a checkpoint that fails with an error. This module reports the saves that the ranks couldn't
@@ -23,6 +25,9 @@ from raylaunch._internal.core.protocol.commands import Level, Notify, StopWorker
 
 #: How long the remaining ranks may take to exit after the first rank has exited. All ranks have saved by then.
 EXIT_SECONDS = 10.0
+#: How often a stop says that it waits for a save, in seconds. The interval must be shorter than `STOP_SLACK_SECONDS` in
+#: `driver/runner.py`, because the driver gives up on a silent coordinator.
+SAVE_REMINDER_INTERVAL = 15.0
 
 
 def send_notice(state: CoordinatorState, reason: str, *, then_exit: bool, seconds: float | None = None) -> None:
@@ -65,7 +70,7 @@ def request_exit(state: CoordinatorState, reason: str, *, signal_first: bool, se
     """
     grace_seconds = 0.0
     if signal_first:
-        grace_seconds = seconds or state.spec.timeouts.stop
+        grace_seconds = seconds or state.spec.grace_seconds
     state.generation.record_exit_request(reason, grace_seconds=grace_seconds)
     send_notice(state, reason, then_exit=True, seconds=seconds)
 
@@ -81,10 +86,46 @@ def handle_ignored_request(state: CoordinatorState) -> None:
     if request.deadline is not None:
         return
 
+    state.generation.is_broken = True
     request.deadline = state.now + request.grace_seconds
     if request.grace_seconds:
         worker_ids = _running_worker_ids(state)
         state.output.add(StopWorkers(workers=worker_ids, seconds=request.grace_seconds, signal=state.run.stop_signal))
+
+
+def update_stop_deadline(state: CoordinatorState, busy_workers: list[Worker]) -> None:
+    """Postpone the end of a stop while a save is to be expected. After that, the ranks have the usual time to exit."""
+    run = state.run
+    awaited = _awaited_save(state, busy_workers)
+    if awaited is None:
+        run.stop_deadline = min(run.stop_deadline, state.now + state.spec.stop_seconds)
+        return
+
+    run.stop_deadline = run.save_deadline
+    if run.save_reminder_at <= state.now:
+        run.save_reminder_at = state.now + SAVE_REMINDER_INTERVAL
+        state.log(
+            f"waiting for {awaited}. A second Ctrl-C or `raylaunch stop --now` quits without saving", Level.WARNING
+        )
+    state.output.wake_at(run.save_reminder_at)
+
+
+def _awaited_save(state: CoordinatorState, busy_workers: list[Worker]) -> str | None:
+    """Describe what a stop waits for, or return None if waiting wouldn't save anything."""
+    generation = state.generation
+    if generation.is_broken or generation.is_hung:
+        return None
+    if any(generation.can_save.get(worker.id) for worker in busy_workers):
+        return "the ranks to reach their next training step and write a checkpoint"
+
+    # The ranks of a restarted program don't know yet that their State has a snapshot to write to storage.
+    steps = state.run.progress.steps
+    saved = steps.saved()
+    is_setting_up = steps.report is not None and steps.report.generation < generation.number and not generation.can_save
+    has_unwritten_snapshot = saved is not None and saved.steps_at_risk < saved.steps_since_checkpoint
+    if is_setting_up and has_unwritten_snapshot and state.run.state_history.interrupted_path:
+        return "the restarted ranks to finish their set-up and write a checkpoint"
+    return None
 
 
 def report_stop(state: CoordinatorState) -> None:

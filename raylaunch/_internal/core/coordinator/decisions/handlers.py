@@ -66,16 +66,23 @@ def _begin_stopping(state: CoordinatorState, event: events.StopRequested) -> Non
     if state.phase is Phase.FORMING:
         failures.collect_early_results(state)
     state.enter(Phase.STOPPING)
-    state.run.stop(event.reason, deadline=state.now + timeout, signal=event.signal)
+    state.run.stop(
+        event.reason,
+        deadline=state.now + timeout,
+        save_deadline=state.now + state.spec.save_seconds,
+        signal=event.signal,
+    )
     failures.kill_spares(state)
 
     # Ray enforces the limit of `ray job stop` itself. A shorter deadline here would only harm a stop by `kill`.
-    seconds_left = timeout
-    condition = ""
+    seconds_left = state.spec.save_seconds
+    limit = f"{timeout:g} s to exit"
     if event.by_signal and state.spec.job_stop_seconds is not None:
         seconds_left = state.spec.job_stop_seconds
-        condition = " after `ray job stop` (RAY_JOB_STOP_WAIT_TIME_S)"
-    state.log(f"stopping: {event.reason}; the workers have {seconds_left:g} s to exit{condition}", Level.WARNING)
+        limit = f"{seconds_left:g} s to exit after `ray job stop` (RAY_JOB_STOP_WAIT_TIME_S)"
+    elif seconds_left > timeout:
+        limit += f", or {seconds_left:g} s if they save with State or between_steps"
+    state.log(f"stopping: {event.reason}; the workers have {limit}", Level.WARNING)
 
     # Ranks that are already exiting must not receive a second SIGTERM while they save.
     if not state.generation.exiting:
@@ -480,6 +487,10 @@ def notice_ignored(state: CoordinatorState, event: events.NoticeIgnored) -> None
             graceful_exit.handle_ignored_request(state)
     elif is_first_report:
         state.log("checkpoint delayed: the ranks haven't called `between_steps` yet", Level.WARNING)
+
+
+def save_checked(state: CoordinatorState, event: events.SaveChecked) -> None:
+    state.generation.can_save[event.worker] = event.can_save
 
 
 def first_step(state: CoordinatorState, event: events.FirstStep) -> None:

@@ -66,7 +66,7 @@ def forming(state: CoordinatorState) -> None:
 
     # The ranks of a script first wait up to `timeouts.stop` for the previous generation to exit.
     timeouts = state.spec.timeouts
-    deadline = state.generation.promoted_at + max(timeouts.start, timeouts.stop) + timeouts.process_group
+    deadline = state.generation.promoted_at + max(timeouts.start, state.spec.grace_seconds) + timeouts.process_group
     if state.now < deadline:
         formation.log_forming(state)
         state.output.wake_at(deadline)
@@ -115,15 +115,17 @@ def settling(state: CoordinatorState) -> None:
 
 
 def stopping(state: CoordinatorState) -> None:
-    """Finish a stopped run when all ranks have exited, or when `RunSpec.stop_seconds` have passed."""
+    """Finish a stopped run when all ranks have exited, or when their deadline has passed."""
     busy_workers = [worker for worker in state.members() if worker.state in BUSY_STATES]
     if busy_workers:
+        graceful_exit.update_stop_deadline(state, busy_workers)
         if state.now < state.run.stop_deadline:
             state.output.wake_at(state.run.stop_deadline)
             return
         ranks = root_cause.format_ranks([worker.rank for worker in busy_workers if worker.rank is not None])
-        limit = f"timeouts.stop={state.spec.timeouts.stop:g} s (in `raylaunch run`: --shutdown-timeout)"
-        if state.spec.stop_seconds > state.spec.timeouts.stop:
+        seconds = state.spec.stop_seconds if state.now < state.run.save_deadline else state.spec.save_seconds
+        limit = f"timeouts.stop={seconds:g} s (in `raylaunch run`: --shutdown-timeout)"
+        if seconds == state.spec.job_stop_seconds:
             limit = f"RAY_JOB_STOP_WAIT_TIME_S={state.spec.job_stop_seconds} s"
         state.log(
             f"{ranks} did not exit within {limit}, and will be killed. If saving takes longer, increase this timeout",

@@ -1,0 +1,144 @@
+"""A stop waits for a save that takes longer than the grace period. test_stop_deadline.py has the decisions."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+import raylaunch
+from tests.helpers.command_lines import PRELUDE, CommandLine
+from tests.helpers.harness import cli, eventually
+
+PROGRAMS = """
+import raylaunch
+
+def validate():
+    say("validating")
+    wait_for("go")
+
+def with_state(path=str(OUT / "checkpoints")):
+    with raylaunch.State({"value": 0}, path=path) as state:
+        for step in state.steps(100):
+            if step == 3:
+                validate()
+
+def without_path():
+    with_state(path=None)
+
+def after_the_loop():
+    with raylaunch.State({"value": 0}, path=OUT / "checkpoints") as state:
+        for _ in state.steps(3):
+            pass
+    validate()
+
+def with_slow_setup():
+    if raylaunch.get_context().restart_count:
+        validate()
+    with raylaunch.State({"value": 0}, path=OUT / "checkpoints", overhead=1.0) as state:
+        for step in state.steps(100):
+            time.sleep(0.1)
+            if step == 20:
+                os.kill(os.getpid(), signal.SIGKILL)
+
+def loop(save):
+    step = 0
+    while raylaunch.get_context().between_steps(step, save=save):
+        say("validating")
+        time.sleep(0.1)
+        step += 1
+
+def with_slow_save():
+    loop(lambda: (wait_for("go"), say("saved")))
+
+def lingering():
+    loop(lambda: None)
+    wait_for("go")
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+train = globals()[sys.argv[1]]
+if RANK:
+    train()
+else:
+    raylaunch.run(train, num_workers=1, spares=0)
+"""
+REMINDER = "second Ctrl-C"
+
+
+@pytest.fixture
+def launch(one_node, tmp_path):
+    """Return a function that starts a program in its own process group, and waits until the program is busy."""
+    (tmp_path / "program.py").write_text(PRELUDE + PROGRAMS)
+    runs = []
+
+    def launch(name, module=("program",)):
+        run = CommandLine(one_node, tmp_path, [name], module=module, start_new_session=True)
+        runs.append(run)
+        run.wait_for("validating")
+        return run
+
+    yield launch
+    for run in runs:
+        run.end()
+
+
+def finish_after(run: CommandLine, *, reminders: int) -> None:
+    """Let the program go on after some reminders, which are 15 s apart, and wait for its end."""
+    eventually(lambda: run.stderr.count(REMINDER) >= reminders or run.process.poll() is not None, "the reminders")
+    (run.out / "go").touch()
+    run.exit_code()
+    assert "killing" not in run.stderr
+
+
+def test_ctrl_c_during_a_validation_saves(launch):
+    run = launch("with_state")
+    os.killpg(run.process.pid, signal.SIGINT)
+    finish_after(run, reminders=2)
+    assert raylaunch.State.peek(run.out / "checkpoints").step == 4
+
+
+@pytest.mark.nightly
+def test_the_driver_outlasts_a_slow_checkpoint(launch):
+    run = launch("with_slow_save")
+    run.signal(signal.SIGTERM)
+    finish_after(run, reminders=4)
+    assert (run.out / "saved").exists(), run.stderr
+
+
+@pytest.mark.nightly
+def test_the_stop_command_waits_for_a_script(launch, one_node):
+    run = launch("with_state", module=("raylaunch", "run", "program.py"))
+    stop = cli(one_node, "stop")
+    finish_after(run, reminders=4)
+    stop.communicate()
+    assert stop.returncode == 0
+    assert " 30 s " in run.stderr, "a script keeps torchrun's grace period"
+    assert raylaunch.State.peek(run.out / "checkpoints").step == 4
+
+
+@pytest.mark.nightly
+def test_a_stop_waits_for_the_setup_after_a_restart(launch):
+    run = launch("with_slow_setup")
+    run.signal(signal.SIGINT)
+    finish_after(run, reminders=2)
+    assert raylaunch.State.peek(run.out / "checkpoints").step > 0
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("name", ["without_path", "after_the_loop", "lingering"])
+def test_a_program_with_nothing_to_save_is_not_awaited(launch, name):
+    run = launch(name)
+    run.signal(signal.SIGINT)
+    run.exit_code()
+    assert run.stderr.count(REMINDER) <= 1
+
+
+@pytest.mark.nightly
+def test_a_second_ctrl_c_quits(launch):
+    run = launch("with_state")
+    run.signal(signal.SIGINT)
+    eventually(lambda: run.stderr.count(REMINDER) == 2, "the second reminder")
+    run.signal(signal.SIGINT)
+    run.exit_code()
+    assert raylaunch.State.peek(run.out / "checkpoints") is None

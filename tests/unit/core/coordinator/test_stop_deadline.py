@@ -1,0 +1,127 @@
+"""How long a stop waits: for ten minutes while the ranks can save, and for the grace period otherwise."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raylaunch._internal.core.coordinator.decisions.graceful_exit import SAVE_REMINDER_INTERVAL
+from raylaunch._internal.core.coordinator.state import Phase
+from raylaunch._internal.core.driver.runner import STOP_SLACK_SECONDS
+from raylaunch._internal.core.protocol import commands as c
+from raylaunch._internal.core.protocol import events as e
+from raylaunch._internal.plugins.hangs.events import RankActive, RankIdle
+from tests.helpers.scenario import SIGKILL, Scenario
+
+
+def training(**options: Any) -> Scenario:
+    scenario = Scenario(2, **options)
+    scenario.asks = True
+    return scenario.run("a", "b").warm()
+
+
+def check_saves(scenario: Scenario, *, can_save: bool) -> None:
+    for rank in range(2):
+        scenario.send(e.SaveChecked, scenario.rank(rank), can_save)
+
+
+def stop(scenario: Scenario) -> Scenario:
+    scenario.send(e.StopRequested, "Ctrl-C", by_signal=True)
+    check_saves(scenario, can_save=True)
+    return scenario
+
+
+def become_idle(scenario: Scenario, **fields: Any) -> None:
+    for rank in range(2):
+        scenario.send(RankIdle, scenario.rank(rank), 1, 60.0, "load (data.py:12)", timeout=1800.0, **fields)
+
+
+def assert_ends_after(scenario: Scenario, seconds: float) -> None:
+    scenario.wait(seconds - 1)
+    assert scenario.phase is Phase.STOPPING
+    scenario.wait(2)
+    assert scenario.finish.outcome is c.Outcome.STOPPED
+
+
+@pytest.mark.parametrize(("timeout", "seconds"), [(None, 600), (10, 10), (900, 900)])
+def test_ranks_that_can_save_get_ten_minutes_or_the_users_timeout(timeout, seconds):
+    scenario = stop(training(timeouts={"stop": timeout}))
+    assert "second Ctrl-C" in scenario.logged()
+    assert [notice.seconds for notice in scenario.all(c.Notify)] == [seconds]
+    assert_ends_after(scenario, seconds)
+    assert f"timeouts.stop={seconds} " in scenario.logged()
+
+
+def test_the_driver_hears_from_the_coordinator_during_the_wait():
+    assert SAVE_REMINDER_INTERVAL < STOP_SLACK_SECONDS
+
+
+def test_a_ray_job_promises_no_more_than_rays_limit():
+    scenario = stop(training(job_stop_seconds=3))
+    assert [notice.seconds for notice in scenario.all(c.Notify)] == [3]
+    assert "600" not in scenario.logged()
+
+
+@pytest.mark.parametrize("asks", [True, False])
+def test_ranks_that_cannot_save_get_the_grace_period(asks):
+    scenario = training()
+    scenario.asks = asks
+    scenario.send(e.StopRequested, "Ctrl-C")
+    assert_ends_after(scenario, 10)
+
+
+@pytest.mark.parametrize(
+    ("happen", "seconds"),
+    [
+        pytest.param(lambda run: check_saves(run, can_save=False), 10, id="the ranks save and linger"),
+        pytest.param(lambda run: run.lose(run.rank(1), SIGKILL), 10, id="a rank dies"),
+        pytest.param(lambda run: run.send(e.NodeLost, "b"), 10, id="a node dies"),
+        pytest.param(lambda run: run.send(e.NoticeIgnored, 1), 10, id="another rank ignores notices"),
+        pytest.param(lambda run: become_idle(run, stopped=True), 10, id="a certain hang"),
+        pytest.param(become_idle, 500, id="the ranks may be waiting for storage"),
+        pytest.param(lambda run: run.send(e.WorkerReturned, run.rank(1), 1, True), 500, id="rank 0 saves alone"),
+    ],
+)
+def test_the_wait_lasts_only_while_a_save_can_come(happen, seconds):
+    scenario = stop(training())
+    scenario.wait(100)
+    happen(scenario)
+    assert_ends_after(scenario, seconds)
+
+
+def test_the_users_hang_timeout_ends_the_wait():
+    scenario = stop(training(timeouts={"hang": 60}))
+    scenario.wait(60)
+    become_idle(scenario)
+    assert_ends_after(scenario, 10)
+
+
+@pytest.mark.parametrize(("wakes_up", "seconds"), [(False, 10), (True, 600)])
+def test_a_reported_hang_is_stopped_quickly(wakes_up, seconds):
+    scenario = training()
+    become_idle(scenario)
+    stop(scenario)
+    if wakes_up:
+        scenario.send(RankActive, scenario.rank(0), 1)
+    assert_ends_after(scenario, seconds)
+
+
+def test_a_second_request_ends_the_wait():
+    scenario = stop(training())
+    scenario.wait(100)
+    scenario.send(e.StopRequested, "Ctrl-C")
+    assert scenario.finish.outcome is c.Outcome.STOPPED
+
+
+@pytest.mark.parametrize("has_formed", [True, False])
+@pytest.mark.parametrize(("path", "checkpoint", "seconds"), [("/saved", 20, 600), ("/saved", 50, 10), ("", -1, 10)])
+def test_the_setup_after_a_restart_is_awaited_if_a_snapshot_can_be_written(has_formed, path, checkpoint, seconds):
+    scenario = Scenario(2).run("a", "a").warm()
+    scenario.send(e.StateUsed, 1, e.StateAction.BEGAN, path)
+    scenario.send(e.StepReached, 50, 1, loaded=0, saved=e.StateReport(snapshot=50, checkpoint=checkpoint))
+    scenario.fail(0)
+    if has_formed:
+        scenario.join()
+    scenario.send(e.StopRequested, "Ctrl-C")
+    assert_ends_after(scenario, seconds)
