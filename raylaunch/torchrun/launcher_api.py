@@ -102,6 +102,12 @@ class LaunchConfig(torch_api.LaunchConfig):  # type: ignore[misc] # torch's type
     preload: Sequence[str] | None = None
     unreachable_timeout: float | None = None
 
+    def __post_init__(self) -> None:
+        # torch 2.13 replaces None by its default, which must not limit a save as the user's own value does.
+        is_default = self.shutdown_timeout is None
+        super().__post_init__()
+        self._default_shutdown_timeout = self.shutdown_timeout if is_default else None
+
 
 #: These fields exist in both `LaunchConfig` and `Options`, but `plan_from_config` must convert their values.
 _CONVERTED_FIELDS = ("use_gpu", "resources_per_worker", "preload")
@@ -304,7 +310,9 @@ def _log_settings(config: Any) -> Logs:
 
 
 def _timeouts(config: Any) -> Timeouts:
-    stop_timeout = shutdown_seconds(_field_value(config, "shutdown_timeout"), os.environ)
+    shutdown_timeout = _field_value(config, "shutdown_timeout")
+    is_default = shutdown_timeout == getattr(config, "_default_shutdown_timeout", None)
+    stop_timeout = shutdown_seconds(None if is_default else shutdown_timeout, os.environ)
     rdzv_configs = dict(item for item in config.rdzv_configs.items() if item != _DEFAULT_RDZV_TIMEOUT)
     unreachable_timeout = _field_value(config, "unreachable_timeout")
     return Timeouts(stop=stop_timeout, unreachable=unreachable_timeout, **parse_timeouts(rdzv_configs, "rdzv_configs "))
