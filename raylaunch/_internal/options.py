@@ -528,6 +528,8 @@ class RunSpec(SharedOptions):
     run_id: str
     #: Whether the user has given a health check.
     health_check: bool = False
+    #: Whether the user has given `datasets`.
+    has_datasets: bool = False
     #: Whether an exception that returns after a restart ends the run. A user's own `max_restarts` is obeyed instead.
     ends_on_repeated_bug: bool = False
     #: The versions installed on the driver, by package name. Every node must have the same versions.
@@ -664,6 +666,7 @@ class Options(SharedOptions):
         values.update(
             run_id=run_id,
             health_check=self.health_check is not None,
+            has_datasets=bool(self.datasets),
             num_workers=(sizes[0], sizes[-1]) if sizes else _as_bounds(self.num_workers),
             world_sizes=sizes or None,
             max_restarts=DEFAULT_MAX_RESTARTS if self.max_restarts is None else self.max_restarts,

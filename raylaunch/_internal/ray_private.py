@@ -24,9 +24,9 @@ import subprocess
 import tempfile
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 import psutil
 import ray
@@ -117,16 +117,48 @@ def free_resources() -> dict[str, dict[str, float]]:
     return dict(ray._private.state.state.available_resources_per_node())
 
 
+def _actors(state: str) -> list[Any]:
+    from ray.core.generated import gcs_pb2
+
+    table = ray._private.state.state._connect_and_get_accessor().get_actor_table(None, state)
+    return [gcs_pb2.ActorTableData.FromString(row) for row in table]
+
+
+class WaitingActor(NamedTuple):
+    resources: dict[str, float]
+    is_of_this_job: bool
+    #: If an actor in a placement group has created this actor, the id of that placement group.
+    creator_group: str
+
+
+@_optional_feature("tell whose actors wait for resources", fallback=list)
+def waiting_actors() -> list[WaitingActor]:
+    groups_by_worker = {actor.address.worker_id: actor.placement_group_id.hex() for actor in _actors("ALIVE")}
+    return [
+        WaitingActor(
+            resources=dict(actor.required_resources),
+            is_of_this_job=actor.job_id.hex() == ray.get_runtime_context().get_job_id(),
+            creator_group=groups_by_worker.get(actor.owner_address.worker_id, ""),
+        )
+        for actor in _actors("PENDING_CREATION") + _actors("RESTARTING")
+    ]
+
+
+@_optional_feature("tell which actor has started this process")
+def find_actor(node: str, pids: Collection[int]) -> tuple[dict[str, float], bytes] | None:
+    """Return the resources and the placement group's id of the actor among a node's processes, if there is one."""
+    for actor in _actors("ALIVE"):
+        if actor.pid in pids and actor.address.node_id.hex() == node:
+            return dict(actor.required_resources), actor.placement_group_id
+    return None
+
+
 @_optional_feature("tell which resources actors hold", fallback=list)
 def actors_outside_of_groups() -> list[tuple[str, dict[str, float]]]:
     """Return the node id and the resources of each live actor outside any placement group, except the caller."""
-    from ray.core.generated import gcs_pb2
-
-    table = ray._private.state.state._connect_and_get_accessor().get_actor_table(None, "ALIVE")
     caller_id = ray.get_runtime_context().get_worker_id()
     actors = []
-    for row in table:
-        actor = gcs_pb2.ActorTableData.FromString(row)
+    for actor in _actors("ALIVE"):
         is_caller = actor.address.worker_id.hex() == caller_id
         if not actor.placement_group_id and not is_caller:
             actors.append((actor.address.node_id.hex(), dict(actor.required_resources)))
@@ -203,20 +235,13 @@ def _job_supervisor() -> psutil.Process | None:
 
 
 @functools.cache
-@_optional_feature("tell which resources a job's entry point holds")
 def job_resources() -> dict[str, float] | None:
     """Return the resources that this process's Ray job has reserved for its entry point, or None outside a job."""
-    from ray.core.generated import gcs_pb2
-
     supervisor = _job_supervisor()
     if supervisor is None:
         return None
-    node = ray.get_runtime_context().get_node_id()
-    table = ray._private.state.state._connect_and_get_accessor().get_actor_table(None, "ALIVE")
-    for actor in map(gcs_pb2.ActorTableData.FromString, table):
-        if actor.pid == supervisor.pid and actor.address.node_id.hex() == node:
-            return dict(actor.required_resources)
-    return None
+    actor = find_actor(ray.get_runtime_context().get_node_id(), [supervisor.pid])
+    return None if actor is None else actor[0]
 
 
 @_optional_feature("tell whether the driver has started the cluster", fallback=bool)

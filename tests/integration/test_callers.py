@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -156,6 +158,35 @@ def test_the_message_says_what_the_caller_holds(in_group):
         return str(caught.value)
 
     assert "placement group holds {CPU: 2}" in in_group(waits, [{"CPU": 1}] * 2)
+
+
+@pytest.mark.parametrize("kind", ["task", "actor", pytest.param("trial", marks=pytest.mark.matrix)])
+def test_a_launcher_names_the_parent_that_holds_its_resources(gpu_node, kind):
+    address = gpu_node.address
+
+    def launch(*options: str) -> subprocess.CompletedProcess[str]:
+        line = [sys.executable, "-m", "raylaunch", "run", *options, "--no-python", "true"]
+        return subprocess.run(line, capture_output=True, text=True, check=False, timeout=LONGEST)
+
+    def follow_advice() -> None:
+        assert "--standalone" in launch(f"--address={address}", "--rdzv-conf=join_timeout=1").stderr
+        assert launch("--standalone").returncode == 0
+
+    class Parent:
+        def call(self):
+            follow_advice()
+
+    if kind == "task":
+        ray.get(ray.remote(num_cpus=4)(follow_advice).remote())
+        return
+    with contextlib.ExitStack() as cleanup:
+        where = None
+        if kind == "trial":
+            where = PlacementGroupSchedulingStrategy(placement_group([{"CPU": 4}]))
+            cleanup.callback(remove_placement_group, where.placement_group)
+        parent = ray.remote(num_cpus=4, scheduling_strategy=where)(Parent).remote()
+        cleanup.callback(ray.kill, parent)
+        ray.get(parent.call.remote())
 
 
 def test_a_callers_lost_node_leaves_nothing_reserved(gpu_node, tmp_path, gate):

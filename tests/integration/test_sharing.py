@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -74,6 +77,60 @@ def test_a_run_gives_a_node_back_and_grows_again(two_nodes, start, tmp_path, cap
     for step in range(len(steps_made(tmp_path))):
         undisturbed -= 1e-4 * gradient(undisturbed, step)
     torch.testing.assert_close(result[0], undisturbed)
+
+
+@pytest.mark.nightly
+def test_a_run_does_not_grow_in_the_pause_between_two_jobs(two_nodes, start, tmp_path):
+    server = Server.remote()
+    ray.get(server.ping.remote())
+    enough = tmp_path / "enough"
+    run = start(train_until, args=(enough,), num_workers=(1, 2), resources_per_worker=WHOLE_NODE)
+    wait_for_steps(run, tmp_path, ranks=1)
+
+    ray.kill(server)
+    eventually(lambda: len(placement.nodes_of_run(run.id)) == 2, "the run has taken the free node")
+    ray.get(ray.remote(num_cpus=2)(lambda: None).remote(), timeout=30)
+    enough.touch()
+    assert run.result().world_size == 1
+
+
+OTHER_JOB = """
+import sys, ray
+ray.init(address=sys.argv[1])
+actor = ray.remote(num_cpus=1.25)(type("Theirs", (), {})).remote()
+sys.stdin.read()
+"""
+
+
+@pytest.mark.nightly
+@pytest.mark.matrix
+def test_a_runs_own_pipeline_is_not_another_job(two_nodes, start, tmp_path):
+    """Each request is recognized by its number of CPUs."""
+
+    def train():
+        pool = Server.options(num_cpus=1.75, scheduling_strategy="DEFAULT").remote()
+        train_until(tmp_path / "enough")
+        ray.kill(pool)
+
+    options = {"num_workers": (1, 2), "resources_per_worker": WHOLE_NODE}
+    run = start(train, **options)
+    wait_for_steps(run, tmp_path, ranks=2)
+    spec = make_spec(run_id=run.id, **options)
+
+    def counted_cpus(*, has_datasets: bool) -> set[str]:
+        requests = placement.survey(replace(spec, has_datasets=has_datasets)).others.requests
+        return {cpus for cpus in ("0.5", "1.25", "1.5", "1.75") for request in requests if cpus in request.name}
+
+    group = placement_group([{"CPU": 0.5}])
+    task = ray.remote(num_cpus=1.5)(lambda: None).remote()
+    with subprocess.Popen([sys.executable, "-c", OTHER_JOB, two_nodes.address], stdin=subprocess.PIPE):
+        eventually(lambda: len(placement.starved_requests(spec)) == 4, "three actors and a task wait")
+        assert counted_cpus(has_datasets=False) == {"0.5", "1.25", "1.5"}
+        assert counted_cpus(has_datasets=True) == {"0.5", "1.25"}
+    remove_placement_group(group)
+    ray.cancel(task)
+    (tmp_path / "enough").touch()
+    run.result()
 
 
 @pytest.mark.matrix

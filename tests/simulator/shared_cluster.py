@@ -87,7 +87,9 @@ class SharingRun:
 
     def report(self) -> None:
         """Send the events that the driver and the agents would send periodically."""
-        survey = placement.survey(self.spec)
+        layout = self.coordinator.rank_order.last_layout
+        used_groups = frozenset(group for keys in layout.values() for group, _ in keys)
+        survey = placement.survey(self.spec, used_groups=used_groups)
         if self._survey is None or survey.others != self._survey.others:
             self.handle(replace(survey.others))
         if self._survey is None or not survey.has_same_capacity(self._survey):

@@ -197,6 +197,8 @@ class Group:
     #: True for the minimum group, and false for a growth group, which has exactly one bundle.
     minimum: bool
     bundles: list[Bundle] = field(default_factory=list)
+    #: When Ray last placed the group.
+    placed_at: float = -math.inf
 
 
 @dataclass(slots=True, eq=False)

@@ -60,6 +60,9 @@ MIN_FIRST_ATTEMPT_SECONDS = 30.0
 #: Another job's request that returns within this time continues its wait. Ray Train 2.60 withdraws its placement group
 #: every minute, and requests the group again.
 LAPSE_SECONDS = 4.0
+#: The limit of `PlacementState.backoff_factor`, and how long after giving back it returns to 1. The values are chosen.
+MAX_BACKOFF_FACTOR = 16
+BACKOFF_RESET_SECONDS = 3600.0
 
 
 class NodeConstraints(NamedTuple):
@@ -147,6 +150,9 @@ class PlacementState:
     _waits: dict[tuple[str, int], Wait] = field(default_factory=dict)
     #: When the run last gave resources back.
     gave_back_at: float = -math.inf
+    _backoff_factor: int = 1
+    #: The most bundles that ranks have used since the run last gave back. Growth up to this size replaces lost nodes.
+    kept_bundles: int = 0
     #: The latest measurement of the cluster's size, or None before the first measurement.
     capacity: ClusterMeasured | None = None
 
@@ -175,8 +181,17 @@ class PlacementState:
         tolerance = LAPSE_SECONDS if with_lapsed else 0.0
         return [wait for wait in self._waits.values() if now < wait.until + tolerance]
 
-    def record_giving_back(self, now: float) -> None:
+    def backoff_factor(self, now: float) -> int:
+        """Return the factor by which giving back has lengthened the waits before growth. See `decisions/sharing.py`."""
+        return self._backoff_factor if now < self.gave_back_at + BACKOFF_RESET_SECONDS else 1
+
+    def record_giving_back(self, now: float, *, kept_bundles: int) -> None:
+        self._backoff_factor = min(2 * self.backoff_factor(now), MAX_BACKOFF_FACTOR)
         self.gave_back_at = now
+        self.kept_bundles = kept_bundles
+
+    def record_size(self, bundles: int) -> None:
+        self.kept_bundles = max(self.kept_bundles, bundles)
 
     def record_capacity(self, event: ClusterMeasured) -> None:
         self.capacity = event

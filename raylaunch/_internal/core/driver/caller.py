@@ -10,6 +10,10 @@ bundles, and neither creates nor removes any placement group. The driver makes t
 
 Several runs may share a placement group. Each run therefore *claims* its bundles in Ray's key-value store. The key is
 "<placement group id>:<bundle index>", and the value is the run id. A claim is valid while the run's coordinator exists.
+
+A task or an actor may also start the driver as a subprocess, such as `raylaunch run`. Ray treats that process as a
+separate job, and only the user knows whether the parent's resources are meant for the run. So such a run borrows
+nothing, but names its parent if resources are lacking.
 """
 
 from __future__ import annotations
@@ -22,13 +26,14 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+import psutil
 import ray
 import ray.exceptions
 from ray.util.placement_group import PlacementGroup, placement_group_table
 
 from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.actor import actor_name
-from raylaunch._internal.core.driver import placement
+from raylaunch._internal.core.driver import discovery, placement
 from raylaunch._internal.core.protocol.commands import Command, RequestBundles, StartWorker
 from raylaunch._internal.options import RunSpec, count_fitting, describe_resources
 
@@ -61,13 +66,17 @@ class Caller:
     captures_child_tasks: bool = False
     #: Whether `resources` belong to the entry point of a Ray job, as with --entrypoint-num-cpus.
     is_job: bool = False
+    #: Whether the driver is a subprocess of the calling task or actor.
+    is_parent: bool = False
+    #: Whether Ray tells what the caller holds. Ray 2.60 reports a task's resources only to the task itself.
+    has_known_resources: bool = True
 
     @classmethod
     def current(cls) -> Caller:
         """Return the current caller. Ray 2.60 only reports the placement group on the task's own thread."""
         if not ray_private.in_worker():
             resources = ray_private.job_resources()
-            return cls(resources=resources or {}, is_job=resources is not None)
+            return cls._parent() if resources is None else cls(resources=resources, is_job=True)
 
         context = ray.get_runtime_context()
         group = ray.util.get_current_placement_group()
@@ -78,6 +87,22 @@ class Caller:
             bundles=bundles,
             captures_child_tasks=bool(context.should_capture_child_tasks_in_placement_group),
         )
+
+    @classmethod
+    def _parent(cls) -> Caller:
+        """Return the task or actor of this cluster from which this process descends, or else a plain driver."""
+        with contextlib.suppress(psutil.Error):  # An ancestor has exited, or is hidden from this user.
+            ancestors = {process.pid for process in psutil.Process().parents()}
+            session_name = ray.get_runtime_context().get_session_name()
+            for raylet in discovery.raylets():
+                if raylet.process.pid in ancestors and raylet.ray_session_dir.endswith(session_name):
+                    actor = ray_private.find_actor(raylet.node_id, ancestors)
+                    resources, group_id = actor or ({}, b"")
+                    if group_id:
+                        bundles = placement_group_table(PlacementGroup(ray.PlacementGroupID(group_id)))["bundles"]
+                        resources = _sum_resources(list(bundles.values()))
+                    return cls(resources=resources, is_parent=True, has_known_resources=actor is not None)
+        return cls()
 
     def borrow(self, spec: RunSpec) -> RunSpec:
         """Try to borrow bundles from the caller's placement group, and return the updated spec.
@@ -176,11 +201,12 @@ class Caller:
         Such a caller may wait for itself, and several such callers may wait for each other.
         """
         reserved_resources = self.resources if self.group is None else self._group_resources()
-        return any(amount and reserved_resources.get(name) for name, amount in resources.items())
+        is_reserved = any(amount and reserved_resources.get(name) for name, amount in resources.items())
+        return is_reserved or not self.has_known_resources
 
     def cpus_outside_placement_group(self) -> float:
         """Return the number of CPUs that a calling task or actor has reserved, or 0 if it runs in a placement group."""
-        return self.resources.get("CPU", 0.0) if self.group is None and not self.is_job else 0.0
+        return self.resources.get("CPU", 0.0) if self.group is None and not (self.is_job or self.is_parent) else 0.0
 
     def describe(self, spec: RunSpec, free_resources: Resources) -> str | None:
         """Return advice for the user if the caller has reserved resources that the run lacks, and None otherwise."""
@@ -197,10 +223,18 @@ class Caller:
             scarce_names = set(bundle)
 
         reserved_resources = self.resources if self.group is None else self._group_resources()
-        if not any(reserved_resources.get(name) for name in scarce_names):
+        if self.has_known_resources and not any(reserved_resources.get(name) for name in scarce_names):
             return None
 
         reservation = describe_resources(reserved_resources)
+        if self.is_parent:
+            holder = "the Ray task that has started this process may itself hold resources"
+            if self.has_known_resources:
+                holder = f"the Tune trial or Ray actor that has started this process itself holds {reservation}"
+            return (
+                f"{holder}, which the workers can't use. To train on that parent's own CPUs and GPUs, as torchrun does,"
+                " pass --standalone to `raylaunch run` or `raylaunch wrap`, or set RAY_ADDRESS=local for this process"
+            )
         if self.is_job:
             return (
                 f"the entry point of this job itself holds {reservation}, which the workers can't use: submit jobs"

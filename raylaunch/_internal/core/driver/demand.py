@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import bisect
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from raylaunch._internal.core.protocol.events import OthersWaiting, WaitingRequest
@@ -72,6 +72,7 @@ def assess(
     total: Resources,
     free: Resources,
     capacities: Mapping[str, int],
+    used_groups: Collection[int],
 ) -> OthersWaiting:
     """Return the event that tells a run's coordinator about the requests that could use the run's resources.
 
@@ -82,6 +83,7 @@ def assess(
         total: The resources of the idle cluster.
         free: The resources that are free now.
         capacities: How many of the run's bundles each suitable node could hold.
+        used_groups: The ids of the run's placement groups that the latest generation uses.
     """
     own_bundles = [bundle for bundle in reservations if bundle.run == spec.run_id]
     borrowed = [bundle for bundle in own_bundles if bundle.growth_group]
@@ -100,7 +102,7 @@ def assess(
     repair: list[Reservation] = []
     remaining = free
     if own_request is not None:
-        repair = _needed_bundles(own_request, borrowed, free) or []
+        repair = _needed_bundles(own_request, borrowed, free, used_groups=used_groups) or []
         unplaced, remaining = _place(own_request, changed(free, released=repair))
         borrowed = [] if unplaced else [bundle for bundle in borrowed if bundle not in repair]
 
@@ -109,9 +111,11 @@ def assess(
         if request is own_request or not fits(request, total):
             continue
         nodes = _contested_nodes(request, spec, free) & suitable_nodes
-        needed = _needed_bundles(request, borrowed, remaining)
+        needed = _needed_bundles(request, borrowed, remaining, used_groups=used_groups)
         contested_nodes |= nodes
-        groups = () if needed is None else tuple(bundle.growth_group for bundle in repair + needed)
+        # If the request waits for other jobs too, the run only refrains from growing where the request waits.
+        unused = [bundle for bundle in borrowed if bundle.node in nodes and bundle.growth_group not in used_groups]
+        groups = tuple(bundle.growth_group for bundle in (unused if needed is None else repair + needed))
         if groups or (nodes and len(reported) < MAX_REPORTED_REQUESTS):
             turn = _count_earlier_lenders(spec.run_id, request, reservations, free) if needed else 0
             reported.append(WaitingRequest(name=request.name, needed_groups=groups, turn=turn))
@@ -140,15 +144,18 @@ def _contested_nodes(request: Request, spec: RunSpec, free: Resources) -> set[st
     return {node for shape in shapes for node in shape.nodes}
 
 
-def _needed_bundles(request: Request, borrowed: Sequence[Reservation], free: Resources) -> list[Reservation] | None:
+def _needed_bundles(
+    request: Request, borrowed: Sequence[Reservation], free: Resources, *, used_groups: Collection[int]
+) -> list[Reservation] | None:
     """Return the growth bundles to release for a request, or None if no release would make the request fit."""
     candidates = [bundle for bundle in borrowed if any(bundle.node in shape.nodes for shape in request.shapes)]
     counts = Counter(bundle.node for bundle in candidates)
 
-    def preference(bundle: Reservation) -> tuple[int, int, str, int]:
+    def preference(bundle: Reservation) -> tuple[bool, int, int, str, int]:
         # A large bundle needs fewest releases on a node that is partly free. Otherwise the run vacates whole nodes.
         free_count = count_fitting(bundle.resources, free.get(bundle.node, {}))
-        return -free_count, -counts[bundle.node], bundle.node, -bundle.growth_group
+        needs_restart = bundle.growth_group in used_groups
+        return needs_restart, -free_count, -counts[bundle.node], bundle.node, -bundle.growth_group
 
     choices = [[bundle] for bundle in sorted(candidates, key=preference)]
     return _smallest_release(request, choices, free)

@@ -94,6 +94,10 @@ class Executor:
         self._domains: dict[str, str] = {}
         #: Nodes that have reported themselves unhealthy. They don't count towards the cluster's size.
         self.unhealthy_nodes: frozenset[str] = frozenset()
+        #: The ids of the placement groups that the latest generation uses.
+        self.used_groups: frozenset[int] = frozenset()
+        #: The id of each live worker's placement group, by worker id.
+        self._worker_groups: dict[int, int] = {}
 
         #: The node of each live worker, by worker id.
         self._worker_nodes: dict[int, str] = {}
@@ -210,8 +214,9 @@ class Executor:
                 commands_by_node.setdefault(node, []).append(replace(command, workers=tuple(workers)))
 
     def send(self, node: str, commands: list[Command]) -> None:
-        group_ids = [command.group for command in commands if isinstance(command, StartWorker)]
-        groups = {group_id: self._groups[group_id].result() for group_id in group_ids}
+        group_ids = {command.worker: command.group for command in commands if isinstance(command, StartWorker)}
+        self._worker_groups.update(group_ids)
+        groups = {group_id: self._groups[group_id].result() for group_id in group_ids.values()}
         if self._borrowed:
             commands = [self._borrowed.translate(command) for command in commands]
         has_promotion = any(isinstance(command, Promote) for command in commands)
@@ -257,6 +262,7 @@ class Executor:
             self._function_holders.clear()
             self.silent_nodes.clear()
         self._function_holders.update(nodes)
+        self.used_groups = frozenset(self._worker_groups.get(worker, 0) for worker in workers)
         for hooks in self.hooks:
             hooks.before_generation(workers, nodes)
 
@@ -426,6 +432,7 @@ class Executor:
             ray_private.hidden_workers().append((event.host, event.pid))
         if isinstance(event, events.WorkerLost) and event.certain:
             node = self._worker_nodes.pop(event.worker, None)
+            self._worker_groups.pop(event.worker, None)
             if node in self._released_nodes:
                 self._stop_unused_agents()
         if isinstance(event, (events.WorkerLost, events.WorkerFailed)) and event.ending.kind is EndKind.CANNOT_WORK:
@@ -447,6 +454,7 @@ class Executor:
         # try to form the next generation from the dead spares.
         for worker in sorted(workers, reverse=True):
             del self._worker_nodes[worker]
+            self._worker_groups.pop(worker, None)
             self._post(events.WorkerLost(worker=worker, ending=ending))
 
         # The agent's reaper may have died too. Then only a new agent can kill the workers' children, so start that

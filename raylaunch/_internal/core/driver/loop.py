@@ -509,7 +509,9 @@ class DriverLoop:
         """Return the state of the cluster as soon as Ray's control store answers, or None after `ray.shutdown()`."""
         while ray.is_initialized():
             try:
-                return await asyncio.to_thread(placement.survey, self._spec, self._executor.unhealthy_nodes)
+                return await asyncio.to_thread(
+                    placement.survey, self._spec, self._executor.unhealthy_nodes, self._executor.used_groups
+                )
             except Exception as error:  # The control store may be restarting.
                 logger.debug("can't read the state of the cluster: %r", error)
                 await asyncio.sleep(SURVEY_INTERVAL)

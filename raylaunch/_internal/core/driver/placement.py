@@ -258,10 +258,11 @@ class Survey:
         return has_same_size and has_same_block and self.growth == previous.growth
 
 
-def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset()) -> Survey:
+def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset(), used_groups: frozenset[int] = frozenset()) -> Survey:
     """Poll the state of the cluster. This takes a few milliseconds, but blocks while Ray's GCS is unavailable.
 
     If the run is still waiting for its minimum size, this also removes the placement groups of dead runs.
+    `used_groups` has the ids of the run's placement groups that the latest generation uses.
     """
     nodes = ask_ray(ray.nodes)
     live_nodes = [node for node in nodes if node["Alive"]]
@@ -286,7 +287,9 @@ def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset()) -> Survey:
     return Survey(
         dead=frozenset(node["NodeID"] for node in nodes if not node["Alive"]),
         draining={node: _seconds_until(deadline_ms) for node, deadline_ms in drain_deadlines.items()},
-        others=_assess_others(spec, groups, [node for node in live_nodes if node["NodeID"] not in drain_deadlines]),
+        others=_assess_others(
+            spec, groups, [node for node in live_nodes if node["NodeID"] not in drain_deadlines], used_groups
+        ),
         nodes=len(usable_nodes),
         enough=capacity >= spec.bounds.min_units and not is_infeasible,
         growth=_cluster_growth(usable_nodes),
@@ -312,7 +315,7 @@ def _is_pending(group: Mapping[str, Any]) -> bool:
 
 
 def _assess_others(
-    spec: RunSpec, groups: Sequence[Mapping[str, Any]], nodes: Sequence[Mapping[str, Any]]
+    spec: RunSpec, groups: Sequence[Mapping[str, Any]], nodes: Sequence[Mapping[str, Any]], used_groups: frozenset[int]
 ) -> OthersWaiting:
     """Read the waiting requests from Ray, and pass them to `demand.assess`. `nodes` accept new bundles."""
     if spec.borrowed:  # A run that uses its caller's bundles takes no resources from other jobs.
@@ -321,7 +324,7 @@ def _assess_others(
     reservations = _reservations(groups)
     requests = _group_requests(groups, reservations, nodes)
     if any(bundle.run == spec.run_id and bundle.growth_group for bundle in reservations):
-        requests += starved_requests(spec)
+        requests += _without_own_requests(spec, starved_requests(spec), groups)
     if not requests:
         return OthersWaiting(waiting=False)
     return demand.assess(
@@ -330,8 +333,35 @@ def _assess_others(
         reservations=reservations,
         total={node["NodeID"]: node["Resources"] for node in nodes},
         free=free_resources(),
+        used_groups=used_groups,
         capacities=_capacity_by_node(spec, [node for node in nodes if not _is_excluded(spec.exclude_nodes, node)]),
     )
+
+
+def _without_own_requests(
+    spec: RunSpec, requests: Sequence[demand.Request], groups: Sequence[Mapping[str, Any]]
+) -> list[demand.Request]:
+    """Leave out the waiting tasks and actors that may belong to the run's own data pipeline.
+
+    Ray 2.60 tells who has created a waiting actor, but not whose task waits. So in a run with `datasets`, only the
+    actors of other Ray jobs count. In any other run, everything counts except the actors that the ranks have created.
+    """
+    if not requests:
+        return []
+    actors = ask_ray(ray_private.waiting_actors)
+    if spec.has_datasets:
+        foreign_shapes = [actor.resources for actor in actors if not actor.is_of_this_job]
+        return [request for request in requests if request.shapes[0].resources in foreign_shapes][: len(foreign_shapes)]
+
+    own_groups = {info["placement_group_id"] for info in groups if _owner(info)[0] == spec.run_id}
+    own_shapes = [actor.resources for actor in actors if actor.creator_group in own_groups]
+    other_requests = []
+    for request in requests:
+        if request.shapes[0].resources in own_shapes:
+            own_shapes.remove(request.shapes[0].resources)
+        else:
+            other_requests.append(request)
+    return other_requests
 
 
 def _reservations(groups: Iterable[Mapping[str, Any]]) -> list[demand.Reservation]:

@@ -233,7 +233,8 @@ class WaitingRequest:
 
     #: A description for the user, which also identifies the request.
     name: str
-    #: The run's growth groups without which the request would fit. The tuple is empty if no such groups exist.
+    #: The run's growth groups without which the request would fit. If no such groups exist, these are the unused
+    #: growth groups on the nodes for which the request waits.
     needed_groups: tuple[int, ...] = ()
     #: The number of other runs that could make room too, and that go first.
     turn: int = 0

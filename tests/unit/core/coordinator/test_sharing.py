@@ -10,7 +10,7 @@ from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from tests.helpers.scenario import Scenario
-from tests.unit.core.coordinator.test_replacements import notices, pending, reserved_nodes, restart, training
+from tests.unit.core.coordinator.test_replacements import notices, offer, pending, reserved_nodes, restart, training
 
 IN_MEMORY = e.StateReport(snapshot=5)
 
@@ -122,6 +122,102 @@ def test_a_waiting_run_does_not_risk_its_only_copy_for_a_queued_run(checkpoint, 
     scenario.send(e.OthersWaiting, True, (e.WaitingRequest(name="run queued", needs_all=True),))
     scenario.wait(70)
     assert bool(reserved_nodes(scenario)) == remaining
+
+
+@pytest.mark.parametrize(("asks", "is_ready"), [(False, False), (True, False), (True, True)])
+def test_a_bundle_that_no_rank_uses_goes_back_at_once(asks, is_ready):
+    scenario = training((1, 2), "a", asks=asks)
+    scenario.wait(60)
+    offer(scenario, "b")
+    if is_ready:
+        scenario.start()
+    request(scenario, "b")
+    assert reserved_nodes(scenario) == "a"
+    assert bool(notices(scenario)) == is_ready
+
+
+def test_a_starting_run_gives_back_at_once():
+    scenario = Scenario((1, 2))
+    scenario.place(1, "a")
+    offer(scenario, "b")
+    request(scenario, "b")
+    assert reserved_nodes(scenario) == "a"
+
+
+def test_a_failure_does_not_make_a_bundle_unused():
+    scenario = Scenario((1, 2))
+    scenario.place(1, "a")
+    offer(scenario, "b")
+    scenario.start()
+    scenario.join()
+    request(scenario, "b")
+    scenario.fail(0)
+    assert reserved_nodes(scenario) == "ab"
+
+
+def seconds_until_restart(scenario: Scenario, node: str) -> int:
+    """Place the run's next request on a free node, and return the time until the ranks are asked to exit."""
+    for seconds in range(1000):
+        if pending(scenario) and node not in reserved_nodes(scenario):
+            offer(scenario, node)
+        scenario.start()
+        if "exit" in notices(scenario):
+            return seconds
+        scenario.wait(1)
+    raise AssertionError("the run doesn't use the node")
+
+
+@pytest.mark.parametrize(("is_new", "expected"), [(True, 0), (False, 10)])
+def test_a_run_hesitates_only_if_another_job_has_freed_the_resources(is_new, expected):
+    scenario = training((1, 2), "a")
+    scenario.send(e.ClusterMeasured, 2, True, e.Growth.BY_HAND)
+    scenario.wait(60)
+    if is_new:
+        scenario.send(e.ClusterMeasured, 3, True, e.Growth.BY_HAND)
+    assert seconds_until_restart(scenario, "b") == pytest.approx(expected, abs=1)
+
+
+def after_giving_back(times: int, **spec: Any) -> Scenario:
+    """Return a run on the nodes a and b, which has taken node c in several pauses of another job."""
+    scenario = training((1, 3), "ab", **spec)
+    for _ in range(times):
+        scenario.wait(100)
+        offer(scenario, "c")
+        request(scenario, "c")
+        scenario.send(e.OthersWaiting, False)
+    return scenario
+
+
+def test_the_wait_before_growth_doubles_up_to_a_limit():
+    waits = [seconds_until_restart(after_giving_back(times), "c") for times in (1, 2, 3, 4, 20)]
+    assert waits == pytest.approx([30, 60, 120, 240, 240], abs=2)
+
+
+@pytest.mark.parametrize(("trial_seconds", "expected"), [(1800, 160), (3700, 0)])
+def test_the_wait_outlasts_a_long_trial_but_is_forgotten(trial_seconds, expected):
+    scenario = after_giving_back(4)
+    scenario.wait(trial_seconds)
+    assert seconds_until_restart(scenario, "c") == pytest.approx(expected, abs=1)
+
+
+def test_the_wait_does_not_delay_the_replacement_of_a_draining_node():
+    scenario = after_giving_back(4)
+    scenario.wait(11)
+    scenario.send(e.NodeDraining, "b", 120.0)
+    offer(scenario, "d")
+    request(scenario, "d")
+    scenario.start()
+    assert restart(scenario) == "ad"
+
+
+def test_the_wait_does_not_delay_the_replacement_of_a_lost_node():
+    scenario = after_giving_back(4, max_restarts=1)
+    scenario.send(e.NodeLost, "b")
+    scenario.wait(5)
+    scenario.start()
+    scenario.join()
+    scenario.wait(11)
+    assert seconds_until_restart(scenario, "d") <= 1
 
 
 def test_growth_avoids_only_the_nodes_for_which_others_wait():

@@ -21,7 +21,7 @@ def job(*shapes: Shape, strategy: str = "PACK") -> Request:
 
 
 def estimate(
-    *requests: Request, ours: str, theirs: str = "", usable: str = "abc", use_gpu: bool = True
+    *requests: Request, ours: str, theirs: str = "", usable: str = "abc", use_gpu: bool = True, unused: str = ""
 ) -> OthersWaiting:
     """Assess the requests for a run with one bundle for each letter in `ours`. The first bundle is its minimum."""
     spec = make_spec(run_id="ours", num_workers=(1, 12), use_gpu=use_gpu)
@@ -30,7 +30,13 @@ def estimate(
         reservations.append(Reservation(node=node, resources=spec.bundle_resources, run="ours", growth_group=index))
     free = changed(TOTAL, taken=reservations)
     return assess(
-        spec, requests, reservations=reservations, total=TOTAL, free=free, capacities=dict.fromkeys(usable, 4)
+        spec,
+        requests,
+        reservations=reservations,
+        total=TOTAL,
+        free=free,
+        capacities=dict.fromkeys(usable, 4),
+        used_groups=[index for index, node in enumerate(ours) if node not in unused],
     )
 
 
@@ -52,6 +58,16 @@ def estimate(
 def test_the_run_releases_no_more_than_is_needed(requests, ours, theirs, released):
     others = estimate(*requests, ours=ours, theirs=theirs)
     assert sorted(ours[group] for request in others.requests for group in request.needed_groups) == list(released)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "released"),
+    [pytest.param(gpus(1), "c", id="they suffice"), pytest.param(gpus(4, count=2), "cc", id="nothing suffices")],
+)
+def test_unused_bundles_go_back_first(wanted, released):
+    ours = "aaaabbbbcc"
+    [request] = estimate(job(wanted), ours=ours, theirs="cc", unused="c").requests
+    assert "".join(ours[group] for group in request.needed_groups) == released
 
 
 def test_a_request_that_cannot_use_the_runs_resources_has_no_effect():

@@ -113,6 +113,7 @@ def bundles_placed(state: CoordinatorState, event: events.BundlesPlaced) -> None
         state.output.explain("the run is about to end")
         return
 
+    group.placed_at = state.now
     for bundle, node_id in zip(group.bundles, event.nodes, strict=True):
         if not bundle.placed:
             cluster.place(bundle, node_id)

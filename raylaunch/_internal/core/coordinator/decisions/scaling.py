@@ -84,6 +84,7 @@ LONG_WARNING_SECONDS = 60.0
 
 def update_placement_groups(state: CoordinatorState) -> None:
     _release_colocated_bundles(state)
+    sharing.give_back_unused_groups(state)
     if _is_fully_placed(state):
         return
     exclusion.review_exclusions(state)
@@ -490,7 +491,8 @@ def _poll_growth(state: CoordinatorState) -> bool:
         return False
     has_new_bundles = _allows_larger_size(state, state.cluster.unoccupied[BundleState.USABLE])
     would_grow = has_new_bundles and _next_bundle_count(state) > _current_bundle_count(state)
-    return (would_grow or _may_give_up_surplus(state)) and _poll_restart_allowed(state)
+    may_grow = would_grow and sharing.poll_probation(state)
+    return (may_grow or _may_give_up_surplus(state)) and _poll_restart_allowed(state)
 
 
 def _poll_restart_allowed(state: CoordinatorState) -> bool:

@@ -1,19 +1,24 @@
 """Decides when a run releases resources for the other jobs of a shared cluster (ADR 58).
 
 A run owns its minimum size, and borrows the rest. The event `OthersWaiting` tells which requests could use the run's
-resources, and which resources each request needs. There are three responses:
+resources, and which resources each request needs. There are four responses:
 
 - The run doesn't grow on the nodes for which a request waits (see `scaling.py`).
-- A training run *gives back* growth groups to a request that has waited for a minute. This is a planned change, and
-  happens only if no step is lost.
+- The run *gives back* at once the growth groups that no rank uses yet.
+- A training run gives back other growth groups to a request that has waited for a minute. This is a planned change,
+  and happens only if no step is lost.
 - A run that is below its minimum size releases all of its workers if another run can then train (see `formation.py`).
+
+Resources that become free may only be in a pause, such as between two trials of a sweep. So a new bundle has a
+*probation*, during which the run holds the bundle without using it. After each giving back, the run waits twice as long
+before it requests bundles, and the probation doubles too. Neither wait grows for the replacement of a node.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
 
-from raylaunch._internal.core.coordinator.cluster_state import BundleState, Group
+from raylaunch._internal.core.coordinator.cluster_state import BundleKey, BundleState, Group
 from raylaunch._internal.core.coordinator.ranks import snapshot_holders
 from raylaunch._internal.core.coordinator.state import CoordinatorState
 from raylaunch._internal.core.protocol.commands import Level
@@ -26,8 +31,14 @@ TURN_SECONDS = 30.0
 DEADLOCK_SECONDS = 5.0
 #: After giving back, a run requests no growth for this long, so that the other job gets the resources.
 HANDOVER_SECONDS = 10.0
+#: The probation in a run that hasn't given back recently. The value is chosen.
+PROBATION_SECONDS = 10.0
+#: The driver may report a new node this long before Ray places a bundle there.
+NEW_NODE_SECONDS = 3.0
 #: The beginning of the `Notice.reason` that the ranks receive before the run gives back.
 REASON = "the run gives resources back"
+
+_AVAILABLE_STATES = (BundleState.USABLE, BundleState.STARTING)
 
 
 def poll_blocked_run(state: CoordinatorState) -> str | None:
@@ -44,8 +55,43 @@ def poll_blocked_run(state: CoordinatorState) -> str | None:
 
 
 def poll_handover(state: CoordinatorState) -> bool:
-    """Return whether other jobs have had enough time to take the resources that the run has given back."""
-    return _poll_time(state, state.placement.gave_back_at + HANDOVER_SECONDS)
+    """Return whether other jobs have had enough time to use the resources that the run has given back."""
+    placement = state.placement
+    if not _poll_time(state, placement.gave_back_at + HANDOVER_SECONDS):
+        return False
+    seconds = HANDOVER_SECONDS * placement.backoff_factor(state.now) / 2  # The first giving back sets the factor to 2.
+    return _poll_time(state, placement.gave_back_at + seconds) or _needs_replacement(state)
+
+
+def poll_probation(state: CoordinatorState) -> bool:
+    """Return whether the run has held its new bundles for long enough to grow. If not, request a `Tick`."""
+    placed_times = [group.placed_at for group in _unused_groups(state)]
+    if not placed_times or _needs_replacement(state):
+        return True
+
+    factor = state.placement.backoff_factor(state.now)
+    seconds = PROBATION_SECONDS * factor
+    if factor == 1:
+        capacity = state.placement.capacity
+        has_new_nodes = capacity is None or capacity.at > min(placed_times) - NEW_NODE_SECONDS
+        seconds = 0.0 if has_new_nodes else min(seconds, state.spec.timeouts.min_generation_age)
+    elif state.run.first_warning(f"probation of {seconds} s"):
+        state.log(f"the run grows when no other job has asked for its new resources for {seconds:.0f} s")
+    # Bundles that arrive one by one must not postpone the growth forever.
+    began_at = min(max(placed_times), min(placed_times) + seconds)
+    return _poll_time(state, began_at + seconds)
+
+
+def give_back_unused_groups(state: CoordinatorState) -> None:
+    """Release the growth groups that other jobs need and no rank uses. This costs no restart, so nobody has to wait."""
+    requests = state.placement.others.requests
+    names = {group_id: request.name for request in requests for group_id in request.needed_groups}
+    if not names or not state.spec.grow or _has_ranks_to_move(state):
+        return
+    owed = {group: names[group.id] for group in _unused_groups(state) if group.id in names}
+    if owed and len(_remaining_bundle_nodes(state, owed)) >= state.spec.bounds.min_units:
+        state.log(describe(owed))
+        give_back(state, owed)
 
 
 def poll_owed_groups(state: CoordinatorState, *, have_ranks_exited: bool = False) -> dict[Group, str]:
@@ -79,7 +125,7 @@ def poll_owed_groups(state: CoordinatorState, *, have_ranks_exited: bool = False
 
 def give_back(state: CoordinatorState, owed: dict[Group, str]) -> None:
     state.release_groups(list(owed))
-    state.placement.record_giving_back(state.now)
+    state.placement.record_giving_back(state.now, kept_bundles=state.fitting_units(_surviving_bundle_count(state)))
 
 
 def describe(owed: dict[Group, str]) -> str:
@@ -89,6 +135,35 @@ def describe(owed: dict[Group, str]) -> str:
     first_name, *other_names = dict.fromkeys(owed.values())
     others = f" and {len(other_names)} more" if other_names else ""
     return f"{REASON} for {first_name}{others}"
+
+
+def _used_keys(state: CoordinatorState) -> set[BundleKey]:
+    """Return the bundles of the latest generation. Even after its end, their nodes may store a snapshot."""
+    return {key for keys in state.rank_order.last_layout.values() for key in keys}
+
+
+def _unused_groups(state: CoordinatorState) -> list[Group]:
+    """Return the growth groups into which the run could grow. A group on a silent node is of no use to anyone."""
+    used_keys = _used_keys(state)
+    bundles = [bundle for bundle in state.cluster.growth_bundles() if bundle.state in _AVAILABLE_STATES]
+    return [bundle.group for bundle in bundles if bundle.key not in used_keys]
+
+
+def _surviving_bundle_count(state: CoordinatorState) -> int:
+    """Return how many bundles of the latest generation the next generation could use too."""
+    available_keys = {bundle.key for bundle in state.cluster.bundles() if bundle.state in _AVAILABLE_STATES}
+    return len(available_keys & _used_keys(state))
+
+
+def _has_ranks_to_move(state: CoordinatorState) -> bool:
+    """Return whether a draining node has bundles of the latest generation, which unused bundles will replace."""
+    return not state.cluster.draining_nodes.isdisjoint(state.rank_order.last_layout)
+
+
+def _needs_replacement(state: CoordinatorState) -> bool:
+    """Return whether the run lacks bundles that it hasn't given back, because their nodes are lost or unusable."""
+    wanted_count = max(state.placement.kept_bundles, state.spec.bounds.min_units)
+    return _has_ranks_to_move(state) or _surviving_bundle_count(state) < wanted_count
 
 
 def _answers_notices(state: CoordinatorState, request_name: str) -> bool:
@@ -111,7 +186,7 @@ def _explain_refusal(state: CoordinatorState, request_name: str, reason: str) ->
 def _remaining_bundle_nodes(state: CoordinatorState, released: Collection[Group]) -> list[str]:
     """Return the node of each bundle that the next generation could use without the released groups."""
     bundles = [bundle for bundle in state.cluster.bundles() if bundle.group not in released]
-    return [bundle.node for bundle in bundles if bundle.state in (BundleState.USABLE, BundleState.STARTING)]
+    return [bundle.node for bundle in bundles if bundle.state in _AVAILABLE_STATES]
 
 
 def _keeps_all_steps(state: CoordinatorState, released: Collection[Group], *, have_ranks_exited: bool) -> bool:

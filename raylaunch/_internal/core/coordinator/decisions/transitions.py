@@ -156,6 +156,7 @@ def _enter_running(state: CoordinatorState) -> None:
     """Announce that the generation has formed, and do the work that had to wait until all ranks had joined."""
     generation = state.generation
     generation.record_formed(state.now)
+    state.placement.record_size(generation.world_size // state.spec.bounds.unit)
     spares.request(state)
 
     size = f"{generation.world_size}/{state.spec.bounds.max_workers} on {plural(generation.num_nodes, 'node')}"
