@@ -54,8 +54,11 @@ class Scenario:
         ray_start_seconds = spec.pop("ray_start_seconds", 0.0)
         versions, latest = spec.pop("versions", {}), spec.pop("latest", ())
         job_stop_seconds = spec.pop("job_stop_seconds", None)
+        has_own_ray = spec.pop("has_own_ray", False)
         self.spec = make_spec(num_workers=num_workers, timeouts=timeouts, **{"run_id": "scenario", **spec})
-        self.spec = replace(self.spec, versions=versions, latest=latest, job_stop_seconds=job_stop_seconds)
+        self.spec = replace(
+            self.spec, versions=versions, latest=latest, job_stop_seconds=job_stop_seconds, has_own_ray=has_own_ray
+        )
         #: Whether the program asks for notices. The driver answers for one that doesn't.
         self.asks = False
         #: The nodes whose raylet has exited. A probe reports these nodes.

@@ -9,9 +9,10 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable
 
+from raylaunch._internal.core.coordinator.decisions.outages import RAYS_VERDICT_SECONDS
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import RequestBundles
-from raylaunch._internal.options import RunSpec
+from raylaunch._internal.options import DEFAULT_OUTAGE_SECONDS, RunSpec
 from tests.simulator.fake_parts import FakeClock, FakeGroup, FakeNode, FakeWorker
 
 
@@ -160,7 +161,12 @@ class FakePlacement:
     def is_overdue(self, name: str) -> bool:
         """Return whether a node has been cut off for longer than the run waits, and Ray still counts it as alive."""
         node = self.nodes[name]
-        return node.alive and node.cut_at is not None and self.clock.now > node.cut_at + self.spec.unreachable_seconds
+        if not node.alive or node.cut_at is None:
+            return False
+        limit = self.spec.unreachable_seconds
+        if limit == DEFAULT_OUTAGE_SECONDS and not self.spec.has_own_ray:
+            limit = RAYS_VERDICT_SECONDS
+        return self.clock.now > node.cut_at + limit
 
     def units(self) -> int:
         """Return how many bundles the run could use: those that it holds on good nodes, and those that would fit.

@@ -329,7 +329,7 @@ def start_on(scenario: Scenario, nodes: str) -> None:
 
 def without_node_b(num_workers: int | tuple[int, int], nodes: str = "ab", **spec: Any) -> Scenario:
     """Return a run that has just given up node b."""
-    scenario = training(num_workers, nodes, max_restarts=1, **spec)
+    scenario = training(num_workers, nodes, max_restarts=1, **{"has_own_ray": True, **spec})
     limit = int(scenario.spec.unreachable_seconds)
     stay_silent(scenario, "b", range(limit))
     assert not pending(scenario)
@@ -357,13 +357,21 @@ def test_a_fixed_run_replaces_a_silent_node(do_others_wait):
 
 @pytest.mark.parametrize("nodes", ["ab", "ba"], ids=["growth group", "minimum group"])
 def test_an_elastic_run_shrinks_and_grows_onto_the_replacement(nodes):
-    scenario = without_node_b((1, 2), nodes)
+    scenario = without_node_b((1, 2), nodes, has_own_ray=False)
     assert nodes_with_ranks(scenario) == "a"
     offer(scenario, "c")
     start_on(scenario, "c")
     stay_silent(scenario, "b", range(11, 23))
     start_on(scenario, "a")
     assert restart(scenario) == "ac"
+
+
+def test_a_fixed_run_leaves_the_free_node_to_an_existing_ray_whose_verdict_is_due():
+    scenario = without_node_b(2, has_own_ray=False)
+    stay_silent(scenario, "b", range(52, 70))
+    assert not pending(scenario)
+    stay_silent(scenario, "b", range(70, 80))
+    assert pending(scenario), "this cluster has raised Ray's limit"
 
 
 def test_a_returning_node_cancels_the_request_for_its_replacement():

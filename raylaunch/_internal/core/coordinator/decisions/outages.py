@@ -26,12 +26,14 @@ from raylaunch._internal.core.coordinator.decisions import failures, formation, 
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol import events
 from raylaunch._internal.core.protocol.commands import Level
-from raylaunch._internal.options import LEASE_RETRY_SECONDS, MAX_RETRANSMISSION_SECONDS
+from raylaunch._internal.options import DEFAULT_OUTAGE_SECONDS, LEASE_RETRY_SECONDS, MAX_RETRANSMISSION_SECONDS
 from raylaunch.errors import Ending, EndKind
 
 #: The coordinator waits this much longer than a node that is cut off, because the two sides may notice the outage up
 #: to a second apart.
 FENCE_MARGIN_SECONDS = 1.0
+#: With its default settings, Ray 2.60 has declared a silent node dead after this many seconds.
+RAYS_VERDICT_SECONDS = 75.0
 #: Once a node has been unreachable for this long, it is taken as the root cause of connection errors on other nodes.
 SUSPECT_SECONDS = 1.0
 #: `NodeUnreachable` repeats about once per second, and less often in a run on many nodes (see `liveness.py`). A node
@@ -110,7 +112,7 @@ def _give_up(state: CoordinatorState, node: Node, event: events.NodeUnreachable)
         if slot.spare is not None and slot.spare.process is not None:
             startup_failures.handle_spare_failure(state, slot.spare, Ending(EndKind.NODE_LOST))
     state.cluster.set_suspect(node.id, suspect=True)
-    if not event.refused:  # A refusal fails Ray's health checks at once, so Ray moves the bundles within 15 s.
+    if not _is_rays_verdict_near(state, event):
         state.cluster.abandon(node)
 
     message = f"no answer for {event.seconds:.0f} s; to wait longer, raise {_SETTING}"
@@ -118,6 +120,17 @@ def _give_up(state: CoordinatorState, node: Node, event: events.NodeUnreachable)
     for slot in slots:
         if slot.member is not None:
             failures.handle_rank_exit(state, slot.member, ending, ago=event.seconds)
+
+
+def _is_rays_verdict_near(state: CoordinatorState, event: events.NodeUnreachable) -> bool:
+    """Return whether Ray is about to move the node's bundles itself.
+
+    A replacement would then gain only seconds, and could take the room that the minimum group needs. Ray 2.60 would
+    retry that group without a pause, and place no group of any other job (ray#65970).
+    """
+    if event.refused:  # A refusal fails Ray's health checks at once.
+        return True
+    return not state.spec.has_own_ray and DEFAULT_OUTAGE_SECONDS <= event.seconds < RAYS_VERDICT_SECONDS
 
 
 def _log_wait(state: CoordinatorState, node: Node, event: events.NodeUnreachable, *, seconds_left: float) -> None:

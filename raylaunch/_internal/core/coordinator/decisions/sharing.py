@@ -104,6 +104,8 @@ def poll_owed_groups(state: CoordinatorState, *, have_ranks_exited: bool = False
             continue
         due_at = max(wait.since, state.placement.gave_back_at) + PATIENCE_SECONDS + request.turn * TURN_SECONDS
         groups = [state.cluster.groups[group_id] for group_id in request.needed_groups]
+        if any(group.bundles[0].node in state.cluster.abandoned_nodes for group in groups):
+            continue  # The other job couldn't use that node either.
         needs_restart = have_ranks_exited or any(group.bundles[0].occupied for group in groups)
         if not _poll_time(state, due_at) or (needs_restart and not _answers_notices(state, request.name)):
             continue
