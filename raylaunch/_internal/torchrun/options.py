@@ -392,8 +392,8 @@ RAY = (
     ),
     Option(
         ("--unreachable-timeout",),
-        help="seconds to wait for a node that is cut off (default: 9 for an elastic run that may restart, and otherwise"
-        " 300, or 50 on an existing Ray cluster)",
+        help="seconds to wait for a node that is cut off (default: 50, or 9 for an elastic run. Without restarts: 300,"
+        " or 50 on an existing Ray cluster)",
         metavar="SECONDS",
     ),
     Option(
