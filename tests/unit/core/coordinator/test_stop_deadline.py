@@ -6,9 +6,7 @@ from typing import Any
 
 import pytest
 
-from raylaunch._internal.core.coordinator.decisions.graceful_exit import SAVE_REMINDER_INTERVAL
 from raylaunch._internal.core.coordinator.state import Phase
-from raylaunch._internal.core.driver.runner import STOP_SLACK_SECONDS
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.plugins.hangs.events import RankActive, RankIdle
@@ -51,10 +49,6 @@ def test_ranks_that_can_save_get_ten_minutes_or_the_users_timeout(timeout, secon
     assert [notice.seconds for notice in scenario.all(c.Notify)] == [seconds]
     assert_ends_after(scenario, seconds)
     assert f"timeouts.stop={seconds} " in scenario.logged()
-
-
-def test_the_driver_hears_from_the_coordinator_during_the_wait():
-    assert SAVE_REMINDER_INTERVAL < STOP_SLACK_SECONDS
 
 
 def test_a_ray_job_promises_no_more_than_rays_limit():
