@@ -48,7 +48,7 @@ def test_a_status_exists_from_the_first_event():
 
 
 def test_512_ranks_fit_on_a_page(monkeypatch):
-    monkeypatch.setattr("tests.helpers.scenario.check", lambda _: None)  # after each event it looks at all ranks
+    monkeypatch.setattr("tests.helpers.scenario.check", lambda *_: None)  # after each event it looks at all ranks
     scenario = large_run()
     now = EPOCH + scenario.now
     began = time.thread_time()
