@@ -74,7 +74,7 @@ def train(
     return {"accuracy": accuracy(network, test_data, context.device), "weights": network.cpu().state_dict()}
 
 
-def accuracy(network: nn.Module, data: TensorDataset, device: str) -> float:
+def accuracy(network: nn.Module, data: TensorDataset, device: torch.device) -> float:
     """Return the fraction of the images that the network classifies correctly."""
     images, labels = data.tensors
     with torch.no_grad():

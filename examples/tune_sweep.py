@@ -37,7 +37,7 @@ def train(lr: float) -> None:
 
     def endless_batches() -> Iterator[dict[str, torch.Tensor]]:
         while True:  # Each iteration is one epoch.
-            yield from context.dataset_shard("train").iter_torch_batches(batch_size=64 // context.world_size)
+            yield from context.get_dataset_shard("train").iter_torch_batches(batch_size=64 // context.world_size)
 
     model = DistributedDataParallel(nn.Linear(1, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)

@@ -27,6 +27,8 @@ from raylaunch.errors import ConfigError
 if TYPE_CHECKING:
     from pathlib import Path
 
+    import torch
+
     from raylaunch._internal.core.rank.step_loop import StepLoop
 
 #: The exclusive upper bound for step numbers. `rank/step_loop.py` packs a step and a rank into one 64-bit integer.
@@ -84,13 +86,13 @@ class Context:
     #: limits only the restarts without progress.
     restart_count: int = 0
     max_restarts: int = 0
-    #: A device string for torch, such as "cuda:1" or "cpu". Under torchrun, it is a GPU if CUDA is available.
-    device: str = "cpu"
     master_addr: str = "127.0.0.1"
     master_port: int = 0
     #: The world sizes that this run can have, in ascending order. The value is a tuple, or a `range` if the bounds of
     #: an elastic run allow more than 1024 sizes. Outside a raylaunch run, it contains only the current world size.
     world_sizes: Sequence[int] = field(default=(), repr=False)
+    #: The name of the device, or None under torchrun, which assigns no device.
+    _device_name: str | None = field(default="cpu", repr=False)
     _is_current: Callable[[], bool] = field(default=_always_current, repr=False, compare=False)
     #: The path of the control page that this rank shares with its node agent.
     _control_page: Path | None = field(default=None, repr=False, compare=False)
@@ -99,6 +101,21 @@ class Context:
     def __post_init__(self) -> None:
         if not self.world_sizes:
             object.__setattr__(self, "world_sizes", (self.world_size,))
+
+    @property
+    def device(self) -> torch.device:
+        """This rank's device, such as `torch.device("cuda:1")`. Only this attribute imports torch.
+
+        Under torchrun, the device is the GPU whose index is LOCAL_RANK modulo the number of visible GPUs, or the CPU if
+        CUDA isn't available.
+        """
+        import torch
+
+        if self._device_name is not None:
+            return torch.device(self._device_name)
+        # This initializes the CUDA driver, after which changes to CUDA_VISIBLE_DEVICES have no effect.
+        count = torch.cuda.device_count() if torch.cuda.is_available() else 0
+        return torch.device(f"cuda:{self.local_rank % count}" if count else "cpu")
 
     def is_current(self) -> bool:
         """Return whether this process still belongs to the current generation of the run.
@@ -261,7 +278,7 @@ class Context:
         if self._control_page is not None:
             append_report(self._control_page.parent, line)
 
-    def dataset_shard(self, name: str) -> Any:
+    def get_dataset_shard(self, name: str) -> Any:
         """Return this rank's shard of a dataset, as a `ray.data.DataIterator`.
 
         Each pass over the shard is one epoch, which starts when all ranks have begun to iterate. Up to `world_size - 1`
@@ -271,7 +288,7 @@ class Context:
         Example:
             Train for one epoch::
 
-                shard = context.dataset_shard("train")
+                shard = context.get_dataset_shard("train")
                 for batch in shard.iter_torch_batches(batch_size=64, device=context.device):
                     train_step(batch)
 
@@ -283,7 +300,7 @@ class Context:
         """
         if self._shards is None:
             raise ConfigError(
-                f"dataset_shard({name!r}): this process has no datasets; pass datasets={{{name!r}: dataset}} to"
+                f"get_dataset_shard({name!r}): this process has no datasets; pass datasets={{{name!r}: dataset}} to"
                 " raylaunch.run, and call this in the rank's own process"
             )
         return self._shards(name, self.rank)
@@ -291,28 +308,6 @@ class Context:
     @property
     def _loop(self) -> StepLoop | None:
         return None if self._control_page is None else current.step_loop(self._control_page)
-
-
-class _TorchrunContext(Context):
-    """The context of a rank that was started by torchrun instead of raylaunch.
-
-    The device is determined lazily. Determining it imports torch and initializes the CUDA driver, after which changes
-    to CUDA_VISIBLE_DEVICES have no effect. A program that only reads its rank must not trigger that initialization.
-    """
-
-    def __init__(self, **fields: Any) -> None:
-        super().__init__(**fields)
-        if "device" not in fields:
-            # The dataclass has stored its default device, which would hide the cached property.
-            del vars(self)["device"]
-
-    @functools.cached_property
-    def device(self) -> str:
-        """The GPU whose index is LOCAL_RANK modulo the number of visible GPUs, or the CPU if no GPU is visible."""
-        import torch
-
-        count = torch.cuda.device_count() if torch.cuda.is_available() else 0
-        return f"cuda:{self.local_rank % count}" if count else "cpu"
 
 
 def _validate_step_count(name: str, value: Any) -> int:
@@ -381,7 +376,7 @@ def context_from_environment(environ: Mapping[str, str]) -> Context:
         master_port=int(environ["MASTER_PORT"]),
     )
     if "RAYLAUNCH_AGENT" not in environ:
-        return _TorchrunContext(**torchrun_fields, run_id=environ["TORCHELASTIC_RUN_ID"])
+        return Context(**torchrun_fields, run_id=environ["TORCHELASTIC_RUN_ID"], _device_name=None)
     # The late import keeps `import raylaunch` fast.
     from raylaunch._internal.core.protocol.control_page import control_page_path
 
@@ -391,11 +386,11 @@ def context_from_environment(environ: Mapping[str, str]) -> Context:
     return Context(
         **torchrun_fields,
         # Unlike the variables above, CUDA_VISIBLE_DEVICES may be missing, because some scripts remove it.
-        device=f"cuda:{local_rank}" if environ.get("CUDA_VISIBLE_DEVICES") else "cpu",
+        _device_name=f"cuda:{local_rank}" if environ.get("CUDA_VISIBLE_DEVICES") else "cpu",
         run_id=environ["RAYLAUNCH_RUN_ID"],
         generation=generation,
         world_sizes=decode_world_sizes(environ.get("RAYLAUNCH_WORLD_SIZES", "")),
-        _is_current=lambda: ask_agent(agent_directory, f"{IS_CURRENT} {generation}", lease),
+        _is_current=functools.partial(ask_agent, agent_directory, f"{IS_CURRENT} {generation}", lease),
         _control_page=control_page_path(_exit_record_path(environ)),
     )
 

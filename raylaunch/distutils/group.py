@@ -125,7 +125,7 @@ def get_device_for_local_rank() -> str:
 
     context = get_context()
     if context.run_id:
-        return context.device
+        return str(context.device)
 
     device = f"cuda:{torch.cuda.current_device()}" if torch.cuda.is_available() else "cpu"
     logger.warning("no device has been assigned by setup or assign_device_for_local_rank: using %s", device)

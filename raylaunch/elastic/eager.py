@@ -58,7 +58,7 @@ def run_eagerly(
     process group already exists, that process group is used, and isn't destroyed afterwards.
     """
     store, port = process_group.open_store(HOST)
-    context = Context(run_id=RUN_ID, device=device, master_addr=HOST, master_port=port)
+    context = Context(run_id=RUN_ID, master_addr=HOST, master_port=port, _device_name=device)
     previous_context = get_context()
     enter_context(context)
     try:

@@ -308,7 +308,7 @@ class ElasticLauncher(RankInfo):
 
         context = get_context()
         if context.run_id:
-            return torch.device(context.device)
+            return context.device
         from raylaunch.elastic import eager
 
         try:

@@ -37,7 +37,7 @@ def train():
             return 0
         time.sleep(0.1)
         dist.barrier()
-    return len(list(context.dataset_shard("train").iter_rows()))
+    return len(list(context.get_dataset_shard("train").iter_rows()))
 
 timeouts = raylaunch.Timeouts(min_generation_age=0)
 rows = raylaunch.run(train, num_workers=(1, 3), datasets={"train": ray.data.range(12)}, spares=0, timeouts=timeouts)

@@ -213,7 +213,7 @@ def test_the_device_is_assigned_or_guessed(no_launcher, caplog):
     assert distutils.get_device_for_local_rank() == "cpu"
     assert "assign_device_for_local_rank" in caplog.text
     caplog.clear()
-    no_launcher.setattr(context, "_context", raylaunch.Context(run_id="r", device="cuda:1"))
+    no_launcher.setattr(context, "_context", raylaunch.Context(run_id="r", _device_name="cuda:1"))
     assert distutils.get_device_for_local_rank() == "cuda:1"
     no_launcher.setenv(distutils.CURRENT_DEVICE_STR, "put back")
     distutils.assign_device_for_local_rank(cpu=True, local_rank=3)

@@ -238,7 +238,7 @@ def test_local_rank_indexes_the_runs_gpus_of_the_node(two_nodes, other_jobs_gpu,
         devices = rank.env["CUDA_VISIBLE_DEVICES"].split(",")
         assert devices == sorted(set(devices))
         assert len(devices) == rank.context.local_world_size
-        assert rank.context.device == f"cuda:{rank.context.local_rank}"
+        assert str(rank.context.device) == f"cuda:{rank.context.local_rank}"
     (on_bigger_node,) = {rank.env["CUDA_VISIBLE_DEVICES"] for rank in ranks if rank.node == two_nodes.nodes[0]}
     assert other_jobs_gpu not in on_bigger_node.split(",")
 

@@ -1,4 +1,4 @@
-"""`datasets` and `dataset_shard`. These tests are marked `frameworks`, because Ray Data needs pyarrow and pandas."""
+"""`datasets` and `get_dataset_shard`. The tests are marked `frameworks`, because Ray Data needs pyarrow and pandas."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ def test_every_generation_gets_equal_shards(one_node, start):
     def train():
         context = raylaunch.get_context()
         with pytest.raises(raylaunch.ConfigError, match="'train'"):
-            context.dataset_shard("tarin")
-        shard = context.dataset_shard("train")
+            context.get_dataset_shard("tarin")
+        shard = context.get_dataset_shard("train")
         rows = []
 
         def batches():
@@ -77,11 +77,11 @@ def test_reading_leaves_nothing(one_node):
 
     def count(data):
         with pytest.raises(raylaunch.ConfigError, match="no datasets"):
-            raylaunch.get_context().dataset_shard("data")
+            raylaunch.get_context().get_dataset_shard("data")
         return len(list(data.iter_rows()))
 
     def peek():
-        return len(next(iter(raylaunch.get_context().dataset_shard("data").iter_batches(batch_size=2)))["id"])
+        return len(next(iter(raylaunch.get_context().get_dataset_shard("data").iter_batches(batch_size=2)))["id"])
 
     pooled = ray.data.range(8).map_batches(Same, compute=ray.data.ActorPoolStrategy(size=1), num_cpus=0.1)
     run = functools.partial(raylaunch.run, num_workers=1, spares=0)
@@ -97,7 +97,7 @@ def test_a_materialized_dataset_needs_no_free_cpu(one_node, start, caplog):
     import ray.data
 
     def train():
-        return len(list(raylaunch.get_context().dataset_shard("data").iter_rows()))
+        return len(list(raylaunch.get_context().get_dataset_shard("data").iter_rows()))
 
     datasets, half = {"data": ray.data.range(9, override_num_blocks=1).materialize()}, {"CPU": 2}
     assert start(train, datasets=datasets, num_workers=2, resources_per_worker=half).result().values == (4, 4)
@@ -118,7 +118,7 @@ def test_a_starved_dataset_is_reported_and_the_advised_maximum_works(one_node, s
     import ray.data
 
     def rows() -> int:
-        return sum(1 for _ in raylaunch.get_context().dataset_shard("train").iter_rows())
+        return sum(1 for _ in raylaunch.get_context().get_dataset_shard("train").iter_rows())
 
     options = {
         "datasets": {"train": ray.data.range(8, override_num_blocks=1)},
@@ -145,7 +145,7 @@ def test_reading_goes_on_with_fewer_ranks_after_a_drain(changing_nodes, start, t
 
         def batches():
             while True:
-                yield from context.dataset_shard("train").iter_batches(batch_size=4)
+                yield from context.get_dataset_shard("train").iter_batches(batch_size=4)
 
         with raylaunch.State({"model": torch.nn.ParameterList([torch.ones(1)])}, overhead=1) as state:
             for _ in zip(state.steps(10**9), batches(), strict=False):

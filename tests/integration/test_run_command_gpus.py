@@ -41,7 +41,7 @@ def test_each_gpu_gets_a_virtual_local_rank_and_the_launchers_mask_is_ignored(gp
 
 def test_forked_functions_see_their_gpus(gpu_node, start):
     def devices():
-        return raylaunch.get_context().device, os.environ["CUDA_VISIBLE_DEVICES"]
+        return str(raylaunch.get_context().device), os.environ["CUDA_VISIBLE_DEVICES"]
 
     run = start(devices, num_workers=2, use_gpu=True, backend="gloo", **light_forks())
     assert list(run.result()) == [("cuda:0", MASK), ("cuda:1", MASK)]

@@ -171,10 +171,9 @@ def _watching(nodes: Group) -> Iterator[None]:
 
 def _join_groups(results: Measurements, backend: str) -> list[dict[Group, Any]]:
     """Create all process groups, and return this rank's group for each round. In some rounds, a rank has no group."""
-    import torch
     import torch.distributed as dist
 
-    device_id = torch.device(get_context().device) if backend == "nccl" else None
+    device_id = get_context().device if backend == "nccl" else None
     members: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(members, results)
     rounds: list[dict[Group, Any]] = []
@@ -230,7 +229,7 @@ def _multiply_matrices() -> float:
     import torch
 
     device = get_context().device
-    size = CPU_MATRIX_SIZE if device == "cpu" else GPU_MATRIX_SIZE
+    size = CPU_MATRIX_SIZE if device.type == "cpu" else GPU_MATRIX_SIZE
     matrix = torch.rand(size, size, device=device)
     durations = [_time_call(lambda: matrix @ matrix)]  # The first call may spend seconds on loading cuBLAS.
     torch.distributed.barrier()

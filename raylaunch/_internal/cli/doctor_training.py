@@ -33,7 +33,7 @@ def train_and_compare() -> tuple[int, float]:
     from raylaunch.state.state import State
 
     context = get_context()
-    context.report({"device": "CPU" if context.device == "cpu" else _describe_gpu()})
+    context.report({"device": "CPU" if context.device.type == "cpu" else _describe_gpu()})
     is_killed_rank = context.generation == 1 and context.rank == context.world_size - 1
 
     model, optimizer = _set_up()

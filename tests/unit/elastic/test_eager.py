@@ -26,7 +26,7 @@ def what_it_sees(launcher, *, number):
         int(total),
         dist.get_backend(),
         environ,
-        context.device,
+        context.device.type,
         launcher.rank,
         launcher.world_size,
         launcher.master_port,

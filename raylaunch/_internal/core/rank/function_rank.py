@@ -109,7 +109,7 @@ class FunctionRank(WorkerProcess):
         self._call: Callable[[], Any] | None = None
         self._no_retry: NoRetry = ()
         self._value: Any = None
-        #: The function behind `Context.dataset_shard`. It is set only in an actor whose run has datasets.
+        #: The function behind `Context.get_dataset_shard`. It is set only in an actor whose run has datasets.
         self._shards: ShardGetter | None = None
         self._is_training = False
         self._must_check_seed = False

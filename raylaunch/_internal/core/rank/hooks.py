@@ -35,7 +35,7 @@ class RankHooks:
     #: Returns the reply for the agent: see `FunctionRank.import_early`. At most one plugin has this hook.
     import_early: Callable[[Path], tuple[str, ...] | Ending] | None = None
     #: Called with `CommandBatch.shards` when an actor becomes a rank of a run that has datasets. Returns the function
-    #: behind `Context.dataset_shard`. At most one plugin has this hook.
+    #: behind `Context.get_dataset_shard`. At most one plugin has this hook.
     open_shards: Callable[[Any], ShardGetter] | None = None
     #: Called with the worker's settings during the promotion, just before train_fn is unpickled.
     before_function_loads: Callable[[WorkerConfig], None] = do_nothing

@@ -1,4 +1,4 @@
-"""Gives each rank a shard of the run's `datasets`, for `Context.dataset_shard`.
+"""Gives each rank a shard of the run's `datasets`, for `Context.get_dataset_shard`.
 
 The number of shards depends on the world size, so the datasets are split again for each generation. The split is done
 by a *splitter*, an actor on the driver's node that owns all of Ray Data's work for that generation. When the generation

@@ -1,4 +1,4 @@
-"""Implements `Context.dataset_shard` in a rank, by fetching the shards that the generation's splitter has created."""
+"""Implements `Context.get_dataset_shard` in a rank, by fetching the shards from the generation's splitter."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class DatasetShards:
         """Return the shard. The first call waits until the datasets are split."""
         if os.getpid() != self._pid:  # Calls to Ray hang in a forked child.
             raise ConfigError(
-                f"dataset_shard({name!r}): a rank's child process can't use Ray; call it in train_fn, and give a"
+                f"get_dataset_shard({name!r}): a rank's child process can't use Ray; call it in train_fn, and give a"
                 " DataLoader num_workers=0"
             )
 
@@ -39,5 +39,5 @@ class DatasetShards:
 
         if name not in self._shards:
             dataset_names = ", ".join(map(repr, self._shards))
-            raise ConfigError(f"dataset_shard({name!r}): the run has no such dataset; it has {dataset_names}")
+            raise ConfigError(f"get_dataset_shard({name!r}): the run has no such dataset; it has {dataset_names}")
         return self._shards[name][rank]

@@ -87,7 +87,7 @@ def test_a_torchrun_rank_has_a_gpu_if_cuda_is_available(monkeypatch: pytest.Monk
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", mask)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: gpus > 0)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
-    assert copy.deepcopy(context).device == context.device == device
+    assert copy.deepcopy(context).device == context.device == torch.device(device)
 
 
 def test_torchrun_ranks_know_their_place(monkeypatch: pytest.MonkeyPatch):
