@@ -25,7 +25,7 @@ import psutil
 import torch
 
 import raylaunch
-from benchmarks.chaos_training import SAVE_EVERY, Files, Progress, train
+from benchmarks.chaos_training import SAVE_INTERVAL_SECONDS, Files, Progress, train
 from raylaunch.testing import LocalCluster
 
 NODES = 3
@@ -34,7 +34,7 @@ OPTIONS: dict[str, Any] = {"num_workers": NODES, "workers_per_node": 1, "max_res
 #: The timeout of each wait, in seconds. This value and the following values are chosen.
 TIMEOUT = 600.0
 #: The shortest and the longest outage of the storage, in seconds. A checkpoint becomes due during each outage.
-OUTAGE_SECONDS = (2 * SAVE_EVERY, 4 * SAVE_EVERY)
+OUTAGE_SECONDS = (2 * SAVE_INTERVAL_SECONDS, 4 * SAVE_INTERVAL_SECONDS)
 #: The shortest and the longest freeze, in seconds. The run waits for 50 s by default, and Ray for 62 s.
 FREEZE_SECONDS = (5.0, 40.0)
 #: The memory is compared only after this many faults, because the first faults import modules and fill caches.

@@ -21,7 +21,7 @@ import raylaunch
 from benchmarks.programs.model import BLOCK_SIZE, GPT, load_blocks
 
 #: The seconds between two checkpoints. The interval is short, so that each outage of the storage makes a save fail.
-SAVE_EVERY = 2.0
+SAVE_INTERVAL_SECONDS = 2.0
 #: In the disturbed training, each step also sleeps for this many seconds, as if it were waiting for a GPU. The sleep
 #: leaves CPU time to the starting processes, and lets the undisturbed training catch up quickly.
 STEP_SLEEP = 0.1
@@ -87,7 +87,7 @@ def train(files: Files, last_step: int | None = None) -> tuple[int, dict[str, to
 
     entries = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
     files.loading_notice.touch()
-    with raylaunch.State(entries, path=files.storage / "checkpoints", save_every=SAVE_EVERY) as state:
+    with raylaunch.State(entries, path=files.storage / "checkpoints", save_interval_s=SAVE_INTERVAL_SECONDS) as state:
         first_step = state.step
         # The loader's worker gives each rank a child process, which must not outlive the run either.
         batches = state.loader(load_blocks(), global_batch_size=GLOBAL_BATCH_SIZE, num_workers=1).endless()

@@ -26,12 +26,12 @@ from benchmarks.transformer import ENDLESS, Training
 from raylaunch._internal.core.protocol.agent_socket import AGENT_SOCKET
 from raylaunch._internal.core.system.linux import short_path
 from raylaunch.client import Client
-from raylaunch.state.pacing import SAVE_EVERY
+from raylaunch.state.pacing import SAVE_INTERVAL_SECONDS
 from raylaunch.testing import LocalCluster
 
 RANKS = 2
-#: The run lasts a little longer than `SAVE_EVERY`, so that the second half includes a whole checkpoint.
-SECONDS = SAVE_EVERY + 20
+#: The run lasts a little longer than `SAVE_INTERVAL_SECONDS`, so that the second half includes a whole checkpoint.
+SECONDS = SAVE_INTERVAL_SECONDS + 20
 #: The measurements of one period, by name. Durations are in seconds.
 Figures = dict[str, float]
 

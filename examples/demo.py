@@ -189,7 +189,7 @@ def train_undisturbed(data: tuple[TensorDataset, TensorDataset]) -> dict[str, An
 def train_slowly(data: tuple[TensorDataset, TensorDataset], pause_file: Path) -> dict[str, Any]:
     """Run the training function in a rank. After each step, sleep for the number of seconds in `pause_file`."""
     register_optimizer_step_post_hook(lambda *_: time.sleep(float(pause_file.read_text())))
-    return training_template.train(*data, steps=STEPS, overhead=1)
+    return training_template.train(*data, steps=STEPS, overhead="every_step")
 
 
 class Pace:

@@ -29,8 +29,7 @@ def train(directory: Path) -> int:
     weights = torch.nn.Parameter(torch.zeros(1))
     optimizer = torch.optim.SGD([weights], lr=0.1)
 
-    # With overhead=1, a snapshot is taken after every step.
-    with raylaunch.State({"weights": weights, "optimizer": optimizer}, overhead=1) as state:
+    with raylaunch.State({"weights": weights, "optimizer": optimizer}, overhead="every_step") as state:
         for step in state.steps(10**9):
             simulate_faults(context, directory)
 

@@ -7,7 +7,7 @@ It trains a small network on handwritten digits with DDP. `make demo` and cluste
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import nn
@@ -22,7 +22,7 @@ def train(
     *,
     steps: int,
     path: str | None = None,
-    overhead: float = 0.03,
+    overhead: float | Literal["every_step"] = 0.03,
 ) -> dict[str, Any]:
     """Train the model, and return its accuracy and its weights.
 
@@ -35,7 +35,7 @@ def train(
         steps: The total number of steps, including the steps before any restart.
         path: A shared directory or a URL for checkpoints. If None, the state is kept only in the nodes' memory.
         overhead: The largest fraction of the training time to spend on snapshots, which are in-memory copies of the
-            state. A value of 1 takes a snapshot after every step.
+            state. "every_step" takes a snapshot after every step.
     """
     context = raylaunch.get_context()
 

@@ -41,7 +41,7 @@ def train(lr: float) -> None:
 
     model = DistributedDataParallel(nn.Linear(1, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
-    with raylaunch.State({"model": model, "optimizer": optimizer}, overhead=1) as state:
+    with raylaunch.State({"model": model, "optimizer": optimizer}, overhead="every_step") as state:
         for step, batch in zip(state.steps(STEPS), endless_batches(), strict=False):
             # Simulate one failure in the trial with the higher learning rate.
             is_victim = lr == 0.1 and context.rank == 0 and context.restart_count == 0

@@ -106,7 +106,7 @@ def with_argument_hints(function: Callable[P, R], advice: Mapping[str, str] | No
     return wrapper
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Timeouts:
     """The timeouts of a run, in seconds. There is no timeout for training itself.
 
@@ -130,8 +130,8 @@ class Timeouts:
     #: How long a worker may take to start its process and import its modules, once its resources are reserved. The same
     #: timeout applies again to loading the training function.
     start: float = 300.0
-    #: How long the ranks may take to join the process group.
-    process_group: float = 300.0
+    #: How long the ranks may take to join the process group. Later waits in that group are limited by `collective`.
+    rendezvous: float = 300.0
     #: How long to wait for additional workers once the minimum number is ready. torchrun waits 30 s.
     last_call: float = 1.0
     #: The time from a stop, or from SIGTERM to a rank, until SIGKILL. With None, that time is 10 s, but a stop waits up
@@ -150,7 +150,7 @@ class Timeouts:
     #: torch's own timeout has expired. None disables hang detection.
     hang: float | str | None = "auto"
     #: How long a rank's non-daemon threads and `atexit` handlers may run after the training function has returned.
-    exit: float = field(default=3600.0, kw_only=True)
+    exit: float = 3600.0
     #: How long a generation must have run before it may be replaced by a larger generation.
     min_generation_age: float = 10.0
     #: How long a rank waits for its peers in the process group that raylaunch creates, for example at a barrier. The
@@ -487,7 +487,7 @@ class SharedOptions:
     use_gpu: bool = option(default=False, check=check_boolean)
     workers_per_node: int | None = option(default=None, check=optional(_integer_at_least(1, "None")))
     resources_per_worker: Mapping[str, float] | None = option(default=None, check=optional(_check_resources))
-    placement_strategy: str = option(default="PACK", check=_one_of(*PLACEMENT_STRATEGIES))
+    placement_strategy: str | None = option(default=None, check=optional(_one_of(*PLACEMENT_STRATEGIES)))
     label_selector: Mapping[str, str] | None = option(
         default=None, check=optional(must("map label names to values, all strings", _are_labels))
     )
@@ -556,6 +556,7 @@ class RunSpec(SharedOptions):
     #: The allowed sizes in ascending order. The first and the last size equal the bounds in `num_workers`.
     world_sizes: tuple[int, ...] | None = None
     resources_per_worker: dict[str, float] = field()
+    placement_strategy: str = "PACK"
     #: The number of spares on each node, or `AUTO_SPARES`.
     spares: int = field()
     timeouts: Timeouts = field()
@@ -672,7 +673,7 @@ class Options(SharedOptions):
             max_restarts=DEFAULT_MAX_RESTARTS if self.max_restarts is None else self.max_restarts,
             ends_on_repeated_bug=self.max_restarts is None,
             resources_per_worker=self._resolved_resources(),
-            placement_strategy=self.placement_strategy if self.workers_per_node is None else "STRICT_SPREAD",
+            placement_strategy=self.placement_strategy or ("STRICT_SPREAD" if self.workers_per_node else "PACK"),
             label_selector=self.label_selector or None,
             exclude_nodes=[name.strip() for name in self.exclude_nodes],
             backend=self._resolved_backend(),
@@ -721,9 +722,10 @@ class Options(SharedOptions):
             raise ConfigError(f"resources_per_worker={self.resources_per_worker!r}: a worker must reserve something")
         if self.workers_per_node is None:
             return
-        if self.placement_strategy == "STRICT_PACK":
+        if self.placement_strategy not in (None, "STRICT_SPREAD"):
             raise ConfigError(
-                f"placement_strategy='STRICT_PACK': {per_node_argument} spreads the workers over different nodes"
+                f"placement_strategy={self.placement_strategy!r}: contradicts {per_node_argument}, which implies"
+                " 'STRICT_SPREAD' for groups of that many workers; leave out one of the two options"
             )
         if not self.world_sizes and any(number % self.workers_per_node for number in _as_bounds(self.num_workers)):
             raise ConfigError(f"num_workers={self.num_workers!r}: must be in multiples of {per_node_argument}")

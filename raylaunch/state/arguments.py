@@ -22,7 +22,14 @@ _REFUSED_LOADER_OPTIONS = {
 
 
 def check_arguments(
-    entries: Any, *, path: Any, per_rank: Any, skip_frozen: Any, save_every: Any, overhead: Any, hyperparameters: Any
+    entries: Any,
+    *,
+    path: Any,
+    per_rank: Any,
+    skip_frozen: Any,
+    save_interval_s: Any,
+    overhead: Any,
+    hyperparameters: Any,
 ) -> None:
     check_entry_names("entries", entries)
     check_entry_names("per_rank", per_rank)
@@ -35,10 +42,16 @@ def check_arguments(
         raise StateUsageError(f"skip_frozen={skip_frozen!r}: must be a list of names of entries, such as ['model']")
 
     check_path(path)
-    if save_every is not None and not (isinstance(save_every, int | float) and save_every >= 0):
-        raise StateUsageError(f"save_every={save_every!r}: must be a number of seconds, or None for the default")
-    if not (isinstance(overhead, int | float) and 0 <= overhead <= 1):
-        raise StateUsageError(f"overhead={overhead!r}: must be a share of the training time, from 0 to 1")
+    if save_interval_s is not None and not (isinstance(save_interval_s, int | float) and save_interval_s >= 0):
+        raise StateUsageError(
+            f"save_interval_s={save_interval_s!r}: must be a number of seconds, or None for the default"
+        )
+    is_fraction = isinstance(overhead, float) and 0 < overhead < 1
+    if not is_fraction and overhead not in ("every_step", "no_regular_snapshots"):
+        raise StateUsageError(
+            f"overhead={overhead!r}: must be a fraction of the training time above 0 and below 1, such as 0.03 for"
+            " 3 %, or one of the modes 'every_step' and 'no_regular_snapshots'"
+        )
     if hyperparameters not in (None, "saved", "program"):
         raise StateUsageError(f"hyperparameters={hyperparameters!r}: must be 'saved', 'program' or None")
 

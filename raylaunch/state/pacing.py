@@ -17,7 +17,7 @@ import time
 from collections.abc import Iterator
 
 #: The default interval of State's checkpoints, which don't block training and therefore aren't paced.
-SAVE_EVERY = 600
+SAVE_INTERVAL_SECONDS = 600
 #: The time between failures that a fallback assumes in a new generation.
 FALLBACK_TIME_BETWEEN_FAILURES = 3600
 
@@ -28,34 +28,34 @@ def paced_interval(duration: float, *, age: float, initial_time_between_failures
     return math.sqrt(2 * duration * time_between_failures)
 
 
-def snapshot_interval(duration: float, *, age: float, overhead: float) -> float:
+def snapshot_interval(duration: float, *, age: float, overhead: float | str) -> float:
     """Return the training time until the next snapshot.
 
-    `overhead` is the maximum ratio of blocked time to training time. The value 1 requests a snapshot at every step, so
-    that the number of lost steps doesn't depend on the machine's speed.
+    `overhead` is the maximum ratio of blocked time to training time. With "every_step", the number of lost steps
+    doesn't depend on the machine's speed.
     """
-    if overhead == 1:
+    if overhead == "every_step":
         return 0.0
-    return max(duration / overhead, paced_interval(duration, age=age))
+    return max(duration / float(overhead), paced_interval(duration, age=age))
 
 
 def fallback_interval(duration: float | None, *, age: float) -> float:
     """Return the training time until a fallback's next checkpoint. `duration` is None until a checkpoint is timed."""
     if duration is None:
-        return SAVE_EVERY
+        return SAVE_INTERVAL_SECONDS
     return paced_interval(duration, age=age, initial_time_between_failures=FALLBACK_TIME_BETWEEN_FAILURES)
 
 
 class FallbackTimer:
-    """Tells a fallback when a checkpoint is due on this rank's clock. An explicit `save_every` overrides the pace."""
+    """Tells a fallback when a checkpoint is due on this rank's clock. A given `save_interval_s` overrides the pace."""
 
-    def __init__(self, save_every: float | None) -> None:
-        self._save_every = save_every
+    def __init__(self, save_interval_s: float | None) -> None:
+        self._save_interval_s = save_interval_s
         self._duration: float | None = None
         self._interval_began_at = generation_age()
 
     def is_due(self) -> bool:
-        interval = self._save_every
+        interval = self._save_interval_s
         if interval is None:
             interval = fallback_interval(self._duration, age=self._interval_began_at)
         return generation_age() - self._interval_began_at >= interval

@@ -73,13 +73,14 @@ say(f"resumes-{RANK}", results)
 
 waits = []
 for count in (2, 20):
-    with raylaunch.State({"untrained": [torch.ones(4096).cuda() for _ in range(count)]}, overhead=1) as state:
+    untrained = [torch.ones(4096).cuda() for _ in range(count)]
+    with raylaunch.State({"untrained": untrained}, overhead="every_step") as state:
         counts = [count_operations() for _ in state.steps(4)]
     waits.append((counts[3] - counts[2]).tolist())
 say(f"snapshots-{RANK}", waits)
 """
 
-#: With `overhead=0`, only the first and last steps save. An iterable dataset causes the fallback.
+#: With `overhead="no_regular_snapshots"`, only the first and last steps save. An iterable dataset causes the fallback.
 FRAMEWORKS = """
 import lightning, torchmetrics, transformers
 from raylaunch.integrations import calls, transformers as integration
@@ -126,7 +127,7 @@ class History(lightning.Callback):
 def with_lightning(data, path, steps):
     history = History()
     callbacks = [history, lightning.pytorch.callbacks.WeightAveraging(device="cuda")]
-    callbacks += [Snapshots(path, overhead=0)] if path else []
+    callbacks += [Snapshots(path, overhead="no_regular_snapshots")] if path else []
     quiet = dict.fromkeys(["logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"], False)
     model = Model()
     lightning.Trainer(max_steps=steps, callbacks=callbacks, **quiet).fit(model, torch.utils.data.DataLoader(data))
@@ -138,7 +139,7 @@ def with_trainer(data, path, steps):
     )
     trainer = transformers.Trainer(Model(), arguments, train_dataset=data)
     if path:
-        integration.train(trainer, overhead=0)
+        integration.train(trainer, overhead="no_regular_snapshots")
     else:
         trainer.train()
     return trainer.model.parameters()

@@ -17,7 +17,7 @@ dist.init_process_group("gloo")
 def simulated(name):
     return ctypes.c_long.in_dll(ctypes.CDLL(None), f"simulated_{name}").value
 value = torch.tensor([0.0]).cuda()
-state = raylaunch.State({}, per_rank={"value": value}, overhead=1)  # no snapshot is skipped, at any pace
+state = raylaunch.State({}, per_rank={"value": value}, overhead="every_step")  # no snapshot is skipped, at any pace
 say(f"seed-{os.environ['TORCHELASTIC_RESTART_COUNT']}-{RANK}", torch.cuda.initial_seed())
 if state.step:
     say(f"loaded-{RANK}", [state.step, len(value), value.cpu().unique().tolist()])
@@ -63,7 +63,7 @@ import torch, torch.distributed as dist, raylaunch
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group("nccl")
 value, other = torch.tensor([0.0]).cuda(), torch.tensor([0.0]).cuda()
-state = raylaunch.State({}, per_rank={"value": value}, overhead=1.0)
+state = raylaunch.State({}, per_rank={"value": value}, overhead="every_step")
 if state.step:
     say(f"loaded-{RANK}", value.item())
     sys.exit()
@@ -115,7 +115,8 @@ def train(name, path):
     model = torch.nn.ParameterDict({"weight": torch.nn.Parameter(numbers(0))})
     weight = model["weight"]
     optimizer = torch.optim.Adam(model.parameters())
-    state = raylaunch.State({"model": model, "optimizer": optimizer, "late": None}, path=path, save_every=0, overhead=1)
+    options = {"save_interval_s": 0, "overhead": "every_step"}
+    state = raylaunch.State({"model": model, "optimizer": optimizer, "late": None}, path=path, **options)
     if not state.step:
         for step in state.steps(9):
             if step == 0:
@@ -167,7 +168,8 @@ CheckpointStore.write = lambda *args: is_enqueued.wait() and write(*args)
 source = torch.tensor([1.0]).cuda()
 target = torch.tensor([0.0]).cuda()
 result = ctypes.c_float.from_address(target.data_ptr())
-state = raylaunch.State({}, per_rank={"value": torch.ones(10**6).cuda()}, path="checkpoints", save_every=0, overhead=0)
+options = {"save_interval_s": 0, "overhead": "no_regular_snapshots"}
+state = raylaunch.State({}, per_rank={"value": torch.ones(10**6).cuda()}, path="checkpoints", **options)
 for step in state.steps(9):
     if step == 3:
         target.copy_(source)

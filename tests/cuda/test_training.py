@@ -76,7 +76,7 @@ def train(path):
     if path is None:
         take_steps(range(STEPS))
     else:
-        with raylaunch.State({"model": model, "optimizer": optimizer}, path=path, overhead=1) as state:
+        with raylaunch.State({"model": model, "optimizer": optimizer}, path=path, overhead="every_step") as state:
             take_steps(state.steps(STEPS))
     return model
 """
@@ -103,7 +103,7 @@ def train(path):
     if path is None:
         trainer.train()
     else:
-        integration.train(trainer, overhead=1)
+        integration.train(trainer, overhead="every_step")
     return trainer.model
 """
 
@@ -128,7 +128,7 @@ def train(path):
     trainer = lightning.Trainer(
         max_steps=STEPS,
         precision="16-mixed",
-        callbacks=[Snapshots(path, overhead=1)] if path else [],
+        callbacks=[Snapshots(path, overhead="every_step")] if path else [],
         logger=False,
         default_root_dir="resumed" if path else "plain",
         enable_progress_bar=False,

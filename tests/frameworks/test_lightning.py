@@ -293,7 +293,7 @@ def test_a_missing_name_causes_the_fallback(trainings, tmp_path, caplog, monkeyp
     monkeypatch.setattr(support, "UNDOCUMENTED_NAMES", ("fit_loop.renamed",))
     if lacks_advance:
         monkeypatch.setattr(support, "ADVANCE", "fit_loop.renamed")
-    options = {"save_every": 0, "keep": 2}
+    options = {"save_interval_s": 0, "keep": 2}
     crash(trainings, "StopsEarly", tmp_path, 3, options=options)
     assert "fit_loop.renamed" in caplog.text
     assert resumed_steps(trainings, "StopsEarly", tmp_path, options=options)[0] == 3
@@ -319,7 +319,7 @@ def test_a_stateful_loader_continues_at_the_next_sample_in_the_fallback(training
 
     monkeypatch.setattr(trainings.Model, "train_dataloader", lambda _: StatefulDataLoader(trainings.Samples(20), 4))
     trainings.train("Model", tmp_path / "plain", options=None)
-    crash(trainings, "Model", tmp_path, 2, options={"save_every": 0})
+    crash(trainings, "Model", tmp_path, 2, options={"save_interval_s": 0})
     assert resumed_steps(trainings, "Model", tmp_path)[0] == 2
     assert samples(trainings, tmp_path) == samples(trainings, tmp_path / "plain")
 

@@ -68,7 +68,9 @@ def train_with_disturbances(folder):
     if context.generation == 1:
         expected = lightning_trainings.train("Resizable", folder / "plain", options=None)
         (folder / f"expected-{context.rank}").write_text(" ".join(map(str, expected["weights"])))
-    outcome = lightning_trainings.train("Resizable", folder, disturb, options={"overhead": 1}, strategy="ddp")
+    outcome = lightning_trainings.train(
+        "Resizable", folder, disturb, options={"overhead": "every_step"}, strategy="ddp"
+    )
     (folder / f"exported-{context.generation}").touch()
     return outcome["weights"]
 

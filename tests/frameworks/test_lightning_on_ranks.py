@@ -37,7 +37,7 @@ def cluster(nodes, tmp_path):
     simulated.lose("".join(simulated.nodes))
 
 
-def train(name, folder, *, dies_at=None, leaves_at=None, options=(("overhead", 1),), **arguments):
+def train(name, folder, *, dies_at=None, leaves_at=None, options=(("overhead", "every_step"),), **arguments):
     """Train on one rank. Return the outcome, or the step after which the rank has left for a planned change."""
     from tests.frameworks.programs import lightning_trainings
 

@@ -153,7 +153,7 @@ def test_resume_trainer_continues_a_failed_run_but_not_a_successful_run(cluster,
 
 @pytest.mark.parametrize("kind", ["", "own_loading"], ids=["state", "fallback"])
 def test_a_new_run_goes_back_to_a_checkpoint_and_then_keeps_its_progress(cluster, kind):
-    arguments = {"kind": kind, "max_steps": 8, "options": {"save_every": 0}, **BY_STEPS}
+    arguments = {"kind": kind, "max_steps": 8, "options": {"save_interval_s": 0}, **BY_STEPS}
     output_dir = cluster.folder / "line" / "out"
     run(cluster, "a", "line", **arguments)
     arguments["resume"] = str(output_dir / "checkpoint-2")
@@ -490,7 +490,7 @@ def test_an_unusable_output_dir_costs_only_the_checkpoints(cluster):
 
 
 def test_the_fallback_trains_on_if_one_rank_cannot_save(cluster):
-    result = run(cluster, "ab", "line", kind="unwritable_optimizer", max_steps=3, options={"save_every": 1e-9})
+    result = run(cluster, "ab", "line", kind="unwritable_optimizer", max_steps=3, options={"save_interval_s": 1e-9})
     assert result["steps"] == [0, 1, 2]
     assert list((cluster.folder / "line" / "out").glob("_raylaunch-fallback/checkpoint-*")) == []
     assert any("the disk is full" in message for message in cluster.messages)
@@ -544,7 +544,7 @@ def test_a_planned_change_costs_no_step(cluster, first, second, arguments):
 
 def test_a_diverged_training_finishes_and_keeps_its_last_finite_state(cluster):
     expected = run(cluster, "ab", "plain", plain=True)
-    results = cluster.run("ab", trainings.diverging, scenario, cluster.folder / "line", options={"save_every": 0})
+    results = cluster.run("ab", trainings.diverging, scenario, cluster.folder / "line", options={"save_interval_s": 0})
     assert [result["steps"] for result in results] == [expected["steps"]] * 2
     assert any("NaN" in message for message in cluster.messages)
     assert StateAction.DIVERGED not in [event.action for event in cluster.events]
@@ -557,7 +557,7 @@ def test_a_diverged_training_finishes_and_keeps_its_last_finite_state(cluster):
 
 def test_a_value_that_one_rank_cannot_pickle_costs_only_the_saves(cluster):
     expected = run(cluster, "ab", "plain", plain=True, kind="unpicklable")
-    assert_same(run(cluster, "ab", "line", kind="unpicklable", options={"save_every": 0}), expected)
+    assert_same(run(cluster, "ab", "line", kind="unpicklable", options={"save_interval_s": 0}), expected)
     (warning,) = cluster.messages
     assert "on rank 1" in warning
 
@@ -629,7 +629,7 @@ def saved_steps(directory: Path) -> list[int]:
     ],
 )
 def test_the_fallback_saves_although_the_strategy_is_no(cluster, arguments):
-    arguments = {"length": 12, "options": {"save_every": 0, "keep": 2}, **arguments}
+    arguments = {"length": 12, "options": {"save_interval_s": 0, "keep": 2}, **arguments}
     expected = run(cluster, "ab", "plain", plain=True, **arguments)
     result = run_through(cluster, "ab", [(IN_STEP, 4)], **arguments)
 
@@ -640,8 +640,8 @@ def test_the_fallback_saves_although_the_strategy_is_no(cluster, arguments):
     assert bool(exports) == (arguments.get("kind") == "own_loading"), "only a subclass may read the exported model"
 
 
-def test_the_fallback_counts_save_every_from_the_last_checkpoint_of_either_kind(cluster):
-    arguments = {"save_strategy": "steps", "save_steps": 5, "options": {"save_every": 600}}
+def test_the_fallback_counts_save_interval_from_the_last_checkpoint_of_either_kind(cluster):
+    arguments = {"save_strategy": "steps", "save_steps": 5, "options": {"save_interval_s": 600}}
     run(cluster, "a", "line", kind="own_loading", step_seconds=200, max_steps=10, **arguments)
     assert saved_steps(cluster.folder / "line" / "out" / "_raylaunch-fallback") == [3, 8]
 
@@ -653,7 +653,7 @@ def test_the_fallback_paces_its_checkpoints_by_the_clock_of_rank_0(cluster):
 
 @pytest.mark.parametrize("strategy", [{**BY_EPOCH, **BEST}, {**BY_STEPS, "save_only_model": True}])
 def test_the_fallback_leaves_the_users_checkpoints_alone(cluster, strategy):
-    arguments = {"kind": "own_loading", "length": 6, "options": {"save_every": 0, "keep": 1}}
+    arguments = {"kind": "own_loading", "length": 6, "options": {"save_interval_s": 0, "keep": 1}}
     arguments |= {**strategy, "save_total_limit": 2}
     expected = run(cluster, "a", "plain", plain=True, **arguments)
     result = run_through(cluster, "a", [("on_epoch_end", 3), (IN_STEP, 3)], **arguments)
@@ -800,7 +800,7 @@ def test_a_scheduler_without_a_state(cluster, kind):
 
 
 def test_the_fallback_trains_with_a_scheduler_that_trainer_cannot_save(cluster):
-    result = run(cluster, "a", "line", kind="no_state_dict_in_fallback", max_steps=2, options={"save_every": 1e-9})
+    result = run(cluster, "a", "line", kind="no_state_dict_in_fallback", max_steps=2, options={"save_interval_s": 1e-9})
     assert result["steps"] == [0, 1]
     assert any("state_dict" in message for message in cluster.messages)
 

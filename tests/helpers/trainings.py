@@ -58,7 +58,7 @@ def train(kind: str, total: int = 8, *, during=lambda *_: None, width: int = 7, 
     for seed in (torch.manual_seed, random.seed, np.random.seed):
         seed(1 + dist.get_rank())
     entries = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "sum": 0}
-    with raylaunch.State(entries, **{"overhead": 1.0, **options}) as state:
+    with raylaunch.State(entries, **{"overhead": "every_step", **options}) as state:
         outcome = Outcome(whole(model, optimizer))
         batches = state.loader(range(SAMPLES), global_batch_size=BATCH).endless()
         for step in state.steps(total):

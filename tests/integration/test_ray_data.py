@@ -147,7 +147,7 @@ def test_reading_goes_on_with_fewer_ranks_after_a_drain(changing_nodes, start, t
             while True:
                 yield from context.get_dataset_shard("train").iter_batches(batch_size=4)
 
-        with raylaunch.State({"model": torch.nn.ParameterList([torch.ones(1)])}, overhead=1) as state:
+        with raylaunch.State({"model": torch.nn.ParameterList([torch.ones(1)])}, overhead="every_step") as state:
             for _ in zip(state.steps(10**9), batches(), strict=False):
                 (tmp_path / f"read-{context.generation}-{context.world_size}").touch()
                 done = torch.tensor(int((tmp_path / "enough").exists()))

@@ -36,7 +36,7 @@ def after_the_loop():
 def with_slow_setup():
     if raylaunch.get_context().restart_count:
         validate()
-    with raylaunch.State({"value": 0}, path=OUT / "checkpoints", overhead=1.0) as state:
+    with raylaunch.State({"value": 0}, path=OUT / "checkpoints", overhead="every_step") as state:
         for step in state.steps(100):
             time.sleep(0.1)
             if step == 20:

@@ -246,7 +246,7 @@ def train_with_state(*, killed_in_step: int | None) -> dict:
     metrics = Metrics()
 
     entries = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "metrics": metrics}
-    with raylaunch.State(entries, overhead=1.0) as state:
+    with raylaunch.State(entries, overhead="every_step") as state:
         first_step = state.step
         loader = state.loader(training_data, global_batch_size=8)
         for _epoch in state.epochs(3):

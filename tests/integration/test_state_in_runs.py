@@ -31,7 +31,7 @@ SCRIPT = """
 import counting, torch.distributed as dist
 dist.init_process_group("gloo")
 restart = os.environ["TORCHELASTIC_RESTART_COUNT"]
-counter = counting.Counter(path="checkpoints", overhead=1.0)
+counter = counting.Counter(path="checkpoints", overhead="every_step")
 say(f"loaded-{restart}-{RANK}", counter.state.step)
 
 def before_step(step):
@@ -98,7 +98,7 @@ def test_a_script_resumes_from_memory_and_saves_when_it_is_stopped(one_node, com
 def fail_and_pause(path: Path) -> tuple[int, bool]:
     """Return the first step, and whether the set-up has drawn the same numbers as in the very first generation."""
     numbers = (random.random(), torch.rand(()).item())
-    with raylaunch.State({"numbers": numbers}, path=path, overhead=1) as state:
+    with raylaunch.State({"numbers": numbers}, path=path, overhead="every_step") as state:
         first_step = state.step
         for step in state.steps(9):
             if step == 3 and not raylaunch.get_context().restart_count:
@@ -123,7 +123,7 @@ def fail_in_step_5() -> None:
         if step == 5:
             raise ValueError
 
-    counting.Counter(overhead=1).count_to(9, before_step)
+    counting.Counter(overhead="every_step").count_to(9, before_step)
 
 
 def add_a_refused_entry() -> None:
@@ -205,7 +205,7 @@ def test_with_a_path_the_state_follows_a_run_to_another_node_and_is_saved_at_a_s
 def test_without_a_path_the_state_survives_each_change_that_keeps_a_node(changing_nodes, start, tmp_path, caplog):
     """A node is lost, and another node joins and is drained. At last the run leaves the only node with the state."""
     enough = tmp_path / "enough"
-    run = start(count_until, args=(enough,), kwargs={"overhead": 1.0}, num_workers=(1, 2), **ELASTIC)
+    run = start(count_until, args=(enough,), kwargs={"overhead": "every_step"}, num_workers=(1, 2), **ELASTIC)
     wait_for_steps(run, tmp_path, ranks=2, steps=5)
 
     changing_nodes.kill_node(changing_nodes.nodes[1])

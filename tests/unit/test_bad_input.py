@@ -75,6 +75,8 @@ def refused(train_fn=trains, **arguments) -> str:
         ({"num_workers": 2, "workers_per_node": 0}, "workers_per_node=0: ... whole number ... 1 ... None"),
         ({"num_workers": 2, "workers_per_node": True}, "workers_per_node=True: ... whole number"),
         # where
+        ({"placement_strategy": "PACK", "workers_per_node": 1}, "placement_strategy='PACK' ... workers_per_node=1"),
+        ({"placement_strategy": "SPREAD", "workers_per_node": 1}, "placement_strategy='SPREAD' ... workers_per_node=1"),
         ({"placement_strategy": "pack"}, "placement_strategy='pack': ... PACK, SPREAD, STRICT_PACK"),
         ({"label_selector": {"zone": 3}}, "label_selector={'zone': 3}: ... map"),
         ({"spot": True}, "spot=True: ... aws, gcp, azure"),

@@ -55,7 +55,7 @@ NO_ANSWER = f"no answer within {NODE_TIMEOUT:g} s"
 #: The number of other nodes to which each node connects.
 PEERS = 8
 #: The timeouts of a test run.
-TIMEOUTS = Timeouts(placement=15, start=90, process_group=60, hang=60, stop=1)
+TIMEOUTS = Timeouts(placement=15, start=90, rendezvous=60, hang=60, stop=1)
 #: The ranks that measure speeds limit their all-reduces themselves. They are nearly idle while they use a slow link.
 SPEED_TIMEOUTS = dataclasses.replace(TIMEOUTS, hang=None, collective=2 * doctor_speed.ALL_REDUCE_TIMEOUT)
 #: The number of ranks that measure each node of a cluster without GPUs.
@@ -212,7 +212,7 @@ def _check_in_runs(
     gloo_nodes = [node for node in node_infos if nodes[node]["Resources"].get("CPU")] or list(node_infos)
     gloo_options = {
         "num_workers": max(2, len(gloo_nodes)),
-        "placement_strategy": "STRICT_SPREAD" if len(gloo_nodes) > 1 else "PACK",
+        "placement_strategy": "STRICT_SPREAD" if len(gloo_nodes) > 1 else None,
         "exclude_nodes": tuple(nodes.keys() - gloo_nodes),
     }
     gpus = sum(info.ray_gpus for info in node_infos.values())

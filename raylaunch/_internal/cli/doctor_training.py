@@ -37,7 +37,7 @@ def train_and_compare() -> tuple[int, float]:
     is_killed_rank = context.generation == 1 and context.rank == context.world_size - 1
 
     model, optimizer = _set_up()
-    with State({"model": model, "optimizer": optimizer}, overhead=1) as state:
+    with State({"model": model, "optimizer": optimizer}, overhead="every_step") as state:
         resumed_step = state.step
         for step in state.steps(STEPS):
             _train_step(model, optimizer)

@@ -41,7 +41,7 @@ def main(folder: Path) -> dict[str, Any]:
     """Train, and compare the weights with a plain training that has the same global batch."""
     trainer = make_trainer(folder, kind="", length=40, dropout=0.0, arguments=ARGUMENTS)
     trainer.add_callback(Disturbances(folder))
-    train(trainer, overhead=1)
+    train(trainer, overhead="every_step")
     (folder / f"exported-{trainer.args.world_size}").touch()
 
     plain_arguments = {**ARGUMENTS, "gradient_accumulation_steps": 4}

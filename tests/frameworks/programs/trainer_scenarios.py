@@ -403,7 +403,7 @@ def run(
     With `retry_options`, an error of a first call is caught, and the further calls get these options.
     """
     folder.mkdir(exist_ok=True)
-    options = {"overhead": 1, **(options or {})}
+    options = {"overhead": "every_step", **(options or {})}
     trainer = make_trainer(folder, kind=kind, length=length, dropout=dropout, arguments=arguments)
     if corrects_label:
         trainer.train_dataset[7]["labels"][2] ^= 1

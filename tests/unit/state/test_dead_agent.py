@@ -23,7 +23,7 @@ def train(total):
     """Return the step at which training continues, after checking the values that were loaded."""
     entries = {"weights": torch.zeros(4), "grows": torch.zeros(1)}
     own = torch.zeros(1)
-    with raylaunch.State(entries, per_rank={"own": own}, overhead=1.0) as state:
+    with raylaunch.State(entries, per_rank={"own": own}, overhead="every_step") as state:
         first_step = state.step
         assert state["weights"].tolist() == [first_step] * 4
         assert own.item() == first_step * (dist.get_rank() + 1)

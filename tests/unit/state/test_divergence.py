@@ -59,14 +59,16 @@ def test_a_nan_in_one_shard_is_undone_or_leaves_a_finite_checkpoint(cluster, tmp
 
 def test_a_nan_that_returns_is_found_in_its_own_step(cluster):
     for cluster.last_suspect_step, steps in ((None, "8 steps, from step 0"), (7, "4 steps, from step 3")):
-        assert steps in str(divergence_of(cluster.run("ab", train, "fsdp", during=diverges_at(3), overhead=0)))
+        assert steps in str(
+            divergence_of(cluster.run("ab", train, "fsdp", during=diverges_at(3), overhead="no_regular_snapshots"))
+        )
 
 
 @pytest.mark.parametrize("bad_step", [0, 3, 7], ids=["full check", "spot check", "last step"])
 def test_a_nan_in_one_replica_is_a_divergence_and_not_a_mismatch(cluster, bad_step):
     def train_replicas():
         weight = nn.Parameter(torch.ones(2))
-        state = raylaunch.State({"weight": weight}, overhead=1)
+        state = raylaunch.State({"weight": weight}, overhead="every_step")
         for step in state.steps(8):
             if (step, dist.get_rank()) == (bad_step, 1):  # Rank 0 copies this tensor into the snapshots.
                 weight.data.fill_(math.nan)
@@ -88,7 +90,7 @@ def test_a_restart_writes_no_checkpoint_twice_and_none_without_an_exception(clus
 
 def test_the_checkpoint_is_written_even_if_the_restart_never_reaches_its_loop(cluster, tmp_path):
     def evaluates_after_loading():
-        with raylaunch.State({"count": 0}, path=tmp_path / "run", overhead=1) as state:
+        with raylaunch.State({"count": 0}, path=tmp_path / "run", overhead="every_step") as state:
             if state.step > 0:
                 raise NameError
             for step in state.steps(8):
@@ -124,7 +126,7 @@ def test_a_nan_is_found_in_a_module_inside_another_object():
 
 def test_a_background_checkpoint_finds_the_nan_without_snapshots(tmp_path):
     weight = nn.Parameter(torch.ones(1))
-    state = raylaunch.State({"weight": weight}, path=tmp_path, save_every=0)
+    state = raylaunch.State({"weight": weight}, path=tmp_path, save_interval_s=0)
 
     def train_forever():
         for _ in state.steps(10**9):

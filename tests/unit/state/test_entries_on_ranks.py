@@ -120,7 +120,9 @@ def test_strides_are_kept_in_memory_and_between_nodes(cluster):
 def test_replicas_that_begin_to_differ_late_are_never_saved_as_a_mixture(cluster, tmp_path, agents):
     def local_sgd():
         counts = torch.zeros(5000, requires_grad=True)  # The ranks' values differ, but have the same sum.
-        with raylaunch.State({"counts": counts}, path=tmp_path / "run" if not agents else None, overhead=1.0) as state:
+        with raylaunch.State(
+            {"counts": counts}, path=tmp_path / "run" if not agents else None, overhead="every_step"
+        ) as state:
             for step in state.steps(10):
                 counts.data[0 if step < 5 else dist.get_rank()] += 1
 
@@ -153,7 +155,7 @@ def test_best_weights_and_an_average_that_only_rank_0_keeps(cluster, tmp_path, a
         model = nn.Linear(1, 1, bias=False)
         average = torch.optim.swa_utils.AveragedModel(model) if dist.get_rank() == 0 else None
         entries = {"model": model, "optimizer": torch.optim.SGD(model.parameters()), "average": average, "best": {}}
-        with raylaunch.State(entries, path=None if agents else tmp_path / "run", overhead=1) as state:
+        with raylaunch.State(entries, path=None if agents else tmp_path / "run", overhead="every_step") as state:
             for step in state.steps(total):
                 model.weight.data.fill_(step)
                 if average is not None:

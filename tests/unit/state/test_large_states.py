@@ -99,7 +99,7 @@ def test_neither_steps_nor_checkpoints_wait_for_a_mirror(cluster, tmp_path):
             mirror(store)
 
         memory.SnapshotStore.mirror = slow_mirror
-        with raylaunch.State({"weight": torch.zeros(1)}, path=path, save_every=0, keep=9, overhead=0.99) as state:
+        with raylaunch.State({"weight": torch.zeros(1)}, path=path, save_interval_s=0, keep=9, overhead=0.99) as state:
             for step in state.steps(9):
                 if step == 4:
                     state.save()
@@ -118,7 +118,7 @@ def test_a_final_checkpoint_needs_no_mirror(cluster, tmp_path, ending):
         become_a_rank()
         mirrors = []
         memory.SnapshotStore.mirror = lambda store: mirrors.append(store)
-        state = raylaunch.State({"weight": torch.zeros(1)}, path=path, overhead=0)
+        state = raylaunch.State({"weight": torch.zeros(1)}, path=path, overhead="no_regular_snapshots")
         with contextlib.suppress(raylaunch.PlannedExit, raylaunch.CheckpointError), state:
             for step in state.steps(5):
                 if ending == "pause":
@@ -184,7 +184,7 @@ def train_hsdp(total):
     model = fully_shard(nn.Sequential(nn.Linear(512, 512), nn.Linear(512, 1)), mesh=mesh)
     optimizer = torch.optim.Adam(model.parameters())
     torch.manual_seed(dist.get_rank())
-    with raylaunch.State({"model": model, "optimizer": optimizer}, overhead=1) as state:
+    with raylaunch.State({"model": model, "optimizer": optimizer}, overhead="every_step") as state:
         loaded_step = state.step
         for _ in state.steps(total):
             model(torch.randn(2, 512)).sum().backward()

@@ -34,9 +34,9 @@ def test_kills_in_steps_evaluations_and_the_export_change_no_bit(cluster, loop):
     expected = cluster.run("ab", loop, lambda _: None, agents=False)
     assert isinstance(expected[0], tuple), expected
     for number in (3, 4, 2, 5):
-        cluster.run("ab", loop, dies_at(number), overhead=1.0)
-    cluster.run("ab", loop, lambda state: die() if state is None else None, overhead=1.0)
-    assert cluster.run("ab", loop, lambda _: None, overhead=1.0) == expected
+        cluster.run("ab", loop, dies_at(number), overhead="every_step")
+    cluster.run("ab", loop, lambda state: die() if state is None else None, overhead="every_step")
+    assert cluster.run("ab", loop, lambda _: None, overhead="every_step") == expected
     assert "already complete" in cluster.messages[-1]
 
 
@@ -256,7 +256,7 @@ def test_a_join_around_the_loop_names_the_wait(cluster, ends_by, steps):
     def train():
         become_a_rank()
         model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
-        state = raylaunch.State({"model": model}, overhead=1.0)
+        state = raylaunch.State({"model": model}, overhead="every_step")
         is_short = dist.get_rank() == 0
         messages.LONG_WAIT_SECONDS = peers.LONG_WAIT_SECONDS = 1.0
 
@@ -283,7 +283,7 @@ def test_a_join_inside_a_step_resumes_exactly(cluster):
         model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
         optimizer = torch.optim.Adam(model.parameters())
         peers.LONG_WAIT_SECONDS = 0.001  # A wait that has been announced must still deliver its result.
-        with raylaunch.State({"model": model}, per_rank={"optimizer": optimizer}, overhead=1.0) as state:
+        with raylaunch.State({"model": model}, per_rank={"optimizer": optimizer}, overhead="every_step") as state:
             for _ in state.steps(5):
                 with model.join():
                     for batch in torch.ones(2 + dist.get_rank(), 1):

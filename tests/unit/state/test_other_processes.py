@@ -28,7 +28,7 @@ def test_a_frozen_rank_that_wakes_alters_no_snapshot_and_commits_nothing(cluster
     def add(amount, total):
         # The test inspects the snapshots after the end of the training, so take a last snapshot instead of freeing any.
         Saver.free_snapshots = lambda saver, position: saver.save_now(position.step, position, must_succeed=True)
-        with raylaunch.State({"sum": torch.zeros(1)}, path=tmp_path / "run", overhead=1.0, keep=1) as state:
+        with raylaunch.State({"sum": torch.zeros(1)}, path=tmp_path / "run", overhead="every_step", keep=1) as state:
             for _ in state.steps(total):
                 state["sum"] += amount
         return state["sum"].item()
@@ -80,7 +80,7 @@ def test_a_stateful_data_loader_continues_from_memory_and_from_storage(cluster, 
         data = range(100 * dist.get_rank(), 100 * dist.get_rank() + 8)
         context = "fork" if workers else None
         loader = StatefulDataLoader(data, 2, shuffle=True, num_workers=workers, multiprocessing_context=context)
-        state = raylaunch.State({}, per_rank={"loader": loader, "seen": []}, path=path, overhead=1.0)
+        state = raylaunch.State({}, per_rank={"loader": loader, "seen": []}, path=path, overhead="every_step")
 
         def epochs():
             while True:

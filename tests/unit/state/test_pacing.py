@@ -15,7 +15,7 @@ from raylaunch.state import pacing, saver, schedule
 
 @pytest.mark.parametrize(
     ("duration", "age", "overhead", "seconds"),
-    [(0.3, 1, 0.03, 10), (0.25, 3600, 0.03, 60), (0.25, 3600, 0.001, 250), (0.5, 3600, 1, 0)],
+    [(0.3, 1, 0.03, 10), (0.25, 3600, 0.03, 60), (0.25, 3600, 0.001, 250), (0.5, 3600, "every_step", 0)],
 )
 def test_overhead_limits_the_pace_of_snapshots(duration, age, overhead, seconds):
     assert pacing.snapshot_interval(duration, age=age, overhead=overhead) == pytest.approx(seconds)

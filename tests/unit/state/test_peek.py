@@ -19,7 +19,7 @@ def count(path, total: int, *, stop_at: int | None = None, **options) -> list[in
 
     entries = {"weight": torch.zeros(2), "config": {"width": 7, "stage": Stage.FIRST}, "sum": 0}
     made = []
-    with State(entries, path=path, overhead=1, **options) as state:
+    with State(entries, path=path, overhead="every_step", **options) as state:
         for step in state.steps(total):
             if step == stop_at:
                 state._loop._saver.wait_briefly()

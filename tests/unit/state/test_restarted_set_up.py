@@ -35,7 +35,7 @@ def train(*paths, dies=False):
             os.kill(os.getpid(), signal.SIGKILL)
 
     for path in paths:
-        result = epochs_with_evaluation(point, path=path, overhead=1)
+        result = epochs_with_evaluation(point, path=path, overhead="every_step")
     return result
 
 
@@ -76,7 +76,7 @@ def test_the_absolute_path_identifies_a_training(cluster, tmp_path):
     def first_step(directory, path):
         (tmp_path / directory).mkdir()
         os.chdir(tmp_path / directory)
-        with contextlib.suppress(InterruptedError), raylaunch.State({}, path=path, overhead=1) as state:
+        with contextlib.suppress(InterruptedError), raylaunch.State({}, path=path, overhead="every_step") as state:
             loaded_step = state.step
             for step in state.steps(9):
                 if step == 3:

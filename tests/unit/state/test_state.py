@@ -60,7 +60,7 @@ def killed_in(owner, method: str, call: int, kind: str, **options):
 def test_a_killed_rank_changes_no_bit(cluster, tmp_path):
     """It dies in a step, and then in each phase of a snapshot, of a checkpoint and of the restoring."""
     expected = cluster.run("ab", train, "fsdp", 30, agents=False)
-    options = {"total": 20, "path": tmp_path / "run", "save_every": 0}
+    options = {"total": 20, "path": tmp_path / "run", "save_interval_s": 0}
     cluster.run("ab", train, "fsdp", during=dies_at(4), **options)
     phases = [
         (parts.SnapshotPart, "fill", 4),
@@ -130,7 +130,9 @@ def odd_tensors(path, total):
     model[1].weight = model[0].weight
     model[0].bias.requires_grad_(False)
     optimizer = torch.optim.Adam(model.parameters())
-    state = raylaunch.State({"model": model, "optimizer": optimizer, "grows": torch.zeros(1)}, path=path, overhead=1.0)
+    state = raylaunch.State(
+        {"model": model, "optimizer": optimizer, "grows": torch.zeros(1)}, path=path, overhead="every_step"
+    )
     for step in state.steps(total):
         optimizer.zero_grad()
         model[: 2 + (step > 1)](torch.ones(2)).sum().backward()  # the last layer is used late
@@ -166,8 +168,10 @@ def test_odd_tensors_return_exactly(cluster, tmp_path, agents):
     "options",
     [
         {"keep": 0},
-        {"overhead": 2},
-        {"save_every": math.nan},
+        {"overhead": 0},
+        {"overhead": 1.0},
+        {"overhead": "always"},
+        {"save_interval_s": math.nan},
         {"path": "nowhere://a"},
         {"per_rank": {"a": 1}},
         {"skip_frozen": "a"},
@@ -198,7 +202,7 @@ def test_too_little_memory_means_storage_alone(cluster, tmp_path):
             memory.free_memory, memory.SLACK_BYTES = lambda: (0, 10**9), 0
         return train("ddp", **options)
 
-    assert first_step(cluster.run("ab", on_a_full_node, path=tmp_path / "run", save_every=0)) == 0
+    assert first_step(cluster.run("ab", on_a_full_node, path=tmp_path / "run", save_interval_s=0)) == 0
     assert len(cluster.messages) == 1
     assert [node.parts() for node in cluster.nodes.values()] == [[], []]
     assert steps_in(tmp_path / "run")[-1] == 8
@@ -207,7 +211,7 @@ def test_too_little_memory_means_storage_alone(cluster, tmp_path):
 @pytest.mark.nightly
 def test_memory_and_descriptors_stay_flat(cluster):
     def counts(total):
-        state, open_files = raylaunch.State({"weight": torch.zeros(100)}, overhead=1.0), []
+        state, open_files = raylaunch.State({"weight": torch.zeros(100)}, overhead="every_step"), []
         for _ in state.steps(total):
             state._loop._saver.save_now(state.step, state._loop.position, must_succeed=True)
             open_files.append(len(os.listdir("/proc/self/fd")))
@@ -250,7 +254,7 @@ def test_slow_or_full_storage_stops_no_step_and_fails_only_at_the_end(cluster, t
 
         storage._ChunkPlanner.resolve_data = resolve_data
         with pytest.raises(StateError, match="No space"):
-            train("ddp", 40, during=during, path=tmp_path / "run", save_every=0)
+            train("ddp", 40, during=during, path=tmp_path / "run", save_interval_s=0)
         return len(steps)
 
     assert cluster.run("aa", with_bad_storage) == [40, 40]
@@ -295,7 +299,7 @@ def saves_with_durations(path, durations):
     seal = memory.SnapshotStore.seal
     memory.SnapshotStore.seal = lambda self, step: (snapshots.append(step), seal(self, step))
 
-    with raylaunch.State({"count": torch.zeros(1)}, path=path, save_every=100, keep=100) as state:
+    with raylaunch.State({"count": torch.zeros(1)}, path=path, save_interval_s=100, keep=100) as state:
         for step in state.steps(len(durations)):
             elapsed += durations[step]
             state._loop._saver._wait_for_vote()
@@ -304,7 +308,7 @@ def saves_with_durations(path, durations):
     return snapshots, steps_in(path)
 
 
-def test_save_every_and_overhead_hold_whatever_the_steps_take(cluster, tmp_path):
+def test_save_interval_and_overhead_hold_whatever_the_steps_take(cluster, tmp_path):
     cheap = [0.001] * 50
     durations = [*cheap, *[20.0] * 20, *cheap, 1000.0, *cheap]
     first, second = cluster.run("ab", saves_with_durations, tmp_path / "run", durations)
@@ -411,7 +415,7 @@ def test_two_snapshots_of_one_step_are_never_mixed(cluster):
     """The program changes and saves its state after the loop, and only rank 0 seals the changed state."""
 
     def saves_again(dies):
-        state = raylaunch.State({}, per_rank={"phase": torch.zeros(1)}, overhead=1.0)
+        state = raylaunch.State({}, per_rank={"phase": torch.zeros(1)}, overhead="every_step")
         if not dies:
             return state.step, state["phase"].item()
         list(state.steps(2))

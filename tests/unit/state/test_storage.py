@@ -357,7 +357,7 @@ def test_a_restart_does_not_begin_at_step_0_if_the_path_has_vanished(cluster, tm
 
     def start(restart_count):
         os.environ["TORCHELASTIC_RESTART_COUNT"] = str(restart_count)
-        state = new_state(path, overhead=0)
+        state = new_state(path, overhead="no_regular_snapshots")
         loaded_step = state.step
         finish(state, 2)
         return loaded_step

@@ -92,7 +92,7 @@ class WorkerConfig:
 
         The wait must time out before the other ranks give up on forming the process group.
         """
-        return min(self.spec.timeouts.start, self.spec.timeouts.process_group / 2)
+        return min(self.spec.timeouts.start, self.spec.timeouts.rendezvous / 2)
 
     @property
     def cwd(self) -> str:

@@ -213,7 +213,7 @@ class FunctionRank(WorkerProcess):
                 backend=config.spec.backend,
                 use_gpu=config.use_gpu,
                 virtual_local_rank=config.spec.virtual_local_rank,
-                timeout=config.spec.timeouts.process_group,
+                timeout=config.spec.timeouts.rendezvous,
                 collective_timeout=config.spec.timeouts.collective,
             )
         except BaseException as error:

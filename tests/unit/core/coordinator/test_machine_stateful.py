@@ -35,7 +35,7 @@ TIMEOUTS = st.builds(
     Timeouts,
     placement=st.sampled_from([None, 0.0, 10.0]),
     start=st.sampled_from([5.0, 20.0]),
-    process_group=st.just(5.0),
+    rendezvous=st.just(5.0),
     last_call=st.sampled_from([0.0, 1.0]),
     stop=st.sampled_from([0.0, 2.0, None]),
     unresponsive=st.just(10.0),

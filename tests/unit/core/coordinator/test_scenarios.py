@@ -277,7 +277,7 @@ def test_the_pause_before_renewal_is_not_counted():
 
 
 def test_a_group_that_never_forms_is_given_up():
-    scenario = Scenario(2, timeouts={"start": 10, "process_group": 20})
+    scenario = Scenario(2, timeouts={"start": 10, "rendezvous": 20})
     scenario.place(1, "a", "b")
     scenario.start()
     scenario.send(e.WorkerJoined, scenario.rank(0), 1)

@@ -66,7 +66,7 @@ def forming(state: CoordinatorState) -> None:
 
     # The ranks of a script first wait up to `timeouts.stop` for the previous generation to exit.
     timeouts = state.spec.timeouts
-    deadline = state.generation.promoted_at + max(timeouts.start, state.spec.grace_seconds) + timeouts.process_group
+    deadline = state.generation.promoted_at + max(timeouts.start, state.spec.grace_seconds) + timeouts.rendezvous
     if state.now < deadline:
         formation.log_forming(state)
         state.output.wake_at(deadline)
