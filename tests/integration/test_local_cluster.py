@@ -84,7 +84,7 @@ def test_disconnecting_ends_the_runs_before_the_connection(one_node, start, gate
     run.running()
     one_node.disconnect()
     try:
-        assert isinstance(run.error(), ConfigError)
+        assert isinstance(run.error(), ConnectionError)
         gc.collect()  # warns of connections that the driver has left open
     finally:
         one_node.connect()

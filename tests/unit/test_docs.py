@@ -13,6 +13,7 @@ from types import ModuleType
 import pytest
 
 import raylaunch
+from raylaunch import errors
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.options import DEFAULT_GRACE_SECONDS, DEFAULT_OUTAGE_SECONDS
 from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus
@@ -142,6 +143,21 @@ def test_every_timeout_is_documented_with_its_default() -> None:
         assert meaning
         seconds = resolved.get(field.name, field.default)
         assert default == (f'`"{seconds}"`' if isinstance(seconds, str) else f"`{seconds:g}`"), field.name
+
+
+def test_the_tree_of_exceptions_matches_the_classes() -> None:
+    tree = text_of(DOCS / "reference/api.rst").partition(".. code-block:: text\n\n")[2].partition("\n\n")[0]
+    documented_bases = {"RaylaunchError": ["Exception"]}
+    ancestors: list[str] = []
+    for branches, name, other_base in re.findall(r"^   (\W*)(\w+)(?: \(also (\w+)\))?$", tree, flags=re.MULTILINE):
+        del ancestors[len(branches) // len("├── ") :]
+        if ancestors:
+            documented_bases[name] = [ancestors[-1], *other_base.split()]
+        ancestors.append(name)
+
+    exceptions = [cls for _, cls in inspect.getmembers(errors, inspect.isclass) if issubclass(cls, BaseException)]
+    assert documented_bases == {cls.__name__: [base.__name__ for base in cls.__bases__] for cls in exceptions}
+    assert set(documented_bases) <= set(raylaunch.__all__)
 
 
 def test_the_code_names_existing_pages() -> None:

@@ -21,6 +21,8 @@ from raylaunch.errors import (
     Failure,
     PlacementTimeout,
     RunFailedError,
+    RunPausedError,
+    RunStoppedError,
     combine_with_cause,
     ending_of,
 )
@@ -283,3 +285,10 @@ def test_an_exit_code_is_a_plain_number():
 def test_an_ending_is_described_in_one_line(ending, text):
     (line,) = ending.describe().splitlines()
     assert re.search(message_pattern(text), line)
+
+
+@pytest.mark.parametrize("kind", [RunStoppedError, RunPausedError])
+def test_a_stop_is_no_failure_and_pickles(kind):
+    error = pickle.loads(pickle.dumps(kind("stopped", run_id="r1", journal="/j")))
+    assert not isinstance(error, RunFailedError)
+    assert (type(error), str(error), error.run_id, error.journal) == (kind, "stopped", "r1", "/j")

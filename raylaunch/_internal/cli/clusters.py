@@ -30,7 +30,7 @@ from raylaunch.errors import ConfigError
 _NAMESPACE = "_ray_internal_raylaunch"
 
 
-class NoAnswerError(ConfigError):
+class NoAnswerError(ConnectionError):
     """A cluster can't be reached."""
 
 
@@ -132,7 +132,7 @@ def ended_clusters() -> list[FoundCluster]:
 
 @contextlib.contextmanager
 def connected(address: str) -> Iterator[None]:
-    """Connect to a cluster for the duration of the block. Raises `ConfigError` if it doesn't answer."""
+    """Connect to a cluster for the duration of the block. Raises `NoAnswerError` or `ConfigError`."""
     if address == address_from_env():
         check_address("RAY_ADDRESS", address)
     auth_mode = os.environ.get("RAY_AUTH_MODE")

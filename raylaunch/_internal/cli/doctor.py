@@ -43,7 +43,7 @@ from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.driver import forget
 from raylaunch._internal.text import plural
 from raylaunch.api import run
-from raylaunch.errors import SHARED_MEMORY_REMEDY, ConfigError, PlacementTimeout, RunFailedError
+from raylaunch.errors import SHARED_MEMORY_REMEDY, ConfigError, PlacementTimeout, RunFailedError, RunStoppedError
 from raylaunch.result import Report, RunResult
 from raylaunch.version import versions
 
@@ -391,7 +391,7 @@ def _test_run(activity: str, *, probes: Mapping[str, Any]) -> Iterator[str]:
     try:
         with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
             yield run_id
-    except (RunFailedError, ConfigError) as error:
+    except (RunFailedError, RunStoppedError, ConfigError) as error:
         details, _, _ = str(error).partition("\njournal: ")  # The journal is removed below.
         print(output.getvalue() + details, file=sys.stderr, flush=True)  # noqa: T201 - a message
         raise
@@ -440,7 +440,7 @@ def _check_training(backend: str, *, isolation: str, probes: Mapping[str, Any], 
                 **options,
             )
         check = check_recovery(name, result)
-    except (RunFailedError, ConfigError) as error:
+    except (RunFailedError, RunStoppedError, ConfigError) as error:
         check = _describe_failed_run(name, error, backend=backend, has_started=bool(devices))
     hardware = " and ".join(sorted(devices)) or "unknown devices"
     workers = f"{plural(ranks, 'rank')} and {plural(ready_spares, 'ready spare')}"
@@ -501,7 +501,7 @@ def _measure_speeds(
                 run_id=run_id,
                 **options,
             )
-    except (RunFailedError, ConfigError) as error:
+    except (RunFailedError, RunStoppedError, ConfigError) as error:
         if unfinished_groups := [" + ".join(nodes) for nodes in group_by_rank.values() if nodes]:
             problem = f"{_ALL_REDUCE} has failed, or has taken more than {doctor_speed.ALL_REDUCE_TIMEOUT:g} s"
             found = _group_by_problem(dict.fromkeys(unfinished_groups, problem))

@@ -60,7 +60,7 @@ def _find_journal(run: str | None, *, copy_path: str) -> str:
             target = finder.find(run, ended=True)
         except WhichRunError:
             raise
-        except ConfigError as error:
+        except (ConfigError, ConnectionError) as error:
             return _journal_without_status(run, error)
 
         status = target.status
@@ -77,7 +77,7 @@ def _find_journal(run: str | None, *, copy_path: str) -> str:
         return status.journal
 
 
-def _journal_without_status(run: str | None, lookup_error: ConfigError) -> str:
+def _journal_without_status(run: str | None, lookup_error: Exception) -> str:
     """Return this user's newest journal of a run whose status is unknown here, as on a job's login node."""
     pattern = os.path.join(LOG_SUBDIRECTORY, "*" if run is None else glob.escape(run), JOURNAL_PATTERN)
     copied_sessions = glob.glob(f"{glob.escape(discovery.kept_journals_directory())}/*")

@@ -180,7 +180,7 @@ def fetch_log_tails(run: str, generation: int, rank: int, lines: int) -> dict[st
         tails[source.stream] += data
 
     # Ray raises RuntimeError if the cluster runs a different version of Ray than this process.
-    with contextlib.suppress(ConfigError, RuntimeError, ray.exceptions.RayError):
+    with contextlib.suppress(ConfigError, ConnectionError, RuntimeError, ray.exceptions.RayError):
         show_logs(run, LogSelection([rank], generation, lines), follow=False, show=add, log=lambda _: None)
     return tails
 

@@ -53,7 +53,7 @@ class RunFinder(contextlib.ExitStack):
         self._address = ""
 
     def known(self) -> list[FoundRun]:
-        """Return all runs, the newest last. Raises `ConfigError` if there is neither a run nor a cluster."""
+        """Return all runs, the newest last. Raise an error if there is neither a run nor a usable cluster."""
         env_address = address_from_env()
         clusters = running_clusters()
         runs: list[FoundRun] = []
@@ -62,7 +62,7 @@ class RunFinder(contextlib.ExitStack):
                 on_disk = cluster.reads_from_disk and cluster.address != env_address
                 statuses = cluster.runs_on_disk() if on_disk else self._query_statuses(cluster)
                 runs += [FoundRun(status, cluster) for status in statuses]
-            except ConfigError as error:
+            except (ConfigError, ConnectionError) as error:
                 self.cluster_errors.append(str(error))
         if not env_address:
             # `ended_clusters` can't see the processes of other containers, so it may return a cluster that is still
@@ -76,7 +76,7 @@ class RunFinder(contextlib.ExitStack):
                 ]
         if not runs and len(self.cluster_errors) == len(clusters):
             if self.cluster_errors:
-                raise ConfigError("; ".join(self.cluster_errors))
+                raise ConnectionError("; ".join(self.cluster_errors))
             message = (
                 f"{NO_CLUSTER}, and none has left a run here: run this command on a node of your cluster. If the run"
                 " was started with RAY_TMPDIR or TMPDIR, set that variable to the same value. For a job of Slurm, use"
@@ -97,7 +97,7 @@ class RunFinder(contextlib.ExitStack):
             raise type(error)(message) from None
 
     def refresh(self, run: FoundRun) -> RunStatus:
-        """Return a run's present status. Raises `ConfigError`."""
+        """Return a run's present status. Raises `ConfigError` or `ConnectionError`."""
         if run.cluster.reads_from_disk:
             self.disconnect()
             statuses = run.cluster.runs_on_disk()
@@ -109,7 +109,7 @@ class RunFinder(contextlib.ExitStack):
         raise ConfigError(f"run {run.status.run} isn't known any more")
 
     def connect(self, address: str) -> None:
-        """Switch the connection to this cluster, or raise `ConfigError`. An empty address only disconnects."""
+        """Switch the connection to this cluster, as `connected` does. An empty address only disconnects."""
         if address != self._address:
             self.close()
             self._address = ""
@@ -121,14 +121,14 @@ class RunFinder(contextlib.ExitStack):
         self.connect("")
 
     def ask_coordinator(self, run: FoundRun, method: str, **arguments: Any) -> Any:
-        """Connect to a run's cluster, and call a method of its coordinator. Raise `ConfigError` if the call fails."""
+        """Connect to a run's cluster, and call a method of its coordinator. Raise `ConnectionError` if that fails."""
         self.connect(run.cluster.address)
         try:
             coordinator = ray.get_actor(actor_name(run.status.run), namespace=NAMESPACE)
             return ray.get(getattr(coordinator, method).remote(**arguments), timeout=COORDINATOR_TIMEOUT)
         except (ray.exceptions.RayError, TimeoutError, ValueError) as error:
             text = f"run {run.status.run}: its coordinator doesn't answer: {type(error).__name__}"
-            raise ConfigError(text) from error
+            raise ConnectionError(text) from error
 
     def _query_statuses(self, cluster: FoundCluster) -> list[RunStatus]:
         self.connect(cluster.address)
@@ -178,7 +178,7 @@ def format_run_ids(runs: Sequence[FoundRun]) -> str:
 def stop(run: str | None, *, at_once: bool, log: Callable[[str], None]) -> RunStatus:
     """Stop a run, wait until it has ended, and return its final status. If `run` is None, stop the only run.
 
-    The wait has no timeout, because the ranks may be saving a checkpoint. But this function raises `ConfigError` if the
+    The wait has no timeout, because the ranks may be saving a checkpoint. But `ConnectionError` is raised if the
     driver doesn't acknowledge the request within `DRIVER_TIMEOUT`.
     """
     with RunFinder() as finder:
@@ -194,7 +194,7 @@ def stop(run: str | None, *, at_once: bool, log: Callable[[str], None]) -> RunSt
             if not is_acknowledged and time.monotonic() > deadline:
                 # The message suggests SIGKILL, because SIGTERM has no effect on a suspended process.
                 pid = latest_status.driver_pid
-                raise ConfigError(
+                raise ConnectionError(
                     f"run {latest_status.run}: its driver, process {pid} on {latest_status.driver_host}, doesn't"
                     f" answer. If it is suspended, continue it with `fg` or `kill -CONT {pid}`. `kill -KILL {pid}` ends"
                     " the run without a checkpoint"

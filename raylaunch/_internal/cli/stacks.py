@@ -37,7 +37,7 @@ class _StackKey(NamedTuple):
 
 
 def collect_stacks(run: str | None, *, as_json: bool) -> str:
-    """Return the merged stacks of a run's ranks as text. Raises `ConfigError`."""
+    """Return the merged stacks of a run's ranks as text. Raises `ConfigError` or `ConnectionError`."""
     with RunFinder() as finder:
         target = finder.find(run)
         status: Status = finder.ask_coordinator(target, "status")

@@ -35,7 +35,7 @@ from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
 from raylaunch._internal.plugins.status.driver import end_key, outcome_key
 from raylaunch._internal.torchrun.failure import FollowerExit, exit_code
-from raylaunch.errors import ConfigError, RunFailedError, RunInUseError
+from raylaunch.errors import ConfigError, RunFailedError, RunInUseError, RunStoppedError
 from raylaunch.result import RunResult
 
 logger = logging.getLogger("raylaunch")
@@ -119,7 +119,12 @@ def run_or_follow(
         if driver_identity == b"":  # The id belongs to `raylaunch.run`, which stores no exit code.
             raise
     except BaseException as error:
-        _record_completion(run_id, exit_code(error), error, identity)
+        # torch's `SignalException` has the attribute `sigval`. Importing that class would import torch.
+        is_signal = isinstance(error, (KeyboardInterrupt, SystemExit)) or hasattr(error, "sigval")
+        outcome = error
+        if is_signal and not isinstance(error, RunFailedError):
+            outcome = RunStoppedError(f"run {run_id} was stopped by a signal to its launcher", run_id=run_id)
+        _record_completion(run_id, exit_code(error), outcome, identity)
         raise
     else:
         _record_completion(run_id, 0, result, identity)
@@ -163,7 +168,7 @@ def _record_completion(run_id: str, code: int, outcome: RunResult | BaseExceptio
 def _pickle_outcome(outcome: RunResult | BaseException) -> bytes:
     """Pickle the result or exception of a run, omitting its largest part if it exceeds `MAX_OUTCOME_BYTES`."""
     # An arbitrary exception may not be picklable, so only its repr is stored.
-    is_picklable = isinstance(outcome, (RunResult, RunFailedError))
+    is_picklable = isinstance(outcome, (RunResult, RunFailedError, RunStoppedError))
     data: bytes = ray.cloudpickle.dumps(outcome if is_picklable else repr(outcome))
 
     if len(data) > MAX_OUTCOME_BYTES and isinstance(outcome, RunResult):
@@ -178,12 +183,12 @@ def _pickle_outcome(outcome: RunResult | BaseException) -> bytes:
 
 
 def load_result(run_id: str) -> RunResult:
-    """Return the result of the latest finished run with this id, or raise that run's `RunFailedError`."""
+    """Return the result of the latest finished run with this id, or raise that run's error."""
     data = ray_private.get(outcome_key(run_id), NAMESPACE)
     outcome = ray.cloudpickle.loads(data) if data else None
     if isinstance(outcome, RunResult):
         return outcome
-    if isinstance(outcome, RunFailedError):
+    if isinstance(outcome, (RunFailedError, RunStoppedError)):
         raise outcome
     raise RunFailedError(f"run {run_id} has ended without a result; its launcher raised {outcome}", run_id=run_id)
 

@@ -120,8 +120,6 @@ def needs_table(error: RunFailedError) -> bool:
     """Return whether the table of failures would tell the user more than the driver has already logged."""
     if not logger.isEnabledFor(logging.WARNING):
         return True
-    if isinstance(error, RunStoppedError):
-        return False
     if error.root_cause is None:
         return True
 

@@ -38,7 +38,7 @@ from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import Plan, plan
 from raylaunch._internal.torchrun.wrap.environment import register_run
 from raylaunch._internal.workers.forks.agent_forkserver import early_forkserver
-from raylaunch.errors import ConfigError, RunFailedError, printable
+from raylaunch.errors import ConfigError, RunFailedError, RunStoppedError, printable
 
 #: How long to wait for the driver's threads at exit, in seconds. After this time, the process exits without them.
 THREAD_JOIN_TIMEOUT = 5.0
@@ -112,7 +112,7 @@ def _run_and_report_errors(arguments: Sequence[str], prog: str, *, launch_style:
             table = failure_table(program, error)
             print(recent_output.on_new_line(table), file=sys.stderr, flush=True)  # noqa: T201
         return exit_code(error)
-    except (KeyboardInterrupt, SignalExit, FollowerExit) as error:  # The run has already said why it ends.
+    except (RunStoppedError, KeyboardInterrupt, SignalExit, FollowerExit) as error:  # The run has said why it ends.
         return exit_code(error)
     return 0
 

@@ -37,5 +37,5 @@ def test_a_driver_that_does_not_answer_is_named(monkeypatch, last_status):
     monkeypatch.setattr(RunFinder, "refresh", lambda self, run: last_status)
     monkeypatch.setattr(RunFinder, "ask_coordinator", lambda *_, **arguments: None)
     monkeypatch.setattr(runs, "DRIVER_TIMEOUT", 0.0)
-    with pytest.raises(ConfigError, match=r"4711.*10\.0\.0\.7"):
+    with pytest.raises(ConnectionError, match=r"4711.*10\.0\.0\.7"):
         runs.stop("mine", at_once=False, log=lambda text: None)

@@ -11,10 +11,9 @@ import torch.distributed as dist
 from torch import nn
 
 import raylaunch
-from raylaunch import CheckpointError
 from raylaunch._internal.core.coordinator.repeated_errors import ErrorHistory
-from raylaunch.errors import Failure, ending_of
-from raylaunch.state.tensors import NotFiniteError, local_shard
+from raylaunch.errors import Failure, NotFiniteError, ending_of
+from raylaunch.state.tensors import local_shard
 from tests.helpers.trainings import AppState, train
 
 
@@ -111,7 +110,7 @@ def test_a_plain_process_does_not_finish_with_a_diverged_optimizer(tmp_path, has
     steps = state.steps(1)
     next(steps)
     optimizer.state[model.weight]["momentum_buffer"] = torch.full((1, 1), value)
-    with pytest.raises(CheckpointError, match="momentum_buffer"):
+    with pytest.raises(NotFiniteError, match="momentum_buffer"):
         next(steps)
 
 

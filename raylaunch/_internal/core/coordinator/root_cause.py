@@ -58,7 +58,7 @@ _TIMED_OUT = ("Timed out waiting", *_NCCL_TIMED_OUT)
 #: In NCCL's first collective, the ranks wait for rank 0 in torch's store, which reports the same timeout in this way.
 _STORE_TIMED_OUT = "wait timeout after"
 #: These errors involve all ranks, so the first rank to report such an error needn't have caused it.
-_COLLECTIVE_ERRORS = ("raylaunch.errors.CheckpointError", "raylaunch.state.tensors.NotFiniteError", COLLECTIVE_MISMATCH)
+_COLLECTIVE_ERRORS = ("raylaunch.errors.CheckpointError", "raylaunch.errors.NotFiniteError", COLLECTIVE_MISMATCH)
 
 
 class _Priority(enum.IntEnum):

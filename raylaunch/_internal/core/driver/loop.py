@@ -287,7 +287,7 @@ class DriverLoop:
         in_new_ray_session = type(self._error).__name__ == "ActorHandleNotFoundError"
         is_abandoned = isinstance(self._error, asyncio.CancelledError)  # See `abandon_all_runs`.
         if is_abandoned or in_new_ray_session or not ray.is_initialized():
-            return ConfigError(_RAY_SHUTDOWN_MESSAGE)
+            return ConnectionError(_RAY_SHUTDOWN_MESSAGE)
 
         error = InternalError(f"raylaunch's driver loop failed: {self._error!r}; please report it")
         error.__cause__ = self._error
@@ -381,7 +381,7 @@ class DriverLoop:
         if time.monotonic() > self._last_event_at + TICK_INTERVAL:
             self._tick()  # The tick tells readers of the journal that the run is still alive.
         if not ray.is_initialized():  # `_poll_cluster` wakes up the loop after `ray.shutdown()`.
-            raise ConfigError(_RAY_SHUTDOWN_MESSAGE)
+            raise ConnectionError(_RAY_SHUTDOWN_MESSAGE)
 
     async def _shut_down(self) -> None:
         """Remove the run's actors and placement groups, if Ray is still available.

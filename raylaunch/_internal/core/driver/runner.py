@@ -186,7 +186,7 @@ def execute_run(
 
 def _request_run(loop: DriverLoop, pickled_call: PickledCall | None) -> None:
     if not ray.is_initialized():  # `ray.put` would initialize Ray again (Ray 2.60).
-        raise ConfigError("ray.shutdown() was called while the run was starting")
+        raise ConnectionError("ray.shutdown() was called while the run was starting")
 
     for hooks in loop.hooks:
         hooks.before_run()

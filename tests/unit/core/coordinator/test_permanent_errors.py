@@ -66,6 +66,7 @@ def test_only_errors_that_would_recur_are_fatal(report, tmp_path):
         "several lines": raised(errors.StateError("entries are refused:\n  model\nadvice: add a state_dict")),
     }
     curable = {
+        "NaN": raised(errors.NotFiniteError("weight has NaN")),
         "storage": raised(errors.CheckpointError("the disk is full")),
         "the user's class": raised(StateError("an entry is refused")),
         "handled": raised(OSError("the disk is full"), cause=errors.StateError("an entry is refused")),

@@ -22,7 +22,7 @@ def mismatch(line=7):
     return replace(typo(line, COLLECTIVE_MISMATCH), kind=EndKind.SIGNALED, signal=6)
 
 
-def nan(finite_step, step, kind=EndKind.RAISED, error_type="raylaunch.state.tensors.NotFiniteError"):
+def nan(finite_step, step, kind=EndKind.RAISED, error_type="raylaunch.errors.NotFiniteError"):
     """Return the steps that State reports, and the rank's failure."""
     steps = {"first_suspect_step": finite_step, "last_suspect_step": max(0, step - 1)}
     return steps, Ending(kind, error_type=error_type, is_transient=True)

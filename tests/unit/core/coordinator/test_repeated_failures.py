@@ -239,7 +239,7 @@ def test_progress_does_not_clear_a_node():
     assert nodes(scenario) == ["a", "c"]
 
 
-@pytest.mark.parametrize("error_type", ["raylaunch.errors.CheckpointError", "raylaunch.state.tensors.NotFiniteError"])
+@pytest.mark.parametrize("error_type", ["raylaunch.errors.CheckpointError", "raylaunch.errors.NotFiniteError"])
 def test_the_first_node_to_report_an_outage_or_a_nan_is_not_blamed(error_type: str):
     scenario = on_three_nodes()
     for _ in range(3):
