@@ -51,7 +51,7 @@ PROCESS_SECONDS = 5.0
 #: The time for which the idle run is measured, in seconds.
 IDLE_SECONDS = 20.0
 CONNECTION_CLOSED = Ending(
-    EndKind.RAISED, error_type="RuntimeError", message="Connection closed by peer", collateral=True
+    EndKind.RAISED, error_type="RuntimeError", message="Connection closed by peer", _collateral=True
 )
 
 

@@ -166,11 +166,6 @@ class Timeouts:
             _check_timeout(name, value)
             object.__setattr__(self, name, float(value))
 
-    @property
-    def longest_placement(self) -> float:
-        """The timeout for resources, where one applies. It is 600 s if `placement` is None."""
-        return 600.0 if self.placement is None else self.placement
-
 
 Timeouts.__init__ = with_argument_hints(Timeouts.__init__)  # type: ignore[method-assign]
 
@@ -563,6 +558,11 @@ class RunSpec(SharedOptions):
         """The world sizes that are allowed."""
         min_workers, max_workers = self.num_workers
         return Bounds(min_workers, max_workers, unit=self.workers_per_node or 1, listed=self.world_sizes or ())
+
+    @property
+    def placement_seconds(self) -> float:
+        """The timeout for resources, where one applies, which is `timeouts.placement` or its default."""
+        return 600.0 if self.timeouts.placement is None else self.timeouts.placement
 
     @property
     def grace_seconds(self) -> float:

@@ -18,7 +18,9 @@ The class is an alternative to `raylaunch.run`, built on the same core. A *launc
 Importing this package imports neither Ray nor torch.
 """
 
+from raylaunch.elastic.call import DevicesTakenError
 from raylaunch.elastic.elastic_launcher import ElasticLauncher, get_current_launcher
+from raylaunch.elastic.params import Params
 from raylaunch.elastic.rank_info import split_batch
 
-__all__ = ["ElasticLauncher", "get_current_launcher", "split_batch"]
+__all__ = ["DevicesTakenError", "ElasticLauncher", "Params", "get_current_launcher", "split_batch"]

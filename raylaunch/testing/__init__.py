@@ -26,12 +26,21 @@ from typing import TYPE_CHECKING, Any
 from raylaunch.errors import require_linux
 
 if TYPE_CHECKING:
+    from raylaunch._internal.core.coordinator.actor import Member, Status
+    from raylaunch._internal.core.protocol.commands import Process
     from raylaunch.testing.background_run import BackgroundRun
     from raylaunch.testing.cluster import LocalCluster
     from raylaunch.testing.resume import check_resume
 
-_MODULES = {"BackgroundRun": "background_run", "LocalCluster": "cluster", "check_resume": "resume"}
-__all__ = ["BackgroundRun", "LocalCluster", "check_resume"]
+_MODULES = {
+    "BackgroundRun": "raylaunch.testing.background_run",
+    "LocalCluster": "raylaunch.testing.cluster",
+    "Member": "raylaunch._internal.core.coordinator.actor",
+    "Process": "raylaunch._internal.core.protocol.commands",
+    "Status": "raylaunch._internal.core.coordinator.actor",
+    "check_resume": "raylaunch.testing.resume",
+}
+__all__ = ["BackgroundRun", "LocalCluster", "Member", "Process", "Status", "check_resume"]
 
 
 def __getattr__(name: str) -> Any:
@@ -40,5 +49,5 @@ def __getattr__(name: str) -> Any:
     if sys.platform != "linux":
         # Only the call fails, so that pytest can still import a test module and skip its tests.
         return lambda *_args, **_kwargs: require_linux()
-    module = importlib.import_module(f"{__name__}.{_MODULES[name]}")
+    module = importlib.import_module(_MODULES[name])
     return getattr(module, name)

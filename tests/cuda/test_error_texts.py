@@ -51,7 +51,7 @@ def test_the_watchdogs_reason_is_reported(start, nodes, code, name, is_collatera
 
     ending = start(train, **light_forks()).error().root_cause.ending
     assert name in ending.message
-    assert ending.collateral is is_collateral
+    assert ending._collateral is is_collateral
 
 
 @pytest.mark.nightly

@@ -27,9 +27,9 @@ SIGABRT = Ending(EndKind.SIGNALED, signal=6)
 KILLED = Ending(EndKind.KILLED)
 OUT_OF_MEMORY = Ending(EndKind.OUT_OF_MEMORY)
 NODE_LOST = Ending(EndKind.NODE_LOST)
-CLOSED = Ending(EndKind.RAISED, error_type="RuntimeError", message="Connection closed by peer", collateral=True)
+CLOSED = Ending(EndKind.RAISED, error_type="RuntimeError", message="Connection closed by peer", _collateral=True)
 RAISED = Ending(EndKind.RAISED, error_type="ValueError", message="no such column")
-FATAL = Ending(EndKind.RAISED, error_type="KeyError", message="'model'", fatal=True)
+FATAL = Ending(EndKind.RAISED, error_type="KeyError", message="'model'", _fatal=True)
 
 
 class Scenario:

@@ -129,7 +129,7 @@ asyncio.run(cell())
 def test_an_uncaught_error_shows_the_ranks_traceback_once(one_node, python, logs):
     _, errors = python(UNCAUGHT, str(logs), RAY_ADDRESS=one_node.address).communicate()
     assert errors.count("KeyError: 'euros'") == 1, errors
-    assert errors.count("is used up") == 1, errors
+    assert errors.count("twice without progress") == 1, errors
     assert "no such column" in "".join(errors.splitlines()[-10:])
 
 

@@ -177,11 +177,11 @@ class FakeCluster:
     def _ready(self, worker: FakeWorker) -> None:
         if self.cannot_work > 0:
             self.cannot_work -= 1
-            self.fail(worker, Ending(EndKind.CANNOT_WORK, message="torch is 2.12 here, 2.13 there", fatal=True))
+            self.fail(worker, Ending(EndKind.CANNOT_WORK, message="torch is 2.12 here, 2.13 there", _fatal=True))
         elif worker.checked and self.bad_nodes.get(worker.node, 0) > 4:  # the check doesn't find everything
             self.fail(worker, Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="GPU 3 computes wrong results"))
         elif self.clock.now < self.no_script_until:
-            self.fail(worker, Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="no script", fatal=True))
+            self.fail(worker, Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="no script", _fatal=True))
         elif self.start_fails > 0:
             self.start_fails -= 1
             if self.clock.rng.random() < 0.5:
@@ -362,7 +362,7 @@ class FakeCluster:
             return
         generation.broken = True
         audible = by is not None and not (by.cut or by.frozen or by.killed)
-        if ending is not None and audible and not ending.collateral and ending.kind in KNOWABLE:
+        if ending is not None and audible and not ending._collateral and ending.kind in KNOWABLE:
             generation.cause = ending
         for worker in generation.members:
             if worker.alive and worker.state in ("joining", "running"):

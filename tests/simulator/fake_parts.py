@@ -13,11 +13,11 @@ from raylaunch.errors import Ending, EndKind
 
 #: What a worker reports when a peer has gone.
 CONNECTION_CLOSED = Ending(
-    EndKind.RAISED, error_type="RuntimeError", message="Connection closed by peer", collateral=True
+    EndKind.RAISED, error_type="RuntimeError", message="Connection closed by peer", _collateral=True
 )
 #: What a worker reports when it has waited for its peers in vain.
 GROUP_TIMEOUT = Ending(
-    EndKind.RAISED, error_type="DistBackendError", message="timed out waiting for peers", collateral=True
+    EndKind.RAISED, error_type="DistBackendError", message="timed out waiting for peers", _collateral=True
 )
 
 #: Endings that can't be taken for a consequence of another's.

@@ -18,6 +18,7 @@ from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.options import DEFAULT_GRACE_SECONDS, DEFAULT_OUTAGE_SECONDS
 from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus
 from tests.helpers.documentation import DOCS, ROOT, rows, text_of
+from tests.helpers.specs import make_spec
 
 PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), ROOT / "examples/README.md"])
 
@@ -136,7 +137,7 @@ def test_every_timeout_is_documented_with_its_default() -> None:
     documented = rows(DOCS / "reference/configuration.md", "## `raylaunch.Timeouts`")
     fields = dataclasses.fields(raylaunch.Timeouts)
     assert list(documented) == [field.name for field in fields]
-    resolved = {"placement": raylaunch.Timeouts().longest_placement, "unreachable": DEFAULT_OUTAGE_SECONDS}
+    resolved = {"placement": make_spec().placement_seconds, "unreachable": DEFAULT_OUTAGE_SECONDS}
     resolved["stop"] = DEFAULT_GRACE_SECONDS
     for field in fields:
         meaning, default = documented[field.name]

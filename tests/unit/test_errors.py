@@ -220,10 +220,10 @@ def test_only_errors_of_the_system_the_devices_and_the_network_are_transient():
 
     transient = [ConnectionResetError, torch.OutOfMemoryError, torch.AcceleratorError, torch.distributed.DistStoreError]
     for kind in [*transient, KeyError, RuntimeError]:
-        assert ending_of(kind("text")).is_transient == (kind in transient)
+        assert ending_of(kind("text"))._is_transient == (kind in transient)
     wrapper = RuntimeError("no connection")
     wrapper.__cause__ = ConnectionRefusedError()
-    assert ending_of(wrapper).is_transient
+    assert ending_of(wrapper)._is_transient
 
 
 def test_a_placement_timeout_is_a_timeout_error():
@@ -277,7 +277,7 @@ def test_an_exit_code_is_a_plain_number():
         (Ending(EndKind.EXITED, exit_code=3), "code 3"),
         (Ending(EndKind.RAISED, error_type="ValueError", message="no\nmore"), "ValueError: no"),
         (
-            Ending(EndKind.RAISED, error_type="RuntimeError", message="[a/b.cc:5] gone", collateral=True),
+            Ending(EndKind.RAISED, error_type="RuntimeError", message="[a/b.cc:5] gone", _collateral=True),
             "peer ... RuntimeError: gone",
         ),
     ],

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import enum
+import importlib
+import inspect
 import json
 import os
 import pickle
@@ -28,6 +30,46 @@ def test_the_exported_names_exist() -> None:
     """Some of them are imported only when they are used."""
     assert [name for name in raylaunch.__all__ if not hasattr(raylaunch, name)] == []
     assert not hasattr(raylaunch, "Elastic")
+
+
+def received_types(value: object) -> set[str]:
+    """Return the names in the annotations of a function's result, or of a class's public fields and methods."""
+    if isinstance(value, property):
+        value = value.fget
+    if not inspect.isclass(value):
+        return set(re.findall(r"\w+", str(getattr(value, "__annotations__", {}).get("return", ""))))
+    names = set()
+    for name, annotation in inspect.get_annotations(value).items():
+        if not name.startswith("_"):
+            names.update(re.findall(r"\w+", str(annotation)))
+    for name, member in inspect.getmembers(value):
+        if not name.startswith("_") and not inspect.isclass(member):
+            names |= received_types(member)
+    return names
+
+
+def test_users_can_import_the_types_that_they_receive() -> None:
+    exported = {}
+    for suffix in ("", ".client", ".distutils", ".elastic", ".state", ".testing", ".torchrun"):
+        module = importlib.import_module(f"raylaunch{suffix}")
+        exported |= {name: getattr(module, name) for name in module.__all__}
+    source = "".join(path.read_text(encoding="utf-8") for path in PACKAGE.rglob("*.py"))
+    own_classes = set(re.findall(r"^class (\w+)", source, flags=re.MULTILINE))
+    for name, value in exported.items():
+        assert (received_types(value) & own_classes) - set(exported) == set(), name
+
+
+def test_the_flags_of_an_ending_reach_the_journal_but_not_the_user() -> None:
+    ending = raylaunch.Ending(raylaunch.EndKind.RAISED, _collateral=True, _is_permanent=True, _is_transient=True)
+    public_names = {name for name in dir(ending) if not name.startswith("_")}
+    assert public_names == {"kind", "exit_code", "signal", "error_type", "message", "traceback", "pid", "describe"}
+    assert repr(ending) == repr(raylaunch.Ending(raylaunch.EndKind.RAISED))
+    assert journal.decode(raylaunch.Ending, json.loads(journal.encode(ending))) == ending
+
+
+def test_timeouts_take_only_keywords() -> None:
+    with pytest.raises(TypeError):
+        raylaunch.Timeouts(60)
 
 
 def test_types_are_shipped() -> None:

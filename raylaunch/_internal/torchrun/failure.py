@@ -161,7 +161,7 @@ def _other_failure_lines(failures: list[Failure], root_cause: Failure) -> list[s
     lines = []
     for failure in failures[:MAX_OTHER_FAILURES]:
         timestamp = f"{_format_time(failure.at)} " if failure.at else ""
-        remark = "  <- caused by the root cause" if failure.ending.collateral else ""
+        remark = "  <- caused by the root cause" if failure.ending._collateral else ""
         is_same_error = failure.ending.traceback and failure.ending.traceback == root_cause.ending.traceback
         description = f"rank {failure.rank} failed in the same way" if is_same_error else failure.describe()
         lines.append(f"  {timestamp}{description}, exit code {process_exit_code(failure)}{remark}")

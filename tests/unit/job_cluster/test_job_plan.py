@@ -237,7 +237,7 @@ def test_a_run_waits_long_only_if_nodes_can_come_or_return(nnodes, waits_long, m
     monkeypatch.setenv("RAY_ADDRESS", "head:1")
     run_plan = plan(parse([f"--nnodes={nnodes}", "train.py"]), FIRST_TASK, "/")
     timeouts = plan_for_head(run_plan, run_job(f"--nnodes={nnodes}", FIRST_TASK)).options.timeouts
-    assert (timeouts.longest_placement > 300) == waits_long
+    assert (timeouts.placement is None or timeouts.placement > 300) == waits_long
 
 
 def test_elastic_launch_does_not_train_alone(empty_machine):

@@ -64,7 +64,7 @@ def test_the_table_begins_with_the_root_cause():
     cause = failure(
         EndKind.EXITED, 1, exit_code=3, traceback="Traceback (most recent call last):\n  boom\nValueError: x"
     )
-    other = failure(EndKind.EXITED, 0, exit_code=1, collateral=True)
+    other = failure(EndKind.EXITED, 0, exit_code=1, _collateral=True)
     table = failure_table("train.py", failed(cause, other, journal="/logs/job/journal.jsonl"))
     for wanted in (
         "train.py FAILED",
@@ -103,7 +103,7 @@ def test_the_table_names_signals_and_last_lines():
 
 
 def test_the_table_of_a_thousand_ranks_is_short():
-    others = [failure(EndKind.RAISED, rank, error_type="RuntimeError", collateral=True) for rank in range(2, 1000)]
+    others = [failure(EndKind.RAISED, rank, error_type="RuntimeError", _collateral=True) for rank in range(2, 1000)]
     table = failure_table("train.py", failed(failure(EndKind.SIGNALED, signal=9), *others))
     assert len(table.splitlines()) < 60
     assert "and 982 more" in table

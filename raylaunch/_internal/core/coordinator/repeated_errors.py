@@ -2,7 +2,7 @@
 
 Two kinds of error end a run when they return:
 
-- A *bug* is an exception that a training function raises, unless it is `Ending.is_transient`. The bug has returned if
+- A *bug* is an exception that a training function raises, unless it is `Ending._is_transient`. The bug has returned if
   the same exception comes from the same lines, and the run has made no progress in between. gloo's abort after
   mismatched collectives is a bug too. Scripts and `elastic_launch` are exempt, and are restarted as under torchrun.
 - A *divergence* is a NaN or an infinity that `State` has found. State checks only when it saves, so it finds the same
@@ -68,7 +68,7 @@ class ErrorHistory:
         # The exception of a script is reported as an exit.
         is_exception = ending.kind in (EndKind.RAISED, EndKind.EXITED) and bool(ending.error_type)
         is_mismatch = ending.error_type == COLLECTIVE_MISMATCH
-        if not (is_exception or is_mismatch) or ending.collateral:
+        if not (is_exception or is_mismatch) or ending._collateral:
             return None
         self._generation_after_exception = next_generation
 
@@ -82,7 +82,7 @@ class ErrorHistory:
             )
             return self._record_divergence(divergence, generation=failure.generation)
 
-        is_bug = is_mismatch or (ending.kind is EndKind.RAISED and not ending.is_transient)
+        is_bug = is_mismatch or (ending.kind is EndKind.RAISED and not ending._is_transient)
         if is_bug and self._ends_on_repeated_bug:
             # gloo aborts in the background, so the rank and its line may vary for the same mismatch.
             identity = (COLLECTIVE_MISMATCH,) if is_mismatch else _identity(ending)

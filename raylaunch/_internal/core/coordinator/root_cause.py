@@ -69,7 +69,7 @@ class _Priority(enum.IntEnum):
     RANK_ERROR = 2
     #: The process is gone, but that may be the consequence of another failure.
     TERMINATED = 3
-    #: A communication error that may have originated on this rank. See `Ending.ambiguous`.
+    #: A communication error that may have originated on this rank. See `Ending._ambiguous`.
     AMBIGUOUS = 4
     COLLATERAL = 5
     NO_ERROR = 6
@@ -96,8 +96,8 @@ _PRIORITY_BY_KIND = {
 
 
 def _priority(ending: Ending) -> _Priority:
-    if ending.collateral:
-        return _Priority.AMBIGUOUS if ending.ambiguous else _Priority.COLLATERAL
+    if ending._collateral:
+        return _Priority.AMBIGUOUS if ending._ambiguous else _Priority.COLLATERAL
     if ending.signal == SIGABRT:
         # SIGABRT may be a primary failure, but torch's NCCL watchdog (2.13) also aborts ranks that have lost a peer.
         return _Priority.TERMINATED
@@ -123,7 +123,7 @@ def is_program_error(ending: Ending) -> bool:
 def may_be_lost_node(ending: Ending) -> bool:
     """Return whether the loss of a node could explain the way in which a worker terminated."""
     stopped_answering = ending.kind in (EndKind.NODE_LOST, EndKind.UNRESPONSIVE)
-    may_have_lost_peer = ending.collateral or ending.signal == SIGABRT
+    may_have_lost_peer = ending._collateral or ending.signal == SIGABRT
     return stopped_answering or may_have_lost_peer or _is_unexplained_kill(ending)
 
 
@@ -258,7 +258,7 @@ class Incident:
 
     def _explain_by_node_loss(self, failure: Failure) -> Failure:
         """Turn a failure on a lost node into a NODE_LOST failure, unless it has an explanation of its own."""
-        if failure.node not in self.lost_nodes or failure.ending.fatal or is_primary(failure.ending):
+        if failure.node not in self.lost_nodes or failure.ending._fatal or is_primary(failure.ending):
             return failure
         return replace(failure, ending=Ending(EndKind.NODE_LOST))
 
@@ -270,7 +270,7 @@ class Incident:
         """Return a failure's priority within this incident, where most failures of later generations are collateral."""
         priority = _priority(failure.ending)
         is_from_later_generation = 0 < self.generation < failure.generation
-        if is_from_later_generation and failure.ending.kind is not EndKind.NODE_LOST and not failure.ending.fatal:
+        if is_from_later_generation and failure.ending.kind is not EndKind.NODE_LOST and not failure.ending._fatal:
             return max(priority, _Priority.COLLATERAL)
         return priority
 
@@ -282,10 +282,10 @@ class Incident:
         if self.compares_nodes:
             return None if self._is_raised_on_most_nodes(cause.ending.error_type) else cause.node
         nodes = {cause.node}
-        if cause.ending.ambiguous:
+        if cause.ending._ambiguous:
             if self.returned_ranks:  # A rank that has left the process group explains the error just as well.
                 return None
-            nodes.update(failure.node for failure in self.failures.values() if failure.ending.ambiguous)
+            nodes.update(failure.node for failure in self.failures.values() if failure.ending._ambiguous)
         else:
             if _priority(cause.ending) >= _Priority.COLLATERAL:
                 return None
@@ -319,7 +319,7 @@ class Incident:
                 text += f"; {format_ranks(self.returned_ranks)} had already returned and left the group"
 
         has_timed_out = any(fragment in cause.ending.message for fragment in (*_TIMED_OUT, _STORE_TIMED_OUT))
-        has_waited_too_long = has_timed_out and cause.ending.collateral and not self.joining_ranks
+        has_waited_too_long = has_timed_out and cause.ending._collateral and not self.joining_ranks
         if has_waited_too_long or cause in self.absences.values():
             text += f"; {self.timeout_advice}"
         if SHARED_MEMORY_FULL.search(cause.ending.message):

@@ -165,12 +165,12 @@ class Console:
 
 def _log_collateral_failure(source: Source, error: str) -> None:
     error_type, _, message = error.partition(": ")
-    ending = Ending(EndKind.RAISED, error_type=error_type, message=message, collateral=True)
+    ending = Ending(EndKind.RAISED, error_type=error_type, message=message, _collateral=True)
     logger.info(
         "rank %d %s (traceback hidden: %s caused by another rank's failure)",
         source.rank,
         ending.describe(),
-        "possibly" if ending.ambiguous else "probably",
+        "possibly" if ending._ambiguous else "probably",
     )
 
 

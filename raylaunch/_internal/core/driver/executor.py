@@ -442,7 +442,7 @@ class Executor:
         self._post(event)
 
     def _record_unhealthy(self, node: str, ending: Ending) -> None:
-        if ending.error_type == UNHEALTHY and not ending.fatal:
+        if ending.error_type == UNHEALTHY and not ending._fatal:
             self.unhealthy_nodes |= {node}
 
     def _on_agent_lost(self, node: str, ending: Ending) -> None:
@@ -485,7 +485,7 @@ class Executor:
                     # The driver can't unpickle the value, so a retry wouldn't help.
                     reason = getattr(error, "client_exc", None) or error
                     message = f"its return value can't be sent to the driver: {reason!r}"
-                    result = Ending(EndKind.CANNOT_WORK, message=message, traceback=str(error), fatal=True)
+                    result = Ending(EndKind.CANNOT_WORK, message=message, traceback=str(error), _fatal=True)
 
             if isinstance(result, Ending):
                 self._post(events.WorkerFailed(worker=worker, generation=generation, ending=result))

@@ -449,7 +449,7 @@ class NodeAgent:
 
         conflict = rocm_conflict(self._initial_env, devices)
         if conflict:
-            return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=f"{node_label} {conflict}", fatal=True)
+            return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=f"{node_label} {conflict}", _fatal=True)
 
         if self._config.command.refuses_gpu_nodes and await self._has_gpus():
             message = (
@@ -458,7 +458,7 @@ class NodeAgent:
                 " or request GPUs from Slurm with --gpus-per-node. To train on CPUs, use --no-use-gpu"
                 " (use_gpu=False in a LaunchConfig)"
             )
-            return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message, fatal=True)
+            return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message, _fatal=True)
 
         error_code = await self._cuda_error(devices)
         if error_code:

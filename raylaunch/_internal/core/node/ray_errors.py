@@ -47,10 +47,10 @@ def ending_from(error: BaseException) -> Ending:
     text = str(error)[:_SEARCH_LENGTH]
     is_actor_error = isinstance(error, ray.exceptions.RayActorError)
     if isinstance(error, RefusedError):
-        return Ending(EndKind.CANNOT_WORK, message=text, fatal=True)
+        return Ending(EndKind.CANNOT_WORK, message=text, _fatal=True)
     if isinstance(error, ray.exceptions.RuntimeEnvSetupError):
         message = f"the runtime_env can't be set up there: {_last_line(str(error))}"
-        return Ending(EndKind.CANNOT_WORK, message=message, traceback=str(error), fatal=True)
+        return Ending(EndKind.CANNOT_WORK, message=message, traceback=str(error), _fatal=True)
     if isinstance(error, ray.exceptions.OutOfMemoryError) or (is_actor_error and _OUT_OF_MEMORY.search(text)):
         return Ending(EndKind.OUT_OF_MEMORY, message="Ray's memory monitor killed it")
     if isinstance(error, ray.exceptions.ActorDiedError) and "creation task" in text:
@@ -87,7 +87,7 @@ def _ending_from_constructor_error(text: str) -> Ending:
         name = missing_module.group(1)
         message = f"the module {name!r} can't be imported there: install it on every node"
         return Ending(
-            EndKind.CANNOT_WORK, error_type="ModuleNotFoundError", message=message, traceback=text, fatal=True
+            EndKind.CANNOT_WORK, error_type="ModuleNotFoundError", message=message, traceback=text, _fatal=True
         )
     return Ending(EndKind.CANNOT_WORK, message=f"it can't start there: {_last_line(text)}", traceback=text)
 

@@ -25,13 +25,13 @@ class RankSettings:
 def unhealthy_node_ending(host: str, reason: str) -> Ending:
     """Return the `Ending` of a worker whose node can't run a rank. `host` is the address of the node."""
     message = f"on {socket.gethostname()} ({host}): {reason}"
-    return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message, fatal=True)
+    return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message, _fatal=True)
 
 
 def unsendable_result_ending(error: BaseException) -> Ending:
     message = f"its return value can't be sent to the driver: {error!r}"
     trace = ending_of(error).traceback
-    return Ending(EndKind.CANNOT_WORK, message=message, traceback=trace, fatal=True)
+    return Ending(EndKind.CANNOT_WORK, message=message, traceback=trace, _fatal=True)
 
 
 def describe_exit_timeout(rank_label: str, *, unfinished: str, timeout: float) -> str:

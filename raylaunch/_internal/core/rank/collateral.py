@@ -128,4 +128,4 @@ def watchdog_ending(ending: Ending, stderr: str) -> Ending | None:
     reason = reasons[-1]
     error_type = "torch.distributed.DistBackendError"
     collateral = is_collateral_text(f"{error_type}: {reason}")
-    return replace(ending, error_type=error_type, message=f"torch's watchdog: {reason}", collateral=collateral)
+    return replace(ending, error_type=error_type, message=f"torch's watchdog: {reason}", _collateral=collateral)

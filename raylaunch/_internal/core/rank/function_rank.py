@@ -132,7 +132,7 @@ class FunctionRank(WorkerProcess):
                 rank_dependencies = self._import_preload_modules()
         except BaseException as error:  # A module may raise anything, including SystemExit.
             message = describe_import_error(self._config.preload, error)
-            return Ending(EndKind.CANNOT_WORK, message=message, traceback=traceback.format_exc(), fatal=True)
+            return Ending(EndKind.CANNOT_WORK, message=message, traceback=traceback.format_exc(), _fatal=True)
         if rank_dependencies:
             details = ", ".join(f"{module} reads {variable}" for module, variable in rank_dependencies.items())
             message = f"preload: {details}, so each rank imports it itself. Remove it from preload"
@@ -265,7 +265,7 @@ class FunctionRank(WorkerProcess):
             "the program calls init_process_group, but raylaunch has already created the process group. Remove that"
             " call, or pass backend=None to keep it"
         )
-        return Ending(EndKind.CANNOT_WORK, message=message, traceback=ending.traceback, fatal=True)
+        return Ending(EndKind.CANNOT_WORK, message=message, traceback=ending.traceback, _fatal=True)
 
     def _dump_value(self, file: IO[bytes]) -> Ending | None:
         """Wait for train_fn's non-daemon threads, which may complete its return value, and pickle that value.
@@ -430,7 +430,7 @@ def run_function(call: Callable[[], Any], *, no_retry: NoRetry = (), dumps: Dump
             ending = Ending(EndKind.SIGNALED, signal=signal.SIGTERM)
 
         if _is_debugger_exit(error):
-            ending = Ending(EndKind.CANNOT_WORK, message=_DEBUGGER_ADVICE, traceback=ending.traceback, fatal=True)
+            ending = Ending(EndKind.CANNOT_WORK, message=_DEBUGGER_ADVICE, traceback=ending.traceback, _fatal=True)
 
         if ending.kind is EndKind.RETURNED:  # train_fn called sys.exit(0).
             return FunctionOutcome(ending)
@@ -454,5 +454,5 @@ def ending_from_setup_error(error: BaseException) -> Ending:
     # A broken GPU affects only this node. The other errors would recur after a restart.
     fatal = not isinstance(error, DeviceError)
     return Ending(
-        EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=ending.message, traceback=ending.traceback, fatal=fatal
+        EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=ending.message, traceback=ending.traceback, _fatal=fatal
     )

@@ -100,7 +100,7 @@ class CommandWorker(ForkWorker):
             forkserver = self._rank_client.forkserver if self._process.pid else self._client.forkserver
             raise WorkerFailedError(self._startup_failure(forkserver)) from None
         except ForkserverError as error:
-            raise WorkerFailedError(Ending(EndKind.CANNOT_WORK, message=str(error), fatal=True)) from error
+            raise WorkerFailedError(Ending(EndKind.CANNOT_WORK, message=str(error), _fatal=True)) from error
         self._rank_client.exit_status.add_done_callback(self._kill_store_if_spare)
         return self._process
 

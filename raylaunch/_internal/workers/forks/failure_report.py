@@ -50,8 +50,8 @@ def write_error_file(error: BaseException, path: str, *, skip_frames: int) -> No
         "timestamp": str(int(time.time())),
         "uncaught": {
             "error_type": ending.error_type,
-            "collateral": ending.collateral,
-            "is_permanent": ending.is_permanent,
+            "_collateral": ending._collateral,
+            "_is_permanent": ending._is_permanent,
         },
     }
     entry = {"message": f"{ending.error_type}: {ending.message}", "extraInfo": extra}
@@ -116,8 +116,8 @@ def _explain_from_error_file(ending: Ending, error_file: str, *, is_script: bool
         error_type=error_type,
         message=module_prefix + text,
         traceback=traceback,
-        collateral=collateral,
-        is_permanent=error_type in _PERMANENT_ERRORS and not collateral and not is_script,
+        _collateral=collateral,
+        _is_permanent=error_type in _PERMANENT_ERRORS and not collateral and not is_script,
     )
 
 
@@ -131,7 +131,7 @@ def _quote_stderr(ending: Ending, stderr: str, *, handled: Ending | None) -> End
         return ending
     tail = "\n".join(text.splitlines()[-_TAIL_LINES:])
     if handled is not None and _is_printed(handled, text):
-        return replace(handled, traceback=tail, is_permanent=False, fatal=False)
+        return replace(handled, traceback=tail, _is_permanent=False, _fatal=False)
 
     # A full disk would explain why there is no error file. Some file systems report zero for all sizes.
     log_directory = os.path.dirname(stderr)

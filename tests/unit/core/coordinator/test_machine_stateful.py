@@ -266,7 +266,7 @@ class AnyOrder(RuleBasedStateMachine):
     def a_worker_fails(self, data: st.DataObject, ending: Ending) -> None:
         worker = self.worker(data)
         if not self.generation(worker):  # A spare has no peers whose loss it could notice.
-            ending = replace(ending, collateral=False)
+            ending = replace(ending, _collateral=False)
         self.send(e.WorkerFailed, worker, self.generation(worker), ending)
 
     @precondition(lambda self: self.workers)

@@ -76,7 +76,7 @@ def test_only_errors_that_would_recur_are_fatal(report, tmp_path):
     fatal = set()
     for name, error in {**permanent, **curable}.items():
         (tmp_path / name).mkdir()
-        if report(error, tmp_path / name).fatal:
+        if report(error, tmp_path / name)._fatal:
             fatal.add(name)
     assert fatal == set(permanent)
 
@@ -85,13 +85,13 @@ def test_only_errors_that_would_recur_are_fatal(report, tmp_path):
 def test_a_script_is_restarted_if_it_has_handled_the_recorded_error(tmp_path):
     from_torchs_error_file(raised(errors.StateError("there are no earlier weights")), tmp_path)
     ending = explain_ending(EXITED, str(tmp_path / "error.json"), str(tmp_path / "stderr.log"), is_script=True)
-    assert not ending.fatal
+    assert not ending._fatal
 
 
 @pytest.mark.parametrize("report", [from_a_function, from_our_error_file])
 def test_a_subclass_is_as_permanent_as_its_base(report, tmp_path):
-    assert report(raised(type("Refused", (errors.StateError,), {})()), tmp_path).fatal
-    assert not report(raised(type("Outage", (errors.CheckpointError,), {})()), tmp_path).fatal
+    assert report(raised(type("Refused", (errors.StateError,), {})()), tmp_path)._fatal
+    assert not report(raised(type("Outage", (errors.CheckpointError,), {})()), tmp_path)._fatal
 
 
 @pytest.mark.parametrize("report", [from_a_function, from_our_error_file])

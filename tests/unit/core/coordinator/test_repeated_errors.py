@@ -25,7 +25,7 @@ def mismatch(line=7):
 def nan(finite_step, step, kind=EndKind.RAISED, error_type="raylaunch.errors.NotFiniteError"):
     """Return the steps that State reports, and the rank's failure."""
     steps = {"first_suspect_step": finite_step, "last_suspect_step": max(0, step - 1)}
-    return steps, Ending(kind, error_type=error_type, is_transient=True)
+    return steps, Ending(kind, error_type=error_type, _is_transient=True)
 
 
 def start(*, ends_on_repeated_bug=True):
@@ -60,7 +60,7 @@ def fail(scenario, ending, *, step):
         pytest.param(mismatch(), mismatch(), 11, True, id="gloo's abort after progress"),
         pytest.param(typo(), typo(), 11, True, id="progress"),
         pytest.param(typo(), typo(line=8), 10, True, id="another line"),
-        pytest.param(*[replace(typo(), is_transient=True)] * 2, 10, True, id="not a bug"),
+        pytest.param(*[replace(typo(), _is_transient=True)] * 2, 10, True, id="not a bug"),
         pytest.param(*[typo(error_type="KeyError")] * 2, 10, False, id="any other type"),
         pytest.param(*[replace(typo(), kind=EndKind.EXITED)] * 2, 10, True, id="a script's bug"),
         pytest.param(nan(4, 8), nan(6, 20), 30, False, id="the same NaN, found later"),

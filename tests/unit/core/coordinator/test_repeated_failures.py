@@ -350,7 +350,7 @@ def test_a_consequence_is_not_blamed():
 
 def nccl_error(kind: str, last_error: str) -> Ending:
     message = f"NCCL error in: NCCLUtils.cpp:77, NCCL version 2.27.5\n{kind}: ...\nLast error:\n{last_error}"
-    return Ending(EndKind.RAISED, error_type="torch.distributed.DistBackendError", message=message, collateral=True)
+    return Ending(EndKind.RAISED, error_type="torch.distributed.DistBackendError", message=message, _collateral=True)
 
 
 BROKEN_INFINIBAND = nccl_error("ncclSystemError", "Call to ibv_create_qp failed with error No such device")
@@ -418,7 +418,7 @@ def test_a_node_that_the_minimum_needs_returns():
     assert "no longer excluded" in scenario.logged()
 
 
-NO_LOGS = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="the ranks' logs can't be written", fatal=True)
+NO_LOGS = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="the ranks' logs can't be written", _fatal=True)
 
 
 def test_an_unhealthy_node_is_excluded():
@@ -616,7 +616,7 @@ def test_a_run_keeps_only_its_minimum_of_replacements_on_rejected_nodes():
 
 def test_a_run_does_not_wait_forever_for_a_node_that_fails_its_check():
     scenario = with_rejected_node()
-    fail_checks(scenario, scenario.spec.timeouts.longest_placement + 10)
+    fail_checks(scenario, scenario.spec.placement_seconds + 10)
     assert BAD.message in scenario.finish.reason
 
 

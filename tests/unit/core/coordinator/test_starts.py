@@ -12,8 +12,8 @@ from raylaunch.errors import UNHEALTHY, Ending, EndKind
 from tests.helpers.scenario import KILLED, Scenario
 
 FULL = Ending(EndKind.CANNOT_WORK, message="OSError: No space left on device", traceback="in register_process")
-NO_MODULE = Ending(EndKind.CANNOT_WORK, error_type="ModuleNotFoundError", message="no module 'data'", fatal=True)
-NO_SCRIPT = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="there is no script train.py", fatal=True)
+NO_MODULE = Ending(EndKind.CANNOT_WORK, error_type="ModuleNotFoundError", message="no module 'data'", _fatal=True)
+NO_SCRIPT = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="there is no script train.py", _fatal=True)
 
 
 def fail_starts(scenario: Scenario, nodes: str, seconds: float, ending: Ending = FULL) -> None:

@@ -207,7 +207,7 @@ def killed(gang: Gang) -> dict[str, Any]:
 
     for name, call in (("handled", handled), ("buggy", buggy)):
         ending, _, _ = run_function(call, dumps=lambda error: b"")
-        result[name] = ending.collateral
+        result[name] = ending._collateral
     result["new_group"] = join_outcome(lambda: dist.new_group([0, 1], timeout=timedelta(seconds=0.5)))
     return result
 

@@ -16,7 +16,7 @@ from tests.helpers.scenario import CLOSED, SIGKILL, Scenario
 
 LOAD = "load (data.py:12)"
 ASKED = {"hang": 60}
-TIMED_OUT = Ending(EndKind.RAISED, message="Timed out waiting 5000ms for recv operation to complete", collateral=True)
+TIMED_OUT = Ending(EndKind.RAISED, message="Timed out waiting 5000ms for recv operation to complete", _collateral=True)
 
 
 def idle(scenario: Scenario, rank: int, seconds: float = 60.0, place: str = LOAD, **fields: Any) -> None:

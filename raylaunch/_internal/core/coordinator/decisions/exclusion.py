@@ -60,7 +60,9 @@ def begin_comparison(state: CoordinatorState, incident: Incident, failure: Failu
     """
     ending = failure.ending
     # The exception of a script is reported as an exit.
-    is_exception = ending.kind in (EndKind.RAISED, EndKind.EXITED) and bool(ending.error_type) and not ending.collateral
+    is_exception = (
+        ending.kind in (EndKind.RAISED, EndKind.EXITED) and bool(ending.error_type) and not ending._collateral
+    )
     can_compare = is_exception and len(incident.member_nodes()) > 1 and incident.blamed_node() == failure.node
     if not can_compare or _reason_to_exclude(state, failure.node, incident) is None:
         return 0.0

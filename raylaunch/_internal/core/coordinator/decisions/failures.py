@@ -166,7 +166,7 @@ def _handle_if_fatal(state: CoordinatorState, failure: Failure) -> bool:
     if is_node_defect:
         exclusion.exclude(state, state.cluster.node(failure.node), reason="can't run a rank")
         return False
-    if ending.fatal:
+    if ending._fatal:
         fail_run(state, fatal_reason(ending))
         return True
 
@@ -178,7 +178,7 @@ def _handle_if_fatal(state: CoordinatorState, failure: Failure) -> bool:
 
 def _require_health_check(state: CoordinatorState, worker: Worker, ending: Ending) -> None:
     """Require a health check in a failed rank's slot, unless another rank has certainly caused the failure."""
-    if state.spec.health_check and (ending.ambiguous or not ending.collateral):
+    if state.spec.health_check and (ending._ambiguous or not ending._collateral):
         worker.slot.needs_health_check = True
 
 
@@ -308,7 +308,7 @@ def settle(state: CoordinatorState, incident: root_cause.Incident) -> None:
 
     # The console hides collateral exceptions. If the incident ends the run, the run's error shows the traceback.
     cause = incident.cause().failure
-    is_hidden = cause.ending.collateral and cause.ending.kind is not EndKind.SIGNALED
+    is_hidden = cause.ending._collateral and cause.ending.kind is not EndKind.SIGNALED
     if incident.logged_cause and is_hidden and cause.ending.traceback:
         title = f"no other failure explains the error of rank {cause.rank} in generation {cause.generation}"
         # This bypasses `state.log`, which would copy the traceback into the run's status.
@@ -341,7 +341,7 @@ def handle_rank_exit(state: CoordinatorState, worker: Worker, ending: Ending, *,
     if worker.state is WorkerState.COLLECTED:
         state.kill([worker])
     elif state.generation.exiting or state.phase is Phase.STOPPING:
-        is_own_error = ending.kind is EndKind.RAISED and not ending.collateral
+        is_own_error = ending.kind is EndKind.RAISED and not ending._collateral
         is_interrupt = ending.error_type == "KeyboardInterrupt"  # A stop may forward SIGINT to the ranks.
         if is_own_error and not is_interrupt and state.generation.first_warning("failed save"):
             failure = make_failure(state, worker, ending)
@@ -372,7 +372,7 @@ def record_late_failure(state: CoordinatorState, worker_id: int, ending: Ending)
     incident.add(worker_id, failure, state.now)
 
     # Every rank may report a collateral failure, and these reports change no decision.
-    state.output.skip_transitions(skip=ending.collateral and not ending.fatal)
+    state.output.skip_transitions(skip=ending._collateral and not ending._fatal)
     if worker_id in state.cluster.workers:
         _require_health_check(state, state.cluster.workers[worker_id], ending)
 
@@ -383,7 +383,7 @@ def record_late_failure(state: CoordinatorState, worker_id: int, ending: Ending)
 
 
 def fatal_reason(ending: Ending) -> str:
-    if ending.kind is EndKind.CANNOT_WORK or ending.is_permanent:
+    if ending.kind is EndKind.CANNOT_WORK or ending._is_permanent:
         return "a restart can't help"
     return "no_retry names this exception"
 

@@ -289,7 +289,7 @@ def _wait_for_capacity(state: CoordinatorState) -> None:
         renews_late = is_on_abandoned_node or state.placement.others.requests
         fraction = LATE_RENEWAL_FRACTION if renews_late else RENEWAL_FRACTION
         if rendezvous.is_queued:
-            renew_after = state.spec.timeouts.longest_placement * fraction
+            renew_after = state.spec.placement_seconds * fraction
         else:
             renew_after = rendezvous.queued_seconds + (timeout - rendezvous.queued_seconds) * fraction
         if elapsed >= renew_after:
@@ -335,7 +335,7 @@ def _placement_timeout(state: CoordinatorState, elapsed: float) -> float:
     """
     timeouts = state.spec.timeouts
     capacity = state.placement.capacity
-    longest_timeout = max(timeouts.longest_placement, PLACEMENT_FLOOR_SECONDS)
+    longest_timeout = max(state.spec.placement_seconds, PLACEMENT_FLOOR_SECONDS)
     have_all_failed = state.generation.number == 0 and _have_all_nodes_failed(state)
     if have_all_failed and state.spec.health_check and len(state.cluster.nodes) >= MAX_FAILED_NODES:
         return LOCAL_REGISTRATION_SECONDS  # Ray can still place the replacements on idle nodes.

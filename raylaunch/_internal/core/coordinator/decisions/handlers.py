@@ -213,7 +213,7 @@ def worker_started(state: CoordinatorState, event: events.WorkerStarted) -> None
     mismatch = version_mismatch(state.spec.versions, event.versions)
     if mismatch:
         message = f"node {state.cluster.name_of(event.node)} has {mismatch}"
-        ending = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message, fatal=True)
+        ending = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message, _fatal=True)
         startup_failures.handle_spare_failure(state, worker, ending)
     elif worker.deferred_ready is not None:
         worker_ready(state, worker.deferred_ready)

@@ -83,8 +83,8 @@ def handle_spare_failure(state: CoordinatorState, worker: Worker, ending: Ending
     spares.log_failed_import(state, worker, ending)
     state.kill([worker])
 
-    is_rejection = ending.error_type == UNHEALTHY and not ending.fatal
-    if ending.fatal and state.generation.number == 0:
+    is_rejection = ending.error_type == UNHEALTHY and not ending._fatal
+    if ending._fatal and state.generation.number == 0:
         _fail_before_first_generation(state, worker, failure, failures.fatal_reason(ending))
     elif is_rejection and failure.node:  # The node may be unknown if Ray has moved the bundle.
         node = state.cluster.node(failure.node)
