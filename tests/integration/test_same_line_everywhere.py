@@ -90,14 +90,18 @@ def test_every_launcher_reports_the_failure(one_node, command, tmp_path):
 
 
 def test_elastic_launch_on_every_node_has_one_result(one_node, tmp_path):
-    """Each launch has its own result, though all have one id; an error is shared, too."""
+    """Each launch has its own result, though all have one id; an error and a stop are shared, too."""
     script = """
+import signal
 from raylaunch.torchrun import ChildFailedError
 from raylaunch.torchrun import LaunchConfig
 from raylaunch.torchrun import elastic_launch
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
 
-def train(step):
+def train(step, launcher_pid=None):
+    if launcher_pid:
+        os.kill(launcher_pid, signal.SIGTERM)
+        signal.pause()
     if step == 2:
         raise ValueError("no more steps")
     return step, os.getpid()
@@ -111,6 +115,10 @@ try:
     elastic_launch(config, train)(2)
 except ChildFailedError as error:
     say("error", error.get_first_failure()[1].message["message"])
+try:
+    elastic_launch(config, train)(3, os.getpid())
+except Exception as error:
+    say("stop", type(error).__name__)
 """
     drivers = [Driver(one_node, tmp_path, script, name=name) for name in ("one", "two")]
     try:
@@ -121,6 +129,7 @@ except ChildFailedError as error:
         for name in ("result", "error"):
             assert drivers[0].wait_for(name) == drivers[1].wait_for(name)
         assert "ValueError: no more steps" in drivers[0].wait_for("error")
+        assert {driver.wait_for("stop") for driver in drivers} == {"SignalException", "RunStoppedError"}
         assert [driver.exit_code() for driver in drivers] == [0, 0]
     finally:
         for driver in drivers:
