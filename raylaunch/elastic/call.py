@@ -6,14 +6,20 @@ launcher available to `get_current_launcher`, and calls the function.
 
 from __future__ import annotations
 
+import json
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from raylaunch._internal.core.system.env import device_order
+from raylaunch._internal.core.system.linux import initial_environ
 from raylaunch.context import Context, get_context
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.errors import ConfigError
+
+#: This variable describes a rank's launcher to the processes that the rank spawns.
+LAUNCHER_VARIABLE = "RAYLAUNCH_LAUNCHER"
 
 _active_launcher: RankInfo | None = None
 
@@ -50,12 +56,31 @@ class RankEntrypoint:
         self._function = function
         self.__name__ = str(getattr(function, "__name__", None) or type(function).__name__)
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Activate the launcher before the function is unpickled, because its modules may ask for the launcher."""
+        return _receive_launcher, (self._launcher,), vars(self)
+
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Run the user's function. Each rank calls this method once."""
         _check_devices(self._launcher, get_context())
-        os.environ["ROLE_NAME"] = self._launcher.role_name
-        with activate_launcher(self._launcher):
-            return self._function(*args, **kwargs)
+        return self._function(*args, **kwargs)
+
+
+def _receive_launcher(launcher: RankInfo) -> RankEntrypoint:
+    """Make `launcher` the launcher of this rank and its children, and return an entry point for `pickle` to fill."""
+    global _active_launcher  # noqa: PLW0603 - a process runs only one rank
+    _active_launcher = launcher
+    os.environ["ROLE_NAME"] = launcher.role_name
+    parameters = {**vars(launcher.config), "run_options": {}}  # The options may contain classes and secrets.
+    node_devices = vars(launcher._node_devices)  # noqa: SLF001 - private to this package
+    os.environ[LAUNCHER_VARIABLE] = json.dumps([parameters, node_devices], default=str)
+    return RankEntrypoint.__new__(RankEntrypoint)
+
+
+def node_indices(devices: Iterable[str]) -> list[int]:
+    """Convert Ray's ids of GPUs to indices, which count the node's visible GPUs. Call this in a worker of Ray."""
+    mask = device_order(initial_environ())  # Ray has since replaced the node's mask with the worker's own GPUs.
+    return [mask.index(device) if device in mask else int(device) for device in map(str.strip, devices)]
 
 
 def _check_devices(launcher: RankInfo, context: Context) -> None:
@@ -64,10 +89,9 @@ def _check_devices(launcher: RankInfo, context: Context) -> None:
     if node_devices is None or node_devices.indices is None:
         return
 
-    visible_gpus = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
-    requested_gpus = {str(index) for index in node_devices.indices}
-    if not set(visible_gpus) <= requested_gpus:
+    indices = node_indices(device_order(os.environ))
+    if not set(indices) <= set(node_devices.indices):
         raise DevicesTakenError(
-            f"devices={launcher.config.devices!r}: rank {context.rank} was given GPU {', '.join(visible_gpus)},"
+            f"devices={launcher.config.devices!r}: rank {context.rank} was given GPU {', '.join(map(str, indices))},"
             " because the chosen GPUs are in use"
         )

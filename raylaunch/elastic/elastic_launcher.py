@@ -8,14 +8,16 @@ sets its own private attributes with `object.__setattr__`.
 from __future__ import annotations
 
 import functools
+import json
+import os
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import FrozenInstanceError, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, SupportsIndex
 
 from raylaunch._internal.options import Options, check_callable, with_argument_hints
 from raylaunch.context import get_context
-from raylaunch.elastic.call import active_launcher
+from raylaunch.elastic.call import LAUNCHER_VARIABLE, active_launcher
 from raylaunch.elastic.device_strings import NodeDevices, parse_devices, resolve
 from raylaunch.elastic.params import PARAMETER_NAMES, RUN_OPTION_HINTS, Params, unknown_parameter_message
 from raylaunch.elastic.rank_info import RankInfo
@@ -40,7 +42,7 @@ class ElasticLauncher(RankInfo):
     Args:
         devices: The devices to use on every node. 'cpu', 'cuda' and 'auto' each mean one device, where 'auto' prefers a
             GPU. For several devices, append indices, ranges or a wildcard, as in `cuda:0,2-3` or `cpu:*`. A GPU that is
-            listed twice is shared by two ranks.
+            listed twice is shared by two ranks. Indices count the GPUs that are visible to Ray on the node.
         dist_backend: The backend of the process group. 'auto' selects nccl if each rank has its own GPU, and gloo
             otherwise. If None, no process group is initialized.
         nnodes: The number of nodes, as 'N' or 'MIN:MAX'.
@@ -172,6 +174,10 @@ class ElasticLauncher(RankInfo):
         if name in PARAMETER_NAMES:
             return getattr(self._params, name)
         raise AttributeError(f"ElasticLauncher has no attribute {name!r}")
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
+        """Pickle the driver's result of `get_current_launcher` as that call, which gives a rank its own launcher."""
+        return (get_current_launcher, ()) if self is _default_launcher() else super().__reduce_ex__(protocol)
 
     def __getstate__(self) -> dict[str, Any]:
         return {"params": self._params, "frozen": self._frozen, "resolved": self._node_devices}
@@ -336,6 +342,7 @@ def get_current_launcher() -> ElasticLauncher:
 
             model.to(raylaunch.get_current_launcher().assigned_device)
     """
+    get_context()  # This keeps spares from importing a module that asks for the launcher during its import.
     launcher = active_launcher() or _default_launcher()
     assert isinstance(launcher, ElasticLauncher)
     return launcher
@@ -343,4 +350,10 @@ def get_current_launcher() -> ElasticLauncher:
 
 @functools.cache
 def _default_launcher() -> ElasticLauncher:
-    return ElasticLauncher(eager_mode=True).freeze()
+    """Return the rank's launcher in a process that a rank has spawned, and otherwise a launcher in eager mode."""
+    if LAUNCHER_VARIABLE not in os.environ:
+        return ElasticLauncher(eager_mode=True).freeze()
+    parameters, node_devices = json.loads(os.environ[LAUNCHER_VARIABLE])
+    launcher = ElasticLauncher(**parameters)
+    launcher.__setstate__({"params": launcher.config, "frozen": True, "resolved": NodeDevices(**node_devices)})
+    return launcher

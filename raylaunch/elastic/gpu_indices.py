@@ -25,6 +25,7 @@ from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.node.gpu_probe import probe_devices
 from raylaunch._internal.options import Options, RunSpec
 from raylaunch._internal.text import plural
+from raylaunch.elastic.call import node_indices
 from raylaunch.errors import ConfigError
 
 #: How long Ray may take to reserve the free GPUs and to report their indices, in seconds.
@@ -138,13 +139,11 @@ def _claim_free_gpus(spec: RunSpec, highest_index: int) -> list[GpuClaim]:
             return []
 
         # Only a task inside a placement group can see which GPU Ray has assigned to it.
-        probes = {probe_devices(group, 0, 1): (node, group) for node, group in requests}
+        probes = {probe_devices(group, 0, 1, convert=node_indices): (node, group) for node, group in requests}
         finished_probes, _ = ray.wait(list(probes), num_returns=len(probes), timeout=CLAIM_TIMEOUT)
         for reference in finished_probes:
             node, group = probes[reference]
-            devices = ray.get(reference)
-            if len(devices) == 1 and devices[0].isdigit():
-                gpu_index = int(devices[0])
+            for gpu_index in ray.get(reference):
                 groups_by_node.setdefault(node, {})[gpu_index] = group
     except BaseException:
         _release([group for _, group in requests])

@@ -45,3 +45,8 @@ def test_forked_functions_see_their_gpus(gpu_node, start):
 
     run = start(devices, num_workers=2, use_gpu=True, backend="gloo", **light_forks())
     assert list(run.result()) == [("cuda:0", MASK), ("cuda:1", MASK)]
+
+
+def test_a_launchers_indices_count_the_visible_gpus(gpu_node):
+    launcher = raylaunch.ElasticLauncher("cuda:1", dist_backend=None, run_options={"spares": 0})
+    assert launcher(os.getenv, "CUDA_VISIBLE_DEVICES") == ["GPU-0a"]

@@ -7,6 +7,7 @@ a probe, in the bundle before it starts the first worker there.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Any
 
 import ray
@@ -38,15 +39,17 @@ class DeviceProbes:
             raise
 
 
-def probe_devices(placement_group: PlacementGroup, bundle: int, gpus: float) -> Any:
+def probe_devices(
+    placement_group: PlacementGroup, bundle: int, gpus: float, *, convert: Callable[[list[str]], Any] = tuple
+) -> Any:
     """Start a probe in a bundle, and return an ObjectRef for the ids of the bundle's GPUs.
 
-    The result remains valid as long as the bundle stays on its node.
+    The result remains valid as long as the bundle stays on its node. The probe applies `convert` to the ids.
     """
     task = ray.remote(_assigned_devices)
     strategy = PlacementGroupSchedulingStrategy(placement_group, bundle)
-    return task.options(num_cpus=0, num_gpus=gpus, scheduling_strategy=strategy, max_retries=3).remote()
+    return task.options(num_cpus=0, num_gpus=gpus, scheduling_strategy=strategy, max_retries=3).remote(convert)
 
 
-def _assigned_devices() -> tuple[str, ...]:
-    return tuple(str(index) for index in ray.get_runtime_context().get_accelerator_ids().get("GPU", ()))
+def _assigned_devices(convert: Callable[[list[str]], Any]) -> Any:
+    return convert([str(index) for index in ray.get_runtime_context().get_accelerator_ids().get("GPU", ())])
