@@ -223,6 +223,11 @@ class CostMeter:
         #: How long saving has blocked training since the last step ended.
         self._blocked_seconds = 0.0
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Let a child process open the control page itself, because a copy of the page would reach nobody."""
+        values = {name: value for name, value in vars(self).items() if name not in ("_loop", "_page")}
+        return type(self), (), values
+
     def begin(self, step: int, total: int | None, *, has_storage: bool) -> None:
         """Record that a loop starts at `step`, and whether the loop writes checkpoints."""
         # The page may still show the last snapshot and checkpoint of an earlier meter in this process.

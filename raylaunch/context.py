@@ -16,7 +16,7 @@ import functools
 import operator
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raylaunch._internal.core.protocol.agent_socket import IS_CURRENT, ask_agent
@@ -96,7 +96,6 @@ class Context:
     _is_current: Callable[[], bool] = field(default=_always_current, repr=False, compare=False)
     #: The path of the control page that this rank shares with its node agent.
     _control_page: Path | None = field(default=None, repr=False, compare=False)
-    _shards: Callable[[str, int], Any] | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         if not self.world_sizes:
@@ -298,12 +297,12 @@ class Context:
         Raises:
             ConfigError: The run has no dataset with this name, or the caller is a child process of the rank.
         """
-        if self._shards is None:
+        if current.shards is None:
             raise ConfigError(
                 f"get_dataset_shard({name!r}): this process has no datasets; pass datasets={{{name!r}: dataset}} to"
                 " raylaunch.run, and call this in the rank's own process"
             )
-        return self._shards(name, self.rank)
+        return current.shards(name, self.rank)
 
     @property
     def _loop(self) -> StepLoop | None:
@@ -328,7 +327,8 @@ def get_context() -> Context:
     """Return the `Context` of the current process.
 
     The function also works under torchrun. In a process that no launcher has started, the context describes rank 0 with
-    a world size of 1.
+    a world size of 1. The driver of `raylaunch.run` is such a process, so call this function inside `train_fn`. A rank
+    may pass its context to its child processes.
 
     Example:
         Select this rank's share of the input files::
@@ -336,6 +336,9 @@ def get_context() -> Context:
             context = raylaunch.get_context()
             files = all_files[context.rank :: context.world_size]
     """
+    # A module that calls this function during its import must not be imported before the process is a rank. Spares
+    # recognize such a module by its read of this variable, so the read is needed even if the context exists.
+    os.getenv("RAYLAUNCH_GENERATION")
     if _context is None and "TORCHELASTIC_RUN_ID" in os.environ:
         with contextlib.suppress(KeyError, ValueError):  # The program may have changed or removed the variables.
             enter_context(context_from_environment(os.environ))
@@ -348,9 +351,9 @@ def enter_context(context: Context) -> None:
     _context = context
 
 
-def _build_context(shards: Callable[[str, int], Any] | None) -> None:
+def _build_context() -> None:
     """Build the context of a function's rank, before the program can change the environment."""
-    enter_context(replace(context_from_environment(os.environ), _shards=shards))
+    enter_context(context_from_environment(os.environ))
 
 
 current.build_context = _build_context

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
+import pickle
 import signal
 import threading
 
@@ -81,7 +82,8 @@ def test_reading_leaves_nothing(one_node):
         return len(list(data.iter_rows()))
 
     def peek():
-        return len(next(iter(raylaunch.get_context().get_dataset_shard("data").iter_batches(batch_size=2)))["id"])
+        context = pickle.loads(pickle.dumps(raylaunch.get_context()))
+        return len(next(iter(context.get_dataset_shard("data").iter_batches(batch_size=2)))["id"])
 
     pooled = ray.data.range(8).map_batches(Same, compute=ray.data.ActorPoolStrategy(size=1), num_cpus=0.1)
     run = functools.partial(raylaunch.run, num_workers=1, spares=0)

@@ -58,7 +58,7 @@ from raylaunch._internal.core.pickling.pickled_call import PickledCall
 from raylaunch._internal.core.plugin_loader import WorkerPackage
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.rank_command import Entry, Logs, RankCommand
-from raylaunch._internal.core.rank import seeds, torch_settings
+from raylaunch._internal.core.rank import seeds, spawn_settings, torch_settings
 from raylaunch._internal.core.rank.log_settings import current_log_settings
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.env import JOB_DIRECTORY, JOB_SAVE_SECONDS
@@ -289,6 +289,9 @@ def _worker_config(
     command = command or RankCommand(Entry.FUNCTION, "")
     if command.entry is Entry.FUNCTION:
         command = replace(command, cwd=_function_directory(options, environment.cwd))
+        environment = replace(
+            environment, variables={**spawn_settings.interpreter_variables(), **environment.variables}
+        )
     inherited, inherited_locally = inheritances(environment, options, is_per_node=command.is_per_node)
 
     return WorkerConfig(
@@ -310,6 +313,7 @@ def _worker_config(
         actors=workers.uses_actors,
         argv=program_arguments(),
         log_settings=current_log_settings() if command.entry is Entry.FUNCTION else None,
+        spawn_settings=spawn_settings.current_settings() if command.entry is Entry.FUNCTION else {},
         torch_settings=torch_settings.changed_settings(),
         is_driver_seeded=seeds.is_driver_seeded(),
     )

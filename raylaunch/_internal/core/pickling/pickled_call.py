@@ -109,8 +109,8 @@ def dump(
     except Exception as error:  # a pickler may raise anything
         culprit = _find_unpicklable(fn, args, kwargs, dumps)
         raise ConfigError(
-            f"{culprit}: can't be sent to the workers ({type(error).__name__}: {error}). Create that object inside"
-            " train_fn"
+            f"{culprit}: can't be sent to the workers ({type(error).__name__}: {error}). Create or obtain that"
+            " object inside train_fn"
         ) from error
 
 

@@ -38,6 +38,9 @@ MEDIUM_TOTAL_BYTES = 2**24
 #: If the driver constructs such an object, each rank's copy believes that it is rank 0 of 1. The objects that
 #: `Accelerator.prepare` returns contain an `AcceleratorState` or a `GradientState`.
 _RANK_BOUND_CLASSES = {
+    "raylaunch.context": ("Context",),
+    "raylaunch.client": ("Client", "CostMeter"),
+    "raylaunch.state.state": ("State",),
     "accelerate.accelerator": ("Accelerator",),
     "accelerate.state": ("PartialState", "AcceleratorState", "GradientState"),
     "transformers.training_args": ("TrainingArguments",),
@@ -133,10 +136,10 @@ class _RefusingMixin(StorageMixin, ScriptMixin):
     def reducer_override(self, value: Any) -> Any:
         if issubclass(type(value), self._rank_bound_classes):
             raise pickle.PicklingError(
-                f"the driver has created an instance of {type(value).__name__}, which has thereby determined its rank,"
-                " world size and device. With a copy of this instance, each rank would train alone as rank 0"
+                f"the driver's {type(value).__name__} has already determined its rank, world size and device. With a"
+                " copy of this object, each rank would train alone as rank 0"
             )
-        # A proxy needs the authentication key of the driver, and a connection is only the number of a file descriptor.
+        # A proxy needs a socket on the driver's machine, and a connection is only the number of a file descriptor.
         if issubclass(type(value), (BaseProxy, Connection)):
             raise pickle.PicklingError(
                 f"a {type(value).__name__} of multiprocessing works only in the driver's child processes. To send data"

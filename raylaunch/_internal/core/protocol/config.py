@@ -62,6 +62,8 @@ class WorkerConfig:
     #: of `multiprocessing` inherits such settings, but a Ray actor doesn't.
     argv: tuple[str, ...] = ()
     log_settings: LogSettings | None = None
+    #: The driver's settings of `multiprocessing`, including its secret authentication key.
+    spawn_settings: dict[str, Any] = field(default_factory=dict, repr=False)
     #: The global settings of torch that the driver has changed, and whether the driver's program has seeded torch.
     torch_settings: dict[str, Any] = field(default_factory=dict)
     is_driver_seeded: bool = False

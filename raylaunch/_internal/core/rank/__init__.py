@@ -18,6 +18,7 @@ The other modules can be read in any order:
 - `collateral.py` recognizes errors that are merely the consequence of a peer's failure.
 - `current.py` has what the core shares with `raylaunch.context`.
 - `cpu_pickler.py` pickles return values, and `log_settings.py` copies the driver's logging configuration.
+- `spawn_settings.py` copies the driver's settings of `multiprocessing`.
 - `torch_settings.py` copies the global settings of torch that the driver has changed.
 - `network_interface.py` chooses the network interface for gloo.
 - `output_relay.py` writes a rank's log files, so that a full disk can't fail the rank.

@@ -14,9 +14,12 @@ if TYPE_CHECKING:
 
     from raylaunch._internal.core.rank.step_loop import StepLoop
 
-#: Builds the context of a function's rank from the environment and the rank's datasets. `raylaunch.context` sets this
-#: function during `import raylaunch`, because the core lies below that module.
-build_context: Callable[[Callable[[str, int], Any] | None], None]
+#: Builds the context of a function's rank from the environment. `raylaunch.context` sets this function during
+#: `import raylaunch`, because the core lies below that module.
+build_context: Callable[[], None]
+#: The function behind `Context.get_dataset_shard`, in an actor whose run has datasets. It holds Ray's references, which
+#: must not be pickled along with the context.
+shards: Callable[[str, int], Any] | None = None
 
 
 @functools.cache

@@ -50,9 +50,17 @@ from raylaunch._internal.core.protocol.worker_calls import (
     unhealthy_node_ending,
     unsendable_result_ending,
 )
-from raylaunch._internal.core.rank import cpu_pickler, current, log_settings, process_group, rank_setup, seeds
+from raylaunch._internal.core.rank import (
+    cpu_pickler,
+    current,
+    log_settings,
+    process_group,
+    rank_setup,
+    seeds,
+    spawn_settings,
+)
 from raylaunch._internal.core.rank.collateral import is_collateral
-from raylaunch._internal.core.rank.hooks import ShardGetter, load_rank_hooks
+from raylaunch._internal.core.rank.hooks import load_rank_hooks
 from raylaunch._internal.core.rank.preload import (
     describe_import_error,
     gc_paused,
@@ -98,19 +106,12 @@ class FunctionRank(WorkerProcess):
         self._pickler = pickler
         self._hooks = load_rank_hooks(config.spec.plugins)
         set_import_path(config.import_path())
-        if sys.version_info >= (3, 14):
-            # Since Python 3.14, DataLoader workers are forked from multiprocessing's forkserver. That server normally
-            # imports torch by importing the main script, but this process has no such script. Without the preload,
-            # every DataLoader worker would import torch again in every epoch.
-            multiprocessing.set_forkserver_preload(["__main__", "torch"])
         self._exit_record.serve_exit_requests(self._pending_error)
 
         #: train_fn with its arguments bound, or None until the worker has joined the process group.
         self._call: Callable[[], Any] | None = None
         self._no_retry: NoRetry = ()
         self._value: Any = None
-        #: The function behind `Context.get_dataset_shard`. It is set only in an actor whose run has datasets.
-        self._shards: ShardGetter | None = None
         self._is_training = False
         self._must_check_seed = False
         #: The default process group, or None before the first optimizer step. See `_keep_process_group_alive`.
@@ -197,8 +198,9 @@ class FunctionRank(WorkerProcess):
         rank_setup.enter_driver_directory(config, config.command.cwd, fallback=rank.ray_cwd)
         log_settings.set_levels(config.log_settings)
         log_settings.install_handler(config.log_settings)
+        spawn_settings.apply(config.spawn_settings)
 
-        current.build_context(self._shards)
+        current.build_context()
         seeds.seed_rank()
         for plugin in self._hooks:
             plugin.before_function_loads(config)

@@ -30,6 +30,7 @@ program reports to the control page, from which the agent reads them.
 from __future__ import annotations
 
 import datetime as dt
+import functools
 import multiprocessing
 import os
 import sys
@@ -146,13 +147,17 @@ class StepLoop:
         #: Whether `between` has returned False. This differs from `page.left`, which `poll_notice` also sets.
         self._has_exited_loop = False
         self._pid = os.getpid()
-        self._is_child = multiprocessing.parent_process() is not None
 
     @property
     def is_rank_process(self) -> bool:
         """Whether this process is the rank, and not a child process that the rank has started."""
         is_fork = os.getpid() != self._pid
         return not (self._is_child or is_fork)
+
+    @functools.cached_property
+    def _is_child(self) -> bool:
+        # A spawned child may create this object while it unpickles its arguments, and learns of its parent only later.
+        return multiprocessing.parent_process() is not None
 
     def moved(self) -> None:
         """Record a sign of progress that isn't a training step."""

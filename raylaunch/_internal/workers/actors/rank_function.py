@@ -26,6 +26,7 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.exit_record import record_session
 from raylaunch._internal.core.protocol.inline import from_pieces
 from raylaunch._internal.core.protocol.worker_calls import RankSettings
+from raylaunch._internal.core.rank import current
 from raylaunch._internal.core.rank.function_rank import FunctionRank
 from raylaunch._internal.core.rank.rank_setup import replace_environ
 from raylaunch._internal.core.system.env import ray_variables
@@ -67,7 +68,7 @@ class WorkerActor(FunctionRank):
         """
         for plugin in self._hooks:
             if plugin.open_shards is not None and shards[0] is not None:
-                self._shards = plugin.open_shards(shards[0])
+                current.shards = plugin.open_shards(shards[0])
         return self._join(rank, io.BytesIO(call.data), call.references, call.buffers)
 
     def collect(self) -> tuple[Ending | None, tuple[PickledValue] | None]:

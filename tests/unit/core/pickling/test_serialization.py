@@ -20,10 +20,12 @@ import numpy as np
 import pytest
 import torch
 
+import raylaunch
 from raylaunch._internal.core.pickling.pickled_call import load
 from raylaunch._internal.core.pickling.serialization import pack
 from raylaunch._internal.core.rank import cpu_pickler
 from raylaunch._internal.options import Options
+from raylaunch.client import Client, CostMeter
 from raylaunch.errors import ConfigError
 
 pytestmark = pytest.mark.matrix
@@ -105,6 +107,25 @@ def test_objects_for_related_processes_are_refused():
         for value in (manager.dict(), {"nested": manager.Queue()}, multiprocessing.Pipe()):
             with pytest.raises(ConfigError, match=r"args\[0\]"):
                 as_argument(value)
+
+
+@pytest.mark.parametrize("isolation", ["actor", "process"])
+def test_objects_with_the_drivers_rank_are_refused(isolation):
+    context = raylaunch.get_context()
+    model = torch.nn.Linear(1, 1)
+    model.context = context
+    values_by_culprit = {
+        "Context": [context, lambda: context.rank, context.report, model, type("Settings", (), {"context": context})],
+        "Client": [Client()],
+        "CostMeter": [CostMeter()],
+        "State": [raylaunch.State({"model": model})],
+    }
+    for culprit, values in values_by_culprit.items():
+        for value in values:
+            with pytest.raises(ConfigError, match=f"{culprit}.*inside train_fn"):
+                pack(Options(print, args=(value,), isolation=isolation))
+
+    pack(Options(print, args=(raylaunch.get_context, raylaunch.Context, raylaunch.State), isolation=isolation))
 
 
 def test_a_traceback_has_the_lines_of_a_notebooks_cell(tmp_path):

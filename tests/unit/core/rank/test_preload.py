@@ -6,7 +6,9 @@ import sys
 
 import pytest
 
+import raylaunch
 from raylaunch._internal.core.rank import preload
+from raylaunch._internal.core.system.env import GENERATION_VARIABLES
 
 
 @pytest.mark.parametrize(
@@ -25,3 +27,12 @@ def test_a_read_of_the_rank_is_noticed(tmp_path, monkeypatch, expression, depend
     variable = preload.import_without_rank("own_settings")
     del sys.modules["own_settings"]
     assert (variable is not None) == depends_on_rank
+
+
+@pytest.mark.parametrize("function", [raylaunch.get_context, raylaunch.get_current_launcher])
+def test_the_use_of_an_existing_context_is_noticed(monkeypatch, function):
+    """A spare that repeated such an import would give the module the context of the previous generation."""
+    monkeypatch.setattr("raylaunch.context._context", raylaunch.Context(generation=1))
+    with preload.watch_environ() as reads:
+        function()
+    assert reads.names() & GENERATION_VARIABLES
