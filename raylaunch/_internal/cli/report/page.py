@@ -6,7 +6,7 @@ This module computes the contents; the markup is in `templates/`.
 
 from __future__ import annotations
 
-import functools
+import contextlib
 import os
 import re
 import time
@@ -261,28 +261,22 @@ def _log_tails(history: History, failure: FailureRecord, ask_cluster: bool) -> I
     directory = Path(rank_folder(str(root), run.spec.run_id, cause.generation, cause.rank or 0))
     # The journal and its directory may belong to other users. Trust their files, because the user chose this journal.
     owners = [os.stat(path).st_uid for path in (history.path, Path(history.path).absolute().parent)]
-    opener = functools.partial(shared_folders.opener, owners=owners)
     if ask_cluster and not os.path.isdir(directory):
         from raylaunch._internal.cli.logs import fetch_log_tails
 
         for name, data in fetch_log_tails(run.spec.run_id, cause.generation, cause.rank or 0, LOG_LINES).items():
-            yield f"{name} of rank {cause.rank}", _last_lines(data[-LOG_BYTES:])
+            yield f"{name} of rank {cause.rank}", _last_lines(data[-LOG_BYTES:].decode(errors="replace"))
+    with contextlib.suppress(OSError):  # The directory is on another node, or was removed.
+        if directory.stat().st_mtime < run.began - MAX_CLOCK_SKEW:  # An earlier run with the same id wrote it.
+            return
     for name in ("stdout.log", "stderr.log"):
-        try:
-            if directory.stat().st_mtime < run.began - MAX_CLOCK_SKEW:  # An earlier run with the same id wrote it.
-                continue
-            with open(directory / name, "rb", opener=opener) as file:
-                size = file.seek(0, os.SEEK_END)
-                file.seek(max(0, size - LOG_BYTES))
-                text = _last_lines(file.read(LOG_BYTES))
-        except OSError:  # The file is on another node, or was removed.
-            continue
+        text = _last_lines(shared_folders.read_tail(directory / name, max_bytes=LOG_BYTES, owners=owners))
         if text:
             yield str(directory / name), text
 
 
-def _last_lines(log: bytes) -> str:
-    lines = log.decode(errors="replace").strip().splitlines()
+def _last_lines(log: str) -> str:
+    lines = log.strip().splitlines()
     return printable("\n".join(lines[-LOG_LINES:]))
 
 

@@ -6,7 +6,6 @@ print their reason to stderr, and then abort the process.
 
 from __future__ import annotations
 
-import os
 import re
 import sysconfig
 import traceback
@@ -38,13 +37,8 @@ def explain_abort(ending: Ending, stderr_path: str, crash_dump: str) -> Ending |
     """
     if ending.signal != SIGABRT:
         return None
-    try:
-        with open(stderr_path, "rb", opener=shared_folders.opener) as file:
-            file.seek(max(0, os.fstat(file.fileno()).st_size - _SEARCH_BYTES))
-            stderr = file.read().decode(errors="replace")
-    except OSError:
-        return None
 
+    stderr = shared_folders.read_tail(stderr_path, max_bytes=_SEARCH_BYTES)
     mismatch = _GLOO_MISMATCH.search(stderr)
     if mismatch is None:
         return watchdog_ending(ending, stderr)

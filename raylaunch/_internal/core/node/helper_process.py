@@ -105,12 +105,7 @@ def _describe_failed_start(returncode: int) -> str:
 
 def read_log_tail(directory: str, name: str) -> str:
     """Return the last part of a helper's log or a worker's startup log, or "" if the file can't be read."""
-    try:
-        with log_path(directory, name).open("rb") as log:
-            log.seek(max(0, os.fstat(log.fileno()).st_size - TRACEBACK_LIMIT))
-            return log.read().decode(errors="replace").rstrip()
-    except OSError:
-        return ""
+    return shared_folders.read_tail(log_path(directory, name), max_bytes=TRACEBACK_LIMIT).rstrip()
 
 
 def detach() -> Any:

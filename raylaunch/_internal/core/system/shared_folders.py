@@ -109,6 +109,14 @@ def read_bytes(path: StrPath, *, owners: Collection[int] = ()) -> bytes:
         return file.read()
 
 
+def read_tail(path: StrPath, *, max_bytes: int, owners: Collection[int] = ()) -> str:
+    """Return the end of a trusted user's log file, or "" if the file can't be read. See `opener`."""
+    with contextlib.suppress(OSError), open(path, "rb", opener=functools.partial(opener, owners=owners)) as file:
+        file.seek(max(0, os.fstat(file.fileno()).st_size - max_bytes))
+        return file.read(max_bytes).decode(errors="replace")
+    return ""
+
+
 def write_text(path: StrPath, text: str, *, named_by_user: bool = False) -> None:
     """Create a file, or overwrite a trusted user's file. See `opener`."""
     with open(path, "w", encoding="utf-8", opener=functools.partial(opener, named_by_user=named_by_user)) as file:

@@ -123,12 +123,9 @@ def _explain_from_error_file(ending: Ending, error_file: str, *, is_script: bool
 
 def _quote_stderr(ending: Ending, stderr: str, *, handled: Ending | None) -> Ending:
     """Return `ending` with the last lines of the rank's stderr file, and with a `handled` exception that it shows."""
-    try:
-        with open(stderr, "rb", opener=shared_folders.opener) as file:
-            file.seek(max(0, os.fstat(file.fileno()).st_size - TRACEBACK_LIMIT))
-            text = file.read().decode(errors="replace")
-    except OSError:
+    if not os.path.isfile(stderr):
         return ending
+    text = shared_folders.read_tail(stderr, max_bytes=TRACEBACK_LIMIT)
     tail = "\n".join(text.splitlines()[-_TAIL_LINES:])
     if handled is not None and _is_printed(handled, text):
         return replace(handled, traceback=tail, _is_permanent=False, _fatal=False)
