@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import operator
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -22,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from raylaunch._internal.core.protocol.agent_socket import IS_CURRENT, ask_agent
 from raylaunch._internal.core.rank import current
 from raylaunch._internal.core.system.env import decode_world_sizes
-from raylaunch.errors import ConfigError
+from raylaunch.errors import ConfigError, check_integer
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -164,8 +163,8 @@ class Context:
             ConfigError: An argument is invalid.
             RuntimeError: The ranks passed different steps. The message names two ranks that disagree.
         """
-        finished_steps = _validate_step_count("step", step)
-        total_steps = None if total is None else _validate_step_count("total", total)
+        finished_steps = check_integer("step", step, minimum=0, maximum=STEPS_LIMIT - 1)
+        total_steps = None if total is None else check_integer("total", total, minimum=0, maximum=STEPS_LIMIT - 1)
         if save is not None and not callable(save):
             raise ConfigError(f"save={save!r}: must be a function without arguments")
         loop = self._loop
@@ -235,7 +234,7 @@ class Context:
         Raises:
             ConfigError: `step` isn't a non-negative integer below 1e14.
         """
-        finished_steps = None if step is None else _validate_step_count("step", step)
+        finished_steps = None if step is None else check_integer("step", step, minimum=0, maximum=STEPS_LIMIT - 1)
         loop = self._loop
         if loop is None:
             return
@@ -307,17 +306,6 @@ class Context:
     @property
     def _loop(self) -> StepLoop | None:
         return None if self._control_page is None else current.step_loop(self._control_page)
-
-
-def _validate_step_count(name: str, value: Any) -> int:
-    """Validate a number of steps and return it as an `int`. NumPy and torch integers are accepted too."""
-    try:
-        count = None if isinstance(value, bool) else operator.index(value)
-    except TypeError:
-        count = None
-    if count is None or not 0 <= count < STEPS_LIMIT:
-        raise ConfigError(f"{name}={value!r}: must be a number of steps, from 0 to {STEPS_LIMIT:.0e}")
-    return count
 
 
 _context: Context | None = None

@@ -34,7 +34,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from raylaunch._internal.text import function_name, spelling_hint
 from raylaunch._internal.user_env import check_env
-from raylaunch.errors import ConfigError
+from raylaunch.errors import ConfigError, check_integer, is_int
 
 #: The longest allowed timeout, in seconds (about three years). Much larger values would overflow system timers.
 LONGEST_TIMEOUT = 1e8
@@ -74,7 +74,7 @@ RUN_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 P = ParamSpec("P")
 R = TypeVar("R")
 #: A function that receives the name and the value of an option, and raises `ConfigError` if the value is invalid.
-Check = Callable[[str, Any], None]
+Check = Callable[[str, Any], object]
 
 
 def with_argument_hints(function: Callable[P, R], advice: Mapping[str, str] | None = None) -> Callable[P, R]:
@@ -269,25 +269,17 @@ def optional(check: Check) -> Check:
     return check_unless_none
 
 
-def _one_of(*choices: str) -> Check:
-    return must(f"be one of {', '.join(choices)}", lambda value: value in choices)
+def one_of(*choices: str | None) -> Check:
+    return must(f"be one of {', '.join(map(repr, choices))}", lambda value: value in choices)
 
 
-def _integer_at_least(minimum: int, alternative: str) -> Check:
-    """Return a check for an integer. `alternative` is another allowed value for the error message to mention."""
-    return must(
-        f"be a whole number, at least {minimum}, or {alternative}", lambda value: is_int(value) and value >= minimum
-    )
+def integer_from(minimum: int, *, maximum: int | None = None) -> Check:
+    return functools.partial(check_integer, minimum=minimum, maximum=maximum)
 
 
 def _list_of_strings(example: str) -> Check:
     """Return a check for a list or tuple of non-empty strings. The error message shows `example`."""
     return must(f"be a list or tuple of strings (none of them empty), such as {example}", _are_strings)
-
-
-def is_int(value: object) -> bool:
-    """Return whether a value is an integer of Python or NumPy, and not a boolean."""
-    return isinstance(value, numbers.Integral) and not isinstance(value, bool)
 
 
 def _are_strings(items: object) -> bool:
@@ -478,9 +470,9 @@ class SharedOptions:
     num_workers: int | tuple[int, int] = option(default=DEFAULT_NUM_WORKERS, check=_check_num_workers)
     world_sizes: Sequence[int] | None = option(default=None, check=optional(_check_world_sizes))
     use_gpu: bool = option(default=False, check=check_boolean)
-    workers_per_node: int | None = option(default=None, check=optional(_integer_at_least(1, "None")))
+    workers_per_node: int | None = option(default=None, check=optional(integer_from(1)))
     resources_per_worker: Mapping[str, float] | None = option(default=None, check=optional(_check_resources))
-    placement_strategy: str | None = option(default=None, check=optional(_one_of(*PLACEMENT_STRATEGIES)))
+    placement_strategy: str | None = option(default=None, check=optional(one_of(*PLACEMENT_STRATEGIES)))
     label_selector: Mapping[str, str] | None = option(
         default=None, check=optional(must("map label names to values, all strings", _are_labels))
     )
@@ -494,7 +486,7 @@ class SharedOptions:
     backend: str | None = option(default="auto", check=optional(_check_backend))
     max_restarts: int = option(default=3, check=check_max_restarts)
     grow: bool = option(default=True, check=check_boolean)
-    spot: str | None = option(default=None, check=optional(_one_of(*SPOT_CLOUDS)))
+    spot: str | None = option(default=None, check=optional(one_of(*SPOT_CLOUDS)))
     spares: int | str = option(
         default="auto",
         check=must(
@@ -507,8 +499,8 @@ class SharedOptions:
         default=None, check=optional(must("be a raylaunch.Timeouts", lambda value: isinstance(value, Timeouts)))
     )
     virtual_local_rank: bool = option(default=False, check=check_boolean)
-    numa_binding: str | None = option(default=None, check=optional(_one_of(*AFFINITY_MODES)))
-    isolation: str = option(default="actor", check=_one_of("actor", "process"))
+    numa_binding: str | None = option(default=None, check=optional(one_of(*AFFINITY_MODES)))
+    isolation: str = option(default="actor", check=one_of("actor", "process"))
 
 
 @dataclass(frozen=True, kw_only=True)

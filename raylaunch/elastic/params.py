@@ -15,12 +15,12 @@ from typing import Any
 from raylaunch._internal.core.protocol.rank_command import PerLocalRank
 from raylaunch._internal.options import (
     BACKENDS,
-    Check,
     Options,
     check_boolean,
     check_max_restarts,
-    is_int,
+    integer_from,
     must,
+    one_of,
     option,
     optional,
 )
@@ -68,16 +68,6 @@ RUN_OPTIONS = tuple(
 RUN_OPTION_HINTS = {name: f"pass it as run_options={{{name!r}: ...}}" for name in RUN_OPTIONS}
 
 
-def _integer_between(minimum: int, maximum: int = 2**31) -> Check:
-    return must(
-        f"be a whole number from {minimum} to {maximum}", lambda value: is_int(value) and minimum <= value <= maximum
-    )
-
-
-def _one_of(*choices: str | None) -> Check:
-    return must(f"be one of {', '.join(map(repr, choices))}", lambda value: value in choices)
-
-
 def _check_seconds(name: str, value: Any) -> None:
     if not isinstance(value, (int, float)) or isinstance(value, bool):
         raise ConfigError(f"{name}={value!r}: must be a number of seconds")
@@ -105,7 +95,7 @@ class Params:
     """The parameters of an `ElasticLauncher`, whose docstring describes them."""
 
     devices: str = "auto"
-    dist_backend: str | None = option(default="auto", check=_one_of("auto", *BACKENDS, None))
+    dist_backend: str | None = option(default="auto", check=one_of("auto", *BACKENDS, None))
     nnodes: str | int = "1:1"
     rdzv_id: str = option(default="none", check=_check_string)
     rdzv_endpoint: str = option(default="", check=_check_string)
@@ -113,17 +103,17 @@ class Params:
     rdzv_configs: str = option(default="", check=_check_string)
     standalone: bool = option(default=False, check=check_boolean)
     role: str = option(default="default", check=_check_name)
-    node_rank: int = option(default=0, check=_integer_between(0))
+    node_rank: int = option(default=0, check=integer_from(0))
     master_addr: str = option(default="127.0.0.1", check=_check_string)
-    master_port: int | None = option(default=None, check=optional(_integer_between(0, 65535)))
+    master_port: int | None = option(default=None, check=optional(integer_from(0, maximum=65535)))
     max_restarts: int = option(default=0, check=check_max_restarts)
     monitor_interval: float | None = option(default=None, check=optional(_check_seconds))
     start_method: str = option(default="spawn", check=_check_string)
     redirects: str = "0"
     tee: str = "0"
     log_dir: str | None = option(default=None, check=optional(_check_path))
-    omp_num_threads: int | None = option(default=None, check=optional(_integer_between(1)))
-    on_interrupt: str = option(default="stop", check=_one_of("stop", "save_then_stop"))
+    omp_num_threads: int | None = option(default=None, check=optional(integer_from(1)))
+    on_interrupt: str = option(default="stop", check=one_of("stop", "save_then_stop"))
     save_timeout: float = option(default=60.0, check=_check_seconds)
     eager_mode: bool = option(default=False, check=check_boolean)
     run_options: Mapping[str, Any] = field(default_factory=dict, metadata={"check": _check_run_options})

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
-import operator
 import os
 from collections.abc import Mapping
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from raylaunch.errors import StateUsageError
+from raylaunch.errors import StateUsageError, check_integer
 from raylaunch.state.messages import MISTAKES
 from raylaunch.state.tree import belongs_to
 
@@ -119,7 +117,4 @@ def check_sampler(*, sampler: Any, batch_sampler: Any, global_batch_size: Any, s
 
 def integer(name: str, value: Any, minimum: int) -> int:
     """Return the argument `name` as an int. Raise `StateUsageError` unless it is an integer of at least `minimum`."""
-    with contextlib.suppress(TypeError):
-        if not isinstance(value, bool) and operator.index(value) >= minimum:
-            return operator.index(value)
-    raise StateUsageError(f"{name}={value!r}: must be a whole number, at least {minimum}")
+    return check_integer(name, value, minimum=minimum, error_type=StateUsageError)

@@ -41,7 +41,7 @@ from raylaunch._internal.core.system.env import FAKE_GPUS
 from raylaunch._internal.core.system.linux import open_files
 from raylaunch._internal.core.system.paths import log_root
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
-from raylaunch.errors import ConfigError
+from raylaunch.errors import ConfigError, check_integer
 from raylaunch.testing import cluster_reaper
 from raylaunch.testing.background_run import BackgroundRun
 from raylaunch.testing.cluster_reaper import CLUSTER_ID_VARIABLE, KILL_TIMEOUT, cluster_processes
@@ -97,14 +97,12 @@ class LocalCluster:
     """
 
     def __init__(self, nodes: int = 1, cpus: int = 2, gpus: int = 0, *, fast_health_checks: bool = True) -> None:
-        _check_count("nodes", nodes, minimum=1)
-        _check_count("cpus", cpus, minimum=0)
-        _check_count("gpus", gpus, minimum=0)
+        check_integer("nodes", nodes, minimum=1)
+        self.cpus = check_integer("cpus", cpus, minimum=0)
+        self.gpus = check_integer("gpus", gpus, minimum=0)
         _check_main_thread()
         _check_not_connected()
 
-        self.cpus = cpus
-        self.gpus = gpus
         self.nodes: list[Any] = []
         self.address = ""
         self.log_dir = ""
@@ -257,10 +255,8 @@ class LocalCluster:
         if invalid_names:
             raise ConfigError(f"{', '.join(sorted(invalid_names))}: no such argument; write cpus=, gpus=")
         _check_main_thread()
-        cpus = self.cpus if cpus is None else cpus
-        gpus = self.gpus if gpus is None else gpus
-        _check_count("cpus", cpus, minimum=0)
-        _check_count("gpus", gpus, minimum=0)
+        cpus = self.cpus if cpus is None else check_integer("cpus", cpus, minimum=0)
+        gpus = self.gpus if gpus is None else check_integer("gpus", gpus, minimum=0)
 
         real_gpu_count = len(glob.glob("/dev/nvidia[0-9]*"))
         hides_real_gpus = gpus == 0 and real_gpu_count > 0
@@ -407,11 +403,6 @@ class LocalCluster:
             raise ConfigError(
                 f"node={_describe_node(node)}: must be one of the cluster's `nodes`, which are {node_ids}"
             )
-
-
-def _check_count(name: str, value: Any, minimum: int) -> None:
-    if not isinstance(value, int) or isinstance(value, bool) or value < minimum:
-        raise ConfigError(f"{name}={value!r}: must be a whole number, {minimum} or more")
 
 
 def _check_main_thread() -> None:

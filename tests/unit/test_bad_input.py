@@ -72,7 +72,7 @@ def refused(train_fn=trains, **arguments) -> str:
             {"num_workers": (2, 5), "workers_per_node": 2},
             "num_workers=(2, 5): ... workers_per_node=2",
         ),
-        ({"num_workers": 2, "workers_per_node": 0}, "workers_per_node=0: ... whole number ... 1 ... None"),
+        ({"num_workers": 2, "workers_per_node": 0}, "workers_per_node=0: ... whole number ... 1"),
         ({"num_workers": 2, "workers_per_node": True}, "workers_per_node=True: ... whole number"),
         # where
         ({"placement_strategy": "PACK", "workers_per_node": 1}, "placement_strategy='PACK' ... workers_per_node=1"),
@@ -270,9 +270,9 @@ def test_options_that_ray_would_refuse_are_named(arguments):
     [
         ({"nodes": 0}, "nodes=0: ... whole number ... 1"),
         ({"nodes": True}, "nodes=True: ... whole number ... 1"),
-        ({"cpus": -1}, "cpus=-1: ... whole number ... 0 or more"),
-        ({"cpus": 1.5}, "cpus=1.5: ... whole number ... 0 or more"),
-        ({"gpus": "2"}, "gpus='2': ... whole number ... 0 or more"),
+        ({"cpus": -1}, "cpus=-1: ... whole number ... 0"),
+        ({"cpus": 1.5}, "cpus=1.5: ... whole number ... 0"),
+        ({"gpus": "2"}, "gpus='2': ... whole number ... 0"),
     ],
 )
 def test_an_impossible_local_cluster_is_refused(arguments, words):

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import raylaunch
 
-FIELD = '    nice: int = option(default=0, check=_integer_at_least(0, "0"))\n'
+FIELD = "    nice: int = option(default=0, check=integer_from(0))\n"
 FLAG = '    Option(("--nice",), "the niceness of the ranks", parse=int, passed_on=True),\n'
 
 PROGRAM = """
