@@ -1,7 +1,7 @@
 """Tools for testing that training code survives failures, on a single machine.
 
 - `LocalCluster` (cluster.py) starts a Ray cluster of several nodes, and can kill, pause or drain parts of it. Its
-  helper process (cluster_reaper.py) cleans up even if the test process is killed.
+  helper process (the keeper) cleans up even if the test process is killed.
 - `BackgroundRun` (background_run.py) is a run that proceeds in a thread while the test causes failures.
 - `check_resume` (resume.py) checks that a failure doesn't change the result of a training function or script.
 - `pytest_runs.py` and `pytest_rank.py` carry assertions, skips and coverage from the ranks of a run to the test.

@@ -14,8 +14,7 @@ import contextlib
 import glob
 import os
 import signal
-import subprocess
-import sys
+import tempfile
 import threading
 import time
 import uuid
@@ -38,13 +37,12 @@ from raylaunch._internal.core.protocol.exit_record import exit_record_path
 from raylaunch._internal.core.rank.progress import wait_until
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.env import FAKE_GPUS
-from raylaunch._internal.core.system.linux import open_files
+from raylaunch._internal.core.system.linux import open_files, own_process
 from raylaunch._internal.core.system.paths import log_root
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
+from raylaunch._internal.job_cluster.keeper import Keeper, KeeperSettings, marked_processes
 from raylaunch.errors import ConfigError, check_integer
-from raylaunch.testing import cluster_reaper
 from raylaunch.testing.background_run import BackgroundRun
-from raylaunch.testing.cluster_reaper import CLUSTER_ID_VARIABLE, KILL_TIMEOUT, cluster_processes
 
 #: With these settings, Ray detects a dead node in about 2 s instead of 15 s. Ray's defaults are an initial delay
 #: of 5 s, a period of 3 s, a timeout of 10 s and a threshold of 5 failures.
@@ -106,14 +104,13 @@ class LocalCluster:
         self.nodes: list[Any] = []
         self.address = ""
         self.log_dir = ""
-        self._cluster_id = uuid.uuid4().hex
+        #: Every process of the cluster inherits this environment variable.
+        self._marker = ("RAYLAUNCH_LOCAL_CLUSTER", uuid.uuid4().hex)
         self._cluster = Cluster()
 
-        self._reaper = subprocess.Popen(
-            [sys.executable, "-I", "-S", cluster_reaper.__file__, self._cluster_id, str(os.getpid())],
-            stdin=subprocess.PIPE,
-            start_new_session=True,  # Ctrl-C in the terminal must not kill the reaper.
-        )
+        keeper_settings = KeeperSettings(owner=own_process(), marker=self._marker)
+        with tempfile.TemporaryDirectory(prefix="local-cluster-") as directory:  # Only a failed start needs the log.
+            self._keeper = Keeper(keeper_settings, log_directory=directory, environ=os.environ)
 
         #: The value that RAY_ADDRESS had before `connect`.
         self._previous_ray_address: str | None = None
@@ -267,7 +264,8 @@ class LocalCluster:
             ray_private.supervise_raylet_start(),
             ray_private.preserve_address_file(),
             sigterm_untouched(),
-            environment({CLUSTER_ID_VARIABLE: self._cluster_id, RAY_ADDRESS: None}),
+            environment(dict([self._marker])),
+            environment({RAY_ADDRESS: None}),
         ):
             node = self._cluster.add_node(num_cpus=cpus, num_gpus=gpus, **options)
         self.nodes.append(node)
@@ -346,7 +344,7 @@ class LocalCluster:
                 with ray_private.preserve_address_file():
                     self._cluster.shutdown()
             finally:
-                self._reap()
+                self._keeper.close()
 
     def __enter__(self) -> LocalCluster:  # noqa: PYI034 - Self needs Python 3.11
         return self
@@ -363,7 +361,7 @@ class LocalCluster:
 
         While this process is disconnected from Ray, only the processes can be checked.
         """
-        if any("RAYLAUNCH_RUN_ID" in environment for _, environment in cluster_processes(self._cluster_id)):
+        if any("RAYLAUNCH_RUN_ID" in environment for _, environment in marked_processes(self._marker)):
             return True
         if not self._is_connected:
             return False
@@ -373,19 +371,6 @@ class LocalCluster:
         if has_placement_groups or has_named_actors:
             return True
         return _cpus_and_gpus(ray.available_resources()) != _cpus_and_gpus(ray.cluster_resources())
-
-    def _reap(self) -> None:
-        """Kill the cluster's remaining processes, including processes that have started their own Unix session."""
-        assert self._reaper.stdin is not None, "the reaper was started with a pipe"
-        self._reaper.stdin.close()
-        exit_code = self._reaper.wait(timeout=2 * KILL_TIMEOUT)
-        if exit_code == 0:
-            return
-
-        # The reaper failed to start, or some processes survived. Try again from this process.
-        if not cluster_reaper.reap(self._cluster_id):
-            pids = [pid for pid, _ in cluster_processes(self._cluster_id)]
-            raise RuntimeError(f"processes {pids} of the cluster are still alive {KILL_TIMEOUT:g} s after SIGKILL")
 
     def _check_not_shut_down(self) -> None:
         if self._is_shut_down:

@@ -4,8 +4,11 @@ Ray must outlive the signals that stop a job, because the ranks need Ray while t
 process group, and Slurm's `proctrack/linuxproc` signals all descendants of a task. The keeper is therefore a daemon,
 which belongs to neither set. It is also a subreaper, so every process of the node remains its descendant.
 
-The keeper's stdin is a pipe from the launcher. The pipe closes however the launcher ends, even after SIGKILL. The
+The keeper kills the node when its *owner*, the launcher, exits for any reason or writes to the keeper's stdin. The
 keeper also exits if Ray fails to start, or if the raylet exits. The launcher learns of both events through that exit.
+
+A `LocalCluster` starts Ray itself, so its keeper only cleans up. After a SIGKILL of the owner, Ray's agents would
+otherwise linger for a minute (Ray 2.60), and processes in new Unix sessions would never exit.
 """
 
 from __future__ import annotations
@@ -17,15 +20,16 @@ import shutil
 import signal
 import subprocess
 import time
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 import psutil
 
-from raylaunch._internal.core.node.helper_process import detach, report_started
-from raylaunch._internal.core.node.processes import is_shared_memory_cleaner
+from raylaunch._internal.core.node.helper_process import detach, report_started, start_helper
+from raylaunch._internal.core.node.processes import ProcessHandle, is_shared_memory_cleaner
+from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.config import WorkerConfig
-from raylaunch._internal.core.system.env import JOB_DIRECTORY
 from raylaunch._internal.core.system.linux import become_subreaper
 from raylaunch._internal.core.system.paths import AGENT_DIRECTORY_PREFIX
 from raylaunch._internal.workers.forks.agent_forkserver import early_forkserver
@@ -35,16 +39,41 @@ KILL_TIMEOUT = 30.0
 #: How long the processes that remove the ranks' files from /dev/shm may take, in seconds.
 CLEANER_SECONDS = 3.0
 POLL_INTERVAL = 0.2
+LOG_NAME = "keeper"
 
 
 class KeeperSettings(NamedTuple):
-    """The settings that a launcher passes to its keeper."""
+    """The settings that an owner passes to its keeper."""
 
-    #: The command line of `ray start`.
-    command: tuple[str, ...]
-    cwd: str
-    directory: str
+    owner: Process
+    #: The name and the value of an environment variable that all processes to be killed have inherited.
+    marker: tuple[str, str]
+    #: The command line of `ray start`, unless the owner starts Ray itself.
+    command: tuple[str, ...] = ()
+    cwd: str | None = None
+    #: The private directory of a job's node, which contains the directories of the agents.
+    job_directory: str | None = None
     forkserver_config: WorkerConfig | None = None
+
+
+class Keeper:
+    """Starts a keeper, whose log file is in `log_directory`. Raises `HelperError` or OSError if the start fails."""
+
+    def __init__(self, settings: KeeperSettings, *, log_directory: str, environ: Mapping[str, str]) -> None:
+        self._settings = settings
+        process, self._pipe = start_helper(
+            LOG_NAME, module=__name__, settings=settings, directory=log_directory, environ=environ
+        )
+        self.handle = ProcessHandle(process)
+
+    def close(self) -> None:
+        """Kill Ray's processes and everything that they have started, and wait for the keeper's exit."""
+        # Closing the pipe isn't enough, because a fork of the owner may keep the pipe open.
+        with contextlib.suppress(BrokenPipeError), self._pipe:
+            self._pipe.write(b"\n")
+        with self.handle:
+            self.handle.wait(KILL_TIMEOUT)
+        _kill_processes(self._settings)  # The keeper itself may have been killed.
 
 
 def main() -> None:
@@ -55,30 +84,35 @@ def main() -> None:
         signal.signal(number, lambda *_: None)
     report_started()
 
-    with early_forkserver(settings.forkserver_config):
+    with ProcessHandle(settings.owner) as owner, early_forkserver(settings.forkserver_config):
         try:
-            ray_start = subprocess.Popen(settings.command, cwd=settings.cwd, stdin=subprocess.DEVNULL, stdout=2)
-            _wait_for_end(ray_start)
+            if settings.command:
+                _run_ray(settings, owner)
+            else:
+                _wait_for_owner(owner, timeout=None)
         finally:
-            kill_processes(settings.directory, parent=psutil.Process())
+            _kill_processes(settings, parent=psutil.Process())
 
 
-def _wait_for_end(ray_start: subprocess.Popen[bytes]) -> None:
-    """Return when the launcher has exited, `ray start` has failed, or the raylet has exited."""
+def _run_ray(settings: KeeperSettings, owner: ProcessHandle) -> None:
+    """Start Ray, and return when the owner has finished, `ray start` has failed, or the raylet has exited."""
+    ray_start = subprocess.Popen(settings.command, cwd=settings.cwd, stdin=subprocess.DEVNULL, stdout=2)
     while ray_start.poll() is None:
-        if _launcher_exits_soon():
+        if _wait_for_owner(owner, timeout=POLL_INTERVAL):
             return
     if ray_start.returncode != 0:
         return
 
     raylets = {child.pid for child in psutil.Process().children() if child.name() == "raylet"}
-    while raylets and not _launcher_exits_soon():
+    while raylets and not _wait_for_owner(owner, timeout=POLL_INTERVAL):
         raylets -= _reap_children()
 
 
-def _launcher_exits_soon() -> bool:
-    """Wait for one poll interval, and return whether the launcher's pipe has closed."""
-    readable, _, _ = select.select([0], [], [], POLL_INTERVAL)
+def _wait_for_owner(owner: ProcessHandle, *, timeout: float | None) -> bool:
+    """Return whether the owner exits or calls `Keeper.close` within `timeout` seconds."""
+    if not owner.alive():
+        return True
+    readable, _, _ = select.select([0, owner.fileno()], [], [], timeout)
     return bool(readable)
 
 
@@ -91,15 +125,12 @@ def _reap_children() -> set[int]:
     return pids
 
 
-def kill_processes(directory: str, *, parent: psutil.Process | None = None) -> None:
-    """Kill the descendants of `parent` and the job's other processes, and remove the directories of their agents.
-
-    The other processes, such as the job's program, have `directory` in their variable `JOB_DIRECTORY`.
-    """
+def _kill_processes(settings: KeeperSettings, *, parent: psutil.Process | None = None) -> None:
+    """Kill the descendants of `parent` and the marked processes, and remove the directories of a job's agents."""
     started_at = time.monotonic()
     # The search is repeated, because a process may fork just before it is killed.
     while (elapsed := time.monotonic() - started_at) < KILL_TIMEOUT:
-        processes = _marked_processes(directory)
+        processes = [process for process, _ in marked_processes(settings.marker)]
         if parent is not None:
             _reap_children()
             processes += parent.children(recursive=True)
@@ -113,14 +144,15 @@ def kill_processes(directory: str, *, parent: psutil.Process | None = None) -> N
         time.sleep(0.02)
 
     # The agents' reapers have been killed too. An agent's directory has the import records, which may contain secrets.
-    for agent_directory in Path(directory).glob(f"{AGENT_DIRECTORY_PREFIX}*"):
-        shutil.rmtree(agent_directory, ignore_errors=True)
+    if settings.job_directory is not None:
+        for agent_directory in Path(settings.job_directory).glob(f"{AGENT_DIRECTORY_PREFIX}*"):
+            shutil.rmtree(agent_directory, ignore_errors=True)
 
 
-def _marked_processes(directory: str) -> list[psutil.Process]:
-    processes = []
+def marked_processes(marker: tuple[str, str]) -> Iterator[tuple[psutil.Process, dict[str, str]]]:
+    """Yield each other process that was started with a variable's name and value, together with its environment."""
     for process in psutil.process_iter():
-        with contextlib.suppress(psutil.Error):  # The process has exited, or belongs to another user.
-            if process.pid != os.getpid() and process.environ().get(JOB_DIRECTORY) == directory:
-                processes.append(process)
-    return processes
+        with contextlib.suppress(psutil.Error, OSError):  # The process has exited, or belongs to another user.
+            environ = process.environ()
+            if process.pid != os.getpid() and marker in environ.items():
+                yield process, environ

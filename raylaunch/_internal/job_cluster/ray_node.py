@@ -14,12 +14,12 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from raylaunch._internal.core.driver import discovery
-from raylaunch._internal.core.node.helper_process import HelperError, read_log_tail, start_helper
+from raylaunch._internal.core.node.helper_process import HelperError, read_log_tail
 from raylaunch._internal.core.node.processes import ProcessHandle
 from raylaunch._internal.core.protocol.rank_command import NODE_COMMAND_FILE
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.env import JOB_DIRECTORY, NODE_RANK_REQUEST
-from raylaunch._internal.core.system.linux import usable_cpus
+from raylaunch._internal.core.system.linux import own_process, usable_cpus
 from raylaunch._internal.job_cluster import keeper, slurm
 from raylaunch._internal.job_cluster.job import Job, NodeEndedError
 
@@ -45,7 +45,6 @@ try:
 except ConnectionError as error:
     sys.exit(str(error))""",
 )
-_KEEPER_NAME = "keeper"
 
 
 class RayNode:
@@ -81,7 +80,7 @@ class RayNode:
         message = f"Ray {problem} on {socket.gethostname()}. Its logs are in {self.directory}/ray/session_latest/logs"
         if self.cluster_address():
             return NodeEndedError(message)
-        lines = read_log_tail(self.directory, _KEEPER_NAME).splitlines()
+        lines = read_log_tail(self.directory, keeper.LOG_NAME).splitlines()
         last_lines = [line for line in lines[-10:] if not own_ray.is_expected_error(line)]
         return ConnectionError("\n  ".join([f"{message}. The output of `ray start` ends with:", *last_lines]))
 
@@ -122,23 +121,21 @@ def ray_node(
         environ[NODE_RANK_REQUEST] = str(job.node_rank)
 
     settings = keeper.KeeperSettings(
-        command=command, cwd=os.getcwd(), directory=directory, forkserver_config=job.forkserver_config
+        owner=own_process(),
+        marker=(JOB_DIRECTORY, directory),
+        command=command,
+        cwd=os.getcwd(),
+        job_directory=directory,
+        forkserver_config=job.forkserver_config,
     )
     try:
         Path(directory, NODE_COMMAND_FILE).write_bytes(pickle.dumps(job.rank_command))
-        process, pipe = start_helper(
-            _KEEPER_NAME, module=keeper.__name__, settings=settings, directory=directory, environ=environ
-        )
+        node_keeper = keeper.Keeper(settings, log_directory=directory, environ=environ)
     except (HelperError, OSError) as error:
         raise ConnectionError(f"Ray can't start on {socket.gethostname()}: {error}") from error
 
-    with ProcessHandle(process) as handle:
-        try:
-            yield RayNode(directory, handle)
-        finally:
-            pipe.close()
-            handle.wait(keeper.KILL_TIMEOUT)
-            keeper.kill_processes(directory)  # The keeper itself may have been killed.
+    with contextlib.closing(node_keeper):
+        yield RayNode(directory, node_keeper.handle)
 
 
 def _make_directory(head_directory: str) -> str:
