@@ -1,4 +1,4 @@
-"""Wraps the private APIs of pytest, pytest-rerunfailures and Hypothesis for the pytest plugin.
+"""Wraps the private APIs of pytest and pytest-rerunfailures for the pytest plugin.
 
 `make matrix` tests them with pytest 8 and the newest release. The private modules are imported late, because test
 suites that don't use raylaunch may import this module too.
@@ -9,15 +9,11 @@ from __future__ import annotations
 import ast
 import inspect
 import os
-import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 import pytest
-
-#: The attribute that holds a test's settings. Hypothesis 6.170 refuses a second `@settings` for a test.
-HYPOTHESIS_SETTINGS = "_hypothesis_internal_use_settings"
 
 
 def rewrite_asserts(tree: ast.Module, source: bytes, path: str) -> None:
@@ -96,14 +92,3 @@ def reserve_rerun(plugin: Any, item: Any, *, attempt: int) -> float | None:
         return None
     backoff = plugin.get_reruns_delay_backoff_factor(item) if hasattr(plugin, "get_reruns_delay_backoff_factor") else 1
     return float(plugin.get_reruns_delay(item) * backoff ** (attempt - 1))
-
-
-def seed_hypothesis() -> None:
-    """Make `--hypothesis-seed=0` the default. Unlike `@seed`, this option also reaches state machines and helpers."""
-    core: Any = sys.modules["hypothesis.core"]
-    core.global_force_seed = getattr(core, "global_force_seed", None) or 0
-
-
-def is_generated_example() -> bool:
-    """Return whether Hypothesis has generated the current example. An `@example` may be expected to fail."""
-    return not sys.modules["hypothesis.control"].current_build_context().is_final

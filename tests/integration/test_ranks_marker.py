@@ -59,9 +59,8 @@ def test_each_test_has_the_outcome_in_its_name(folder):
         ("at_a_breakpoint", ["--showlocals"]),
         ("through_a_warning_filter", ["UserWarning"]),
         ("in_each_attempt", ["AssertionError: attempt 2"]),
-        ("for_an_example_on_one_rank", ["failure of rank 1", "* 1) < 20"]),
-        ("for_a_draw_on_one_rank", ["failure of rank 1", "* 1) < 20"]),
-        ("at_a_chosen_deadline", ["DeadlineExceeded"]),
+        ("for_an_example_on_one_rank", ["deadline=None"]),
+        ("for_an_example_as_advised", ["assert 20 < 20"]),
     ],
 )
 def test_a_failure_shows_its_cause(folder, name, texts):

@@ -7,5 +7,4 @@ reports to a file. pytest's process then shows the reports of the rank with the 
     session.py     runs in pytest's process: it checks the marker, merges the reports, and repeats a flaky test
     template.py    forks the ranks, enforces the timeout, and kills all processes afterwards
     rank.py        prepares a rank, and runs the test
-    properties.py  keeps the ranks of a Hypothesis test in step
 """

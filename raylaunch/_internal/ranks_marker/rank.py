@@ -173,10 +173,15 @@ class Rank:
             self._has_joined = True
 
     def pytest_runtest_call(self, item: pytest.Item) -> None:
-        if self._task.size > 1 and "hypothesis" in sys.modules and isinstance(item, pytest.Function):
-            from raylaunch._internal.ranks_marker.properties import keep_in_step
+        """Make `--hypothesis-seed=0` the default, because the collectives match only if the examples do.
 
-            keep_in_step(item)
+        Unlike `hypothesis.seed`, the option reaches state machines and helpers, and respects a test's own seed.
+        """
+        plugin = item.config.pluginmanager.get_plugin("hypothesispytest")
+        uses_hypothesis = "hypothesis" in sys.modules
+        if self._task.size > 1 and uses_hypothesis and plugin is not None:
+            item.config.option.hypothesis_seed = item.config.option.hypothesis_seed or "0"
+            plugin.pytest_configure(item.config)  # Hypothesis 6.170 reads its options only in this hook.
 
     @pytest.hookimpl(optionalhook=True, tryfirst=True)
     def pytest_timeout_set_timer(self, settings: Any) -> bool:

@@ -23,6 +23,11 @@ _KEYWORDS: dict[str, tuple[type, ...]] = {"backend": (str, type(None)), "use_gpu
 #: The frames of a stack from pytest's innermost frame outwards, and the list that follows a crash.
 _FRAMES_OF_PYTEST = re.compile(r'^  File ".*/_pytest/.*\n(  .*\n)*|^Extension modules: .*', re.MULTILINE)
 _UNREADABLE_REPORT = "a report couldn't be unpickled. Pass only numbers and strings to record_property"
+_HYPOTHESIS_ADVICE = (
+    "Hypothesis replays a failed or slow example only on the rank that has failed, whose collectives then no longer"
+    " match. If this failure is a timeout or a broken collective, gather the results so that all ranks assert the same"
+    " condition, and use @settings(deadline=None)"
+)
 
 
 def run_test(template: Template, item: pytest.Item, *, size: Any, next_item: pytest.Item | None) -> None:
@@ -100,6 +105,8 @@ def _run_on_ranks(template: Template, item: pytest.Item, *, size: Any, attempt: 
     overview = [rank.summary() for rank in ranks]
     if template.has_cuda and not task.use_gpu:  # Even on CPUs, Adam uses CUDA if a GPU is visible (torch 2.14).
         overview.append(f"If the error concerns CUDA: {CUDA_ADVICE}")
+    if size > 1 and item.get_closest_marker("hypothesis") is not None:  # Hypothesis marks its tests itself.
+        overview.append(_HYPOTHESIS_ADVICE)
     if item.config.getoption("usepdb", default=False):
         overview.append(f"--pdb: {NO_DEBUGGER}")
     for report in worst.reports:

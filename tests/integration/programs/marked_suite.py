@@ -170,7 +170,7 @@ def test_fails_despite_the_flaky_error_of_a_peer(request):
         raise [KeyError, ValueError][dist.get_rank()]
 
 
-@settings(max_examples=20, derandomize=False)
+@settings(max_examples=20, derandomize=False, deadline=None)
 @example(number=-1).xfail()
 @given(number=st.integers(min_value=0))
 def test_passes_with_the_same_examples(number):
@@ -178,6 +178,7 @@ def test_passes_with_the_same_examples(number):
     assert gather(number) == [abs(number)] * 2
 
 
+@pytest.mark.ranks(2, timeout=3)
 @given(size=st.integers(1, 50))
 def test_fails_for_an_example_on_one_rank(size):
     dist.all_reduce(torch.ones(size))
@@ -185,23 +186,21 @@ def test_fails_for_an_example_on_one_rank(size):
     dist.barrier()
 
 
-@given(data=st.data())
-def test_fails_for_a_draw_on_one_rank(data):
-    assert data.draw(st.integers(1, 50)) * dist.get_rank() < 20
-    dist.barrier()
-
-
-@settings(deadline=200)
+@settings(deadline=None, derandomize=False)
 @given(size=st.integers(1, 50))
-def test_fails_at_a_chosen_deadline(size):
+def test_fails_for_an_example_as_advised(size):
     dist.all_reduce(torch.ones(size))
-    time.sleep(0.3 * dist.get_rank())
-
-
-@given(is_slow=st.booleans())
-def test_passes_despite_the_default_deadline(is_slow):
-    time.sleep(0.3 * is_slow * dist.get_rank())
+    assert max(gather(size * dist.get_rank())) < 20
     dist.barrier()
+
+
+def test_passes_with_the_same_examples_in_a_helper():
+    @settings(max_examples=20, derandomize=False, deadline=None)
+    @given(number=st.integers())
+    def check(number):
+        assert gather(number) == [number] * 2
+
+    check()
 
 
 class TestWithUnittest(unittest.TestCase):
