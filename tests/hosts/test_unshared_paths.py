@@ -52,6 +52,6 @@ def test_the_run_says_where_its_checkpoints_are(hosts, launcher):
     assert output.count("isn't shared") == 1, output
     assert output.index("/tmp/relative on h2") < output.index("FIRST STEP"), output
     last_lines = output.splitlines()[-2:]
-    assert "/tmp/relative are on h2" in last_lines[0], output
-    assert "/tmp/output/fallback are on h2" in last_lines[1], output
-    assert output.count("are on h2") == 2, output
+    assert "/tmp/relative were saved on h2" in last_lines[0], output
+    assert "/tmp/output/fallback were saved on h2" in last_lines[1], output
+    assert output.count("were saved on h2") == 2, output

@@ -15,9 +15,9 @@ import os
 import secrets
 import stat
 import tempfile
-import time
 from pathlib import Path
 
+from raylaunch._internal.core.system.paths import wait_for_file
 from raylaunch.errors import ConfigError
 
 ADVICE = (
@@ -70,13 +70,7 @@ def read_secret() -> str:
         return secret
 
     path = _token_path()
-    deadline = time.monotonic() + FILE_TIMEOUT
-    while not os.path.exists(path) and time.monotonic() < deadline:
-        time.sleep(0.2)
-        # NFS remembers that a name is missing until the name's directory is read again.
-        for directory in (path.parent.parent, path.parent):
-            with contextlib.suppress(OSError):
-                os.listdir(directory)
+    wait_for_file(path, timeout=FILE_TIMEOUT)
     with contextlib.suppress(OSError):
         secret = path.read_text().strip()
     return secret or secrets.token_hex(32)

@@ -5,7 +5,7 @@
   the `log_dir` option or, by default, a directory in Ray's session directory. On the driver's node, `<root>/<run id>/`
   also contains the journal and the metrics.
 
-The module also has two helpers for choosing the working directory of a process.
+The module also has two helpers for choosing the working directory of a process, and one that waits for a file.
 """
 
 from __future__ import annotations
@@ -192,3 +192,26 @@ def working_directory() -> str:
 
 def can_enter(directory: str) -> bool:
     return os.path.isdir(directory) and os.access(directory, os.X_OK)
+
+
+def wait_for_file(path: Path, *, timeout: float) -> bool:
+    """Wait for a file that another host creates. Return False if the file is still absent after `timeout` seconds.
+
+    Other errors, such as a lack of permission, don't prove that the file is absent, so the result is then True.
+    """
+    deadline = time.monotonic() + timeout
+    while True:
+        try:
+            # NFS remembers for up to a minute that a name was absent. Opening the parent revalidates that cache.
+            for directory in reversed(path.parents):
+                if os.access(directory, os.R_OK):
+                    os.scandir(directory).close()
+            path.stat()
+        except (FileNotFoundError, NotADirectoryError):
+            if time.monotonic() >= deadline:
+                return False
+            time.sleep(0.1)
+        except OSError:
+            return True
+        else:
+            return True

@@ -3,7 +3,7 @@
 `State` checks that all ranks share its path, but that check proves nothing if the run fits on one node. A directory
 that the driver can't see is no error, because a head node may lack a mount that all workers have.
 
-1. When a loop begins, `Client.report` sends the path to the agent of rank 0, and waits until the check has ended.
+1. When a loop begins, rank 0 sends the path to its agent (`CHECK_PATH`), and waits until the check has ended.
 2. The agent creates a *probe*, which is a file with a random name. The existence of the directory would prove nothing,
    because the driver may have a directory with the same name on its own disk.
 3. The driver looks for the probe, and replies.

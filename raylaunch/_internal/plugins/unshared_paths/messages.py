@@ -20,7 +20,7 @@ class ProbeResult(Command):
     """The driver's reply to `ProbeCreated`."""
 
     probe: str
-    is_missing: bool
+    is_visible: bool
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,6 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 from raylaunch._internal.core.protocol.agent_socket import CHECK_PATH
-from raylaunch._internal.core.protocol.messages import UserMessage
 from raylaunch._internal.plugins.unshared_paths import agent, driver
 from raylaunch._internal.plugins.unshared_paths.messages import ProbeCreated, ProbeResult
 
@@ -21,10 +20,7 @@ async def check(path, monkeypatch, *, drivers_path) -> list[str]:
     def emit(message):
         if isinstance(message, ProbeCreated):
             message = replace(message, probe=message.probe.replace(str(path), str(drivers_path)))
-        if isinstance(message, UserMessage):
-            texts.append(message.text)
-        else:
-            driver_hooks.messages[type(message)](message)
+        driver_hooks.messages[type(message)](message)
 
     def reply(_node, result):
         agent_hooks.commands[ProbeResult](replace(result, probe=result.probe.replace(str(drivers_path), str(path))))
@@ -57,14 +53,14 @@ def test_a_directory_of_the_same_name_is_not_enough(tmp_path, tmp_path_factory, 
 def test_a_hung_mount_on_the_drivers_node_ends_the_check(tmp_path, monkeypatch):
     repaired = threading.Event()
     monkeypatch.setattr(agent, "REPLY_TIMEOUT", 0.05)
-    monkeypatch.setattr(driver, "is_missing", lambda *_, **__: repaired.wait())
+    monkeypatch.setattr(driver, "wait_for_file", lambda *_, **__: repaired.wait())
     texts = asyncio.run(check(tmp_path, monkeypatch, drivers_path=tmp_path))
     repaired.set()
-    assert ["hangs" in text for text in texts] == [True]
+    assert "hangs" in texts[0]
     assert list(tmp_path.iterdir()) == []
 
 
 def test_a_probe_may_appear_late(tmp_path):
     probe = tmp_path / "probe"
     threading.Timer(0.1, probe.touch).start()
-    assert not driver.is_missing(probe, timeout=60)
+    assert driver.wait_for_file(probe, timeout=60)
