@@ -18,7 +18,6 @@ import json
 import logging
 import os
 import re
-import signal
 import socket
 import subprocess
 import tempfile
@@ -571,22 +570,6 @@ def without_uv_upload() -> contextlib.AbstractContextManager[None]:
         name=name,
         wrap=lambda is_enabled: is_enabled and name in os.environ,
     )
-
-
-def preserve_sigterm_handler() -> contextlib.AbstractContextManager[None]:
-    """Return a context manager in which `ray.init` doesn't replace an existing SIGTERM handler.
-
-    Ray's own handler would exit the process with code 15.
-    """
-
-    def wrap(install_handler: Callable[[Any], None]) -> Callable[[Any], None]:
-        def install_if_unhandled(handler: Any) -> None:
-            if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-                install_handler(handler)
-
-        return install_if_unhandled
-
-    return _patched(feature="keep its SIGTERM handler", module="_private.utils", name="set_sigterm_handler", wrap=wrap)
 
 
 def suppress_worker_death_messages() -> contextlib.AbstractContextManager[None]:

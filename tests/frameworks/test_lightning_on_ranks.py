@@ -100,7 +100,6 @@ def test_other_world_sizes_keep_the_steps(cluster, tmp_path, name, sizes, argume
     expected = cluster.run(first, train, name, tmp_path / "plain", options=None, agents=False, **arguments)[0]
     assert isinstance(expected, dict), expected
     assert isinstance(cluster.run(first, train, name, tmp_path, leaves_at=0, **arguments)[0], int)
-    assert (tmp_path / "status").read_text() == "success"
     assert isinstance(
         cluster.run(second, train, name, tmp_path, leaves_at=3 if first == "a" else 4, **arguments)[0], int
     )

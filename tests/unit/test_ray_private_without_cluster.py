@@ -14,19 +14,6 @@ from raylaunch._internal import ray_private
 pytestmark = pytest.mark.matrix
 
 
-def test_ray_keeps_a_sigterm_handler():
-    """Otherwise a SIGTERM while Ray starts would end the launcher with code 15, and without a message."""
-    program = """
-import os, signal, ray
-from raylaunch._internal import ray_private
-signal.signal(signal.SIGTERM, lambda *_: os._exit(143))
-ray._private.node.Node = lambda *_, **__: os.kill(os.getpid(), signal.SIGTERM)
-with ray_private.preserve_sigterm_handler():
-    ray.init(address="local")
-"""
-    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 143
-
-
 def test_rays_messages_can_be_switched_off():
     notice = {"ip": "10.0.0.1", "pid": "raylet", "lines": ["a worker died"]}
     shown = io.StringIO()

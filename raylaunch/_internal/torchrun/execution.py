@@ -48,31 +48,21 @@ def exception_for_signal(signal_number: int) -> BaseException:
     return KeyboardInterrupt() if signal_number == signal.SIGINT else SignalExit(signal_number)
 
 
-@contextlib.contextmanager
 def raise_on_signals(
     signals: Sequence[signal.Signals], exception_for: Callable[[int], BaseException] = exception_for_signal
-) -> Iterator[Callable[[], None]]:
+) -> contextlib.AbstractContextManager[None]:
     """Install signal handlers that raise `exception_for(signal_number)` for the duration of the block.
 
     If the exception stops a run, the driver forwards the same signal to the ranks, as torchrun does. If SIGHUP is
     ignored, as under `nohup`, it stays ignored, so that the run survives when the terminal closes. Outside the main
     thread, no handlers are installed.
-
-    Yields:
-        A function that reinstalls the handlers. Call it after `ray.init`, because Ray 2.60 installs its own SIGTERM
-        handler, which aborts the process three seconds after the signal.
     """
 
     @debounce
     def handle(signal_number: int, _frame: FrameType | None) -> None:
         raise with_forwarded_signal(exception_for(signal_number), signal_number)
 
-    def install() -> None:
-        undo.enter_context(replace_handlers(dict.fromkeys(signals, handle)))
-
-    with contextlib.ExitStack() as undo:
-        install()
-        yield install
+    return replace_handlers(dict.fromkeys(signals, handle))
 
 
 def launch(
@@ -109,13 +99,7 @@ def launch(
     for note in plan.notes:
         log(note)
 
-    with (
-        raise_on_signals(plan.signals, exception_for) as reinstall_handlers,
-        ray_private.preserve_sigterm_handler(),
-        connection,
-    ):
-        reinstall_handlers()
-
+    with raise_on_signals(plan.signals, exception_for), connection:
         nodes = list(total_resources().values())
         size = size_for(plan.size_request, nodes)
         if plan.size_request.use_gpu is None:

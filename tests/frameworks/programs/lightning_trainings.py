@@ -67,9 +67,6 @@ class Record(Logger):
         for name, value in metrics.items():
             note(self.folder, f"{name}@{step}", value)
 
-    def finalize(self, status: str) -> None:
-        (self.folder / "status").write_text(status)
-
 
 def note(folder: Path, key: str, value: Any) -> None:
     with (folder / f"notes-{os.environ.get('RANK', '0')}").open("a") as file:

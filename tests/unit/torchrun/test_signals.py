@@ -35,8 +35,7 @@ def test_two_signals_at_once_are_one_request(monkeypatch):
 def test_a_launcher_under_nohup_survives_its_terminal():
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        with raise_on_signals([signal.SIGTERM, signal.SIGHUP]) as install_again:
-            install_again()
+        with raise_on_signals([signal.SIGTERM, signal.SIGHUP]):
             os.kill(os.getpid(), signal.SIGHUP)
         assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     finally:
