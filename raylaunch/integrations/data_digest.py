@@ -23,6 +23,7 @@ from torch.utils.data import ConcatDataset
 from xxhash import xxh3_64_hexdigest
 
 from raylaunch.state.data.digest import dataset_digest
+from raylaunch.state.entries.objects import is_instance
 from raylaunch.state.tensors import text_digest
 
 #: The number of Python values that are read from one container. Its items share this budget.
@@ -103,13 +104,8 @@ def _keep_first_parts(owner: Any, parts: dict[str, str]) -> dict[str, str]:
 
 
 def _is_container(value: Any) -> bool:
-    is_table = _is_instance(value, "pandas", "DataFrame", "Series") or _is_instance(value, _ARROW, "Dataset")
+    is_table = is_instance(value, "pandas", "DataFrame", "Series") or is_instance(value, _ARROW, "Dataset")
     return is_table or isinstance(value, list | tuple | range | dict | np.ndarray | torch.Tensor)
-
-
-def _is_instance(value: Any, module: str, *class_names: str) -> bool:
-    """Test for the classes of an optional package, without importing that package."""
-    return any(isinstance(value, getattr(sys.modules.get(module), name, ())) for name in class_names)
 
 
 def _summarize(value: Any, *, budget: int, depth: int) -> object:
@@ -133,11 +129,11 @@ def _summarize(value: Any, *, budget: int, depth: int) -> object:
         positions = _positions(len(value), count=max(budget // _ROW_COST, _MAX_FIELDS) if has_rows else budget)
         return [_summarize(value[index], budget=budget // len(positions), depth=depth + 1) for index in positions]
 
-    if _is_instance(value, _ARROW, "Dataset"):
+    if is_instance(value, _ARROW, "Dataset"):
         contents = _arrow_columns(value, budget=budget)
-    elif _is_instance(value, "pandas", "DataFrame"):
+    elif is_instance(value, "pandas", "DataFrame"):
         contents = dict(value.items())
-    elif _is_instance(value, "pandas", "Series"):
+    elif is_instance(value, "pandas", "Series"):
         contents = value.iloc[:: len(value) // _BUDGET + 1].to_numpy()
     elif dataclasses.is_dataclass(value) and hasattr(value, "__dict__"):
         contents = vars(value)

@@ -18,7 +18,7 @@ import tempfile
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Any
 
@@ -32,6 +32,7 @@ from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, Member, Status, actor_name
 from raylaunch._internal.core.driver.connection import close_own_connection
 from raylaunch._internal.core.driver.loop import abandon_all_runs
+from raylaunch._internal.core.driver.signals import replace_handlers
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.exit_record import exit_record_path
 from raylaunch._internal.core.rank.progress import wait_until
@@ -490,17 +491,12 @@ class ClusterKeeper:
 # -- keeping Ray 2.60 from changing this process's signal handler ------------------------------------------------------
 
 
-@contextlib.contextmanager
-def sigterm_untouched() -> Iterator[None]:
+def sigterm_untouched() -> contextlib.AbstractContextManager[None]:
     """Restore the SIGTERM handler at the end of the `with` block.
 
     Ray 2.60 installs a handler that shuts down the cluster and raises SystemExit, which pytest reports as a failed
     test. That handler isn't needed, because the kernel kills a cluster's processes when their parent dies
     (PR_SET_PDEATHSIG).
     """
-    previous_handler = signal.getsignal(signal.SIGTERM)
-    try:
-        yield
-    finally:
-        if previous_handler is not None and threading.current_thread() is threading.main_thread():
-            signal.signal(signal.SIGTERM, previous_handler)
+    handler: Any = signal.getsignal(signal.SIGTERM)  # The result is None for a handler that C code has installed.
+    return replace_handlers({} if handler is None else {signal.SIGTERM: handler})
