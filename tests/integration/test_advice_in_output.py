@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from raylaunch import ConfigError
 from raylaunch._internal.cli import runs
 from tests.helpers.command_lines import CommandLine
 from tests.helpers.harness import LONGEST, eventually
@@ -54,7 +53,7 @@ def suspended(line: CommandLine, run: str, monkeypatch) -> dict[str, str]:
     line.signal(signal.SIGSTOP)
     monkeypatch.setattr(runs, "DRIVER_TIMEOUT", 0.0)
     monkeypatch.setattr(runs.RunFinder, "connect", lambda *_: None)  # this process is connected
-    with pytest.raises(ConfigError) as raised:
+    with pytest.raises(ConnectionError) as raised:
         runs.stop(run, at_once=False, log=print)
     return {name: advised for advised, name in re.findall(r"`(kill -(\w+) \d+)`", str(raised.value))}
 

@@ -98,8 +98,10 @@ from raylaunch.torchrun import LaunchConfig
 from raylaunch.torchrun import elastic_launch
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
 
-def train(step, launcher_pid=None):
-    if launcher_pid:
+launcher_pid = os.getpid()
+
+def train(step):
+    if step == 3:
         os.kill(launcher_pid, signal.SIGTERM)
         signal.pause()
     if step == 2:
@@ -116,7 +118,7 @@ try:
 except ChildFailedError as error:
     say("error", error.get_first_failure()[1].message["message"])
 try:
-    elastic_launch(config, train)(3, os.getpid())
+    elastic_launch(config, train)(3)
 except Exception as error:
     say("stop", type(error).__name__)
 """
