@@ -116,9 +116,9 @@ lint: $(READY)  ## style, formatting, import rules and spelling
 	$(BIN)/lint-imports
 	$(BIN)/codespell
 
-types: $(READY)  ## mypy in strict mode: the package, the examples and the benchmarks
+types: $(READY)  ## mypy in strict mode: the package, the types that users see, the examples and the benchmarks
 	$(BIN)/mypy raylaunch
-	$(BIN)/mypy examples docs benchmarks
+	$(BIN)/mypy examples docs benchmarks tests/public_types.py
 
 docs: $(DOCS_READY)  ## the documentation as a site in build/docs; warnings are errors
 	$(BIN)/sphinx-build --quiet --fail-on-warning --keep-going docs build/docs

@@ -10,12 +10,13 @@ import math
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
 
 import raylaunch
 from benchmarks.programs.model import BLOCK_SIZE, GPT, load_blocks
@@ -110,7 +111,9 @@ def train(files: Files, last_step: int | None = None) -> tuple[int, dict[str, to
             if last_step is None:
                 time.sleep(STEP_SLEEP)
 
-    return step, {name: parameter.detach().full_tensor() for name, parameter in model.named_parameters()}
+    return step, {
+        name: cast("DTensor", parameter.detach()).full_tensor() for name, parameter in model.named_parameters()
+    }
 
 
 def is_true_on_any_rank(condition: bool) -> bool:

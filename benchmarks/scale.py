@@ -224,7 +224,7 @@ class Simulation:
 
     def __init__(self, count: int) -> None:
         self._free = [f"{number:056x}" for number in range(1, count + 1)]
-        host: Any = ray.remote(enable_task_events=False)(AgentHost)
+        host: Any = ray.remote(enable_task_events=False)(AgentHost)  # type: ignore[call-overload]
         self.hosts = [host.options(num_cpus=0, max_concurrency=100_000).remote() for _ in range(HOSTS)]
 
     def begin(self) -> None:

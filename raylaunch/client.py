@@ -39,7 +39,7 @@ import os
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 from raylaunch._internal.core.protocol import agent_socket
 from raylaunch._internal.core.protocol.control_page import ControlPage
@@ -50,6 +50,9 @@ from raylaunch._internal.core.rank.step_loop import AGREEMENT_GROUP
 from raylaunch._internal.core.system import env
 from raylaunch._internal.core.system.linux import free_memory, open_memory_file
 from raylaunch.context import get_context
+
+if TYPE_CHECKING:
+    from torch.distributed import ProcessGroup
 
 __all__ = [
     "NOT_SAVED",
@@ -282,7 +285,7 @@ class CostMeter:
         self._blocked_seconds = 0.0
 
 
-def new_group(timeout: float) -> Any:
+def new_group(timeout: float) -> ProcessGroup:
     """Create a gloo process group of all ranks for a library's own collectives. All ranks must call this function.
 
     Hang detection derives its limit from the timeouts of the program's process groups, and ignores this group's
@@ -290,7 +293,8 @@ def new_group(timeout: float) -> Any:
     """
     import torch.distributed as dist
 
-    return dist.new_group(backend="gloo", timeout=dt.timedelta(seconds=timeout), group_desc=AGREEMENT_GROUP)
+    group = dist.new_group(backend="gloo", timeout=dt.timedelta(seconds=timeout), group_desc=AGREEMENT_GROUP)
+    return cast("ProcessGroup", group)
 
 
 def _ask(directory: Path | None, request: str, value: object, timeout: float = _MESSAGE_TIMEOUT) -> bool:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     import torch
+    from ray.data import DataIterator
 
     from raylaunch._internal.core.rank.step_loop import StepLoop
 
@@ -276,7 +277,7 @@ class Context:
         if self._control_page is not None:
             append_report(self._control_page.parent, line)
 
-    def get_dataset_shard(self, name: str) -> Any:
+    def get_dataset_shard(self, name: str) -> DataIterator:
         """Return this rank's shard of a dataset, as a `ray.data.DataIterator`.
 
         Each pass over the shard is one epoch, which starts when all ranks have begun to iterate. Up to `world_size - 1`

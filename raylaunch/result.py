@@ -6,16 +6,25 @@ import html
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, overload
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from raylaunch._internal.costs import Costs, Recovery
 
+# The default lets an annotation omit the type argument. At run time, it would need Python 3.13.
+if TYPE_CHECKING:
+    import typing_extensions
+
+    Value_co = typing_extensions.TypeVar("Value_co", covariant=True, default=Any)
+else:
+    Value_co = TypeVar("Value_co", covariant=True)
+
 
 @dataclass(frozen=True, repr=False)
-class RunResult(Sequence[Any]):
+class RunResult(Sequence[Value_co]):
     """The result of a successful run. It is a sequence of the return values of `train_fn`, indexed by rank.
 
-    A notebook displays the result as a table that summarizes the run.
+    If `train_fn` returns a float, the type of the result is `RunResult[float]`. A notebook displays the result as a
+    table that summarizes the run.
 
     Example:
         Print the return value of rank 0 and the number of restarts::
@@ -36,7 +45,7 @@ class RunResult(Sequence[Any]):
         metrics: The metrics of rank 0's last call of `Context.report` in this run, or an empty dict without a call.
     """
 
-    values: tuple[Any, ...]
+    values: tuple[Value_co, ...]
     run_id: str
     world_size: int
     generation: int
@@ -47,10 +56,10 @@ class RunResult(Sequence[Any]):
     metrics: dict[str, Any] = field(default_factory=dict, hash=False)
 
     @overload
-    def __getitem__(self, rank: int) -> Any: ...
+    def __getitem__(self, rank: int) -> Value_co: ...
     @overload
-    def __getitem__(self, rank: slice) -> tuple[Any, ...]: ...
-    def __getitem__(self, rank: int | slice) -> Any:
+    def __getitem__(self, rank: slice) -> tuple[Value_co, ...]: ...
+    def __getitem__(self, rank: int | slice) -> Value_co | tuple[Value_co, ...]:
         return self.values[rank]
 
     def __repr__(self) -> str:
@@ -74,7 +83,7 @@ class RunResult(Sequence[Any]):
     def __len__(self) -> int:
         return len(self.values)
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[Value_co]:
         return iter(self.values)
 
 

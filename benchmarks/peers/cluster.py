@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterator
+from typing import Any
 
 import ray
 from ray.cluster_utils import Cluster
@@ -18,7 +19,7 @@ from raylaunch._internal.core.system import own_ray
 def cluster_for(order: Order) -> Iterator[int | None]:
     """Start a cluster, and connect this process to its first node. Yields the pid of the second node's raylet."""
     # The head contacts no outside address. Health checks have Ray's defaults: a node is dead after about 15 s.
-    size = {"num_cpus": order.per_node}
+    size: dict[str, Any] = {"num_cpus": order.per_node}
     cluster = Cluster(initialize_head=True, head_node_args={**size, **own_ray.HEAD_OPTIONS})
     try:
         others = [cluster.add_node(**size) for _ in range(order.nodes - 1)]

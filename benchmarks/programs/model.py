@@ -18,7 +18,7 @@ def load_blocks() -> torch.Tensor:
     return torch.from_numpy(text[: len(text) // BLOCK_SIZE * BLOCK_SIZE]).view(-1, BLOCK_SIZE)
 
 
-class GPT(nn.Module):  # type: ignore[misc]
+class GPT(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.tokens = nn.Embedding(VOCABULARY, WIDTH)

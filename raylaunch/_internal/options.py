@@ -30,11 +30,14 @@ import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from typing import Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from raylaunch._internal.text import function_name, spelling_hint
 from raylaunch._internal.user_env import check_env
 from raylaunch.errors import ConfigError, check_integer, is_int
+
+if TYPE_CHECKING:
+    from raylaunch.result import Report
 
 #: The longest allowed timeout, in seconds (about three years). Much larger values would overflow system timers.
 LONGEST_TIMEOUT = 1e8
@@ -634,7 +637,7 @@ class Options(SharedOptions):
     no_retry: Sequence[type[BaseException]] = option(
         default=(), check=must("be a tuple of exception types, such as (ValueError,)", _are_exception_types)
     )
-    on_report: Callable[[Any], object] | None = option(default=None, check=optional(_check_on_report))
+    on_report: Callable[[Report], object] | None = option(default=None, check=optional(_check_on_report))
     health_check: Callable[[], Any] | Sequence[str] | None = option(default=None, check=optional(_check_health_check))
     env: Mapping[str, str] | None = option(default=None, check=optional(check_env))
     copy_env: Sequence[str] = option(default=("*",), check=_list_of_strings("('MY_*',)"))

@@ -99,7 +99,7 @@ def drain_node(address: str, node: str, seconds: float) -> None:
     Raises:
         RuntimeError: Ray rejected the request.
     """
-    from ray._raylet import GcsClient  # type: ignore[attr-defined]
+    from ray._raylet import GcsClient
     from ray.core.generated import autoscaler_pb2
 
     reason = autoscaler_pb2.DrainNodeReason.Value("DRAIN_NODE_REASON_PREEMPTION")
@@ -517,7 +517,7 @@ def supervise_raylet_start() -> contextlib.AbstractContextManager[None]:
 
 def _preset_agent_ports(node: Any, reservations: contextlib.ExitStack) -> None:
     """Tell a raylet that is about to start the ports of its agents, so that the raylet doesn't wait for the agents."""
-    from ray._raylet import persist_port  # type: ignore[attr-defined]
+    from ray._raylet import persist_port
 
     # Only a dashboard needs this service. Ray's minimal installation also marks it as absent with the port -1.
     persist_port(node.get_session_dir_path(), node.node_id, "dashboard_agent_listen_port", -1)
@@ -531,7 +531,7 @@ def _preset_agent_ports(node: Any, reservations: contextlib.ExitStack) -> None:
 
 def _wait_for_raylet(node: Any) -> None:
     """Wait until a new node has joined its cluster and can create runtime environments, or raise `ConnectionError`."""
-    from ray._raylet import get_port_filename  # type: ignore[attr-defined]
+    from ray._raylet import get_port_filename
 
     (raylet,) = node.all_processes["raylet"]
     port_file = Path(node.get_session_dir_path(), get_port_filename(node.node_id, "runtime_env_agent_port"))

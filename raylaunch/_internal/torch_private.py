@@ -16,7 +16,12 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import torch
+    from torch.distributed import ProcessGroup, Store
+    from torch.utils.data import DataLoader
 
 #: Either variable sets the number of entries in the flight recorder.
 _BUFFER_SIZE_VARIABLES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
@@ -54,7 +59,7 @@ def separate_store_keys() -> None:
     c10d.rendezvous = rendezvous  # Only `init_process_group` uses this name.
 
 
-def _allocate_key_prefix(store: Any, rank: int, world_size: int) -> str:
+def _allocate_key_prefix(store: Store, rank: int, world_size: int) -> str:
     """Record that a rank is initializing another process group, and return the key prefix for that process group.
 
     Each rank counts its process groups, so all members arrive at the same number. There is a separate counter for each
@@ -171,7 +176,7 @@ def dump_flight_recorders(*, entries: bool) -> list[dict[str, Any]]:
     return [json.loads(dump(includeCollectives=entries, onlyActive=False)) for dump in dump_functions]
 
 
-def bind_backend(group: Any, device: Any) -> None:
+def bind_backend(group: ProcessGroup, device: torch.device) -> None:
     """Bind the NCCL backend of a process group to a device.
 
     The `device_id` argument of `init_process_group` does the same, but also initializes NCCL eagerly.
@@ -180,7 +185,7 @@ def bind_backend(group: Any, device: Any) -> None:
         group._get_backend(device).bound_device_id = device
 
 
-def shard_offsets(tensor: Any) -> tuple[int, ...]:
+def shard_offsets(tensor: torch.Tensor) -> tuple[int, ...]:
     """Return the offset of this rank's shard in each dimension of a DTensor, as distributed checkpoints compute it."""
     (chunk,) = tensor.__create_chunk_list__()
     return tuple(chunk.offsets)
@@ -197,7 +202,7 @@ def checkpoint_location(storage_info: Any) -> tuple[str, int, int]:
         return "", 0, 0
 
 
-def forget_persistent_workers(loader: Any) -> None:
+def forget_persistent_workers(loader: DataLoader[Any]) -> None:
     """Detach a copied `DataLoader` from the persistent workers of the original, so that it starts new workers.
 
     The existing workers would keep using the batch sampler of the original loader.
@@ -221,7 +226,7 @@ def set_initial_cuda_seed(seed: int) -> None:
         call_at_initialization(seed_generators)
 
 
-def reduce_typed_storage(storage: Any) -> Any:
+def reduce_typed_storage(storage: torch.TypedStorage) -> Any:
     """Reduce a `TypedStorage` to its `UntypedStorage`, or return NotImplemented if torch's API has changed.
 
     torch 2.13 still pickles tensors through this class, but warns about each public use of the class.
@@ -231,7 +236,9 @@ def reduce_typed_storage(storage: Any) -> Any:
     return with_dtype, (storage._untyped_storage, storage.dtype)
 
 
-def with_dtype(storage: Any, dtype: Any) -> Any:
+def with_dtype(storage: torch.UntypedStorage | torch.TypedStorage, dtype: torch.dtype) -> torch.TypedStorage:
     """Return a `TypedStorage` with the memory of a storage of either class."""
+    import torch
+
     untyped_storage = getattr(storage, "_untyped_storage", storage)
-    return sys.modules["torch"].TypedStorage(wrap_storage=untyped_storage, dtype=dtype, _internal=True)
+    return torch.TypedStorage(wrap_storage=untyped_storage, dtype=dtype, _internal=True)

@@ -25,7 +25,7 @@ def broadcast_object_list(
     object_list: list[Any],
     src: int,
     group: Group = None,
-    device: str | None = None,
+    device: torch.device | str | None = None,
 ) -> None:
     """Copy the contents of a list from rank `src` to all other ranks, in place.
 
@@ -147,7 +147,7 @@ def _serialize(value: Any) -> bytes:
         return _ERROR_PREFIX + message.encode(errors="backslashreplace")
 
 
-def _to_padded_tensor(payload: bytes, length: int, device: str) -> torch.Tensor:
+def _to_padded_tensor(payload: bytes, length: int, device: torch.device | str) -> torch.Tensor:
     """Return the payload as a byte tensor, padded with zeros to `length`. `pickle.loads` ignores the padding."""
     buffer = bytearray(length)
     buffer[: len(payload)] = payload

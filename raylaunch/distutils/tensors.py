@@ -10,7 +10,8 @@ aborts another rank. Set TORCH_DISTRIBUTED_DEBUG=DETAIL to make torch check the 
 
 from __future__ import annotations
 
-from typing import Any
+from datetime import timedelta
+from typing import Any, overload
 
 import numpy as np
 import torch
@@ -22,10 +23,10 @@ from raylaunch.distutils.group import Group, group_size
 _SUMMED_AS_INT64 = frozenset({torch.bool, torch.int16, torch.uint16, torch.uint32, torch.uint64})
 
 
-class _CompletedWork(dist.Work):  # type: ignore[misc] # torch's types are not followed
+class _CompletedWork(dist.Work):
     """A work handle that is already complete. An asynchronous collective returns it if there is only one rank."""
 
-    def wait(self, timeout: Any = None) -> bool:  # noqa: ARG002 - torch's signature
+    def wait(self, timeout: timedelta | None = None) -> bool:  # noqa: ARG002 - torch's signature
         return True
 
     def is_completed(self) -> bool:
@@ -66,12 +67,20 @@ def broadcast(tensor: torch.Tensor, src: int, group: Group = None, async_op: boo
     if group_size(group) == 1:
         return _CompletedWork() if async_op else None
 
-    handle = dist.broadcast(_view_as_bytes(buffer), src, group=group, async_op=async_op)
+    handle: dist.Work | None = dist.broadcast(_view_as_bytes(buffer), src, group=group, async_op=async_op)
     if buffer is not input_view:
         input_view.copy_(buffer)
     return handle
 
 
+@overload
+def all_reduce(
+    data: torch.Tensor, group: Group = None, average: bool = False, device: torch.device | str | int | None = None
+) -> torch.Tensor: ...
+@overload
+def all_reduce(
+    data: object, group: Group = None, average: bool = False, device: torch.device | str | int | None = None
+) -> Any: ...
 def all_reduce(
     data: Any,
     group: Group = None,
@@ -136,6 +145,12 @@ def all_reduce(
     return tensor if tensor.device == total.device else tensor.to(total.device)
 
 
+@overload
+def all_gather(
+    data: torch.Tensor, group: Group = None, device: torch.device | str | int | None = None
+) -> list[torch.Tensor]: ...
+@overload
+def all_gather(data: object, group: Group = None, device: torch.device | str | int | None = None) -> list[Any]: ...
 def all_gather(data: Any, group: Group = None, device: torch.device | str | int | None = None) -> list[Any]:
     """Collect a tensor, array or number from each rank on every rank.
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import FrozenInstanceError, replace
 from typing import TYPE_CHECKING, Any, SupportsIndex
 
-from raylaunch._internal.options import Options, check_callable, with_argument_hints
+from raylaunch._internal.options import Options, R, check_callable, with_argument_hints
 from raylaunch.context import get_context
 from raylaunch.elastic.call import LAUNCHER_VARIABLE, active_launcher
 from raylaunch.elastic.device_strings import NodeDevices, parse_devices, resolve
@@ -197,7 +197,7 @@ class ElasticLauncher(RankInfo):
 
     # -- launching ---------------------------------------------------------------------------------------------------
 
-    def __call__(self, entrypoint: Callable[..., Any], *args: Any, **kwargs: Any) -> list[Any]:
+    def __call__(self, entrypoint: Callable[..., R], *args: Any, **kwargs: Any) -> list[R]:
         """Run `entrypoint(*args, **kwargs)` on every rank, and return the ranks' return values in rank order.
 
         The call freezes the launcher. The process group is initialized before the function starts, and is destroyed

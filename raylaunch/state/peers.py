@@ -41,7 +41,7 @@ class _StepExchange(NamedTuple):
     """A step exchange in progress: the tensor that receives the previous rank's step, and the pending transfers."""
 
     received: torch.Tensor
-    transfers: list[Any]
+    transfers: list[dist.Work]
 
 
 class PeerGroup:
@@ -54,7 +54,7 @@ class PeerGroup:
         is_distributed = not is_alone and dist.is_available() and dist.is_initialized()
         self.rank: int = dist.get_rank() if is_distributed else 0
         self.size: int = dist.get_world_size() if is_distributed else 1
-        self.group: Any = None
+        self.group: dist.ProcessGroup | None = None
         #: Called the first time that this rank has waited long for the result of `start_maximum`.
         self.on_long_wait: Callable[[], None] | None = None
         self._pending_exchange: _StepExchange | None = None
@@ -165,6 +165,7 @@ class PeerGroup:
             received = torch.tensor([0], device="cpu")
             send_work = self.send(torch.tensor([step], device="cpu"), next_rank, _EXCHANGE_TAG)
             receive_work = dist.irecv(received, previous_rank, group=self.group, tag=_EXCHANGE_TAG)
+            assert receive_work is not None, "this rank is a member of the group"
             self._pending_exchange = _StepExchange(received=received, transfers=[receive_work, send_work])
 
     def exchange_step(self, step: int, timeout: float) -> int:
@@ -207,9 +208,11 @@ class PeerGroup:
             dist.destroy_process_group(self.group)
         self.group = None
 
-    def send(self, tensor: torch.Tensor, rank: int, tag: int = 0) -> Any:
+    def send(self, tensor: torch.Tensor, rank: int, tag: int = 0) -> dist.Work:
         """Start sending a tensor to a rank, and return the `Work` handle of the transfer."""
-        return dist.isend(tensor, rank, group=self.group, tag=tag)
+        work = dist.isend(tensor, rank, group=self.group, tag=tag)
+        assert work is not None, "this rank is a member of the group"
+        return work
 
     def receive(self, tensor: torch.Tensor, rank: int, tag: int = 0) -> torch.Tensor:
         """Receive data from a rank into a tensor, and return the tensor."""

@@ -43,11 +43,14 @@ _MODULES = {
 __all__ = ["BackgroundRun", "LocalCluster", "Member", "Process", "Status", "check_resume"]
 
 
-def __getattr__(name: str) -> Any:
-    if name not in _MODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    if sys.platform != "linux":
-        # Only the call fails, so that pytest can still import a test module and skip its tests.
-        return lambda *_args, **_kwargs: require_linux()
-    module = importlib.import_module(_MODULES[name])
-    return getattr(module, name)
+# A type checker that saw this function would accept any misspelled name.
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> Any:
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        if sys.platform != "linux":
+            # Only the call fails, so that pytest can still import a test module and skip its tests.
+            return lambda *_args, **_kwargs: require_linux()
+        module = importlib.import_module(_MODULES[name])
+        return getattr(module, name)

@@ -11,11 +11,11 @@ import time
 import uuid
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from raylaunch.api import run
 from raylaunch.errors import ConfigError
-from raylaunch.result import RunResult
+from raylaunch.result import RunResult, Value_co
 
 if TYPE_CHECKING:
     from raylaunch._internal.core.coordinator.actor import Status
@@ -39,7 +39,7 @@ class ClusterInterface(Protocol):
         """Return the status of a run."""
 
 
-class BackgroundRun:
+class BackgroundRun(Generic[Value_co]):
     """A call of `raylaunch.run` in a background thread. Create it with `LocalCluster.start_run`.
 
     If the call raises an exception, even for an invalid argument, the exception surfaces only when the test waits for
@@ -60,7 +60,7 @@ class BackgroundRun:
             assert run.result().restarts == 1
     """
 
-    def __init__(self, cluster: ClusterInterface, train_fn: Callable[..., Any], arguments: dict[str, Any]) -> None:
+    def __init__(self, cluster: ClusterInterface, train_fn: Callable[..., Value_co], arguments: dict[str, Any]) -> None:
         arguments = {"run_id": f"test-{uuid.uuid4().hex[:8]}", **arguments}
         if "log_dir" not in arguments:
             arguments["log_dir"] = os.path.join(cluster.log_dir, "raylaunch")
@@ -68,7 +68,7 @@ class BackgroundRun:
         self.id: str = arguments["run_id"]
         self.journal = Path(str(arguments["log_dir"]), str(self.id), "journal.jsonl")
         self._cluster = cluster
-        self._result: RunResult | None = None
+        self._result: RunResult[Value_co] | None = None
         self._error: BaseException | None = None
 
         def run_and_store_outcome() -> None:
@@ -82,7 +82,7 @@ class BackgroundRun:
         )
         self._thread.start()
 
-    def _run(self, train_fn: Callable[..., Any], arguments: dict[str, Any]) -> RunResult:
+    def _run(self, train_fn: Callable[..., Value_co], arguments: dict[str, Any]) -> RunResult[Value_co]:
         return run(train_fn, **arguments)
 
     def running(self, generation: int = 1, *, spares: int = 0, seconds: float = DEFAULT_TIMEOUT) -> Status:
@@ -144,7 +144,7 @@ class BackgroundRun:
         """Return whether the run has finished, successfully or not."""
         return not self._thread.is_alive()
 
-    def result(self, seconds: float = DEFAULT_TIMEOUT) -> RunResult:
+    def result(self, seconds: float = DEFAULT_TIMEOUT) -> RunResult[Value_co]:
         """Wait for the run to finish, and return its result or raise its exception.
 
         Raises:

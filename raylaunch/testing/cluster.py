@@ -43,7 +43,7 @@ from raylaunch._internal.core.system.paths import log_root
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
 from raylaunch._internal.job_cluster.keeper import Keeper, KeeperSettings, marked_processes
 from raylaunch.errors import ConfigError, check_integer
-from raylaunch.testing.background_run import BackgroundRun
+from raylaunch.testing.background_run import BackgroundRun, T
 
 #: With these settings, Ray detects a dead node in about 2 s instead of 15 s. Ray's defaults are an initial delay
 #: of 5 s, a period of 3 s, a timeout of 10 s and a threshold of 5 failures.
@@ -182,7 +182,7 @@ class LocalCluster:
 
     # -- runs, workers and nodes -------------------------------------------------------------------------------------
 
-    def start_run(self, train_fn: Callable[..., Any], **arguments: Any) -> BackgroundRun:
+    def start_run(self, train_fn: Callable[..., T], **arguments: Any) -> BackgroundRun[T]:
         """Call `raylaunch.run(train_fn, **arguments)` in a background thread, and return immediately."""
         self._check_connected()
         return BackgroundRun(self, train_fn, arguments)

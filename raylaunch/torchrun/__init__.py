@@ -36,9 +36,12 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> Any:
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from raylaunch.torchrun import launcher_api
+# A type checker that saw this function would accept any misspelled name.
+if not TYPE_CHECKING:
 
-    return getattr(launcher_api, name)
+    def __getattr__(name: str) -> Any:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from raylaunch.torchrun import launcher_api
+
+        return getattr(launcher_api, name)

@@ -13,7 +13,7 @@ import os
 import signal
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch.distributed.elastic import metrics
 from torch.distributed.elastic.multiprocessing.api import SignalException
@@ -40,6 +40,9 @@ from raylaunch._internal.torchrun.plan import Plan, SizeRequest, parse_signals, 
 from raylaunch._internal.torchrun.rendezvous_options import parse_timeouts, run_id_for
 from raylaunch.errors import ConfigError, Failure, PlacementTimeout, RunFailedError, require_linux
 
+if TYPE_CHECKING:
+    from torch.distributed.elastic.agent.server.health_check_server import HealthCheckServer
+
 __all__ = [
     "ChildFailedError",
     "LaunchConfig",
@@ -61,7 +64,7 @@ _NO_RANK = -1
 
 
 @dataclass
-class LaunchConfig(torch_api.LaunchConfig):  # type: ignore[misc] # torch's types are not followed
+class LaunchConfig(torch_api.LaunchConfig):
     """torch's `LaunchConfig`, extended with fields for Ray.
 
     The fields that were added in torch 2.10 to 2.16 are available even with an older torch release. `rdzv_backend`
@@ -105,7 +108,7 @@ class LaunchConfig(torch_api.LaunchConfig):  # type: ignore[misc] # torch's type
     def __post_init__(self) -> None:
         # torch 2.13 replaces None by its default, which must not limit a save as the user's own value does.
         is_default = self.shutdown_timeout is None
-        super().__post_init__()
+        super().__post_init__()  # type: ignore[no-untyped-call]
         self._default_shutdown_timeout = self.shutdown_timeout if is_default else None
 
 
@@ -137,7 +140,12 @@ class elastic_launch:  # noqa: N801 - torch's name
         health_check_server: An optional server that is started before the run and stopped afterwards, as in torch.
     """
 
-    def __init__(self, config: Any, entrypoint: Entrypoint, health_check_server: Any = None) -> None:
+    def __init__(
+        self,
+        config: torch_api.LaunchConfig,
+        entrypoint: Entrypoint,
+        health_check_server: HealthCheckServer | None = None,
+    ) -> None:
         self._config = config
         self._entrypoint = entrypoint
         self._health_check_server = health_check_server
@@ -148,7 +156,10 @@ class elastic_launch:  # noqa: N801 - torch's name
 
 
 def launch_agent(
-    config: Any, entrypoint: Entrypoint, args: list[Any], health_check_server: Any = None
+    config: torch_api.LaunchConfig,
+    entrypoint: Entrypoint,
+    args: list[Any],
+    health_check_server: HealthCheckServer | None = None,
 ) -> dict[int, Any]:
     """Run a function or an executable on every rank, and wait for the result.
 
@@ -224,7 +235,7 @@ def launch_agent(
     return dict(enumerate(result))
 
 
-def plan_from_config(config: Any, entrypoint: Entrypoint, args: Sequence[Any]) -> Plan:
+def plan_from_config(config: torch_api.LaunchConfig, entrypoint: Entrypoint, args: Sequence[Any]) -> Plan:
     """Convert the arguments of `launch_agent` to a `Plan`.
 
     Raises:
@@ -233,6 +244,7 @@ def plan_from_config(config: Any, entrypoint: Entrypoint, args: Sequence[Any]) -
     size_request = _size_request(config)
     bounds = (config.min_nodes, config.max_nodes)
     logs = _log_settings(config)
+    assert config.logs_specs is not None, "LaunchConfig replaces None by a default"
 
     # For a function, the driver chooses the working directory later.
     cwd = "" if callable(entrypoint) else os.getcwd()
@@ -272,12 +284,12 @@ def plan_from_config(config: Any, entrypoint: Entrypoint, args: Sequence[Any]) -
     )
 
 
-def _field_value(config: Any, name: str) -> Any:
+def _field_value(config: torch_api.LaunchConfig, name: str) -> Any:
     """Return a field of the configuration, or the default if `config` is torch's own class and lacks the field."""
     return getattr(config, name, getattr(LaunchConfig, name))
 
 
-def _size_request(config: Any) -> SizeRequest:
+def _size_request(config: torch_api.LaunchConfig) -> SizeRequest:
     """Validate the numbers of nodes and workers in a configuration, and return the requested size."""
     min_nodes = config.min_nodes
     max_nodes = config.max_nodes
@@ -299,7 +311,7 @@ def _size_request(config: Any) -> SizeRequest:
     return SizeRequest(per_node=per_node, use_gpu=use_gpu, resources=resources, min_nodes=min_nodes)
 
 
-def _log_settings(config: Any) -> Logs:
+def _log_settings(config: torch_api.LaunchConfig) -> Logs:
     logs = Logs(
         duplicate_stdout_filters=tuple(_field_value(config, "duplicate_stdout_filters") or ()),
         duplicate_stderr_filters=tuple(_field_value(config, "duplicate_stderr_filters") or ()),
@@ -309,7 +321,7 @@ def _log_settings(config: Any) -> Logs:
     return logs
 
 
-def _timeouts(config: Any) -> Timeouts:
+def _timeouts(config: torch_api.LaunchConfig) -> Timeouts:
     shutdown_timeout = _field_value(config, "shutdown_timeout")
     is_default = shutdown_timeout == getattr(config, "_default_shutdown_timeout", None)
     stop_timeout = shutdown_seconds(None if is_default else shutdown_timeout, os.environ)
@@ -359,7 +371,7 @@ def _process_failure(error: RunFailedError, failure: Failure) -> ProcessFailure:
 
 
 @contextlib.contextmanager
-def _ray_connection(config: Any, options: Options) -> Iterator[None]:
+def _ray_connection(config: torch_api.LaunchConfig, options: Options) -> Iterator[None]:
     """Connect to Ray in the same way as `raylaunch.run`. The connection stays open after the block."""
     from raylaunch._internal.core.driver.connection import connect
 

@@ -175,27 +175,6 @@ def test_replay_into_a_pipe_that_is_closed(tmp_path: Path) -> None:
         assert process.wait() == 1
 
 
-@pytest.mark.nightly
-def test_type_checkers_see_the_options(tmp_path: Path) -> None:
-    """The signatures are generated, and mypy still finds the wrong name or type in each of the last lines."""
-    pytest.importorskip("mypy")
-    lines = [
-        "import raylaunch",
-        "raylaunch.run(print, num_workers=(1, 2), max_restarts=1, run_id='a').world_size",
-        "raylaunch.run(print, num_worker=2)",
-        "raylaunch.run(print, use_gpu='yes')",
-        "raylaunch.Timeouts(stopp=2)",
-    ]
-    (tmp_path / "user.py").write_text("\n".join(lines), encoding="utf-8")
-    # Of raylaunch, it reads only the modules that declare the signatures.
-    modules = "raylaunch,raylaunch.api,raylaunch._internal.options"
-    config = f"[mypy]\nfollow_imports = skip\n[mypy-{modules}]\nfollow_imports = silent"
-    (tmp_path / "mypy.ini").write_text(config, encoding="utf-8")
-    mypy = [sys.executable, "-m", "mypy", f"--config-file={tmp_path}/mypy.ini", "--cache-dir=/dev/null"]
-    found = command(*mypy, str(tmp_path / "user.py"), env={**os.environ, "MYPYPATH": str(PACKAGE.parent)}).stdout
-    assert re.findall(r"user.py:(\d+): error", found) == ["3", "4", "5"], found
-
-
 def test_the_spec_is_plain_data_without_secrets() -> None:
     """Coordinator, journal and nodes can't import the user's classes, and must not learn the user's variables."""
     word = enum.Enum("Word", {"PACK": "PACK", "ZONE": "zone"}, type=str)

@@ -23,11 +23,15 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import ray
 
 from raylaunch.context import get_context
+
+if TYPE_CHECKING:
+    from torch import Tensor
+    from torch.distributed import ProcessGroup
 
 #: Small messages take other paths through NCCL. In ray#61073, 16 MB worked, and 64 MB hung.
 MESSAGE_BYTES = 64 << 20
@@ -169,14 +173,14 @@ def _watching(nodes: Group) -> Iterator[None]:
         context.report({"unfinished_group": ()})
 
 
-def _join_groups(results: Measurements, backend: str) -> list[dict[Group, Any]]:
+def _join_groups(results: Measurements, backend: str) -> list[dict[Group, ProcessGroup]]:
     """Create all process groups, and return this rank's group for each round. In some rounds, a rank has no group."""
     import torch.distributed as dist
 
     device_id = get_context().device if backend == "nccl" else None
     members: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(members, results)
-    rounds: list[dict[Group, Any]] = []
+    rounds: list[dict[Group, ProcessGroup]] = []
     for groups in plan_rounds({member.node: member.node_kind for member in members}):
         dist.barrier()
         rounds.append({})
@@ -192,7 +196,7 @@ def _join_groups(results: Measurements, backend: str) -> list[dict[Group, Any]]:
     return rounds
 
 
-def _repeat_series(rounds: Sequence[Mapping[Group, Any]]) -> dict[Group, float]:
+def _repeat_series(rounds: Sequence[Mapping[Group, ProcessGroup]]) -> dict[Group, float]:
     """Return the median bus bandwidth of each of this rank's groups."""
     import torch
     import torch.distributed as dist
@@ -215,7 +219,7 @@ def _repeat_series(rounds: Sequence[Mapping[Group, Any]]) -> dict[Group, float]:
     return {nodes: statistics.median_high(bandwidths) for nodes, bandwidths in samples.items()}
 
 
-def _all_reduce(message: Any, process_group: Any) -> float:
+def _all_reduce(message: Tensor, process_group: ProcessGroup) -> float:
     """Return the bus bandwidth of one all-reduce."""
     import torch.distributed as dist
 

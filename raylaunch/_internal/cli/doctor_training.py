@@ -11,9 +11,13 @@ from __future__ import annotations
 
 import threading
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from raylaunch.context import get_context
+
+if TYPE_CHECKING:
+    from torch.nn.parallel import DistributedDataParallel
+    from torch.optim import Optimizer
 
 STEPS = 20
 KILLED_STEP = 10
@@ -55,7 +59,7 @@ def train_and_compare() -> tuple[int, float]:
     return resumed_step, (model.module.weight - expected_weights).abs().max().item()
 
 
-def _set_up() -> tuple[Any, Any]:
+def _set_up() -> tuple[DistributedDataParallel, Optimizer]:
     import torch
 
     torch.manual_seed(get_context().rank)  # Each rank draws its own batches, and DDP broadcasts rank 0's weights.
@@ -63,7 +67,7 @@ def _set_up() -> tuple[Any, Any]:
     return torch.nn.parallel.DistributedDataParallel(layer), torch.optim.SGD(layer.parameters(), lr=0.1, momentum=0.9)
 
 
-def _train_step(model: Any, optimizer: Any) -> None:
+def _train_step(model: DistributedDataParallel, optimizer: Optimizer) -> None:
     batch = model.module.weight.new_empty(BATCH_SIZE, FEATURES).normal_()
     model(batch).square().mean().backward()
     optimizer.step()

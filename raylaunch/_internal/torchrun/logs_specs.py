@@ -13,12 +13,14 @@ import tempfile
 from collections.abc import Mapping
 from dataclasses import replace
 from importlib import metadata
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raylaunch._internal.core.protocol.rank_command import Logs, PerLocalRank, Streams
 from raylaunch.errors import ConfigError
 
 if TYPE_CHECKING:
+    from torch.distributed.elastic.multiprocessing import LogsSpecs, Std
+
     from raylaunch._internal.torchrun.plan import Plan
 
 ENTRY_POINT_GROUP = "torchrun.logs_specs"
@@ -37,7 +39,7 @@ def with_logs_specs(plan: Plan) -> Plan:
         raise ConfigError(f"--logs-specs: could not find entrypoint under '{ENTRY_POINT_GROUP}[{plan.logs_specs}]' key")
     from torch.distributed.elastic.multiprocessing import Std
 
-    def to_torch_std(streams: PerLocalRank) -> Any:
+    def to_torch_std(streams: PerLocalRank) -> Std | dict[int, Std]:
         if isinstance(streams, Streams):
             return Std(streams.value)
         return {rank: Std(rank_streams.value) for rank, rank_streams in streams.items()}
@@ -61,7 +63,7 @@ def with_logs_specs(plan: Plan) -> Plan:
     return replace(plan, logs=logs, options=options, notes=plan.notes + warnings)
 
 
-def apply_stream_settings(specs: Any, logs: Logs) -> Logs:
+def apply_stream_settings(specs: LogsSpecs, logs: Logs) -> Logs:
     """Return a copy of `logs` with the redirect, tee and rank filter settings of a `LogsSpecs`.
 
     torch 2.15 stores these settings in private attributes. If an attribute is missing, the setting in `logs` is kept.
@@ -75,7 +77,7 @@ def apply_stream_settings(specs: Any, logs: Logs) -> Logs:
     )
 
 
-def logs_specs_warnings(specs: Any, option_name: str) -> tuple[str, ...]:
+def logs_specs_warnings(specs: LogsSpecs, option_name: str) -> tuple[str, ...]:
     """Return a warning if a `LogsSpecs` overrides `reify`, and an empty tuple otherwise."""
     from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
 
@@ -89,7 +91,7 @@ def logs_specs_warnings(specs: Any, option_name: str) -> tuple[str, ...]:
     )
 
 
-def log_dir_of(specs: Any) -> str | None:
+def log_dir_of(specs: LogsSpecs) -> str | None:
     """Return the log directory of a `LogsSpecs`, or None if the user hasn't chosen a directory.
 
     By default, torch 2.13 creates a temporary directory, which exists only on this host and is therefore ignored.
@@ -101,7 +103,7 @@ def log_dir_of(specs: Any) -> str | None:
     return os.path.abspath(directory)
 
 
-def _from_torch_std(std: Any) -> PerLocalRank:
+def _from_torch_std(std: Std | Mapping[int, Std] | PerLocalRank) -> PerLocalRank:
     if isinstance(std, Streams):
         return std
     if isinstance(std, Mapping):

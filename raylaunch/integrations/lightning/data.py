@@ -319,8 +319,10 @@ class ResumableBatchSampler:
         """Yield this rank's share of the batches that all ranks would have at the initial world size."""
         order = self.order
         # Shuffle and pad the samples exactly as DistributedSampler did at the initial world size.
-        samples = list(self._base_sampler) if order.is_random else range(order.length)
-        shuffler = DistributedSampler(samples, num_replicas=1, rank=0, shuffle=order.shuffle, seed=order.seed or 0)
+        samples: Any = list(self._base_sampler) if order.is_random else range(order.length)
+        shuffler: DistributedSampler[int] = DistributedSampler(
+            samples, num_replicas=1, rank=0, shuffle=order.shuffle, seed=order.seed or 0
+        )
         shuffler.set_epoch(self._trainer.current_epoch)
         padded_length = self._samples_per_rank() * order.ranks
         padded_indices = itertools.islice(itertools.cycle(shuffler), padded_length)

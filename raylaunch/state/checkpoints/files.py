@@ -18,7 +18,7 @@ import os
 import posixpath
 import time
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import torch.distributed.checkpoint as dcp
 from fsspec.implementations.local import LocalFileSystem
@@ -28,6 +28,9 @@ from torch.distributed.checkpoint.storage import WriteResult
 from raylaunch._internal import torch_private
 from raylaunch.state.checkpoints.checksums import ChecksumError, ChecksumWriter, FileChecksums, VerifyingReader
 from raylaunch.state.checkpoints.urls import describe_error, open_file_system, without_password
+
+if TYPE_CHECKING:
+    from _typeshed import StrPath
 
 T = TypeVar("T")
 
@@ -213,7 +216,7 @@ class StorageRoot:
                 raise
 
 
-class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
+class CheckpointFiles(FileSystemBase):
     """The file system through which DCP accesses one checkpoint. Writes compute checksums, and reads verify them.
 
     DCP sees only relative paths, so neither the root nor a password gets into the checkpoint's metadata.
@@ -257,8 +260,9 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
                 results += writer.write_data(dataclasses.replace(empty_plan, items=[item]), planner).wait()
         return results
 
-    def create_stream(self, path: str, mode: str) -> Any:
+    def create_stream(self, path: StrPath, mode: str) -> Any:
         """Return a context manager that opens a file. A file for writing stays open until `write_items` returns."""
+        path = os.fspath(path)
         if mode != "rb":
             if path not in self._streams:
                 self._streams[path] = self._open_files.enter_context(self.create(path))
@@ -320,34 +324,34 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
         elif info["size"] != self.checksums[name].size:
             raise ChecksumError(f"{name} has {info['size']} bytes, but {self.checksums[name].size} were written")
 
-    def rename(self, path: str, new_path: str) -> None:
+    def rename(self, path: StrPath, new_path: StrPath) -> None:
         """Raise an error, because an object store can't rename a file. Only `dcp.save` would call this method."""
         raise NotImplementedError
 
-    def mkdir(self, path: str) -> None:
+    def mkdir(self, path: StrPath) -> None:
         with self._files.hiding_password():
-            self._files.make_directory(path)
+            self._files.make_directory(os.fspath(path))
 
-    def exists(self, path: str) -> bool:
+    def exists(self, path: StrPath) -> bool:
         with self._files.hiding_password():
-            return self._files.exists(path)
+            return self._files.exists(os.fspath(path))
 
-    def rm_file(self, path: str) -> None:
+    def rm_file(self, path: StrPath) -> None:
         with self._files.hiding_password():
-            self._files.remove_file(path)
+            self._files.remove_file(os.fspath(path))
 
-    def concat_path(self, path: str, suffix: str) -> str:
+    def concat_path(self, path: StrPath, suffix: str) -> str:
         return f"{path}/{suffix}"
 
-    def init_path(self, path: str) -> str:
+    def init_path(self, path: StrPath) -> StrPath:
         return path
 
     @classmethod
-    def validate_checkpoint_id(cls, _: str) -> bool:
+    def validate_checkpoint_id(cls, _: StrPath) -> bool:
         return True
 
 
-class CheckpointReader(dcp.FileSystemReader):  # type: ignore[misc]
+class CheckpointReader(dcp.FileSystemReader):
     """A DCP reader that parses the metadata once, and reads each file from front to back in large requests."""
 
     def __init__(self, directory: str, files: CheckpointFiles) -> None:

@@ -17,7 +17,7 @@ import operator
 import pickle
 import zlib
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 import torch.distributed.checkpoint as dcp
@@ -132,7 +132,7 @@ def _describe_tensor(key: str, regions: tuple[Region, ...]) -> dcp.TensorStorage
     items = [region.write_item(key) for region in regions]
     plans = [dcp.SavePlan(items), dcp.SavePlan([])]  # torch 2.13 looks for gaps only if there are several plans.
     _, metadata = dcp.DefaultSavePlanner(flatten_state_dict=False).create_global_plan(plans)
-    return metadata.state_dict_metadata[key]
+    return cast("dcp.TensorStorageMetadata", metadata.state_dict_metadata[key])
 
 
 def pickle_metadata(tensors: dict[str, dcp.TensorStorageMetadata], receipts: list[Receipt]) -> bytes:

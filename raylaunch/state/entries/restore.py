@@ -274,7 +274,7 @@ class Restoration:
     def _restore_tensor(self, leaf: Leaf) -> torch.Tensor:
         target = self.targets[leaf.key]
         if id(leaf) in self._restored_objects:
-            live_tensor = self._restored_objects[id(leaf)]
+            live_tensor: torch.Tensor = self._restored_objects[id(leaf)]
             if memory_key(live_tensor) != memory_key(target):
                 # This tensor was saved as an alias of another tensor, but has separate memory in this process.
                 live_tensor.copy_(target)

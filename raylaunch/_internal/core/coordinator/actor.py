@@ -303,7 +303,8 @@ def start_coordinator(run_id: str, timeouts: Timeouts, *, owns_job: bool, launch
         RunInUseError: A run with this id is already active in the cluster.
     """
     this_node = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
-    remote_class = ray.remote(enable_task_events=False)(CoordinatorActor)  # its calls would flood `ray list tasks`
+    # The actor's calls would flood `ray list tasks`. The annotations of Ray 2.60 lack this documented option.
+    remote_class = ray.remote(enable_task_events=False)(CoordinatorActor)  # type: ignore[call-overload]
     try:
         return remote_class.options(
             name=actor_name(run_id),

@@ -18,7 +18,7 @@ import math
 import pickle
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import ray
 import ray.exceptions
@@ -29,6 +29,9 @@ from raylaunch._internal.core.coordinator.machine import Decision
 from raylaunch._internal.core.node.ray_errors import ending_from
 from raylaunch._internal.core.protocol.events import Event
 from raylaunch.errors import ConfigError, EndKind
+
+if TYPE_CHECKING:
+    from ray.actor import ActorHandle
 
 logger = logging.getLogger("raylaunch")
 
@@ -56,7 +59,7 @@ class CoordinatorLink:
 
     def __init__(
         self,
-        actor: Any,
+        actor: ActorHandle[Any],
         local_raylet: tuple[str, int],
         start_timeout: float,
         outage_timeout: float,

@@ -19,7 +19,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import ray
 import ray.exceptions
@@ -37,6 +37,9 @@ from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReport, 
 from raylaunch._internal.core.system.background import Background, restart_after_errors
 from raylaunch._internal.options import MAX_RETRANSMISSION_SECONDS
 from raylaunch.errors import Ending, EndKind, short_id
+
+if TYPE_CHECKING:
+    from ray.actor import ActorHandle
 
 logger = logging.getLogger("raylaunch")
 
@@ -66,7 +69,7 @@ class NodeLink:
     node: str
     #: Counts the agents on this node: 1 for the first agent, 2 for its replacement, and so on.
     incarnation: int
-    actor: Any
+    actor: ActorHandle[Any]
     #: Whether a batch has carried `Nodes.function` to the agent.
     has_function: bool = False
     #: The sequence number of the last batch that was sent.
@@ -108,7 +111,7 @@ class Nodes:
     ) -> None:
         self._config = config
         # Task events are disabled because the calls to agents would flood `ray list tasks`.
-        self._agent_class = ray.remote(enable_task_events=False)(NodeAgent)
+        self._agent_class = ray.remote(enable_task_events=False)(NodeAgent)  # type: ignore[call-overload]
         self._on_event = on_event
         self._on_agent_lost = on_agent_lost
         self._console = console

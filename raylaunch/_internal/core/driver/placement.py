@@ -53,7 +53,7 @@ def create_group(spec: RunSpec, command: RequestBundles) -> PlacementGroup:
     if condition is not None:
         labels[NODE_LABEL] = condition
 
-    return placement_group(
+    return placement_group(  # type: ignore[no-any-return]  # A decorator of Ray 2.60 hides the type.
         [spec.bundle_resources] * command.bundles,
         strategy=spec.placement_strategy if command.minimum else "PACK",
         name=group_name(spec.run_id, command.group, minimum=command.minimum),

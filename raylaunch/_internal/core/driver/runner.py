@@ -29,7 +29,7 @@ import uuid
 from collections.abc import Mapping
 from concurrent import futures
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import ray
 from ray.runtime_env import RuntimeEnv
@@ -74,6 +74,9 @@ from raylaunch._internal.options import DEFAULT_GRACE_SECONDS, Options, RunSpec,
 from raylaunch.errors import ConfigError, signal_name
 from raylaunch.result import RunResult
 from raylaunch.version import versions
+
+if TYPE_CHECKING:
+    from ray.actor import ActorHandle
 
 logger = logging.getLogger("raylaunch")
 
@@ -273,7 +276,7 @@ def _log_connection(spec: RunSpec, journal_path: str) -> None:
 def _worker_config(
     spec: RunSpec,
     options: Options,
-    coordinator: Any,
+    coordinator: ActorHandle[Any],
     *,
     workers: WorkerPackage,
     command: RankCommand | None,
@@ -340,7 +343,8 @@ def check_with_ray(options: Options, *, plugins: tuple[str, ...]) -> None:
     check_plugin_options(plugins, options)
 
     spec = options.spec("")
-    labels = [dict(spec.label_selector)] if spec.label_selector else None
+    # Ray 2.60 accepts None, although its annotation doesn't.
+    labels: Any = [dict(spec.label_selector)] if spec.label_selector else None
     try:
         validate_placement_group([spec.bundle_resources], spec.placement_strategy, bundle_label_selector=labels)
     except Exception as error:

@@ -52,7 +52,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import ray
 
@@ -120,6 +120,9 @@ from raylaunch._internal.core.system.paths import (
 from raylaunch._internal.options import matching_exclusion
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 from raylaunch.version import versions
+
+if TYPE_CHECKING:
+    from ray.util.placement_group import PlacementGroup
 
 #: The user is warned when a rank has waited this many seconds for the previous process on its GPUs to exit.
 GPU_WAIT_WARNING_SECONDS = 5.0
@@ -359,7 +362,9 @@ class NodeAgent:
         self._background.start(self._start_and_prepare(command, worker, placement_group))
         self._background.start(worker.keep_spare_running())
 
-    async def _start_and_prepare(self, command: StartWorker, worker: NodeWorker, placement_group: Any) -> None:
+    async def _start_and_prepare(
+        self, command: StartWorker, worker: NodeWorker, placement_group: PlacementGroup
+    ) -> None:
         worker_id = command.worker
         try:
             await self._clean_up_earlier_agents()

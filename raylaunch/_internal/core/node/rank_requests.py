@@ -19,7 +19,7 @@ import socket
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import ray.exceptions
 
@@ -32,6 +32,9 @@ from raylaunch._internal.core.protocol.messages import AgentEvent, UserMessage
 from raylaunch._internal.core.system.background import Background, restart_after_errors
 from raylaunch._internal.core.system.linux import is_own_user
 
+if TYPE_CHECKING:
+    from ray.actor import ActorHandle
+
 #: Retry interval for calls to a coordinator that is restarting, in seconds.
 RETRY_SECONDS = 0.2
 
@@ -41,7 +44,7 @@ class RequestServer:
 
     def __init__(
         self,
-        coordinator: Any,
+        coordinator: ActorHandle[Any],
         config: WorkerConfig,
         emit: Callable[[AgentEvent], None],
         *,
@@ -154,7 +157,7 @@ class HeartbeatRelay:
 
     def __init__(
         self,
-        coordinator: Any,
+        coordinator: ActorHandle[Any],
         *,
         node: str,
         address: Address,

@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from signal import SIGCONT
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from raylaunch._internal.core.node.helper_process import log_path, startup_log_name
 from raylaunch._internal.core.node.numa import choose_cpu_binding
@@ -32,6 +32,9 @@ from raylaunch._internal.core.protocol.worker_calls import RankSettings
 from raylaunch._internal.core.system.background import restart_after_errors
 from raylaunch._internal.core.system.paths import working_directory
 from raylaunch.errors import SIGTERM, Ending
+
+if TYPE_CHECKING:
+    from ray.util.placement_group import PlacementGroup
 
 T = TypeVar("T")
 
@@ -207,7 +210,7 @@ class WorkerKind(abc.ABC):
     """
 
     @abc.abstractmethod
-    def create(self, command: StartWorker, placement_group: Any) -> NodeWorker:
+    def create(self, command: StartWorker, placement_group: PlacementGroup) -> NodeWorker:
         """Return a new worker, whose process has not started yet."""
 
     def command_handlers(self) -> Mapping[type, Callable[[Any], object]]:

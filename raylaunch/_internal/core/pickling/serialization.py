@@ -163,7 +163,7 @@ class _RayReferenceMixin(_RefusingMixin):
         return len(self.references) - 1
 
 
-class _ActorPickler(_RayReferenceMixin, ray.cloudpickle.CloudPickler):  # type: ignore[misc]
+class _ActorPickler(_RayReferenceMixin, ray.cloudpickle.CloudPickler):
     """The pickler for ranks that are Ray actors."""
 
 

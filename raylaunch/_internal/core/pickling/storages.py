@@ -10,9 +10,12 @@ from __future__ import annotations
 import ctypes
 import pickle
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylaunch._internal import torch_private
+
+if TYPE_CHECKING:
+    from torch import TypedStorage, UntypedStorage
 
 #: A storage of at least this size is passed to the pickler without a copy, and may become an out-of-band buffer.
 LARGE_BYTES = 2**20
@@ -38,7 +41,7 @@ class StorageMixin:
         return super().reducer_override(value)  # type: ignore[misc]
 
 
-def _load_storage(data: Any, device: str) -> Any:
+def _load_storage(data: Any, device: str) -> TypedStorage:
     import torch
 
     memory = memoryview(data).cast("B")
@@ -50,7 +53,7 @@ def _load_storage(data: Any, device: str) -> Any:
     return torch_private.with_dtype(storage, torch.uint8)
 
 
-def _memory_of(storage: Any) -> memoryview:
+def _memory_of(storage: UntypedStorage) -> memoryview:
     """Return a view of a storage on the CPU. A view through `Tensor.numpy` would forbid resizing the storage."""
     array: Any = (ctypes.c_ubyte * storage.nbytes()).from_address(storage.data_ptr())
     array.owner = storage  # The view must keep the memory alive.

@@ -11,9 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from raylaunch._internal.core.protocol.commands import Command
+
+if TYPE_CHECKING:
+    from ray.util.placement_group import PlacementGroup
 
 
 @dataclass(frozen=True)
@@ -24,7 +27,7 @@ class CommandBatch:
     number: int
     commands: tuple[Command, ...]
     #: The placement groups to which the batch's `StartWorker` commands refer, by group id.
-    groups: Mapping[int, Any]
+    groups: Mapping[int, PlacementGroup]
     #: The `ObjectRef` of the run's `PickledCall`. Each agent receives it before its first promotion.
     function: Any = None
     #: The `ObjectRef` of the shards for the batch's `Promote` command, by dataset and rank, if the run has `datasets`.

@@ -39,7 +39,7 @@ import traceback
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import FrameType, ModuleType
-from typing import IO, Any, NamedTuple, NoReturn
+from typing import IO, TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from raylaunch._internal.core.pickling.pickled_call import Dumps, NoRetry, PayloadError, load
 from raylaunch._internal.core.protocol.agent_socket import show_message
@@ -75,6 +75,9 @@ from raylaunch._internal.core.rank.worker_process import WorkerProcess
 from raylaunch._internal.core.system.paths import describe_log_error
 from raylaunch._internal.exception_pickling import pickle_exception
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
+
+if TYPE_CHECKING:
+    from torch.distributed import ProcessGroup
 
 #: Tell the user if threads or exit handlers are still running this many seconds after train_fn has returned.
 EXIT_NOTICE_SECONDS = 5.0
@@ -115,7 +118,7 @@ class FunctionRank(WorkerProcess):
         self._is_training = False
         self._must_check_seed = False
         #: The default process group, or None before the first optimizer step. See `_keep_process_group_alive`.
-        self._process_group: Any = None
+        self._process_group: ProcessGroup | None = None
 
     def prepare(self) -> int | Ending:
         """Import the modules in `preload` and open a TCPStore, without using a GPU.

@@ -15,7 +15,7 @@ import socket
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from raylaunch._internal import torch_private
 from raylaunch._internal.core.protocol.commands import Assignment
@@ -25,7 +25,7 @@ from raylaunch._internal.core.system.env import FAKE_GPUS, visible_devices
 from raylaunch.errors import RaylaunchError
 
 if TYPE_CHECKING:
-    from torch.distributed import TCPStore
+    from torch.distributed import ProcessGroup, TCPStore
 
 #: gloo's error message (torch 2.13) if GLOO_SOCKET_IFNAME names no usable interface. gloo appends the variable's value.
 _NO_ADDRESS = "Unable to find address for: "
@@ -179,6 +179,7 @@ def bind_device(device: str) -> None:
 
     rank_device = torch.device(device)
     group = dist.group.WORLD
+    assert group is not None, "the rank has joined the process group"
     if group.bound_device_id is not None:  # Since 2.15, torch binds the group to the device LOCAL_RANK itself.
         return
     guessed_index = dist.get_rank() % torch.cuda.device_count()
@@ -186,7 +187,7 @@ def bind_device(device: str) -> None:
         torch_private.bind_backend(group, rank_device)
 
 
-def current() -> Any:
+def current() -> ProcessGroup | None:
     """Return the default process group, or None."""
     return sys.modules["torch.distributed"].group.WORLD if is_joined() else None
 

@@ -18,11 +18,14 @@ import weakref
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from raylaunch._internal import torch_private
 from raylaunch._internal.core.protocol.control_page import ControlPage
 from raylaunch._internal.core.rank.current import step_loop
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
 
 
 def count_steps(path: Path) -> None:
@@ -36,7 +39,7 @@ def after_each_step(callback: Callable[[], None]) -> None:
     _register_hook(lambda _optimizer: callback())
 
 
-def _register_hook(callback: Callable[[object], None]) -> None:
+def _register_hook(callback: Callable[[Optimizer], None]) -> None:
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
     register_optimizer_step_post_hook(torch_private.hidden_from_dynamo(callback))
@@ -56,7 +59,7 @@ class StepCounter:
 
     def __init__(self, page: ControlPage) -> None:
         self._page = page
-        self._tracked_optimizer: weakref.ref[Any] | None = None
+        self._tracked_optimizer: weakref.ref[Optimizer] | None = None
         self._hook_calls = 0
         #: The number of steps that each other optimizer has taken since the last tracked step, by `id(optimizer)`.
         self._untracked_steps: Counter[int] = Counter()
@@ -64,7 +67,7 @@ class StepCounter:
         self._last_counter_value: int | None = 0
         self._uses_cuda_graph = False
 
-    def after_step(self, optimizer: Any) -> None:
+    def after_step(self, optimizer: Optimizer) -> None:
         """Record a step. Never raises."""
         if torch_private.is_dummy_optimizer_step():
             return
@@ -79,10 +82,10 @@ class StepCounter:
                 self._untracked_steps.clear()
                 self._count(optimizer)
 
-    def _get_tracked_optimizer(self) -> Any:
+    def _get_tracked_optimizer(self) -> Optimizer | None:
         return None if self._tracked_optimizer is None else self._tracked_optimizer()
 
-    def _update_tracked_optimizer(self, optimizer: Any) -> None:
+    def _update_tracked_optimizer(self, optimizer: Optimizer) -> None:
         """Begin to track the optimizer that just took a step, if the tracked optimizer is gone or no longer in use."""
         tracked_optimizer = self._get_tracked_optimizer()
         if optimizer is tracked_optimizer:
@@ -100,7 +103,7 @@ class StepCounter:
             self._stop_using_optimizer_state()
         self._tracked_optimizer = weakref.ref(optimizer)
 
-    def _count(self, optimizer: Any) -> None:
+    def _count(self, optimizer: Optimizer) -> None:
         """Count one step of the tracked optimizer, and correct the count with the optimizer's own `step` counter."""
         page = self._page
         page.optimizer_steps += 1
@@ -130,7 +133,7 @@ class StepCounter:
         self._page.first_optimizer_step = 0
 
 
-def _step_in_state(optimizer: Any, *, may_synchronize: bool) -> int | None:
+def _step_in_state(optimizer: Optimizer, *, may_synchronize: bool) -> int | None:
     """Return the optimizer's `step` counter for its first parameter, or None if the counter is unavailable.
 
     Reading a counter on a GPU waits for that GPU, so such a counter is read only if `may_synchronize` is set.

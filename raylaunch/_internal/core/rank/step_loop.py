@@ -36,10 +36,14 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raylaunch._internal.core.protocol.control_page import ControlPage
 from raylaunch._internal.core.rank.stop_warning import StopWarning
+
+if TYPE_CHECKING:
+    from torch import Tensor
+    from torch.distributed import ProcessGroup, Work
 
 #: Timeout of the all-reduce, in seconds. It is long because peers may be saving. A dead peer causes an error at once.
 AGREEMENT_TIMEOUT = 86_400.0
@@ -80,9 +84,9 @@ class MaxReducer:
     """
 
     def __init__(self) -> None:
-        self._process_group: Any = None
+        self._process_group: ProcessGroup | None = None
         #: The tensor and the work handle of the asynchronous all-reduce that is in progress.
-        self._pending: tuple[Any, Any] | None = None
+        self._pending: tuple[Tensor, Work] | None = None
 
     def start(self, get_values: Callable[[], Sequence[int]]) -> None:
         """Start an asynchronous all-reduce. Do nothing if there are no peers."""
@@ -115,7 +119,7 @@ class MaxReducer:
         dist.all_reduce(tensor, op=dist.ReduceOp.MAX, group=group)
         return list(tensor.tolist())
 
-    def _ensure_process_group(self) -> Any:
+    def _ensure_process_group(self) -> ProcessGroup | None:
         """Return the gloo process group, creating it on first use. Return None if this rank has no peers to talk to."""
         dist = sys.modules.get("torch.distributed")
         if dist is None or not (dist.is_available() and dist.is_initialized()):
@@ -284,7 +288,7 @@ def _check_same_step(result: _Vote, world_size: int) -> None:
         )
 
 
-def _tensor(values: Sequence[int]) -> Any:
+def _tensor(values: Sequence[int]) -> Tensor:
     import torch
 
     return torch.tensor(values, dtype=torch.int64, device="cpu")

@@ -15,7 +15,7 @@ import os
 import sys
 import threading
 import time
-from typing import Any
+from typing import TYPE_CHECKING
 
 from raylaunch._internal.core.protocol.agent_socket import HEARTBEAT, agent_connection
 from raylaunch._internal.core.protocol.config import WorkerConfig
@@ -28,6 +28,9 @@ from raylaunch._internal.core.system.linux import own_process
 from raylaunch._internal.core.system.paths import RankFiles
 from raylaunch._internal.options import LEASE_RETRY_SECONDS
 
+if TYPE_CHECKING:
+    from torch.distributed import TCPStore
+
 
 class WorkerProcess:
     """Sends heartbeats, hosts a TCPStore, and sets up the environment and log files of a rank."""
@@ -38,7 +41,7 @@ class WorkerProcess:
         os.environ["RAYLAUNCH_TOKEN"] = worker_token(config.token, own_process())
         self._exit_record = ExitRecord(config.directory)
         start_heartbeat(worker_id, config.directory, config.spec.lease_seconds, self._exit_record)
-        self._stores: list[Any] = []
+        self._stores: list[TCPStore] = []
         #: The values of GLOO_SOCKET_IFNAME for single-node and multi-node generations. `_open_store` computes them in
         #: advance, to keep the promotion fast.
         self._single_node_interface = ""

@@ -13,7 +13,7 @@ import os
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import ray
 import ray.exceptions
@@ -31,6 +31,9 @@ from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, RunStatus
 from raylaunch._internal.plugins.status.driver_metrics import set_gauges
 from raylaunch.result import Report
+
+if TYPE_CHECKING:
+    from ray.actor import ActorHandle
 
 #: The shortest time between two status updates, in seconds.
 MIN_PUBLISH_INTERVAL = 1.0
@@ -72,7 +75,7 @@ class ActivityLine:
 class StatusPublisher:
     """Publishes the status of the run from background tasks on the driver's event loop."""
 
-    def __init__(self, coordinator: Any, journal: str, show: Callable[[RunStatus], None]) -> None:
+    def __init__(self, coordinator: ActorHandle[Any], journal: str, show: Callable[[RunStatus], None]) -> None:
         self._show = show
         self._coordinator = coordinator
         self._driver_fields = {

@@ -7,7 +7,7 @@ import contextlib
 import os
 import socket
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylaunch._internal.core.node.hooks import AgentServices
 from raylaunch._internal.core.node.worker import NodeWorker, WorkerKind
@@ -22,6 +22,9 @@ from raylaunch._internal.workers.forks.agent_sessions import RankSessions
 from raylaunch._internal.workers.forks.terminals.agent import NodeTerminals
 from raylaunch._internal.workers.forks.terminals.messages import Keys, Resize
 from raylaunch.errors import Ending, EndKind
+
+if TYPE_CHECKING:
+    from ray.util.placement_group import PlacementGroup
 
 
 def worker_kind(agent: AgentServices) -> WorkerKind:
@@ -50,7 +53,7 @@ class Forks(WorkerKind):
         self._function_file = FunctionFile(self._config.directory)
         self._background = Background()
 
-    def create(self, command: StartWorker, placement_group: Any) -> NodeWorker:  # noqa: ARG002 - forks aren't scheduled
+    def create(self, command: StartWorker, placement_group: PlacementGroup) -> NodeWorker:  # noqa: ARG002 - forks aren't scheduled
         """Return a new worker, whose process has not started yet."""
         for forkserver in self._forkservers:
             forkserver.needed.set()
