@@ -262,17 +262,6 @@ def has_private_ray() -> bool:
     return node is not None and bool(node.is_head())
 
 
-@_optional_feature("compare the UUIDs of GPUs", fallback=dict)
-def gpu_uuids() -> dict[str, str]:
-    """Return the UUIDs of this host's NVIDIA GPUs by index, without initializing CUDA."""
-    nvml = importlib.import_module("ray._private.thirdparty.pynvml")
-    with contextlib.suppress(nvml.NVMLError):
-        nvml.nvmlInit()
-        indices = range(nvml.nvmlDeviceGetCount())
-        return {str(index): nvml.nvmlDeviceGetUUID(nvml.nvmlDeviceGetHandleByIndex(index)) for index in indices}
-    return {}
-
-
 @_optional_feature("tell whether the cluster requires a token", fallback=bool)
 def token_required() -> bool:
     """Return whether the cluster that this process is connected to requires a token."""
