@@ -54,8 +54,8 @@ class Notice:
     #: The time at which the nodes or processes will be terminated, in seconds since the epoch, or None if it is
     #: unknown.
     deadline: float | None
-    #: Whether the ranks should exit after saving. Otherwise they continue.
-    leaves: bool
+    #: Whether all ranks should exit after saving. Otherwise they continue.
+    should_exit: bool
 
 
 @dataclass(frozen=True)
@@ -136,7 +136,7 @@ class Context:
         return self._is_current()
 
     def between_steps(self, step: int, total: int | None = None, save: Callable[[], Any] | None = None) -> bool:
-        """Report the current step, act on any notice, and return whether training should continue.
+        """Return True to continue training and False to exit, after recording the step and acting on any notice.
 
         Every rank must call this method before each step, and all ranks receive the same answer. When the run is about
         to grow, to stop, or to give up a draining node, the method calls `save` on all ranks at the same step and
@@ -178,8 +178,8 @@ class Context:
         """Return the latest notice of this generation, or None, and tell raylaunch that the program handles notices.
 
         This method is for programs that can't call `between_steps`. Call it regularly. When it returns a new notice,
-        save a checkpoint on all ranks. If `notice.leaves` is true, then return from the training function or exit the
-        script with code 0. A notice can reach the ranks at different steps, so the ranks must agree on when to save.
+        save a checkpoint on all ranks. If `notice.should_exit` is true, then return from the training function or exit
+        the script with code 0. A notice can reach the ranks at different steps, so they must agree on when to save.
 
         The call has two side effects. It records that the program polls for notices, so that raylaunch gives the
         program time to save. If the notice requests an exit, the call also acknowledges that request, so that raylaunch
@@ -189,7 +189,7 @@ class Context:
             Exit on all ranks as soon as any rank has been asked to exit, using `raylaunch.distutils`::
 
                 notice = context.poll_notice()
-                should_exit = notice is not None and notice.leaves
+                should_exit = notice is not None and notice.should_exit
                 if distutils.all_reduce(should_exit, device=context.device):
                     save_checkpoint()
                     return
@@ -211,7 +211,7 @@ class Context:
             number=page.notice,
             reason=page.reason.decode(errors="replace"),
             deadline=page.deadline or None,
-            leaves=should_exit,
+            should_exit=should_exit,
         )
 
     def progress(self, step: int | None = None) -> None:

@@ -49,7 +49,7 @@ class Costs:
     """The elapsed time of a run, and how much of that time was lost to failures.
 
     Attributes:
-        seconds: The time since the run was requested. It includes Ray's startup if raylaunch started Ray for the run.
+        elapsed_seconds: The time since the run was requested, including Ray's startup if the run has started Ray.
         recoveries: The number of recoveries, including a recovery that is still in progress.
         recovery_seconds: The total duration of the recoveries. This is a lower bound if `setup_seconds` is None.
         reforming_seconds: The part of `recovery_seconds` that passed before the new ranks had started.
@@ -68,7 +68,7 @@ class Costs:
             print(result.costs.describe())
     """
 
-    seconds: float = 0.0
+    elapsed_seconds: float = 0.0
     recoveries: int = 0
     recovery_seconds: float = 0.0
     reforming_seconds: float = 0.0
@@ -80,7 +80,7 @@ class Costs:
 
     def with_time(self) -> str:
         """Return the elapsed time followed by `describe()`, for example `6 h 12 min; 3 recoveries cost ...`."""
-        elapsed_time = duration(self.seconds)
+        elapsed_time = duration(self.elapsed_seconds)
         summary = self.describe()
         return f"{elapsed_time}; {summary}" if summary else elapsed_time
 

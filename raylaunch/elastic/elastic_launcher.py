@@ -238,7 +238,7 @@ class ElasticLauncher(RankInfo):
         object.__setattr__(self, "_node_devices", self._resolve_devices())
 
     def between_steps(self, step: int, total: int | None = None, *, save: Callable[[], Any] | None = None) -> bool:
-        """Return whether training should continue. Every rank must call this method before each step.
+        """Return True to continue training and False to exit. Every rank must call this method before each step.
 
         When the run is about to grow, stop or lose a drained node, the method calls `save` and returns False, on all
         ranks at the same step. In eager mode it always returns True. See `Context.between_steps` for details.

@@ -32,7 +32,7 @@ class SavedState:
         ::
 
             saved = raylaunch.State.peek("/shared/run-7")
-            if saved is not None and not saved.is_complete:
+            if saved is not None and not saved.is_training_finished:
                 print(f"resuming after {saved.step} steps")
     """
 
@@ -41,7 +41,7 @@ class SavedState:
     #: The number of ranks that have saved the state.
     world_size: int
     #: Whether the training loop has run to its end, or has been closed after a `break`.
-    is_complete: bool
+    is_training_finished: bool
     #: True for a snapshot of the current run, and False for a checkpoint.
     in_memory: bool
     #: The non-tensor values of the entries, by dotted key, such as "scheduler.last_epoch".
@@ -158,7 +158,7 @@ def summarize_structure(structure: Structure, *, in_memory: bool) -> SavedState:
     return SavedState(
         step=structure.step,
         world_size=structure.world_size,
-        is_complete=structure.position.completed_total is not None,
+        is_training_finished=structure.position.completed_total is not None,
         in_memory=in_memory,
         values={key: value for key, value in values if not isinstance(value, (Leaf, tree.Placeholder))},
     )

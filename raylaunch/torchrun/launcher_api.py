@@ -360,7 +360,7 @@ def _process_failure(error: RunFailedError, failure: Failure) -> ProcessFailure:
 
     # The constructor would read these values from the error file, but that file may be on another host.
     data = error_data(error, failure)
-    process_failure.timestamp = int(to_epoch_seconds(failure.at))
+    process_failure.timestamp = int(to_epoch_seconds(failure.monotonic_time))
     process_failure.error_file_data = data
     process_failure.message = data["message"]
     if failure.ending.traceback:

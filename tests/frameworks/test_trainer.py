@@ -172,7 +172,7 @@ def test_the_latest_checkpoint_wins_once_even_if_each_run_copies_it(cluster, kin
     assert run(cluster, "a", "line", notice_at=2, **arguments) == {"left_at": 3}
     begin_another_run(cluster)
     assert run(cluster, "a", "line", resume=str(checkpoint), notice_at=2, **arguments) == {"left_at": 3}
-    assert any("abandons" in message for message in cluster.messages)
+    assert any("will now be deleted" in message for message in cluster.messages)
     begin_another_run(cluster)
     copy = shutil.copytree(checkpoint, cluster.folder / "staged")
     assert run(cluster, "a", "line", resume=str(copy), **arguments)["steps"] == [3]

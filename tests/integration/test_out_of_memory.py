@@ -54,6 +54,6 @@ def test_an_out_of_memory_kill_is_named(one_node, start, limit):
     run = start(exceed, args=(limit,), max_restarts=0)
     error = run.error()
     assert not [event for event in run.events("WorkerLost") if "agent" in event["ending"]["message"]]
-    assert error.root_cause.ending.kind is EndKind.OUT_OF_MEMORY
+    assert error.root_cause.ending.kind is EndKind.NODE_OUT_OF_MEMORY
     assert error.root_cause.rank == 0
     assert "out of memory" in str(error)

@@ -111,7 +111,7 @@ def test_all_runs_are_found_also_after_their_end(standalone, tmp_path):
     history = History(str(journal))
     seconds_before_journal = history.header.time - history.run.began
     assert seconds_before_journal > 0.1
-    assert history.run.costs.seconds > history.run.ended - history.header.time
+    assert history.run.costs.elapsed_seconds > history.run.ended - history.header.time
 
 
 def ray_processes(run: CommandLine) -> dict[str, psutil.Process]:

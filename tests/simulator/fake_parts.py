@@ -21,7 +21,7 @@ GROUP_TIMEOUT = Ending(
 )
 
 #: Endings that can't be taken for a consequence of another's.
-KNOWABLE = frozenset({EndKind.SIGNALED, EndKind.EXITED, EndKind.OUT_OF_MEMORY, EndKind.RAISED})
+KNOWABLE = frozenset({EndKind.SIGNALED, EndKind.EXITED, EndKind.NODE_OUT_OF_MEMORY, EndKind.RAISED})
 
 
 class FakeNode:

@@ -16,7 +16,13 @@ def notebook_table(result: RunResult) -> dict[str, str]:
 def test_a_notebook_shows_a_summary_without_reading_the_journal():
     journal = "/no such folder/journal.jsonl"
     result = RunResult(
-        values=(), run_id="bert", world_size=4, generation=1, restarts=0, journal=journal, costs=Costs(seconds=42)
+        values=(),
+        run_id="bert",
+        world_size=4,
+        generation=1,
+        restarts=0,
+        journal=journal,
+        costs=Costs(elapsed_seconds=42),
     )
     table = notebook_table(result)
     assert (table["Run"], table["World size"], table["Restarts"]) == ("bert", "4", "0")

@@ -469,7 +469,7 @@ def check_recovery(name: str, result: RunResult) -> Check:
     weights = f"wrong weights on {plural(len(wrong_ranks), 'rank')}" if wrong_ranks else "same weights as undisturbed"
     found = (
         f"killed a rank at step {KILLED_STEP}, resumed at step {resumed_step} after"
-        f" {result.costs.recovery_seconds:.1f} s, {weights}; {result.costs.seconds:.0f} s in all"
+        f" {result.costs.recovery_seconds:.1f} s, {weights}; {result.costs.elapsed_seconds:.0f} s in all"
     )
     if wrong_ranks or result.restarts != 1 or resumed_step < EARLIEST_RESUMED_STEP:
         causes = "; ".join(recovery.cause for recovery in result.recoveries)

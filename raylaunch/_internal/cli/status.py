@@ -93,7 +93,9 @@ def _format_state(status: RunStatus, now: float) -> str:
     if status.state is Activity.DIED:
         return f"its driver has died; its last update was {duration(now - status.written)} ago"
     if status.state in ENDED:
-        return f"{status.state.value} after {duration(status.costs.seconds)}, {duration(now - status.written)} ago"
+        return (
+            f"{status.state.value} after {duration(status.costs.elapsed_seconds)}, {duration(now - status.written)} ago"
+        )
     return (
         f"{status.state.value}{', but may hang' if status.hang else ''}, started {duration(now - status.started)} ago"
     )

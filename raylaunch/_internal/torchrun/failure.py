@@ -92,7 +92,7 @@ def process_exit_code(failure: Failure) -> int:
     ending = failure.ending
     if ending.kind is EndKind.SIGNALED and ending.signal:
         return -ending.signal
-    if ending.kind is EndKind.OUT_OF_MEMORY:  # Ray's memory monitor sends SIGKILL.
+    if ending.kind is EndKind.NODE_OUT_OF_MEMORY:  # Ray's memory monitor sends SIGKILL.
         return -signal.SIGKILL
 
     # An exit status has only 8 bits, and a failure must never be reported as 0.
@@ -160,7 +160,7 @@ def failure_table(program: str, error: RunFailedError) -> str:
 def _other_failure_lines(failures: list[Failure], root_cause: Failure) -> list[str]:
     lines = []
     for failure in failures[:MAX_OTHER_FAILURES]:
-        timestamp = f"{_format_time(failure.at)} " if failure.at else ""
+        timestamp = f"{_format_time(failure.monotonic_time)} " if failure.monotonic_time else ""
         remark = "  <- caused by the root cause" if failure.ending._collateral else ""
         is_same_error = failure.ending.traceback and failure.ending.traceback == root_cause.ending.traceback
         description = f"rank {failure.rank} failed in the same way" if is_same_error else failure.describe()
@@ -180,7 +180,7 @@ def _root_cause_lines(error: RunFailedError, failure: Failure) -> list[str]:
     signal_suffix = f" ({signal_name(-code)})" if code < 0 else ""
     rows = {
         "rank": rank + local_rank_suffix,
-        "time": _format_time(failure.at) if failure.at else "",
+        "time": _format_time(failure.monotonic_time) if failure.monotonic_time else "",
         "host": failure.host,
         "node": failure.node,
         "pid": str(failure.pid or ""),
@@ -228,7 +228,7 @@ def error_data(error: RunFailedError, failure: Failure) -> dict[str, Any]:
         message = type_prefix + ending.message.removeprefix(type_prefix)
     else:
         message = failure.describe()
-    timestamp = int(to_epoch_seconds(failure.at))
+    timestamp = int(to_epoch_seconds(failure.monotonic_time))
     extra_info = {"py_callstack": ending.traceback or message, "timestamp": str(timestamp)}
     return {"message": {"message": message, "extraInfo": extra_info}}
 

@@ -386,8 +386,10 @@ def a_frozen_base():
 
 
 def said(caplog) -> list[str]:
-    """Return State's messages, except those that only say where training continues."""
-    messages = [record.getMessage() for record in caplog.records if record.name == "raylaunch"]
+    """Return State's warnings, except those that only say where training continues."""
+    messages = [
+        record.getMessage() for record in caplog.records if record.name == "raylaunch" and record.levelname != "INFO"
+    ]
     return [message for message in messages if "continuing from" not in message]
 
 

@@ -276,6 +276,15 @@ def test_pending_gradients_are_reported_once(tmp_path, caplog, has_scaler):
     assert ["batches_per_step" in message for message in said(caplog)] == ([] if has_scaler else [True])
 
 
+@pytest.mark.parametrize(("batches_per_step", "levels"), [(1, []), (4, ["INFO"])])
+def test_accumulation_shows_the_samples_per_step(tmp_path, caplog, batches_per_step, levels):
+    caplog.set_level("INFO", logger="raylaunch")
+    with raylaunch.State({"loss_sum": 0.0}, path=tmp_path) as state:
+        state.loader(range(4096), global_batch_size=512, batches_per_step=batches_per_step)
+    product = f"{512 * batches_per_step} samples"
+    assert [record.levelname for record in caplog.records if product in record.getMessage()] == levels
+
+
 def test_an_optimizer_step_before_the_last_batch_of_a_step_is_reported(tmp_path, caplog):
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -34,7 +34,7 @@ def test_peek_shows_the_step_and_the_plain_values(tmp_path):
     assert State.peek(tmp_path) is None
     count(tmp_path, 4)
     saved = State.peek(tmp_path)
-    assert (saved.step, saved.world_size, saved.is_complete, saved.in_memory) == (4, 1, True, False)
+    assert (saved.step, saved.world_size, saved.is_training_finished, saved.in_memory) == (4, 1, True, False)
     assert saved.values == {"config.width": 7, "sum": 6}
 
 
@@ -76,7 +76,7 @@ def test_peek_finds_a_snapshot_after_the_loss_of_a_node(cluster, tmp_path, has_p
     assert cluster.run("ab", count, path, 6, stop_at=3) == [[0, 1, 2]] * 2
     cluster.lose("a")
     for saved, made in cluster.run("bcc", peek_and_count, path):
-        assert (saved.step, saved.world_size, saved.is_complete, saved.in_memory) == (3, 2, False, True)
+        assert (saved.step, saved.world_size, saved.is_training_finished, saved.in_memory) == (3, 2, False, True)
         assert saved.values["sum"] == 3
         assert made == [3, 4, 5]
     assert len([message for message in cluster.messages if "continuing" in message]) == 1

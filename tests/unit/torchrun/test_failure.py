@@ -30,7 +30,7 @@ def failed(*failures: Failure, journal: str = "") -> RunFailedError:
 
 def failure(kind: EndKind, rank: int = 1, **ending) -> Failure:
     where = {"local_rank": rank, "node": "3f2a" * 14, "host": "10.0.0.7", "pid": 71, "generation": 2}
-    return Failure(Ending(kind, **ending), rank=rank, phase="running", at=time.monotonic(), **where)
+    return Failure(Ending(kind, **ending), rank=rank, phase="running", monotonic_time=time.monotonic(), **where)
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ def failure(kind: EndKind, rank: int = 1, **ending) -> Failure:
         (failed(failure(EndKind.EXITED, exit_code=-1)), 255),
         (failed(failure(EndKind.SIGNALED, signal=9)), 137),
         (failed(failure(EndKind.SIGNALED, signal=11)), 139),
-        (failed(failure(EndKind.OUT_OF_MEMORY)), 137),
+        (failed(failure(EndKind.NODE_OUT_OF_MEMORY)), 137),
         (failed(failure(EndKind.RAISED, error_type="ValueError")), 1),
         (failed(failure(EndKind.NODE_LOST)), 1),
         (failed(failure(EndKind.CANNOT_WORK, message="no such file")), 1),

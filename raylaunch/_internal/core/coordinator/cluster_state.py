@@ -122,7 +122,7 @@ class Worker:
             pid=ending.pid or (self.process.pid if self.process else 0),
             generation=self.generation,
             phase=FAILURE_PHASES.get(state, ""),
-            at=at,
+            monotonic_time=at,
         )
 
 

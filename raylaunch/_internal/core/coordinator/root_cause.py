@@ -82,7 +82,7 @@ class _Priority(enum.IntEnum):
 _PRIORITY_BY_KIND = {
     EndKind.CANNOT_WORK: _Priority.SETUP_ERROR,
     EndKind.NODE_LOST: _Priority.RESOURCE_LOSS,
-    EndKind.OUT_OF_MEMORY: _Priority.RESOURCE_LOSS,
+    EndKind.NODE_OUT_OF_MEMORY: _Priority.RESOURCE_LOSS,
     EndKind.SIGNALED: _Priority.RANK_ERROR,
     EndKind.RAISED: _Priority.RANK_ERROR,
     EndKind.EXITED: _Priority.RANK_ERROR,

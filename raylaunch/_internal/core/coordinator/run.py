@@ -483,7 +483,7 @@ class Run:
         known_setup_seconds = sum((seconds for seconds in setup_times if seconds is not None), 0.0)
         totals = self.progress.steps.totals()
         costs = Costs(
-            seconds=run_seconds,
+            elapsed_seconds=run_seconds,
             recoveries=len(records),
             recovery_seconds=reforming_seconds + known_setup_seconds,
             reforming_seconds=reforming_seconds,

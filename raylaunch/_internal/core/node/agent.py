@@ -695,7 +695,7 @@ class NodeAgent:
 
         may_still_run = is_watched and not isinstance(error, WorkerGoneError)
         # Only Ray's error reveals a kill by Ray's memory monitor. The kernel reports a plain SIGKILL.
-        if may_still_run or ending.kind is EndKind.OUT_OF_MEMORY:
+        if may_still_run or ending.kind is EndKind.NODE_OUT_OF_MEMORY:
             self._emit(WorkerLost(worker=worker_id, ending=ending, certain=False))
 
     # -- heartbeats --------------------------------------------------------------------------------------------------

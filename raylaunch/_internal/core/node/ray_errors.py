@@ -52,7 +52,7 @@ def ending_from(error: BaseException) -> Ending:
         message = f"the runtime_env can't be set up there: {_last_line(str(error))}"
         return Ending(EndKind.CANNOT_WORK, message=message, traceback=str(error), _fatal=True)
     if isinstance(error, ray.exceptions.OutOfMemoryError) or (is_actor_error and _OUT_OF_MEMORY.search(text)):
-        return Ending(EndKind.OUT_OF_MEMORY, message="Ray's memory monitor killed it")
+        return Ending(EndKind.NODE_OUT_OF_MEMORY, message="Ray's memory monitor killed it")
     if isinstance(error, ray.exceptions.ActorDiedError) and "creation task" in text:
         return _ending_from_constructor_error(str(error))
     if (is_actor_error or isinstance(error, ray.exceptions.NodeDiedError)) and _NODE_LOST.search(text):

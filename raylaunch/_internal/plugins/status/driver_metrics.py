@@ -99,12 +99,12 @@ def _samples(status: RunStatus) -> Iterator[GaugeSample]:
             yield GaugeSample("raylaunch_state_overhead", status.saved.overhead)
 
     seconds_by_category = {
-        "new steps": costs.seconds * (costs.goodput or 0.0),
+        "new steps": costs.elapsed_seconds * (costs.goodput or 0.0),
         "repeated steps": costs.repeated_seconds or 0.0,
         "outages": costs.outage_seconds,
         "re-forming": costs.reforming_seconds,
         "set-up": costs.recovery_seconds - costs.reforming_seconds,
     }
-    seconds_by_category["other"] = max(0.0, costs.seconds - sum(seconds_by_category.values()))
+    seconds_by_category["other"] = max(0.0, costs.elapsed_seconds - sum(seconds_by_category.values()))
     for category, seconds in seconds_by_category.items():
         yield GaugeSample("raylaunch_spent_seconds", seconds, label_value=category)

@@ -172,7 +172,7 @@ class ActorWorker(NodeWorker):
             except ray.exceptions.RayError as error:
                 with ProcessHandle(self._process) as handle:
                     has_died = is_loss(error) and handle.exiting()
-                    if has_died and ending_from(error).kind is not EndKind.OUT_OF_MEMORY:
+                    if has_died and ending_from(error).kind is not EndKind.NODE_OUT_OF_MEMORY:
                         raise WorkerGoneError from None
                 raise
 

@@ -88,7 +88,13 @@ def test_a_journal_tells_the_whole_run(path: str):
     assert run.finish.recoveries == (recovery, *lost.recoveries)
     assert run.costs.repeated_steps == sum(one.repeated_steps for one in run.finish.recoveries)
     seen = Page(page(history)).text
-    for fact in ("scenario", "ValueError: no such column", lost.cause.node, "10,000", duration(run.costs.seconds)):
+    for fact in (
+        "scenario",
+        "ValueError: no such column",
+        lost.cause.node,
+        "10,000",
+        duration(run.costs.elapsed_seconds),
+    ):
         assert fact in seen
 
 
@@ -174,7 +180,7 @@ def test_a_report_of_every_kind_of_run(tmp_path: Path):
         assert sum(one.seconds for one in recoveries) == pytest.approx(history.run.costs.recovery_seconds)
         run = history.run
         assert run.costs == (run.finish or run).costs
-        assert run.costs.recovery_seconds <= run.costs.seconds
+        assert run.costs.recovery_seconds <= run.costs.elapsed_seconds
         assert "simulated" in Page(page(history)).text
 
 

@@ -30,7 +30,7 @@ def test_the_start_of_ray_counts_in_the_time_and_the_goodput():
     scenario = Scenario(1, spares=0, ray_start_seconds=30.0).run("a")
     train(scenario, 0, 100)
     costs = scenario.succeed().costs
-    assert costs.seconds == pytest.approx(30 + scenario.now)
+    assert costs.elapsed_seconds == pytest.approx(30 + scenario.now)
     assert costs.goodput == pytest.approx(100 / (30 + scenario.now), rel=0.02)
     assert costs.describe() == ""  # Goodput is shown only after a recovery.
 
@@ -145,7 +145,7 @@ def test_repeated_steps_lower_the_goodput():
             scenario.start()
             scenario.join()
     costs = scenario.succeed().costs
-    assert costs.seconds == scenario.now
+    assert costs.elapsed_seconds == scenario.now
     assert (costs.recoveries, costs.recovery_seconds) == (2, pytest.approx(4))
     assert costs.repeated_steps == 10 + 20
     assert costs.goodput == pytest.approx(200 / scenario.now)

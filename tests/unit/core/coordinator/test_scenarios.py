@@ -331,7 +331,12 @@ def test_a_lost_group_restarts_its_unfinished_ranks():
 
 @pytest.mark.parametrize(
     "ending",
-    [Ending(EndKind.SIGNALED, signal=11), SIGABRT, Ending(EndKind.EXITED, exit_code=7), Ending(EndKind.OUT_OF_MEMORY)],
+    [
+        Ending(EndKind.SIGNALED, signal=11),
+        SIGABRT,
+        Ending(EndKind.EXITED, exit_code=7),
+        Ending(EndKind.NODE_OUT_OF_MEMORY),
+    ],
     ids=lambda ending: ending.describe(),
 )
 def test_the_true_cause_wins_over_an_earlier_consequence(ending: Ending):
@@ -409,7 +414,7 @@ def test_an_early_return_is_named_as_the_reason():
 def test_a_worker_may_be_explained_afterwards():
     scenario = Scenario(2, max_restarts=0).run("a", "b")
     scenario.lose(scenario.rank(1), KILLED)
-    scenario.lose(scenario.rank(1), Ending(EndKind.OUT_OF_MEMORY), after=0.02)
+    scenario.lose(scenario.rank(1), Ending(EndKind.NODE_OUT_OF_MEMORY), after=0.02)
     scenario.wait(5)
     assert "out of memory" in scenario.finish.reason
 

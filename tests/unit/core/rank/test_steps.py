@@ -56,14 +56,14 @@ def test_a_rank_that_cannot_create_its_control_page_trains_on(tmp_path: Path):
 def test_a_notice_says_why_and_until_when(rank: Context):
     assert rank.poll_notice() is None
     write_notice(rank._control_page, Notify(workers=(), generation=1, number=1, reason="SIGUSR1", leaves=False))
-    assert rank.poll_notice() == Notice(1, "SIGUSR1", None, leaves=False)
+    assert rank.poll_notice() == Notice(1, "SIGUSR1", None, should_exit=False)
     assert not read_steps(rank._control_page).left
     deadline = pytest.approx(time.time() + 60, abs=5)
     write_notice(
         rank._control_page,
         Notify(workers=(), generation=1, number=2, reason="node a is being drained", leaves=True, seconds=60),
     )
-    assert rank.poll_notice() == Notice(2, "node a is being drained", deadline, leaves=True)
+    assert rank.poll_notice() == Notice(2, "node a is being drained", deadline, should_exit=True)
     assert read_steps(rank._control_page).left
 
 

@@ -362,7 +362,9 @@ def record_late_failure(state: CoordinatorState, worker_id: int, ending: Ending)
 
     earlier_failure = incident.failures.get(worker_id)
     if earlier_failure is not None:
-        failure = replace(earlier_failure, ending=ending, pid=ending.pid or earlier_failure.pid, at=state.now)
+        failure = replace(
+            earlier_failure, ending=ending, pid=ending.pid or earlier_failure.pid, monotonic_time=state.now
+        )
     elif ending.signal == SIGTERM:  # The agent terminates scripts with SIGTERM, so this isn't a failure.
         state.output.explain("killed by the coordinator")
         return
