@@ -103,7 +103,7 @@ class Context:
 
     @property
     def device(self) -> torch.device:
-        """This rank's device, such as `torch.device("cuda:1")`. Only this attribute imports torch.
+        """This rank's GPU, or the CPU. Only this attribute imports torch.
 
         Under torchrun, the device is the GPU whose index is LOCAL_RANK modulo the number of visible GPUs, or the CPU if
         CUDA isn't available.
