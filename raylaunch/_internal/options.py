@@ -543,6 +543,8 @@ class RunSpec(SharedOptions):
     #: The allowed sizes in ascending order. The first and the last size equal the bounds in `num_workers`.
     world_sizes: tuple[int, ...] | None = None
     resources_per_worker: dict[str, float] = field()
+    exclude_nodes: tuple[str, ...] = ()
+    preload: tuple[str, ...] = ("torch",)
     placement_strategy: str = "PACK"
     #: The number of spares on each node, or `AUTO_SPARES`.
     spares: int = field()

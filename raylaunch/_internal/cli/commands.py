@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import dataclasses
 import os
 import shlex
 import sys
@@ -91,7 +92,9 @@ def _status(args: argparse.Namespace) -> int:
         _print_stderr(f"raylaunch status: {problem}")
 
     if args.json:
-        _print(journal.encode(statuses[0] if args.run else statuses))
+        # `encode` alone would omit the fields that an older status lacks: msgspec 0.23 leaves defaults in the class.
+        records = [dataclasses.asdict(status) for status in statuses]
+        _print(journal.encode(records[0] if args.run else records))
     elif args.run:
         _print(format_details(statuses[0], time.time()))
     else:

@@ -17,8 +17,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import enum
-import functools
 import getpass
 import itertools
 import json
@@ -29,10 +27,8 @@ import socket
 import sys
 import threading
 import time
-import types
-import typing
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, BinaryIO
+from collections.abc import Iterator, Sequence
+from typing import Any, BinaryIO, TypeVar
 
 from raylaunch._internal.core.coordinator.hooks import load_hooks
 from raylaunch._internal.core.coordinator.machine import HANDLERS, Coordinator, Decision
@@ -43,6 +39,8 @@ from raylaunch._internal.core.system.shared_folders import make_log_folder, open
 from raylaunch.errors import InternalError
 
 logger = logging.getLogger("raylaunch")
+
+T = TypeVar("T")
 
 #: The maximum number of batches in the write queue. This is enough for several minutes of failures in a large run.
 MAX_QUEUE_SIZE = 20_000
@@ -203,53 +201,15 @@ def encoded_decision(decision: Decision) -> dict[str, Any]:
 _ENCODER = json.JSONEncoder(separators=(",", ":"), default=vars, check_circular=False)
 
 
-def decode(hint: Any, data: Any) -> Any:
-    """Decode the parsed output of `encode` as a value of type `hint`."""
-    return _decoder(hint)(data)
+def decode(cls: type[T], data: object) -> T:
+    """Decode the parsed output of `encode`. Unknown keys are ignored, and missing fields take their defaults.
 
+    Raises:
+        ValueError: A required field is missing, or a value doesn't match the annotation of its field.
+    """
+    import msgspec  # A launch only encodes, and shouldn't wait for this import.
 
-@functools.cache
-def _decoder(hint: Any) -> Callable[[Any], Any]:
-    """Return a function that decodes values of one type. It is cached, as a journal may contain millions of values."""
-    origin = typing.get_origin(hint)
-    arguments = typing.get_args(hint)
-    if origin in (typing.Union, types.UnionType):  # Only unions of the form `X | None` are supported.
-        value_type = next(argument for argument in arguments if argument is not type(None))
-        decode_value = _decoder(value_type)
-        return lambda data: None if data is None else decode_value(data)
-    if origin in (tuple, Sequence):
-        decode_item = _decoder(arguments[0])
-        return lambda data: tuple([decode_item(item) for item in data])
-    if origin is dict:
-        decode_item = _decoder(arguments[1])
-        return lambda data: {key: decode_item(item) for key, item in data.items()}
-    if dataclasses.is_dataclass(hint) and isinstance(hint, type):
-        return _dataclass_decoder(hint)
-    if isinstance(hint, type) and issubclass(hint, enum.Enum):
-        return hint
-    return _identity
-
-
-def _dataclass_decoder(cls: type) -> Callable[[Any], Any]:
-    """Return a function that decodes a dataclass. Unknown keys are ignored, and missing fields take their defaults."""
-    hints = typing.get_type_hints(cls)
-    decoders = {field.name: _decoder(hints[field.name]) for field in dataclasses.fields(cls)}
-    # Most fields need no conversion, and copying them directly saves a call for each.
-    plain_fields = [name for name, decoder in decoders.items() if decoder is _identity]
-    converted_fields = [(name, decoder) for name, decoder in decoders.items() if decoder is not _identity]
-
-    def decode_instance(data: dict[str, Any]) -> Any:
-        values = {name: data[name] for name in plain_fields if name in data}
-        for name, decoder in converted_fields:
-            if name in data:
-                values[name] = decoder(data[name])
-        return cls(**values)
-
-    return decode_instance
-
-
-def _identity(data: Any) -> Any:
-    return data
+    return msgspec.convert(data, cls)
 
 
 @dataclasses.dataclass(frozen=True)

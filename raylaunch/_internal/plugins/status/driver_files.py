@@ -77,8 +77,7 @@ def remove(ray_session_dir: str, run: str) -> None:
 def read(path: Path) -> RunStatus | None:
     """Return a status, or None if it was removed, or is from another user or another version of raylaunch."""
     with contextlib.suppress(OSError, TypeError, ValueError):
-        status: RunStatus = decode(RunStatus, json.loads(shared_folders.read_bytes(path)))
-        return status
+        return decode(RunStatus, json.loads(shared_folders.read_bytes(path)))
     return None
 
 

@@ -1,10 +1,12 @@
-"""The journal's file when it can't be written, or only slowly."""
+"""The journal's file when it can only be written slowly, and when another version has written it."""
 
 from __future__ import annotations
 
 import socket
 import threading
 import time
+
+import pytest
 
 from raylaunch._internal.core.coordinator.journal import Journal, read, read_header
 from raylaunch._internal.core.protocol.events import Tick
@@ -44,3 +46,16 @@ def test_the_header_relates_both_clocks(tmp_path):
     assert (header.run, header.host) == ("run-1", socket.gethostname())
     assert before <= header.time <= time.time()
     assert header.clock <= time.monotonic()
+
+
+def test_unknown_fields_are_ignored(tmp_path):
+    path = tmp_path / "journal.jsonl"
+    path.write_text('{"seq": 1, "event": "Tick", "at": 2.0, "added_later": [1]}\n')
+    assert [entry.event for entry in read(str(path))] == [Tick(at=2.0)]
+
+
+def test_a_missing_required_field_is_refused_with_its_line(tmp_path):
+    path = tmp_path / "journal.jsonl"
+    path.write_text('{"seq": 1, "event": "BundlesPlaced", "at": 2.0}\n')
+    with pytest.raises(ValueError, match="line 1"):
+        list(read(str(path)))
