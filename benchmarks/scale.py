@@ -35,7 +35,7 @@ from raylaunch._internal.core.protocol import commands as do
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.inline import from_pieces
-from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReport, CommandBatch
+from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReply, CommandBatch
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.options import Options, Timeouts
 from raylaunch._internal.plugins import PLUGINS
@@ -78,11 +78,11 @@ class SimulatedAgent:
         """Do what `NodeAgent.apply` does."""
         self._driver.apply(batch)
 
-    async def next_report(self, received: int, first: Sequence[CommandBatch]) -> AgentReport:
-        """Do what `NodeAgent.next_report` does."""
+    async def next_reply(self, received: int, first: Sequence[CommandBatch]) -> AgentReply:
+        """Do what `NodeAgent.next_reply` does."""
         for batch in first:
             self._driver.apply(batch)
-        return await self._driver.next_report(received)
+        return await self._driver.next_reply(received)
 
     async def next_output(self, _: int) -> None:
         """Report that the ranks have no output."""

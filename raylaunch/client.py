@@ -9,7 +9,7 @@ A library runs inside the ranks. It finds the generation in the `Context`, and r
 - `new_group` and `wait_until` let a library communicate and wait without misleading hang detection.
 - `when_imported` lets a library wait for the program's import of a framework.
 
-The module also works outside a run, where there is no `NodeMemory`, and where reports have no effect.
+The module also works outside a run, where there is no `NodeMemory`, and where announcements have no effect.
 
 Example:
     Keep the number of finished steps in the node's memory, so that a restarted rank continues from there::
@@ -80,7 +80,7 @@ class Client:
         memory: The memory of this node, or None outside a run.
         node_directory: A directory for small files that the node's later ranks should find, or None outside a run.
             raylaunch keeps its own files there too, and deletes the directory when the node leaves the run.
-        earlier_paths: The paths that earlier generations have passed to `report`.
+        earlier_paths: The paths that earlier generations have passed to `announce`.
         interrupted_path: The path of a loop that an earlier generation began and didn't complete, or an empty string.
         follows_exception: Whether an exception in the program has ended the previous generation.
         last_suspect_step: The last step that may have caused a divergence in an earlier generation, or None.
@@ -111,7 +111,7 @@ class Client:
         """
         return _ask(self.node_directory, agent_socket.SHOW_MESSAGE, {"topic": topic or "", "text": text})
 
-    def report(self, action: StateAction, path: str = "", **details: int | str) -> None:
+    def announce(self, action: StateAction, path: str = "", **details: int | str) -> None:
         """Tell the run how the program uses a path. All ranks should call this method.
 
         The run remembers the paths for later generations. It fails if a restarted program ends without having opened
@@ -121,7 +121,7 @@ class Client:
         check, which takes a few seconds if it fails.
 
         Args:
-            action: What the program has done. A plain loop reports `OPENED`, `BEGAN` and `COMPLETED`, in this order.
+            action: What the program has done. A plain loop announces `OPENED`, `BEGAN` and `COMPLETED`, in this order.
             path: The absolute path or URL of the checkpoints. The journal records it, so remove any password.
             details: `number` identifies a state without a path, counting from 1. `DIVERGED` takes `first_suspect_step`
                 and `last_suspect_step`. `BORROWED` takes `missing_levels`, the number of directories to be created,
@@ -137,7 +137,7 @@ class Client:
             loop.page.can_save = False
             loop.has_storage = True
 
-        # Every rank reports these actions, so that the coordinator learns of them before the exit of any rank.
+        # Every rank announces these actions, so that the coordinator learns of them before the exit of any rank.
         precedes_exit = action in (StateAction.PAUSED, StateAction.DIVERGED)
         if self.node_directory is None or (self._context.rank > 0 and not precedes_exit):
             return

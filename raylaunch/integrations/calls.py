@@ -61,7 +61,7 @@ def borrow_directory(output_dir: Any) -> None:
     directory = Path(os.path.abspath(redirect_during_check(output_dir)))
     borrowed_directories.add(str(directory))
     missing_levels = sum(not os.path.lexists(level) for level in [directory, *directory.parents])
-    RunLink(directory).report(StateAction.BORROWED, missing_levels=missing_levels, name_pattern=COPY_NAME_PATTERN)
+    RunLink(directory).announce(StateAction.BORROWED, missing_levels=missing_levels, name_pattern=COPY_NAME_PATTERN)
 
 
 def inherit_directories(directories: Iterable[str]) -> None:
@@ -84,4 +84,4 @@ def record_call(path: Any, *, error: BaseException | None, has_trained: bool) ->
     if not is_refused:
         outcomes_by_path[absolute_url(path)].append(error is None)
         RunLink(path).allow_other_calls()  # This call may have ended differently before a restart.
-        RunLink(path).report(StateAction.COMPLETED if error is None else StateAction.RAISED)
+        RunLink(path).announce(StateAction.COMPLETED if error is None else StateAction.RAISED)

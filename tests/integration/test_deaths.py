@@ -19,7 +19,7 @@ import raylaunch
 from raylaunch._internal.core.coordinator import journal
 from raylaunch._internal.core.driver.nodes import NodeLink, Nodes
 from raylaunch._internal.core.protocol.events import Tick
-from raylaunch._internal.core.protocol.messages import AgentReport
+from raylaunch._internal.core.protocol.messages import AgentReply
 from raylaunch._internal.core.system.linux import open_files
 from tests.helpers.harness import eventually, pids_of
 from tests.integration.programs.steps import step_until
@@ -80,10 +80,10 @@ def test_an_interruption_doesnt_lose_an_agent(one_node):
 
     @ray.remote(num_cpus=0, max_restarts=1)
     class Agent:
-        async def next_report(self, known, first):
+        async def next_reply(self, known, first):
             if not ray.get_runtime_context().was_current_actor_reconstructed:
                 await asyncio.sleep(1000)
-            return AgentReport(0, 1, (Tick(at=1.0),))
+            return AgentReply(0, 1, (Tick(at=1.0),))
 
     link, lost = NodeLink("a", 1, Agent.remote()), []
     nodes = object.__new__(Nodes)

@@ -195,7 +195,7 @@ def test_an_actor_that_cannot_start_is_explained(gpu_node, start, tmp_path):
 def test_an_agent_that_cannot_report_is_killed(gpu_node):
     @ray.remote(num_cpus=0)
     class Agent:
-        async def next_report(self, *_):
+        async def next_reply(self, *_):
             raise MemoryError
 
         async def pid(self):

@@ -245,7 +245,7 @@ class FakeCluster:
             self.act(self.clock.rng.choice(generation.members), 0.02, self.fail, ending)
         elif generation.number % 3 == 1:
             self.clock.after(seconds / 2, self.clock.post, 0.001, e.FirstStep, generation.number)
-            self._report_step(generation, after=seconds / 2)
+            self._emit_step(generation, after=seconds / 2)
         if self.clock.now < self.crash_until:
             victim = self.clock.rng.choice(generation.members)
             ending = Ending(EndKind.RAISED, error_type="ValueError", message="the same every time")
@@ -263,11 +263,11 @@ class FakeCluster:
         for victim in generation.members:
             if self.flaky_nodes.get(victim.node, 0) > 0:
                 self.flaky_nodes[victim.node] -= 1
-                self._report_step(generation, after=0.1)
+                self._emit_step(generation, after=0.1)
                 self.act(victim, 0.2, self.die, Ending(EndKind.SIGNALED, signal=7))
                 break
 
-    def _report_step(self, generation: FakeGeneration, *, after: float) -> None:
+    def _emit_step(self, generation: FakeGeneration, *, after: float) -> None:
         step = int(10 * (self.clock.now - self.loop_began_at))
         defaults = (0, 0, 0.0, None, e.StepSource.PROGRAM, None)  # from `total` to `saved`
         self.clock.after(after, self.clock.post, 0.001, e.StepReached, step, generation.number, *defaults, self.loop)

@@ -23,7 +23,7 @@ from tests.simulator.schedules import Fault, Schedule
 #: How long the ranks load before the first step, and how many seconds a step takes.
 LOAD_SECONDS, STEP_SECONDS = 20.0, 1.0
 #: When the first step is reported: the agents look at the steps every 10 s.
-FIRST_REPORT_SECONDS = 10.0
+FIRST_MESSAGE_SECONDS = 10.0
 #: How many steps are between two checkpoints.
 SAVE_STEPS = 500
 
@@ -51,7 +51,7 @@ class SteppingCluster(FakeCluster):
         self.began[generation.number] = self.saved, self.clock.now
         if not generation.broken:
             self.clock.post_once(0.0, e.FirstStep, generation.number)
-        self.clock.after(FIRST_REPORT_SECONDS, self._go_on, generation)
+        self.clock.after(FIRST_MESSAGE_SECONDS, self._go_on, generation)
 
     def _go_on(self, generation: FakeGeneration) -> None:
         if generation.broken or any(worker.state != "running" for worker in generation.members):

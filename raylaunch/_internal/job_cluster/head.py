@@ -40,7 +40,7 @@ PORT_TIMEOUT = 5.0
 #: How long the cluster remains after the program's exit for followers and subcommands to leave, in seconds.
 DEPARTURE_TIMEOUT = 5.0
 #: How long a head whose node has failed to start still answers the waiting followers, in seconds.
-FAILURE_NOTICE_SECONDS = 3.0
+FAILURE_REPLY_SECONDS = 3.0
 
 
 def lead(job: Job, signals: deque[int], log: Callable[[str], None]) -> int:
@@ -96,7 +96,7 @@ def _wait_for_own_node(node: RayNode, server: HandshakeServer, wait: Wait) -> No
         reason = str(error).splitlines()[-1].strip()[:600]
         server.invitation = Invitation(cluster_address="", job_nonce="", failure=reason)
         if server.challenges:
-            time.sleep(FAILURE_NOTICE_SECONDS)
+            time.sleep(FAILURE_REPLY_SECONDS)
         raise
 
 

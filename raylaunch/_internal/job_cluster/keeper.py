@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 import psutil
 
-from raylaunch._internal.core.node.helper_process import detach, report_started, start_helper
+from raylaunch._internal.core.node.helper_process import announce_start, detach, start_helper
 from raylaunch._internal.core.node.processes import ProcessHandle, is_shared_memory_cleaner
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.config import WorkerConfig
@@ -82,7 +82,7 @@ def main() -> None:
     # Unlike SIG_IGN, a handler isn't inherited by Ray's processes.
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, lambda *_: None)
-    report_started()
+    announce_start()
 
     with ProcessHandle(settings.owner) as owner, early_forkserver(settings.forkserver_config):
         try:

@@ -17,8 +17,8 @@ from raylaunch._internal.job_cluster.ray_node import START_TIMEOUT, RayNode
 
 POLL_INTERVAL = 0.1
 #: A long wait is reported after this many seconds, and then at this interval.
-FIRST_REPORT_SECONDS = 10.0
-REPORT_INTERVAL = 60.0
+FIRST_MESSAGE_SECONDS = 10.0
+MESSAGE_INTERVAL = 60.0
 
 
 class StoppedBeforeStart(Exception):  # noqa: N818 - a stop isn't an error
@@ -48,7 +48,7 @@ class Wait:
         self._signals = signals
         self._log = log
         self._started_at = time.monotonic()
-        self._next_report = FIRST_REPORT_SECONDS
+        self._next_message = FIRST_MESSAGE_SECONDS
 
     @property
     def seconds(self) -> float:
@@ -63,8 +63,8 @@ class Wait:
         time.sleep(POLL_INTERVAL)
         if self._signals:
             raise StoppedBeforeStart(self._signals[0])
-        if self.seconds >= self._next_report:
-            self._next_report += REPORT_INTERVAL
+        if self.seconds >= self._next_message:
+            self._next_message += MESSAGE_INTERVAL
             self._log(f"waiting for {reason} ({self.seconds:.0f} s so far)")
 
     def pause_for_start(self, node: RayNode) -> None:

@@ -113,7 +113,7 @@ def launch(
             else:
                 result = run_function(plan, function, args, options, run_id)
             if plan.command.refuses_gpu_nodes:
-                _report_late_gpus(log)
+                _warn_of_late_gpus(log)
             return result
 
         # With a random run id or --standalone, no other launcher can share the run.
@@ -148,7 +148,7 @@ def with_unreserved_gpus(
     return replace(plan, command=replace(plan.command, refuses_gpu_nodes=not size.use_gpu and not wants_cpus))
 
 
-def _report_late_gpus(log: Callable[[str], None]) -> None:
+def _warn_of_late_gpus(log: Callable[[str], None]) -> None:
     """Tell the user if a run has used CPUs only because the cluster's GPU nodes joined after the launch."""
     from raylaunch._internal.core.driver.placement import total_resources
 

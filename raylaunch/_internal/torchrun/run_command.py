@@ -58,7 +58,7 @@ def main(
         for_head: Whether the head of a job's cluster has started this process as the driver.
     """
     wrap_record = register_run()
-    code = _run_and_report_errors(arguments, prog, launch_style=launch_style, for_head=for_head)
+    code = _run_and_show_errors(arguments, prog, launch_style=launch_style, for_head=for_head)
     if wrap_record is not None:
         os.write(wrap_record, str(code).encode())
     _exit_if_threads_hang(code)
@@ -74,7 +74,7 @@ def print_message(prog: str, text: str) -> None:
         sys.stdout = sys.stderr = open(os.devnull, "w")  # noqa: SIM115 - for the whole process
 
 
-def _run_and_report_errors(arguments: Sequence[str], prog: str, *, launch_style: bool, for_head: bool) -> int:
+def _run_and_show_errors(arguments: Sequence[str], prog: str, *, launch_style: bool, for_head: bool) -> int:
     log = functools.partial(print_message, prog)
 
     # `sys.stderr` is None if the shell has closed it with `2>&-`, but `ray.init` requires it in Ray 2.60.

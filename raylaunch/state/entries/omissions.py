@@ -42,7 +42,7 @@ class OmissionCheck:
         self._finds_schedulers = finds_schedulers and "scheduler" not in messages.ignored
         self._checked_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._first_steps: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
-        self._reported_subjects: set[str] = set()
+        self._warned_subjects: set[str] = set()
         self._saved_ids: set[int] | None = None
         #: The result of this step's search. A program may have an optimizer for each parameter.
         self._schedulers: list[LRScheduler] | None = None
@@ -77,9 +77,9 @@ class OmissionCheck:
         owner = "of saved parameters" if updates_entries else "of unsaved parameters"
         subject = f"{type(optimizer).__name__} {owner}"
         if not is_saved:
-            if subject in self._reported_subjects:  # The program may create a new optimizer in every epoch.
+            if subject in self._warned_subjects:  # The program may create a new optimizer in every epoch.
                 return
-            self._reported_subjects.add(subject)
+            self._warned_subjects.add(subject)
             self._warn("optimizer", subject, harmless_if="it carries no state from step to step, like plain SGD")
         if self._finds_schedulers:
             self._check_schedulers(optimizer, self._saved_ids)

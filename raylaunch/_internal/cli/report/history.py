@@ -264,7 +264,7 @@ class History:
         self.run.step = progress.steps.highest if progress.steps.known else -1
         self.run.total_steps = progress.total_steps
         self.run.saved = progress.steps.saved()
-        is_accepted = progress.steps.report is event  # The coordinator ignores some events, such as outdated steps.
+        is_accepted = progress.steps.latest is event  # The coordinator ignores some events, such as outdated steps.
         if event.generation == generation.number and is_accepted:
             generation.step = event.step
             self.curve.append((self.ended, event.step))

@@ -46,7 +46,7 @@ NAMESPACE = "raylaunch"
 #: thousands of ranks would spend a quarter of its decision time on garbage collection.
 GC_ALLOCATIONS = 50_000
 #: The pause in seconds before the probe that follows a failure. A dying raylet may not have closed its port yet, and
-#: the report of the root cause may still be on its way.
+#: the event of the root cause may still be on its way.
 PROBE_DELAY = 0.05
 
 

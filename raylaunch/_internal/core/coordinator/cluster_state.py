@@ -253,7 +253,7 @@ class Node:
 class Outage(NamedTuple):
     """The state of a node that doesn't answer. See `decisions/outages.py`."""
 
-    #: When the node counts as reachable again, unless another report arrives.
+    #: When the node counts as reachable again, unless another event arrives.
     ends_at: float
     #: When the run gives up the node, whose workers have exited by then.
     deadline: float
@@ -294,7 +294,7 @@ class ClusterState:
         self.outages: dict[str, Outage] = {}
         #: When the outage of a node with ranks was last reported, and when the user was last told.
         #: `decisions/outages.py` sets these fields.
-        self.outage_reported_at = -math.inf
+        self.outage_seen_at = -math.inf
         self.outage_logged_at = -math.inf
         #: All nodes that Ray has declared dead. A delayed `BundlesPlaced` event may still refer to them.
         self.dead_nodes: set[str] = set()

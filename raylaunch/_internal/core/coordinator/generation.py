@@ -198,7 +198,7 @@ class Generation:
     promoted_at: float = 0.0
     #: When the last rank joined the process group, or None if some ranks haven't joined.
     formed_at: float | None = None
-    #: When a rank first finished a step, or None if no step was reported. The report may arrive before all ranks
+    #: When a rank first finished a step, or None if no step was reported. The event may arrive before all ranks
     #: are known to have joined, or after the generation has ended.
     first_step_at: float | None = None
 

@@ -6,7 +6,7 @@ controls one run.
 Purity
 ------
 
-In a cluster, anything can fail at any moment, and the reports arrive in any order. Most of these orders are too rare
+In a cluster, anything can fail at any moment, and the events arrive in any order. Most of these orders are too rare
 to be tested on real machines. The state machine is therefore pure: its decisions depend only on the events that it has
 received. It must not use Ray, torch, clocks, random numbers, environment variables, threads or async code. As a
 result, the tests can simulate ten thousand failure schedules in a minute, a user's run can be replayed from its

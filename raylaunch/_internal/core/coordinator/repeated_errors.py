@@ -11,7 +11,7 @@ Two kinds of error end a run when they return:
   each step of the range, so the second error names the exact step.
 
 A generation that follows an exception first writes a checkpoint (`Assignment.follows_exception`). An error counts as
-repeated only in a generation that was promoted after the first report, so the run ends only after that checkpoint.
+repeated only in a generation that was promoted after the first event, so the run ends only after that checkpoint.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _ADDRESS = re.compile(r"0x[0-9a-f]+")
 
 
 class _Divergence(NamedTuple):
-    """The first and the last step in which a NaN may have arisen, and the first generation after its report."""
+    """The first and the last step in which a NaN may have arisen, and the first generation after its event."""
 
     first_step: int
     last_step: int
@@ -45,7 +45,7 @@ class ErrorHistory:
         #: The first generation after each bug since the last progress, by the bug's identity.
         self._generation_after_bug: dict[tuple[str, ...], int] = {}
         self._divergence: _Divergence | None = None
-        self._divergence_report: StateUsed | None = None
+        self._divergence_event: StateUsed | None = None
 
     @property
     def has_unresolved_exception(self) -> bool:
@@ -57,10 +57,10 @@ class ErrorHistory:
         """The last step in which the latest NaN may have arisen, or None if the current loop has had no NaN."""
         return None if self._divergence is None else self._divergence.last_step
 
-    def record_suspect_steps(self, report: StateUsed) -> None:
-        """Keep State's report of a NaN. It counts only if a rank then fails, since a program may catch the error."""
-        if self._divergence_report is None or report.generation >= self._divergence_report.generation:
-            self._divergence_report = report
+    def record_suspect_steps(self, event: StateUsed) -> None:
+        """Keep State's event of a NaN. It counts only if a rank then fails, since a program may catch the error."""
+        if self._divergence_event is None or event.generation >= self._divergence_event.generation:
+            self._divergence_event = event
 
     def record(self, failure: Failure, *, next_generation: int) -> str | None:
         """Record a rank's failure. If the failure repeats an earlier error, return why the run must end."""
@@ -72,12 +72,12 @@ class ErrorHistory:
             return None
         self._generation_after_exception = next_generation
 
-        report = self._divergence_report
+        event = self._divergence_event
         is_divergence = ending.error_type.endswith("NotFiniteError")  # torch's `@record` omits the class's module.
-        if is_divergence and report is not None and report.generation == failure.generation:
+        if is_divergence and event is not None and event.generation == failure.generation:
             divergence = _Divergence(
-                first_step=report.first_suspect_step,
-                last_step=report.last_suspect_step,
+                first_step=event.first_suspect_step,
+                last_step=event.last_suspect_step,
                 next_generation=next_generation,
             )
             return self._record_divergence(divergence, generation=failure.generation)

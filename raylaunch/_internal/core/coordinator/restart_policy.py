@@ -49,8 +49,8 @@ class RestartPolicy:
         self.failures_without_progress = 0
         #: The time of the last progress.
         self.progress_at = -math.inf
-        #: The report of the highest step, or None if the program hasn't reported a step.
-        self._highest_report: StepReached | None = None
+        #: The event of the highest step, or None if the program hasn't reported a step.
+        self._highest_event: StepReached | None = None
         #: The value of `total` when each recent generation began. Three are kept, because steps may be reported late.
         self._total_at_start: dict[int, int] = {}
         self.errors = ErrorHistory(ends_on_repeated_bug=ends_on_repeated_bug)
@@ -64,27 +64,27 @@ class RestartPolicy:
         self._total_at_start[generation] = self.total
         self._total_at_start.pop(generation - 3, None)
 
-    def record_highest_step(self, report: StepReached) -> bool:
+    def record_highest_step(self, event: StepReached) -> bool:
         """Record a new highest step, and return whether it is progress, which forgives the earlier restarts."""
-        earlier_loop = 0 if self._highest_report is None else self._highest_report.loop
-        is_first_report = self._highest_report is None and report.loop == 0
-        if report.loop > earlier_loop:
-            self.errors.record_next_loop(report.generation)
-        self._highest_report = report
+        earlier_loop = 0 if self._highest_event is None else self._highest_event.loop
+        is_first_event = self._highest_event is None and event.loop == 0
+        if event.loop > earlier_loop:
+            self.errors.record_next_loop(event.generation)
+        self._highest_event = event
 
         # An agent may miss the last steps of a loop or of a generation. So any later start is progress too, provided
         # that no generation has come that far.
-        is_start_of_run = is_first_report and report.step <= (report.loaded or 0)
+        is_start_of_run = is_first_event and event.step <= (event.loaded or 0)
         if is_start_of_run:
             return False
-        self.errors.record_progress(report.generation)
-        self.before_progress = self._total_at_start.get(report.generation, self.before_progress)
-        self._record_progress(report.at)
+        self.errors.record_progress(event.generation)
+        self.before_progress = self._total_at_start.get(event.generation, self.before_progress)
+        self._record_progress(event.at)
         return True
 
     def record_running_time(self, *, formed_at: float, now: float, has_stepped: bool) -> None:
         """Record the end of a generation that has run since `formed_at`, which may count as progress."""
-        if self._highest_report is None and now >= formed_at + PROGRESS_SECONDS:
+        if self._highest_event is None and now >= formed_at + PROGRESS_SECONDS:
             self._record_progress(now)
             if has_stepped:  # A program may load its model for minutes, and then meet the same bug in its first step.
                 self.errors.record_progress(max(self._total_at_start, default=0))
@@ -117,7 +117,7 @@ class RestartPolicy:
             now: The current time.
             seed: Determines the jitter, which keeps several runs from restarting at the same moment.
         """
-        may_have_trained = self._highest_report is None and now >= promoted_at + SHORT_GENERATION_SECONDS
+        may_have_trained = self._highest_event is None and now >= promoted_at + SHORT_GENERATION_SECONDS
         if not self.failures_without_progress or may_have_trained:
             return 0.0
         failures = min(self.failures_without_progress, len(BACKOFF_SECONDS))
@@ -136,10 +136,10 @@ class RestartPolicy:
         else:
             text = f"all {self._max_restarts} restarts are used up"
 
-        if self._highest_report is not None:
-            text += f" without progress beyond step {self._highest_report.step}"
-            if self._highest_report.total:
-                text += f"/{self._highest_report.total}"
+        if self._highest_event is not None:
+            text += f" without progress beyond step {self._highest_event.step}"
+            if self._highest_event.total:
+                text += f"/{self._highest_event.total}"
         return text
 
 

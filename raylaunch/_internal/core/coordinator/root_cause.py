@@ -2,7 +2,7 @@
 
 When one rank dies, the other ranks fail in their next collective, with errors such as "connection closed by peer".
 These are *collateral* failures. The user needs to see the *primary* failure, such as an exception in the training
-code, a segmentation fault or a lost node. The order of the reports doesn't identify it. For example, Ray reports a lost
+code, a segmentation fault or a lost node. The order of the events doesn't identify it. For example, Ray reports a lost
 node more than a second after the other ranks have noticed that their connections are broken.
 
 So the first failure opens an `Incident`, which collects further failures for a short time window. Each failure has a
@@ -186,7 +186,7 @@ class Incident:
     logged_cause: str | None = None
 
     def add(self, worker_id: int, failure: Failure, now: float) -> None:
-        """Add a worker's failure. If the worker has already failed, keep the more informative of the two reports."""
+        """Add a worker's failure. If the worker has already failed, keep the more informative of the two events."""
         earlier_failure = self.failures.get(worker_id)
         if earlier_failure is not None:
             has_better_priority = _priority(failure.ending) < _priority(earlier_failure.ending)

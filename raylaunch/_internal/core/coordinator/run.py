@@ -50,113 +50,113 @@ class StepStatistics:
     """Measures how much work was repeated. A step is repeated if an earlier generation had already reached it."""
 
     def __init__(self) -> None:
-        #: The report that supersedes all others so far. See `StepReached.is_beyond`.
-        self.report: StepReached | None = None
-        #: The final report of the last generation before `report.generation` that has reported a step.
-        self._previous_final_report: StepReached | None = None
-        #: The highest step at which a generation before `report.generation` has ended.
+        #: The event that supersedes all others so far. See `StepReached.is_beyond`.
+        self.latest: StepReached | None = None
+        #: The final event of the last generation before `latest.generation` that has reported a step.
+        self._previous_final_event: StepReached | None = None
+        #: The highest step at which a generation before `latest.generation` has ended.
         self.earlier_highest = NO_STEP
         #: Whether the step numbers of those generations are absolute. `StepSource.COUNT` starts at 0 on every restart,
         #: and each further loop of a program has its own numbers.
         self._earlier_are_absolute = True
         self._earlier_totals = StepTotals()
-        #: The sums of `StateReport.blocked` and `StateReport.seconds` over those generations.
+        #: The sums of `SaveProgress.blocked` and `SaveProgress.seconds` over those generations.
         self._earlier_blocked_seconds = 0.0
         self._earlier_loop_seconds = 0.0
         #: The start and the end of each generation's outages, in seconds since that generation's first step.
         self._outages: dict[int, list[tuple[float, float]]] = {}
 
     def record_outage(self, generation: int, *, start: float, end: float) -> None:
-        """Record that a node with ranks has been silent. Repeated reports and simultaneous outages count once."""
+        """Record that a node with ranks has been silent. Repeated events and simultaneous outages count once."""
         outages = self._outages.setdefault(generation, [])
         while outages and start <= outages[-1][1]:
             earlier_start, _ = outages.pop()
             start = min(start, earlier_start)
         outages.append((start, end))
 
-    def record(self, report: StepReached) -> bool:
-        """Record a report, and return whether it contained anything new. Several nodes report the same steps."""
-        previous_report = self.report
-        if previous_report is not None:
-            if previous_report.source is StepSource.PROGRAM and report.source is not StepSource.PROGRAM:
+    def record(self, event: StepReached) -> bool:
+        """Record an event, and return whether it contained anything new. Several nodes report the same steps."""
+        previous_event = self.latest
+        if previous_event is not None:
+            if previous_event.source is StepSource.PROGRAM and event.source is not StepSource.PROGRAM:
                 return False  # The program may count in other units than its optimizer does.
-            if not report.is_beyond(previous_report):
+            if not event.is_beyond(previous_event):
                 return False
-            if report.generation > previous_report.generation:
-                self._close_generation(previous_report)
-        self.report = report
+            if event.generation > previous_event.generation:
+                self._close_generation(previous_event)
+        self.latest = event
         return True
 
-    def _close_generation(self, final_report: StepReached) -> None:
-        """Add the final report of a generation to the figures of the earlier generations."""
+    def _close_generation(self, final_event: StepReached) -> None:
+        """Add the final event of a generation to the figures of the earlier generations."""
         self._earlier_totals = self.totals()
-        self._outages.pop(final_report.generation, None)
+        self._outages.pop(final_event.generation, None)
         self.earlier_highest = self.highest
-        self._previous_final_report = final_report
-        if final_report.source is StepSource.COUNT or final_report.loop > 0:
+        self._previous_final_event = final_event
+        if final_event.source is StepSource.COUNT or final_event.loop > 0:
             self._earlier_are_absolute = False
-        if final_report.saved is not None:
-            self._earlier_blocked_seconds += final_report.saved.blocked
-            self._earlier_loop_seconds += final_report.saved.seconds
+        if final_event.saved is not None:
+            self._earlier_blocked_seconds += final_event.saved.blocked
+            self._earlier_loop_seconds += final_event.saved.seconds
 
     def continues_previous_generation(self) -> bool:
         """Return whether the latest generation has ended beyond the previous one, whatever the numbers of their loops.
 
         A restarted program may skip its finished loops, which lowers the numbers of the remaining loops. The final
-        steps of the generations still show its progress. Earlier reports don't, because they may come from a loop that
+        steps of the generations still show its progress. Earlier events don't, because they may come from a loop that
         the program merely replays.
         """
-        report = self.report
-        previous_report = self._previous_final_report
-        if report is None or previous_report is None or report.step <= previous_report.step:
+        event = self.latest
+        previous_event = self._previous_final_event
+        if event is None or previous_event is None or event.step <= previous_event.step:
             return False
-        has_resumed_later = (report.loaded or 0) > max(0, previous_report.loaded or 0)
-        has_trained = report.step > (report.loaded or 0)
-        return has_trained and (has_resumed_later or report.step > self.earlier_highest)
+        has_resumed_later = (event.loaded or 0) > max(0, previous_event.loaded or 0)
+        has_trained = event.step > (event.loaded or 0)
+        return has_trained and (has_resumed_later or event.step > self.earlier_highest)
 
     @property
     def highest(self) -> int:
         """The highest step so far, or `NO_STEP`."""
-        if self.report is None:
+        if self.latest is None:
             return self.earlier_highest
-        return max(self.earlier_highest, self.report.step)
+        return max(self.earlier_highest, self.latest.step)
 
     @property
     def is_relative(self) -> bool:
-        """Whether the latest report counts only the steps since a restart, so that the absolute step is unknown."""
-        return self.report is not None and self.report.source is StepSource.COUNT and self.earlier_highest != NO_STEP
+        """Whether the latest event counts only the steps since a restart, so that the absolute step is unknown."""
+        return self.latest is not None and self.latest.source is StepSource.COUNT and self.earlier_highest != NO_STEP
 
     @property
     def known(self) -> bool:
         """Whether steps have been reported, and their numbers show which steps were repeated."""
-        is_in_first_loop = self.report is not None and self.report.loop == 0
+        is_in_first_loop = self.latest is not None and self.latest.loop == 0
         return is_in_first_loop and self._earlier_are_absolute and not self.is_relative
 
     @property
     def repeated_in_latest_generation(self) -> int:
-        """The number of steps that the generation of `report` has repeated."""
-        report = self.report
-        if report is None or self.earlier_highest == NO_STEP:
+        """The number of steps that the generation of `latest` has repeated."""
+        event = self.latest
+        if event is None or self.earlier_highest == NO_STEP:
             return 0
-        initial_step = report.first if report.loaded is None else report.loaded
-        last_repeated_step = min(report.step, self.earlier_highest)
+        initial_step = event.first if event.loaded is None else event.loaded
+        last_repeated_step = min(event.step, self.earlier_highest)
         return max(0, last_repeated_step - initial_step)
 
     def saved(self) -> Saved | None:
         """Return a summary of the program's snapshots and checkpoints, or None if the program doesn't use `State`."""
-        if self.report is None or self.report.saved is None:
+        if self.latest is None or self.latest.saved is None:
             return None
-        state_report = self.report.saved
-        checkpoint_step = max(0, state_report.checkpoint)
-        last_saved_step = max(checkpoint_step, state_report.snapshot)
-        blocked_seconds = self._earlier_blocked_seconds + state_report.blocked
-        loop_seconds = self._earlier_loop_seconds + state_report.seconds
+        save_progress = self.latest.saved
+        checkpoint_step = max(0, save_progress.checkpoint)
+        last_saved_step = max(checkpoint_step, save_progress.snapshot)
+        blocked_seconds = self._earlier_blocked_seconds + save_progress.blocked
+        loop_seconds = self._earlier_loop_seconds + save_progress.seconds
         return Saved(
-            snapshot_step=None if state_report.snapshot < 0 else state_report.snapshot,
-            checkpoint_step=None if state_report.checkpoint < 0 else state_report.checkpoint,
+            snapshot_step=None if save_progress.snapshot < 0 else save_progress.snapshot,
+            checkpoint_step=None if save_progress.checkpoint < 0 else save_progress.checkpoint,
             # These differences can be negative, because a step may be saved just before it is reported.
-            steps_at_risk=max(0, self.report.step - last_saved_step),
-            steps_since_checkpoint=max(0, self.report.step - checkpoint_step),
+            steps_at_risk=max(0, self.latest.step - last_saved_step),
+            steps_since_checkpoint=max(0, self.latest.step - checkpoint_step),
             overhead=blocked_seconds / loop_seconds if loop_seconds else None,
         )
 
@@ -164,14 +164,14 @@ class StepStatistics:
         """Return the totals of all generations, assuming that the steps within a generation take equally long."""
         repeated_steps, repeated_seconds, new_seconds, outage_seconds = self._earlier_totals
         repeated_steps += self.repeated_in_latest_generation
-        report = self.report
-        if report is not None and report.step > report.first:
-            last_repeated_step = min(report.step, self.earlier_highest)
-            repeated_fraction = max(0, last_repeated_step - report.first) / (report.step - report.first)
+        event = self.latest
+        if event is not None and event.step > event.first:
+            last_repeated_step = min(event.step, self.earlier_highest)
+            repeated_fraction = max(0, last_repeated_step - event.first) / (event.step - event.first)
             # An outage after the generation's last step belongs to the next recovery.
-            outages = self._outages.get(report.generation, [])
-            waited_seconds = sum(min(end, report.seconds) - start for start, end in outages if start < report.seconds)
-            training_seconds = report.seconds - waited_seconds
+            outages = self._outages.get(event.generation, [])
+            waited_seconds = sum(min(end, event.seconds) - start for start, end in outages if start < event.seconds)
+            training_seconds = event.seconds - waited_seconds
             outage_seconds += waited_seconds
             repeated_seconds += training_seconds * repeated_fraction
             new_seconds += training_seconds * (1 - repeated_fraction)
@@ -187,8 +187,8 @@ class Progress:
     highest_loop: int = 0
     #: The number of steps that the program plans to make, or 0 if it hasn't reported that number.
     total_steps: int = 0
-    #: The program's latest report. After a restart, its step may be lower than `highest_step`.
-    last_report: StepReached | None = None
+    #: The program's latest event. After a restart, its step may be lower than `highest_step`.
+    last_event: StepReached | None = None
     steps: StepStatistics = field(default_factory=StepStatistics)
     #: Whether raylaunch has observed a step in any generation.
     makes_steps: bool = False
@@ -197,17 +197,17 @@ class Progress:
     #: The user is warned if training starts over at step 0. This is the last generation that caused a warning, if any.
     started_over_in: int | None = None
 
-    def record(self, report: StepReached, *, from_latest_generation: bool) -> bool:
+    def record(self, event: StepReached, *, from_latest_generation: bool) -> bool:
         """Record a step that the program has reported, and return whether it is a new highest step."""
         if from_latest_generation:
-            self.last_report = report
-        return (report.loop, report.step) > (self.highest_loop, self.highest_step)
+            self.last_event = event
+        return (event.loop, event.step) > (self.highest_loop, self.highest_step)
 
-    def record_highest(self, report: StepReached) -> None:
+    def record_highest(self, event: StepReached) -> None:
         """Record the step that training must pass to make further progress."""
-        self.highest_loop = report.loop
-        self.highest_step = report.step
-        self.total_steps = report.total
+        self.highest_loop = event.loop
+        self.highest_step = event.step
+        self.total_steps = event.total
 
     def record_first_step(self) -> None:
         """Record that raylaunch can observe the program's steps."""
@@ -244,7 +244,7 @@ class StateHistory:
     interrupted_path: str = ""
     #: The unfinished loop of each generation, until a later generation opens that training run again.
     unfinished: dict[int, UnfinishedLoop] = field(default_factory=dict)
-    #: The first report of each borrowed directory, by path. A later report finds the directory already created.
+    #: The first event of each borrowed directory, by path. A later event finds the directory already created.
     borrowed_directories: dict[str, BorrowedDirectory] = field(default_factory=dict)
     #: The newest generation that has used a State, and the paths that it has opened but not completed.
     _generation: int = 0
@@ -393,32 +393,32 @@ class Run:
         self._warned_topics.add(topic)
         return is_first
 
-    def record_step(self, report: StepReached, *, from_latest_generation: bool) -> bool:
+    def record_step(self, event: StepReached, *, from_latest_generation: bool) -> bool:
         """Record a step from any source, and return whether the program itself has reported progress."""
         steps = self.progress.steps
-        is_new = steps.record(report)
+        is_new = steps.record(event)
         if is_new:
             repeated_steps = steps.repeated_in_latest_generation if steps.known else None
-            self.incidents.record_repeated_steps(report.generation, repeated_steps)
+            self.incidents.record_repeated_steps(event.generation, repeated_steps)
 
-        if report.source is not StepSource.PROGRAM:
+        if event.source is not StepSource.PROGRAM:
             return False
-        is_highest = self.progress.record(report, from_latest_generation=from_latest_generation)
-        return is_highest and self._record_highest_step(report)
+        is_highest = self.progress.record(event, from_latest_generation=from_latest_generation)
+        return is_highest and self._record_highest_step(event)
 
     def record_final_step(self, generation: int) -> None:
         """Record that a generation has ended. Its final step may show progress that `record_step` couldn't see."""
         progress = self.progress
-        report = progress.steps.report
-        if report is None or report.generation != generation or report.source is not StepSource.PROGRAM:
+        event = progress.steps.latest
+        if event is None or event.generation != generation or event.source is not StepSource.PROGRAM:
             return
-        may_have_skipped_loops = (report.loop, report.step) < (progress.highest_loop, progress.highest_step)
+        may_have_skipped_loops = (event.loop, event.step) < (progress.highest_loop, progress.highest_step)
         if may_have_skipped_loops and progress.steps.continues_previous_generation():
-            self._record_highest_step(report)
+            self._record_highest_step(event)
 
-    def _record_highest_step(self, report: StepReached) -> bool:
-        self.progress.record_highest(report)
-        return self.restarts.record_highest_step(report)
+    def _record_highest_step(self, event: StepReached) -> bool:
+        self.progress.record_highest(event)
+        return self.restarts.record_highest_step(event)
 
     def seed_of(self, generation: int) -> int:
         """Return the seed for the ranks of a new generation.

@@ -144,7 +144,7 @@ class PlacementState:
     avoided_silent_nodes: set[str] = field(default_factory=set)
     #: The constraints with which the pending growth groups were requested.
     growth_constraints: NodeConstraints = field(default_factory=NodeConstraints)
-    #: The latest report on the requests of other jobs and runs.
+    #: The latest event on the requests of other jobs and runs.
     others: OthersWaiting = field(default_factory=lambda: OthersWaiting(waiting=False))
     #: The waits of those requests, by a request's name and its position among the requests with that name.
     _waits: dict[tuple[str, int], Wait] = field(default_factory=dict)

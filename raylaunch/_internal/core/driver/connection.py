@@ -312,7 +312,7 @@ def _adopt_credentials(address: str) -> None:
 #: The names of the Ray sessions that `_start_private_ray` has started.
 _own_sessions: set[str] = set()
 #: How many seconds Ray took to start. `take_start_seconds` resets the value.
-_unreported_start_seconds = 0.0
+_uncounted_start_seconds = 0.0
 
 
 @_preserving_random_state()
@@ -323,7 +323,7 @@ def _start_private_ray(spec: RunSpec, init_options: Mapping[str, Any]) -> None:
     terminal, `timeout` or a batch system, would kill Ray before the driver could stop the run. Ray's processes are
     therefore started in Unix sessions of their own. The kernel still kills them when the driver exits.
     """
-    global _unreported_start_seconds  # noqa: PLW0603 - a process has only one connection to Ray
+    global _uncounted_start_seconds  # noqa: PLW0603 - a process has only one connection to Ray
     started_at = time.monotonic()
     auth_token.provide_token(has_followers=False)
     outage_variables = own_ray.outage_variables(own_ray.outage_seconds(spec.timeouts.unreachable))
@@ -347,7 +347,7 @@ def _start_private_ray(spec: RunSpec, init_options: Mapping[str, Any]) -> None:
         raise ConnectionError(
             f"Ray can't start on this machine: {error}. RAY_TMPDIR selects another directory for its files"
         ) from error
-    _unreported_start_seconds = time.monotonic() - started_at
+    _uncounted_start_seconds = time.monotonic() - started_at
     _own_sessions.add(ray.get_runtime_context().get_session_name())
 
 
@@ -405,9 +405,9 @@ def cpus_to_declare(spec: RunSpec) -> int:
 
 def take_start_seconds() -> float:
     """Return how many seconds Ray took to start, and reset the value to 0, because only the first run had to wait."""
-    global _unreported_start_seconds  # noqa: PLW0603 - see `_start_private_ray`
-    seconds = _unreported_start_seconds
-    _unreported_start_seconds = 0.0
+    global _uncounted_start_seconds  # noqa: PLW0603 - see `_start_private_ray`
+    seconds = _uncounted_start_seconds
+    _uncounted_start_seconds = 0.0
     return seconds
 
 

@@ -25,7 +25,7 @@ from raylaunch._internal.options import RunSpec, count_fitting
 Resources = Mapping[str, Mapping[str, float]]
 
 #: A long queue would fill the journal. Beyond this number, only the requests that the run could help are reported.
-MAX_REPORTED_REQUESTS = 8
+MAX_LISTED_REQUESTS = 8
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,12 +91,12 @@ def assess(
     suitable_nodes = set(own_counts if own_counts and spec.placement_strategy == "STRICT_PACK" else capacities)
     own_request = next((request for request in requests if request.run == spec.run_id), None)
     requests = [request for request in requests if not request.is_optional]
-    reported = []
+    listed = []
     if own_request is None or own_request.is_optional:
         # A request that needs the run's minimum can't start before the run ends.
         total = changed(total, taken=[bundle for bundle in own_bundles if not bundle.growth_group])
     elif blocked_run := _blocked_run(own_request, requests, reservations, free):
-        reported.append(blocked_run)
+        listed.append(blocked_run)
 
     # Ray 2.60 places no new group before the lost bundles of the run's minimum group (ray#65970).
     repair: list[Reservation] = []
@@ -116,9 +116,9 @@ def assess(
         # If the request waits for other jobs too, the run only refrains from growing where the request waits.
         unused = [bundle for bundle in borrowed if bundle.node in nodes and bundle.growth_group not in used_groups]
         groups = tuple(bundle.growth_group for bundle in (unused if needed is None else repair + needed))
-        if groups or (nodes and len(reported) < MAX_REPORTED_REQUESTS):
+        if groups or (nodes and len(listed) < MAX_LISTED_REQUESTS):
             turn = _count_earlier_lenders(spec.run_id, request, reservations, free) if needed else 0
-            reported.append(WaitingRequest(name=request.name, needed_groups=groups, turn=turn))
+            listed.append(WaitingRequest(name=request.name, needed_groups=groups, turn=turn))
 
         if needed is not None:  # One restart can serve several requests, so the next request sees the remainder.
             borrowed = [bundle for bundle in borrowed if bundle not in needed]
@@ -127,7 +127,7 @@ def assess(
     nodes_for_growth = {node for node in suitable_nodes if own_counts[node] < capacities.get(node, 0)}
     blocks_growth = bool(contested_nodes) and nodes_for_growth <= contested_nodes
     return OthersWaiting(
-        waiting=blocks_growth, requests=tuple(reported), nodes=() if blocks_growth else tuple(sorted(contested_nodes))
+        waiting=blocks_growth, requests=tuple(listed), nodes=() if blocks_growth else tuple(sorted(contested_nodes))
     )
 
 

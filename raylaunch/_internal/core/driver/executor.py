@@ -294,9 +294,9 @@ class Executor:
             self._groups[command.group] = loop.create_task(self._borrowed.take(command))
         else:
             self._groups[command.group] = loop.run_in_executor(None, placement.create_group, self._spec, command)
-        self._background.start(self._report_placement(command.group))
+        self._background.start(self._post_placement(command.group))
 
-    async def _report_placement(self, group_id: int) -> None:
+    async def _post_placement(self, group_id: int) -> None:
         """Wait for a placement group and post `BundlesPlaced` or `BundlesLost`, unless it is released first."""
         try:
             nodes = await self._wait_for_placement(group_id)
@@ -316,14 +316,14 @@ class Executor:
             await group.ready()
             nodes = await asyncio.get_running_loop().run_in_executor(None, placement.nodes_of, group)
 
-        await self._report_new_nodes(nodes)
+        await self._post_new_nodes(nodes)
         if group_id in self._groups:
             self._bundle_nodes[group_id] = nodes
             self._previously_used_nodes.update(nodes)
             self._prestarted_nodes.difference_update(nodes)
         return nodes
 
-    async def _report_new_nodes(self, nodes: Sequence[str]) -> None:
+    async def _post_new_nodes(self, nodes: Sequence[str]) -> None:
         """Post the name and the topology domain of each node that is new to the run."""
         label = self._spec.topology_label
         if any(node not in self._nodes.names for node in nodes):

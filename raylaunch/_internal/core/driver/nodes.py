@@ -33,7 +33,7 @@ from raylaunch._internal.core.node.ray_errors import AGENT_LOST, RefusedError, e
 from raylaunch._internal.core.protocol.commands import BorrowedDirectory, Command
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.inline import to_pieces
-from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReport, CommandBatch
+from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReply, CommandBatch
 from raylaunch._internal.core.system.background import Background, restart_after_errors
 from raylaunch._internal.options import MAX_RETRANSMISSION_SECONDS
 from raylaunch.errors import Ending, EndKind, short_id
@@ -304,7 +304,7 @@ class Nodes:
         initial_batches = list(link.unacknowledged.values())
         while self._is_open(link):
             try:
-                report = await link.actor.next_report.remote(link.last_received_event, initial_batches)
+                reply = await link.actor.next_reply.remote(link.last_received_event, initial_batches)
             except ray.exceptions.ActorUnavailableError:  # The connection has failed, but the agent may be alive.
                 await asyncio.sleep(RETRY_INTERVAL)
                 _resend(link)
@@ -317,13 +317,13 @@ class Nodes:
                 return
             else:
                 initial_batches = []
-                self._handle_report(link, report)
+                self._handle_reply(link, reply)
 
-    def _handle_report(self, link: NodeLink, report: AgentReport) -> None:
+    def _handle_reply(self, link: NodeLink, reply: AgentReply) -> None:
         """Pass on the events in an agent's reply, skipping any events that were received before."""
-        self._acknowledge(link, report.last_applied)
-        duplicate_count = link.last_received_event + 1 - report.first
-        new_events = report.events[duplicate_count:]
+        self._acknowledge(link, reply.last_applied)
+        duplicate_count = link.last_received_event + 1 - reply.first
+        new_events = reply.events[duplicate_count:]
         for event in new_events:
             link.last_received_event += 1  # If the handler fails, the next poll returns the remaining events.
             self._on_event(event)

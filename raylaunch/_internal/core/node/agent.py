@@ -29,7 +29,7 @@ How failures are reported
    emits `WorkerFailed`. Within the agent, a failure before training is raised as a `WorkerFailedError`.
 2. The worker's process dies. `deaths.py` determines the cause, and the agent emits `WorkerLost`.
 3. A call to the worker raises any other exception. This is usually a side effect of case 2, which gives the more
-   precise cause. `_handle_call_error` decides whether the exception needs a report of its own.
+   precise cause. `_handle_call_error` decides whether the exception needs an event of its own.
 
 If the agent itself dies, its reaper kills the processes that remain (`reaper.py`). The driver then starts another
 agent on the node. The successive agents of a node are called incarnations.
@@ -96,7 +96,7 @@ from raylaunch._internal.core.protocol.events import (
 )
 from raylaunch._internal.core.protocol.exit_record import REPLACED
 from raylaunch._internal.core.protocol.inline import from_pieces
-from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReport, CommandBatch, UserMessage
+from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReply, CommandBatch, UserMessage
 from raylaunch._internal.core.protocol.rank_command import NODE_COMMAND_FILE
 from raylaunch._internal.core.protocol.worker_calls import describe_exit_timeout
 from raylaunch._internal.core.system import cuda_driver, shared_folders
@@ -173,7 +173,7 @@ class NodeAgent:
         claim_directory(self._directory, agent_process)
 
         self._driver = DriverLink(self._execute_batch)
-        forward_errors(self._report_own_error)
+        forward_errors(self._emit_own_error)
         self._output = OutputReader()
         self._workers: dict[int, NodeWorker] = {}
 
@@ -193,7 +193,7 @@ class NodeAgent:
                     shutil.rmtree(self._directory, ignore_errors=True)
 
         self._deaths = DeathMonitor(
-            config.token, self._directory, self._worker_kind, on_lost=self._report_lost, on_exiting=self._report_exiting
+            config.token, self._directory, self._worker_kind, on_lost=self._emit_lost, on_exiting=self._emit_exiting
         )
         self._relay = HeartbeatRelay(
             coordinator,
@@ -243,7 +243,7 @@ class NodeAgent:
             emit=self._emit,
             output=self._output,
             call_failed=self._handle_call_error,
-            report_exiting=self._report_exiting,
+            emit_exiting=self._emit_exiting,
             wait_for_gpu_release=self._wait_for_gpu_release,
         )
         # The plugins come first, because they remove their settings from the config that the workers receive.
@@ -260,8 +260,8 @@ class NodeAgent:
     async def last_applied(self) -> int:
         return self._driver.last_applied
 
-    async def next_report(self, received: int, initial_batches: Sequence[CommandBatch]) -> AgentReport:
-        """Wait for new events, and return them. See `DriverLink.next_report`.
+    async def next_reply(self, received: int, initial_batches: Sequence[CommandBatch]) -> AgentReply:
+        """Wait for new events, and return them. See `DriverLink.next_reply`.
 
         The driver passes its first commands in `initial_batches`, which saves one call of `apply` per node.
         """
@@ -269,7 +269,7 @@ class NodeAgent:
             self._background.start(self._clean_up_earlier_agents())
         for batch in initial_batches:
             self._driver.apply(batch)
-        return await self._driver.next_report(received)
+        return await self._driver.next_reply(received)
 
     async def result(self, worker: int) -> Any:
         """Collect the return value of a rank.
@@ -374,7 +374,7 @@ class NodeAgent:
             process = await worker.start()
             self._register_process(worker_id, worker, process, devices)
         except WorkerFailedError as failure:
-            self._report_lost(worker_id, failure.ending)
+            self._emit_lost(worker_id, failure.ending)
             return
         except Exception as error:
             self._handle_call_error(worker_id, error)
@@ -429,7 +429,7 @@ class NodeAgent:
     async def _run_early_imports(self, worker_id: int, worker: NodeWorker, record: Path | None) -> None:
         """Make a spare import the libraries in `record`, and report that the spare is ready again.
 
-        `record` is a file that lists the imports of a rank. The coordinator expects the report even without this file.
+        `record` is a file that lists the imports of a rank. The coordinator expects the event even without this file.
         """
         try:
             pinned_fields = () if record is None else await worker.import_early(record)
@@ -664,18 +664,18 @@ class NodeAgent:
                 plugin.worker_ended(event.worker)
         self._driver.emit(event)
 
-    def _report_own_error(self, summary: str, text: str) -> None:
+    def _emit_own_error(self, summary: str, text: str) -> None:
         """Show an error of this agent to the user, unless any agent has reported the same error before."""
         self._emit(UserMessage(f"in the agent on {socket.gethostname()}, {text}", topic=summary))
 
-    def _report_lost(self, worker_id: int, ending: Ending, killed: bool | None = None) -> None:
+    def _emit_lost(self, worker_id: int, ending: Ending, killed: bool | None = None) -> None:
         """Remove a worker whose process has exited, and report the loss. See `WorkerLost.killed` for `killed`."""
         self._steps.forget(worker_id)
         if worker_id in self._workers:
             self._workers.pop(worker_id).close()
         self._emit(WorkerLost(worker=worker_id, ending=ending, killed=killed))
 
-    def _report_exiting(self, worker_id: int, ending: Ending) -> None:
+    def _emit_exiting(self, worker_id: int, ending: Ending) -> None:
         """Report why a process is exiting, without waiting for the exit to complete.
 
         An exit can take seconds, and by then the coordinator may have chosen another failure as the root cause.
@@ -690,7 +690,7 @@ class NodeAgent:
         ending = ending_from(error)
         is_watched = worker_id in self._deaths
         if worker_id in self._workers and not is_watched:
-            self._report_lost(worker_id, ending)
+            self._emit_lost(worker_id, ending)
             return
 
         may_still_run = is_watched and not isinstance(error, WorkerGoneError)

@@ -71,7 +71,7 @@ from raylaunch.errors import Ending, EndKind
 LOG_READ_TIMEOUT = 1.0
 #: How long a worker may take to report its error before it is killed, in seconds.
 #: The thread that records the error must first acquire the GIL.
-REPORT_TIMEOUT = 0.1
+OWN_ERROR_TIMEOUT = 0.1
 #: Timeout for a dead worker's children to exit after SIGKILL, in seconds.
 KILL_TIMEOUT = 3.0
 #: The delay before /proc is scanned for a dead worker's descendants, in seconds. It lets one scan cover several deaths.
@@ -111,7 +111,7 @@ class DeathMonitor:
         self._on_exiting = on_exiting
         self._handles: dict[int, ProcessHandle] = {}
         #: The watched workers for which `on_lost` hasn't been called yet.
-        self._unreported: set[int] = set()
+        self._unannounced: set[int] = set()
         #: The workers that were still running when `kill` sent them SIGKILL.
         self._killed: set[int] = set()
         self._exit_occurred = asyncio.Event()
@@ -124,7 +124,7 @@ class DeathMonitor:
 
     def __contains__(self, worker: object) -> bool:
         """Return whether a worker is being watched, which guarantees that its death will be reported."""
-        return worker in self._unreported
+        return worker in self._unannounced
 
     def exit_record(self, worker: int) -> Path | None:
         """Return the path of a worker's exit record, or None if the worker has no running process."""
@@ -135,7 +135,7 @@ class DeathMonitor:
         """Watch a worker's process. Raises OSError if the agent is out of file descriptors."""
         handle = ProcessHandle(process)
         self._handles[worker] = handle
-        self._unreported.add(worker)
+        self._unannounced.add(worker)
         if handle.has_pidfd:
             asyncio.get_running_loop().add_reader(handle.fileno(), self._on_exit, worker)
         else:
@@ -144,7 +144,7 @@ class DeathMonitor:
     async def kill(self, workers: Sequence[int], *, collect_errors: bool) -> None:
         """Send SIGKILL to workers. A worker that is already exiting may be the root cause, and is reported instead.
 
-        If `collect_errors` is set, each worker first has `REPORT_TIMEOUT` to record a pending exception and exit.
+        If `collect_errors` is set, each worker first has `OWN_ERROR_TIMEOUT` to record a pending exception and exit.
         """
         if collect_errors:
             await self._request_exits(workers)
@@ -154,7 +154,7 @@ class DeathMonitor:
             if handle is None or worker in self._killed:
                 continue
             if handle.exiting():
-                self._background.start(self._report_exiting(worker, handle.process, handle.exit_status()))
+                self._background.start(self._emit_exiting(worker, handle.process, handle.exit_status()))
             else:
                 self._killed.add(worker)
                 handle.kill(signal.SIGKILL)
@@ -215,14 +215,14 @@ class DeathMonitor:
 
     async def _wait_for_exits(self, workers: list[int]) -> None:
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + REPORT_TIMEOUT
+        deadline = loop.time() + OWN_ERROR_TIMEOUT
         while any(worker in self._handles for worker in workers) and loop.time() < deadline:
             self._exit_occurred.clear()
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._exit_occurred.wait(), deadline - loop.time())
 
     def _on_exit(self, worker: int) -> None:
-        """Stop watching a process that has exited, and schedule its report and its cleanup."""
+        """Stop watching a process that has exited, and schedule its event and its cleanup."""
         handle = self._handles.pop(worker)
         process = handle.process
         self._exit_occurred.set()
@@ -232,20 +232,20 @@ class DeathMonitor:
         cleanup_is_running = bool(self._awaiting_cleanup)
         if not cleanup_is_running:
             self._background.start(self._clean_up())
-        report = self._report_lost(worker, process, handle.exit_status())
-        self._awaiting_cleanup[process] = self._background.start(report)
+        emitting = self._emit_lost(worker, process, handle.exit_status())
+        self._awaiting_cleanup[process] = self._background.start(emitting)
         handle.close()
 
-    async def _report_exiting(self, worker: int, process: Process, status: int | None) -> None:
+    async def _emit_exiting(self, worker: int, process: Process, status: int | None) -> None:
         ending = await self._determine_ending(worker, process, status)
         if ending is None or ending.message == REPLACED:  # The cause is unknown, or the agent requested the exit.
             return
-        if worker in self._unreported:
+        if worker in self._unannounced:
             self._on_exiting(worker, ending)
 
-    async def _report_lost(self, worker: int, process: Process, status: int | None) -> None:
+    async def _emit_lost(self, worker: int, process: Process, status: int | None) -> None:
         ending = await self._determine_ending(worker, process, status) or NO_STATUS
-        self._unreported.discard(worker)
+        self._unannounced.discard(worker)
         killed_by_agent = worker in self._killed or ending.message == REPLACED
         self._on_lost(worker, ending, killed_by_agent)
         self._killed.discard(worker)

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from raylaunch._internal.core.node.rank_output import Followers, Output, Reader, Source
-from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReport, CommandBatch
+from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReply, CommandBatch
 from raylaunch._internal.core.system.background import log_failure
 
 
@@ -53,7 +53,7 @@ class DriverLink:
         self._events.append(event)
         self._event_added.set()
 
-    async def next_report(self, received: int) -> AgentReport:
+    async def next_reply(self, received: int) -> AgentReply:
         """Discard the events up to number `received`. Then wait until there are newer events, and return them."""
         if received > self._acknowledged:
             del self._events[: received - self._acknowledged]
@@ -61,7 +61,7 @@ class DriverLink:
         while not self._events:
             self._event_added.clear()
             await self._event_added.wait()
-        return AgentReport(last_applied=self.last_applied, first=self._acknowledged + 1, events=tuple(self._events))
+        return AgentReply(last_applied=self.last_applied, first=self._acknowledged + 1, events=tuple(self._events))
 
 
 # -- the ranks' output ------------------------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ A helper is a plain Python process that Ray doesn't know about, so it can outliv
 
 1. The agent calls `start_helper`, which runs the `main` function of a module in a new interpreter.
 2. `main` calls `detach`, which forks a daemon and reads the helper's settings from stdin.
-3. The daemon calls `report_started`, which sends its pid to the agent. `start_helper` then returns.
+3. The daemon calls `announce_start`, which sends its pid to the agent. `start_helper` then returns.
 
 The helper's stderr goes to a log file in the agent's directory, from which error messages can quote. A worker has such
 a log file too, called its startup log, until it is promoted.
@@ -122,7 +122,7 @@ def detach() -> Any:
     return settings
 
 
-def report_started() -> None:
+def announce_start() -> None:
     """Report this process's pid and start time to `start_helper`, on stdout."""
     os.write(1, f"{os.getpid()} {start_time(os.getpid())}\n".encode())
     devnull = os.open(os.devnull, os.O_WRONLY)

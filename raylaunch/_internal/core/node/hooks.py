@@ -40,7 +40,7 @@ class AgentServices:
     #: Reports that a call to a worker has raised an exception, given the worker id and the exception.
     call_failed: Callable[[int, Exception], None]
     #: Reports that a worker's process has begun to exit, given the worker id and the cause.
-    report_exiting: Callable[[int, Ending], None]
+    emit_exiting: Callable[[int, Ending], None]
     #: Waits until the given earlier processes of a slot have released its GPUs. The second argument describes the
     #: caller in messages, as in "rank 3 on host-a". Raises `WorkerFailedError` on timeout.
     wait_for_gpu_release: Callable[[Sequence[Process], str], Awaitable[None]]

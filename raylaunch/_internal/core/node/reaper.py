@@ -24,7 +24,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from raylaunch._internal.core.node.helper_process import detach, report_started, start_helper
+from raylaunch._internal.core.node.helper_process import announce_start, detach, start_helper
 from raylaunch._internal.core.node.processes import (
     ProcessHandle,
     find_descendants,
@@ -126,7 +126,7 @@ def _wait_for_next_exit(handles: dict[Process, ProcessHandle], raylet_handle: Pr
 
 def main() -> None:
     settings: _ReaperSettings = detach()
-    report_started()
+    announce_start()
     wait_for_exit(settings.agent, settings.lease)
 
     if settings.workers_are_actors:  # Ray 2.60 would let the actors run for another 5 s.

@@ -15,7 +15,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raylaunch._internal.core.protocol.control_page import RankSteps, control_page_path, read_steps
-from raylaunch._internal.core.protocol.events import Event, FirstStep, SaveChecked, StateReport, StepReached, StepSource
+from raylaunch._internal.core.protocol.events import (
+    Event,
+    FirstStep,
+    SaveChecked,
+    SaveProgress,
+    StepReached,
+    StepSource,
+)
 from raylaunch._internal.core.system.background import restart_after_errors
 
 #: The longest interval between two polls, in seconds.
@@ -26,7 +33,7 @@ FIRST_STEP_POLL_INTERVAL = 0.02
 FIRST_STEP_POLL_SHARE = 0.001
 #: All ranks take the same steps, so only the first node reports after every poll. The other nodes report at this
 #: interval, and when a rank finishes. Otherwise a month on 64 nodes would add 2 GB of steps to the journal.
-OTHER_NODES_REPORT_INTERVAL = 600.0
+OTHER_NODES_EVENT_INTERVAL = 600.0
 #: After a notice, the first node polls at this interval until State has saved, but at most for `SAVE_POLL_SECONDS`.
 SAVE_POLL_INTERVAL = 0.25
 SAVE_POLL_SECONDS = 600.0
@@ -65,9 +72,9 @@ class StepMonitor:
         #: The step of the most advanced rank in the current generation.
         self._latest_step: StepReached | None = None
         #: The last step that was sent to the coordinator.
-        self._reported_step: StepReached | None = None
+        self._emitted_step: StepReached | None = None
         self._generation = 0
-        self._reported_at = time.monotonic()
+        self._emitted_at = time.monotonic()
         self._poll_task: asyncio.Task[None] | None = None
         #: The task that polls for the generation's first step, or None once that step has been reported.
         self._first_step_task: asyncio.Task[None] | None = None
@@ -79,7 +86,7 @@ class StepMonitor:
         if generation > self._generation:  # The step count may go back, because a generation may repeat steps.
             self._generation = generation
             self._latest_step = None
-            self._reported_step = None
+            self._emitted_step = None
             if self._first_step_task is not None:
                 self._first_step_task.cancel()
             self._first_step_task = asyncio.get_running_loop().create_task(self._poll_first_step())
@@ -93,12 +100,12 @@ class StepMonitor:
         """
         if worker not in self._ranks:
             return RankSteps()
-        self._report_first_step()
+        self._emit_first_step()
         rank = self._ranks.pop(worker)
         steps = rank.read_progress()
         self._record_step(rank, steps)
         self._poll(list(self._ranks.values()))  # Another rank may be further ahead.
-        self._report_step()
+        self._emit_step()
         return steps
 
     def watch_save(self, *, until_exit: bool) -> None:
@@ -118,7 +125,7 @@ class StepMonitor:
             latest = self._latest_step
             if not ranks or latest is None or latest.saved is None:
                 return
-            self._report_step()
+            self._emit_step()
             if step_at_notice is None:
                 step_at_notice = latest.step
             if latest.saved.checkpoint >= step_at_notice and not until_exit:
@@ -152,16 +159,16 @@ class StepMonitor:
         if self._latest_step is None or not self._latest_step.is_beyond(step):
             self._latest_step = step
 
-    def _report_step(self) -> None:
-        """Emit `StepReached` if training has advanced since the last report."""
+    def _emit_step(self) -> None:
+        """Emit `StepReached` if training has advanced since the last event."""
         if self._latest_step is None:
             return
-        if self._reported_step is None or self._latest_step.is_beyond(self._reported_step):
-            self._reported_step = self._latest_step
-            self._reported_at = time.monotonic()
+        if self._emitted_step is None or self._latest_step.is_beyond(self._emitted_step):
+            self._emitted_step = self._latest_step
+            self._emitted_at = time.monotonic()
             self._emit(self._latest_step)
 
-    def _report_first_step(self) -> None:
+    def _emit_first_step(self) -> None:
         """Emit `FirstStep` if a rank has finished a step, but only once per generation."""
         if self._first_step_task is None:
             return
@@ -174,12 +181,12 @@ class StepMonitor:
 
     @restart_after_errors
     async def _poll_first_step(self) -> None:
-        """Poll frequently until `_report_first_step` finds a step and cancels this task."""
+        """Poll frequently until `_emit_first_step` finds a step and cancels this task."""
         started_at = time.monotonic()
         while True:
             interval = max(FIRST_STEP_POLL_INTERVAL, FIRST_STEP_POLL_SHARE * (time.monotonic() - started_at))
             await asyncio.sleep(min(interval, POLL_INTERVAL))
-            self._report_first_step()
+            self._emit_first_step()
 
     @restart_after_errors
     async def _poll_loop(self) -> None:
@@ -187,8 +194,8 @@ class StepMonitor:
             await asyncio.sleep(self._interval)
             await asyncio.get_running_loop().run_in_executor(None, self._poll, list(self._ranks.values()))
             is_first_node = any(rank.node_rank == 0 for rank in self._ranks.values())
-            if is_first_node or time.monotonic() >= self._reported_at + OTHER_NODES_REPORT_INTERVAL:
-                self._report_step()
+            if is_first_node or time.monotonic() >= self._emitted_at + OTHER_NODES_EVENT_INTERVAL:
+                self._emit_step()
             for hook in self._after_poll:
                 await hook()
 
@@ -198,9 +205,9 @@ def _step_reached(steps: RankSteps, generation: int) -> StepReached | None:
 
     Steps that the program reports itself take precedence over the count of optimizer steps.
     """
-    program_reports_steps = steps.reached >= 0
-    if program_reports_steps:
-        report = StepReached(
+    program_counts_steps = steps.reached >= 0
+    if program_counts_steps:
+        event = StepReached(
             step=steps.reached,
             generation=generation,
             loop=steps.loop,
@@ -210,8 +217,8 @@ def _step_reached(steps: RankSteps, generation: int) -> StepReached | None:
             loaded=steps.loaded,
             answers_notices=steps.polls_for_notices,
         )
-        report.saved = None if steps.saved is None else StateReport(*steps.saved)
-        return report
+        event.saved = None if steps.saved is None else SaveProgress(*steps.saved)
+        return event
 
     if not steps.optimizer_steps:
         return None

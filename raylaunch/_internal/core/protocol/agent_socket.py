@@ -21,7 +21,7 @@ IS_CURRENT = "is_current"
 #: Reports that the given worker is alive. The agent replies once the coordinator has confirmed the heartbeat.
 HEARTBEAT = "heartbeat"
 #: Asks the agent to show a `text` to the user. Of the messages with the same nonempty `topic`, only the first is shown.
-SHOW_MESSAGE = "notice"
+SHOW_MESSAGE = "message"
 #: Asks the agent to emit a `StateUsed` event with the given fields.
 STATE_USED = "state_used"
 #: Asks the agent to check, once, that the driver sees a directory. The reply is whether the check is still in progress.

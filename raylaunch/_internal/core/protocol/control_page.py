@@ -43,7 +43,7 @@ REASON_BYTES = 200
 
 
 class SaveStatistics(NamedTuple):
-    """The figures that `raylaunch.State` publishes. The fields correspond to the fields of `events.StateReport`."""
+    """The figures that `raylaunch.State` publishes. The fields correspond to the fields of `events.SaveProgress`."""
 
     snapshot_step: int
     checkpoint_step: int
@@ -68,9 +68,9 @@ class RankSteps:
     #: The planned number of steps, or 0 if the program hasn't reported it.
     total: int = 0
     #: The reported step from which the training speed is measured. The rank's first step includes warm-up, so the
-    #: measurement begins with the report that follows that step.
+    #: measurement begins with the update that follows that step.
     first: int = 0
-    #: The time from the report of `first` to the latest progress update.
+    #: The time from the update of `first` to the latest progress update.
     seconds: float = 0.0
     #: The number of optimizer steps since the program last reported a step.
     since: int = 0

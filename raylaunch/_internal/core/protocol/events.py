@@ -21,7 +21,7 @@ from raylaunch._internal.core.protocol.commands import BorrowedDirectory
 from raylaunch._internal.options import RunSpec
 from raylaunch.errors import SIGTERM, Ending
 
-#: A `StateReport` contains this step number if nothing has been saved.
+#: A `SaveProgress` contains this step number if nothing has been saved.
 NO_STEP = -1
 
 
@@ -311,7 +311,7 @@ class StepSource(str, enum.Enum):
 
 
 @dataclass(frozen=True, order=True)
-class StateReport:
+class SaveProgress:
     """The latest saves of a rank's `raylaunch.State`, and the time that saving has cost in this generation."""
 
     #: The steps of the last committed snapshot and of the last committed checkpoint.
@@ -337,7 +337,7 @@ class StepReached(Event):
     loaded: int | None = None
     source: StepSource = StepSource.PROGRAM
     #: None if the program doesn't use `State`.
-    saved: StateReport | None = None
+    saved: SaveProgress | None = None
     #: The number of loops that the rank has left behind. A new loop begins when the program reports a lower step.
     loop: int = 0
     #: Whether the program polls for notices, so that a planned change loses no steps.
@@ -351,9 +351,9 @@ class StepReached(Event):
         """
         return self._sort_key() > previous._sort_key()
 
-    def _sort_key(self) -> tuple[int, bool, int, int, StateReport]:
-        is_reported_by_program = self.source is StepSource.PROGRAM
-        return self.generation, is_reported_by_program, self.loop, self.step, self.saved or StateReport()
+    def _sort_key(self) -> tuple[int, bool, int, int, SaveProgress]:
+        is_counted_by_program = self.source is StepSource.PROGRAM
+        return self.generation, is_counted_by_program, self.loop, self.step, self.saved or SaveProgress()
 
 
 class StateAction(str, enum.Enum):

@@ -1,7 +1,7 @@
 """The messages between the driver and a node's agent.
 
 The driver (`driver/nodes.py`) sends the coordinator's commands for a node in a `CommandBatch`. The agent sends events
-for the coordinator and messages for the user in an `AgentReport`.
+for the coordinator and messages for the user in an `AgentReply`.
 
 When a Ray call fails, the caller can't tell whether the call was executed. Batches and events therefore carry sequence
 numbers. Each side resends its messages until they are acknowledged, and ignores any duplicates that it receives.
@@ -49,7 +49,7 @@ AgentEvent: TypeAlias = object
 
 
 @dataclass(frozen=True)
-class AgentReport:
+class AgentReply:
     """An agent's reply to the driver's poll for events."""
 
     #: The sequence number of the last `CommandBatch` that the agent has applied. It serves as the acknowledgment.

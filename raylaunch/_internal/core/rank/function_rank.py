@@ -80,7 +80,7 @@ if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
 #: Tell the user if threads or exit handlers are still running this many seconds after train_fn has returned.
-EXIT_NOTICE_SECONDS = 5.0
+SLOW_EXIT_SECONDS = 5.0
 #: The message of the error that a second call of `init_process_group` raises (torch 2.13).
 _SECOND_JOIN = "initialize the default process group twice"
 #: pdb quits as soon as it reads the empty stdin of a function's rank.
@@ -361,7 +361,7 @@ def _rank_label() -> str:
 
 @contextlib.contextmanager
 def _announced_if_slow(config: WorkerConfig) -> Iterator[None]:
-    timer = threading.Timer(EXIT_NOTICE_SECONDS, _announce_slow_exit, (config,))
+    timer = threading.Timer(SLOW_EXIT_SECONDS, _announce_slow_exit, (config,))
     timer.daemon = True
     timer.start()
     yield

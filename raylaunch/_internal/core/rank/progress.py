@@ -1,7 +1,7 @@
 """Counts a rank's optimizer steps, so that the agent can see progress without any change to the user's program.
 
 A global torch optimizer hook writes the count to the rank's control page, which the agent polls (`node/steps.py`). If
-the program reports its steps itself (`step_loop.py`), those reports take precedence. See ADR 30.
+the program reports its steps itself (`step_loop.py`), those updates take precedence. See ADR 30.
 
 A program may have several optimizers, as a GAN does, so only one optimizer is tracked: the first that takes a step.
 Optimizers such as Adam keep a `step` counter in their state. That counter is saved in checkpoints, so it also reveals

@@ -68,7 +68,7 @@ class _Vote(NamedTuple):
         return self.notice_code % 2 == 1
 
 
-class _FirstReport(NamedTuple):
+class _FirstUpdate(NamedTuple):
     """The first step that a program reported, and the number of optimizer steps that it had taken by then."""
 
     step: int
@@ -146,8 +146,8 @@ class StepLoop:
         self.has_storage = True
         self._reducer = MaxReducer()
         self._last_handled_notice = 0
-        #: The program's first report. It is kept until a second report allows `_refine_resumed_step` to use it.
-        self._first_report: _FirstReport | None = None
+        #: The program's first update. It is kept until a second update allows `_refine_resumed_step` to use it.
+        self._first_update: _FirstUpdate | None = None
         #: Whether `between` has returned False. This differs from `page.left`, which `poll_notice` also sets.
         self._has_exited_loop = False
         self._pid = os.getpid()
@@ -177,21 +177,21 @@ class StepLoop:
             before_step: Whether the program reports before each step. Otherwise it reports after each step.
         """
         page = self.page
-        is_first_report = not page.reached
+        is_first_update = not page.reached
         is_next_loop = self._begins_next_loop(step)
         if total is not None or is_next_loop:
             page.total = total or 0
 
-        if is_first_report:
+        if is_first_update:
             has_taken_step = page.optimizer_steps > 0 or (step != 0 and not before_step)
             page.loaded = step - 1 if has_taken_step else step
-            self._first_report = _FirstReport(step=step, optimizer_steps=page.optimizer_steps)
+            self._first_update = _FirstUpdate(step=step, optimizer_steps=page.optimizer_steps)
         elif is_next_loop:
             page.loaded = step
-            self._first_report = None
-        elif self._first_report is not None and step > self._first_report.step:
-            self._refine_resumed_step(self._first_report, step)
-            self._first_report = None
+            self._first_update = None
+        elif self._first_update is not None and step > self._first_update.step:
+            self._refine_resumed_step(self._first_update, step)
+            self._first_update = None
 
         if step > page.loaded:
             for listener in step_listeners:
@@ -200,8 +200,8 @@ class StepLoop:
         else:
             page.record_progress()
 
-        # The first step includes warm-up, so the speed is measured from the first report after that step.
-        if is_first_report or is_next_loop or page.first_at < page.first_step_at:
+        # The first step includes warm-up, so the speed is measured from the first update after that step.
+        if is_first_update or is_next_loop or page.first_at < page.first_step_at:
             page.first = step
             page.first_at = page.last_at
         page.reached = step + 1  # The offset lets 0 mean that nothing has been reported.
@@ -214,24 +214,24 @@ class StepLoop:
         last_step: int = self.page.reached - 1
         return step < last_step
 
-    def _refine_resumed_step(self, first_report: _FirstReport, step: int) -> None:
+    def _refine_resumed_step(self, first_update: _FirstUpdate, step: int) -> None:
         """Improve the estimate of the step from which the program resumed, now that it has reported a second step.
 
-        A program may report only every hundredth step, or count epochs. Two reports reveal the ratio between reported
+        A program may report only every hundredth step, or count epochs. Two updates reveal the ratio between reported
         steps and optimizer steps, which allows extrapolating back to the start of this process.
         """
-        reported_steps = step - first_report.step
-        optimizer_steps = self.page.optimizer_steps - first_report.optimizer_steps
+        program_steps = step - first_update.step
+        optimizer_steps = self.page.optimizer_steps - first_update.optimizer_steps
         if optimizer_steps > 0:
-            steps_before_first_report = round(first_report.optimizer_steps * reported_steps / optimizer_steps)
-            self.page.loaded = first_report.step - steps_before_first_report
+            steps_before_first_update = round(first_update.optimizer_steps * program_steps / optimizer_steps)
+            self.page.loaded = first_update.step - steps_before_first_update
 
     def loaded(self, step: int, total: int | None) -> None:
         """Record the exact step from which the program resumed. This has no effect in the middle of a loop."""
         if not self.page.reached or self._begins_next_loop(step):
             self.reached(step, total, before_step=True)
             self.page.loaded = step
-            self._first_report = None
+            self._first_update = None
 
     def between(self, step: int, save: Callable[[], Any] | None, rank: int, world_size: int) -> bool:
         """Call `save` if any rank has received a new notice, and return whether training should continue.

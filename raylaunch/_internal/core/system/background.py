@@ -5,7 +5,7 @@ An error beside the ranks must not end the training, but the user must learn of 
 - A task that runs once is started by `Background.start`, which logs its exception.
 - A loop has the decorator `restart_after_errors`, or `restart_thread_after_errors` if it runs in a thread.
 - Python itself reports the exception of any other thread or callback. An agent has no console, so it calls
-  `forward_errors` to send all these reports to the driver.
+  `forward_errors` to send all these messages to the driver.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ HEAD_OPTIONS: dict[str, Any] = {"include_dashboard": False, "dashboard_port": -1
 HEAD_FLAGS = ("--include-dashboard=false", "--dashboard-port=-1", "--disable-usage-stats")
 #: gRPC stores its timeouts in 32 bits.
 _LONGEST_MILLISECONDS = 2**31 - 1
-_EXPECTED_NOTICES = ("Token authentication is enabled for", "SIGTERM handler is not set")
+_EXPECTED_MESSAGES = ("Token authentication is enabled for", "SIGTERM handler is not set")
 
 
 def outage_seconds(unreachable: float | None) -> float:
@@ -104,7 +104,7 @@ def starting(variables: Mapping[str, str] = VARIABLES) -> Iterator[None]:
 
     def is_shown(record: logging.LogRecord) -> bool:
         message = record.getMessage()
-        return not is_expected_error(message) and not message.startswith(_EXPECTED_NOTICES)
+        return not is_expected_error(message) and not message.startswith(_EXPECTED_MESSAGES)
 
     modules = ("services", "worker", "authentication.authentication_token_setup")  # Ray 2.60
     logger_names = [f"ray._private.{module}" for module in modules]

@@ -14,8 +14,8 @@ If a rank shows none of these signs for the whole hang timeout, the agent emits 
 the agent emits `RankActive`. An idle rank may just be waiting for a peer on another node, so only the coordinator can
 decide whether the generation hangs (`coordinator.py`).
 
-With `timeouts.hang="auto"`, the first report comes early: about a minute after the last sign of activity, even during
-the first steps. An early report can cause a warning, but it ends the generation only if collectives are mismatched.
+With `timeouts.hang="auto"`, the first event comes early: about a minute after the last sign of activity, even during
+the first steps. An early event can cause a warning, but it ends the generation only if collectives are mismatched.
 """
 
 from __future__ import annotations
@@ -136,15 +136,15 @@ class MonitoredRank:
     #: The time for which inspections have confirmed that the rank is idle. It begins up to two polls after `active_at`.
     idle_seconds: float = 0.0
     #: The value of `idle_seconds` in the latest `RankIdle` event. It is reset to 0 when the rank becomes active.
-    reported_seconds: float = 0.0
+    emitted_seconds: float = 0.0
 
     @property
     def process(self) -> Process:
         return Process(pid=self.pid(), started=start_time(self.pid()) or 0)
 
     @property
-    def is_reported_idle(self) -> bool:
-        return self.reported_seconds > 0
+    def is_known_idle(self) -> bool:
+        return self.emitted_seconds > 0
 
     @property
     def holds_gil(self) -> bool:
@@ -154,7 +154,7 @@ class MonitoredRank:
         held, unless a signal has stopped the process.
         """
         inspection = self.inspection
-        if not self.is_reported_idle or inspection is None:
+        if not self.is_known_idle or inspection is None:
             return False
         return not inspection.stack and not inspection.stopped
 
@@ -215,13 +215,13 @@ class IdleMonitor:
             return
         holds_gil = rank.holds_gil
         if peer_failed:
-            await self._report_if_absent(worker, rank)
+            await self._emit_if_absent(worker, rank)
         if holds_gil:
             with ProcessHandle(rank.process) as process:
                 process.kill(STACKS_SIGNAL)
             await asyncio.sleep(RANK_GRACE_SECONDS)
 
-    async def _report_if_absent(self, worker: int, rank: MonitoredRank) -> None:
+    async def _emit_if_absent(self, worker: int, rank: MonitoredRank) -> None:
         """Emit `RankAbsent` if the rank isn't taking part in any collective."""
         if await _inspect_if_absent(rank) is None:
             return
@@ -247,39 +247,39 @@ class IdleMonitor:
         """Sample all ranks, and report the ranks that are idle or have become active again."""
         await asyncio.get_running_loop().run_in_executor(None, self._sample_ranks, list(self._ranks.values()))
         for worker, rank in self._ranks.items():
-            self._report_if_due(worker, rank)
+            self._emit_if_due(worker, rank)
 
     def _record_pause(self, steps: RankSteps) -> None:
         self._longest_pause = max(self._longest_pause, steps.longest_pause)
 
-    def _report_if_due(self, worker: int, rank: MonitoredRank) -> None:
+    def _emit_if_due(self, worker: int, rank: MonitoredRank) -> None:
         """Emit `RankActive` if an idle rank has continued, or `RankIdle` if a timeout has expired."""
         inspection = rank.inspection
-        has_moved_since_report = rank.idle_seconds < rank.reported_seconds
-        if inspection is None or has_moved_since_report:
-            if rank.is_reported_idle:
-                rank.reported_seconds = 0.0
+        has_moved_since_event = rank.idle_seconds < rank.emitted_seconds
+        if inspection is None or has_moved_since_event:
+            if rank.is_known_idle:
+                rank.emitted_seconds = 0.0
                 self._emit(RankActive(worker=worker, generation=rank.generation))
             return
 
         # The coordinator reconsiders a hang only when it receives `RankIdle`. So the event is repeated after every hang
         # timeout, and also as soon as the first hang timeout or the process group's timeout expires.
         timeout = self.timeout_for(rank)
-        deadlines = (timeout, rank.reported_seconds + timeout, max(timeout, inspection.timeout or 0.0))
-        has_passed_deadline = any(rank.reported_seconds < deadline <= rank.idle_seconds for deadline in deadlines)
-        if has_passed_deadline or self._is_early_report_due(rank):
-            self._report_idle(worker, rank, inspection)
+        deadlines = (timeout, rank.emitted_seconds + timeout, max(timeout, inspection.timeout or 0.0))
+        has_passed_deadline = any(rank.emitted_seconds < deadline <= rank.idle_seconds for deadline in deadlines)
+        if has_passed_deadline or self._is_early_event_due(rank):
+            self._emit_idle(worker, rank, inspection)
 
-    def _is_early_report_due(self, rank: MonitoredRank) -> bool:
-        if self._timeout_setting != "auto" or rank.is_reported_idle:
+    def _is_early_event_due(self, rank: MonitoredRank) -> bool:
+        if self._timeout_setting != "auto" or rank.is_known_idle:
             return False
         # The second limit leaves out any time during which the whole node was suspended.
         quiet_seconds = min(rank.polled_at - rank.active_at, rank.idle_seconds + 2 * POLL_INTERVAL)
         return quiet_seconds >= hang_timeout("auto", steps=WARMUP_STEPS, longest_pause=self._longest_pause)
 
-    def _report_idle(self, worker: int, rank: MonitoredRank, inspection: Inspection) -> None:
+    def _emit_idle(self, worker: int, rank: MonitoredRank, inspection: Inspection) -> None:
         """Emit `RankIdle`, and save the rank's stacks next to its logs."""
-        rank.reported_seconds = rank.idle_seconds
+        rank.emitted_seconds = rank.idle_seconds
         steps = rank.read_steps()
         event = RankIdle(
             worker=worker,

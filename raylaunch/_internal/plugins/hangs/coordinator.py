@@ -15,7 +15,7 @@ allowed to restart, and one of these conditions holds:
 - The process group's timeout has expired, and the run has not already been restarted for a hang at the same step.
   If one restart didn't help, the program is probably waiting on purpose, and further restarts wouldn't help either.
 
-The agents' first reports arrive before the hang timeout, which is long during the first steps. Until that timeout, only
+The agents' first events arrive before the hang timeout, which is long during the first steps. Until that timeout, only
 mismatched collectives end the generation, and each line of code causes at most one warning.
 
 A stop doesn't wait for the save of ranks whose hang was reported before the stop. A suspicion that arises during the
@@ -54,7 +54,7 @@ class Idleness:
     """The idle ranks of the live generation."""
 
     #: The latest `RankIdle` event of each idle rank, by worker id.
-    reports: dict[int, RankIdle] = field(default_factory=dict)
+    idle_events: dict[int, RankIdle] = field(default_factory=dict)
     #: The description of the hang that the user has been warned about. It is empty if there is no such hang.
     hang: str = ""
     #: The places of the ranks that were blamed in warnings.
@@ -83,7 +83,7 @@ class HangHistory:
 def rank_returned(state: CoordinatorState) -> None:
     """Forget which ranks are idle, because they may have been waiting for the rank that has just returned."""
     idleness = state.generation.plugins.get(Idleness)
-    idleness.reports.clear()
+    idleness.idle_events.clear()
     state.generation.is_hung = False
     idleness.hang = ""
 
@@ -100,26 +100,26 @@ def rank_idle(state: CoordinatorState, event: RankIdle) -> None:
     if not is_running or event.generation != state.generation.number:
         state.output.ignore("the rank is no longer running")
         return
-    reports = state.generation.plugins.get(Idleness).reports
-    reports[event.worker] = event
+    idle_events = state.generation.plugins.get(Idleness).idle_events
+    idle_events[event.worker] = event
 
     is_training = state.phase is Phase.RUNNING and not state.generation.exiting
     if not is_training and state.phase is not Phase.STOPPING:
         return
     running_members = [member for member in state.members() if member.state is WorkerState.RUNNING]
-    if all(member.id in reports for member in running_members):
-        hang = Hang({member: reports[member.id] for member in running_members})
+    if all(member.id in idle_events for member in running_members):
+        hang = Hang({member: idle_events[member.id] for member in running_members})
         _handle_hang(state, hang)
 
 
 def rank_active(state: CoordinatorState, event: RankActive) -> None:
     idleness = state.generation.plugins.get(Idleness)
-    if event.generation != state.generation.number or event.worker not in idleness.reports:
+    if event.generation != state.generation.number or event.worker not in idleness.idle_events:
         state.output.ignore("the rank isn't recorded as idle")
         return
     if idleness.hang:
         state.log("ranks are active again: the run is not hanging")
-    del idleness.reports[event.worker]
+    del idleness.idle_events[event.worker]
     state.generation.is_hung = False
     idleness.hang = ""
 
@@ -155,17 +155,17 @@ class HangProof:
 class Hang:
     """The analysis of a generation whose running ranks are all idle."""
 
-    def __init__(self, reports: dict[Worker, RankIdle]) -> None:
-        self._reports = reports
+    def __init__(self, idle_events: dict[Worker, RankIdle]) -> None:
+        self._idle_events = idle_events
         #: The time for which all ranks have been idle.
-        self.seconds = min(report.seconds for report in reports.values())
+        self.seconds = min(event.seconds for event in idle_events.values())
         #: Whether the program may be a server, for which it is normal to be idle between requests.
-        self.may_be_server = not any(report.trains or report.stopped for report in reports.values())
+        self.may_be_server = not any(event.trains or event.stopped for event in idle_events.values())
         #: The longest timeout of any process group in seconds, or None if no timeout is known.
-        self.timeout = max((report.timeout for report in reports.values() if report.timeout), default=None)
+        self.timeout = max((event.timeout for event in idle_events.values() if event.timeout), default=None)
         #: The longest hang timeout of any rank, in seconds.
-        self.hang_timeout = max(report.hang_timeout for report in reports.values())
-        self.is_early = any(report.seconds < report.hang_timeout for report in reports.values())
+        self.hang_timeout = max(event.hang_timeout for event in idle_events.values())
+        self.is_early = any(event.seconds < event.hang_timeout for event in idle_events.values())
         self.proof = self._find_stopped_ranks() or self._find_mismatched_collectives()
         self.suspects = self._find_suspects()
 
@@ -173,11 +173,11 @@ class Hang:
         self._place_groups = self._group_by_place(suspects)
         #: The suspect that is reported as the root cause.
         self.cause = next(worker for worker in self._place_groups[0] if worker in suspects)
-        self.place = reports[self.cause].place
+        self.place = idle_events[self.cause].place
 
     def _find_stopped_ranks(self) -> HangProof | None:
         """Return a proof if a signal such as SIGSTOP has stopped any rank."""
-        stopped_workers = [worker for worker, report in self._reports.items() if report.stopped]
+        stopped_workers = [worker for worker, event in self._idle_events.items() if event.stopped]
         if not stopped_workers or self.is_early:
             return None
         return HangProof("a stopped rank doesn't continue by itself", stopped_workers)
@@ -186,8 +186,8 @@ class Hang:
         """Return a proof if ranks have called different operations at the same sequence number of a process group."""
         # For each process group and sequence number, collect the workers that have called each operation.
         calls: dict[tuple[str, int], dict[str, list[Worker]]] = defaultdict(lambda: defaultdict(list))
-        for worker, report in self._reports.items():
-            for collective in report.collectives:
+        for worker, event in self._idle_events.items():
+            for collective in event.collectives:
                 if collective.sequence is not None:
                     calls[collective.group, collective.sequence][collective.operation].append(worker)
 
@@ -200,8 +200,8 @@ class Hang:
         if self.proof is not None:
             return self.proof.suspects
         # The ranks inside a collective are waiting for the ranks that haven't reached it.
-        late_workers = [worker for worker, report in self._reports.items() if not report.waits]
-        return late_workers or list(self._reports)
+        late_workers = [worker for worker, event in self._idle_events.items() if not event.waits]
+        return late_workers or list(self._idle_events)
 
     def _group_by_place(self, suspects: set[Worker]) -> list[list[Worker]]:
         """Group the workers that are at the same place, and put the likeliest cause first.
@@ -209,8 +209,8 @@ class Hang:
         The likeliest cause is the smallest group that contains a suspect.
         """
         groups: dict[tuple[str, bool], list[Worker]] = defaultdict(list)
-        for worker, report in self._reports.items():
-            groups[report.place, report.waits].append(worker)
+        for worker, event in self._idle_events.items():
+            groups[event.place, event.waits].append(worker)
         return sorted(groups.values(), key=lambda workers: (suspects.isdisjoint(workers), len(workers)))
 
     @property
@@ -219,9 +219,9 @@ class Hang:
 
         For example, the position "100+3" means three optimizer steps after the program reported step 100.
         """
-        reported_step, steps_since_report = max((report.step, report.since) for report in self._reports.values())
-        positions = {f"{reported_step}+{steps_since_report}"}
-        if reported_step < 0:
+        program_step, steps_since_update = max((event.step, event.since) for event in self._idle_events.values())
+        positions = {f"{program_step}+{steps_since_update}"}
+        if program_step < 0:
             # The program reports no step numbers, so the count restarts at 0 in every generation, and the same hang
             # may recur at a different count. Therefore two hangs on the same line of code also count as the same.
             positions.add(self.place)
@@ -231,9 +231,9 @@ class Hang:
         """Return a line that tells the user where the ranks are, starting with the cause."""
         parts = []
         for workers in self._place_groups[:MAX_PLACES]:
-            report = self._reports[workers[0]]
-            relation = "waiting in" if report.waits else "in"
-            parts.append(f"{_format_ranks(workers)} {relation} {report.place}")
+            event = self._idle_events[workers[0]]
+            relation = "waiting in" if event.waits else "in"
+            parts.append(f"{_format_ranks(workers)} {relation} {event.place}")
         if len(self._place_groups) > MAX_PLACES:
             parts.append("...")
         if self.proof is not None:
@@ -241,14 +241,14 @@ class Hang:
         return f"all ranks idle for at least {self.seconds:.0f} s: {'; '.join(parts)}"
 
     def ending(self, worker: Worker) -> Ending:
-        return Ending(EndKind.HUNG, message=self.describe(), traceback=self.stacks(), pid=self._reports[worker].pid)
+        return Ending(EndKind.HUNG, message=self.describe(), traceback=self.stacks(), pid=self._idle_events[worker].pid)
 
     def stacks(self) -> str:
         """Return a text with one representative stack for each place."""
         sections = []
         for workers in self._place_groups:
-            report = self._reports[workers[0]]
-            sections.append(f"{_format_ranks(workers)}:\n{report.stack or report.place}")
+            event = self._idle_events[workers[0]]
+            sections.append(f"{_format_ranks(workers)}:\n{event.stack or event.place}")
         return "\n\n".join(sections)
 
 
@@ -271,7 +271,7 @@ def _explain_mismatch(sequence: int, callers: dict[str, list[Worker]]) -> HangPr
 def _handle_hang(state: CoordinatorState, hang: Hang) -> None:
     """Ignore a hang, warn about it, or fail the generation, by the rules at the top of this module."""
     if outages.may_explain_wait(state, hang.seconds):
-        return  # The agents repeat their reports if the ranks stay idle.
+        return  # The agents repeat their events if the ranks stay idle.
     if state.phase is Phase.STOPPING:
         state.generation.is_hung |= hang.proof is not None or state.spec.timeouts.hang != "auto"
         _warn_once(state, hang, "The ranks may be unable to save")

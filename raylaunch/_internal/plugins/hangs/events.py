@@ -47,7 +47,7 @@ class RankIdle(Event):
     timeout: float | None = None
     #: The pid of the rank's process. A script runs in a different process than its worker.
     pid: int = 0
-    #: The rank's hang timeout in seconds. In an early report, `seconds` is below this value.
+    #: The rank's hang timeout in seconds. In an early event, `seconds` is below this value.
     hang_timeout: float = 0.0
 
     @property

@@ -92,16 +92,16 @@ class StarvationMonitor:
     @restart_after_errors
     async def poll(self) -> None:
         previous_requests: set[str] = set()
-        reported_requests: set[str] = set()
+        logged_requests: set[str] = set()
         while True:
             await asyncio.sleep(POLL_INTERVAL)
             current_requests = await self._find_starved_requests()
             persistent_requests = previous_requests & current_requests
             previous_requests = current_requests
 
-            new_requests = persistent_requests - reported_requests
+            new_requests = persistent_requests - logged_requests
             if new_requests:
-                reported_requests |= new_requests
+                logged_requests |= new_requests
                 logger.warning(
                     "Ray has tasks or actors, such as Ray Data's, that need %s and can't start: on every node,"
                     " placement groups and actors have reserved too much. If the training waits for them, lower"

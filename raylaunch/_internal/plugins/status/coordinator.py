@@ -161,7 +161,7 @@ def status_of(state: CoordinatorState, epoch: float) -> RunStatus:
     if recoveries and recoveries[-1].generation == state.generation.number:
         cause = recoveries[-1].describe()
 
-    steps = state.run.progress.steps.report
+    steps = state.run.progress.steps.latest
     steps_per_second = 0.0
     if steps is not None and steps.seconds:
         steps_per_second = (steps.step - steps.first) / steps.seconds
@@ -227,13 +227,13 @@ def _failed_rank(state: CoordinatorState) -> FailedRank | None:
 def _idle_ranks(state: CoordinatorState) -> tuple[IdleRanks, ...]:
     ranks: dict[tuple[str, bool], list[int]] = defaultdict(list)
     seconds: dict[tuple[str, bool], float] = defaultdict(float)
-    reports = state.generation.plugins.get(Idleness).reports
+    idle_events = state.generation.plugins.get(Idleness).idle_events
     for rank, worker_id in state.generation.members.items():
-        report = reports.get(worker_id)
-        if report is not None:
-            key = (report.place, report.waits)
+        event = idle_events.get(worker_id)
+        if event is not None:
+            key = (event.place, event.waits)
             ranks[key].append(rank)
-            seconds[key] = max(seconds[key], report.seconds + state.now - report.at)
+            seconds[key] = max(seconds[key], event.seconds + state.now - event.at)
     return tuple(
         IdleRanks(ranks=tuple(ranks[place, waits]), place=place, waits=waits, seconds=seconds[place, waits])
         for place, waits in ranks

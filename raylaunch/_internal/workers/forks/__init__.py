@@ -25,7 +25,7 @@ forkserver imports torch for them, because the script may set variables that mus
     rank_fork.py                 sets up a new fork, and runs the user's program in it
     rank_store.py                implements the store process
     rank_function.py             implements a fork that calls a function
-    failure_report.py            determines why the user's program failed
+    failure_details.py            determines why the user's program failed
     messages.py                  defines the agent's requests to a fork
     latest_placeholder.py        finds and replaces `{latest:GLOB}` in a script's arguments
     terminals/                   connects a script's ranks to the user's terminal

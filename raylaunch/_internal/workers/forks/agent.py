@@ -43,7 +43,7 @@ class Forks(WorkerKind):
         self._workers = agent.workers
         self._emit = agent.emit
         self._call_failed = agent.call_failed
-        self._report_exiting = agent.report_exiting
+        self._emit_exiting = agent.emit_exiting
         self._terminals = NodeTerminals(agent.config, output=agent.output, emit=agent.emit)
         self._sessions = RankSessions(
             stop_seconds=self._config.spec.grace_seconds, kill_timeout=self._config.slot_seconds
@@ -63,7 +63,7 @@ class Forks(WorkerKind):
                 self._config,
                 forkserver=self._forkservers[0],
                 file=self._function_file,
-                on_forked=self._report_warnings,
+                on_forked=self._emit_warnings,
             )
         return CommandWorker(
             command.worker,
@@ -71,8 +71,8 @@ class Forks(WorkerKind):
             store_forkserver=self._forkservers[0].name,
             sessions=self._sessions,
             terminals=self._terminals,
-            on_forked=self._report_warnings,
-            on_exiting=self._report_exiting,
+            on_forked=self._emit_warnings,
+            on_exiting=self._emit_exiting,
         )
 
     def command_handlers(self) -> Mapping[type, Callable[[Any], object]]:
@@ -85,7 +85,7 @@ class Forks(WorkerKind):
 
     def begin_generation(self, generation: int) -> None:
         """Start a task that tells the user if ranks of older generations are slow to exit."""
-        self._background.start(self._sessions.report_older(generation, self._emit))
+        self._background.start(self._sessions.emit_older(generation, self._emit))
 
     def explain_death(self) -> Ending | None:
         """Return the `Ending` for a worker that died with its forkserver, or None if the forkserver is alive."""
@@ -114,7 +114,7 @@ class Forks(WorkerKind):
         shutdowns = [loop.run_in_executor(None, forkserver.shut_down, at_once) for forkserver in self._forkservers]
         await asyncio.gather(*shutdowns)
 
-    def _report_warnings(self) -> None:
+    def _emit_warnings(self) -> None:
         """Tell the user about the modules that the forkservers couldn't preload."""
         for forkserver in self._forkservers:
             while forkserver.warnings:

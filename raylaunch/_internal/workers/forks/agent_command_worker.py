@@ -38,7 +38,7 @@ from raylaunch._internal.workers.forks.agent_forkserver import (
 )
 from raylaunch._internal.workers.forks.agent_forkserver_client import ForkserverClient, ForkWorker
 from raylaunch._internal.workers.forks.agent_sessions import RankSession, RankSessions
-from raylaunch._internal.workers.forks.failure_report import explain_ending
+from raylaunch._internal.workers.forks.failure_details import explain_ending
 from raylaunch._internal.workers.forks.latest_placeholder import fill_in
 from raylaunch._internal.workers.forks.messages import ForkRequest, ImportRequest
 from raylaunch._internal.workers.forks.terminals.agent import NodeTerminals
@@ -88,7 +88,7 @@ class CommandWorker(ForkWorker):
         #: The rank's terminal. `capture_output` replaces it between `join` and `run`.
         self._terminal = RankTerminal()
         self._program_started = False
-        self._exit_reported = False
+        self._exit_emitted = False
         self._background = Background()
 
     async def start(self) -> Process:
@@ -171,7 +171,7 @@ class CommandWorker(ForkWorker):
             output = read_log_tail(self._directory, self._rank_client.forkserver)
             return Ending(EndKind.KILLED, message="its node's forkserver has died", traceback=output)
         ending = await self._build_ending(status)
-        self._exit_reported = True
+        self._exit_emitted = True
         return ending
 
     def rank_pid(self) -> int:
@@ -190,11 +190,11 @@ class CommandWorker(ForkWorker):
 
         If the rank is already exiting with an error, report that error, because it may be the root cause.
         """
-        if self._program_started and not self._exit_reported:
+        if self._program_started and not self._exit_emitted:
             # `ProcessHandle` raises OSError if the agent has run out of file descriptors.
             with contextlib.suppress(OSError), ProcessHandle(self._rank_process) as handle:
                 if status := handle.exit_status():
-                    self._background.start(self._report_exiting(status))
+                    self._background.start(self._emit_exiting(status))
         if self._session is not None:
             self._sessions.terminate(self._session, seconds, signal)
 
@@ -238,7 +238,7 @@ class CommandWorker(ForkWorker):
         explain = functools.partial(explain_ending, is_script=is_script, crash_dump=crash_dump)
         return await self._in_thread(explain, ending, error_file, self._rank_request.stderr)
 
-    async def _report_exiting(self, status: int) -> None:
+    async def _emit_exiting(self, status: int) -> None:
         """Report the failure of a rank that was already exiting when it was asked to stop."""
         # WorkerGoneError means that the store process died first, and that failure has been reported.
         with contextlib.suppress(WorkerGoneError):

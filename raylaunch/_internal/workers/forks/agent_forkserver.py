@@ -263,7 +263,7 @@ class ForkserverSupervisor:
     def _drop_unforkable_import(self) -> bool:
         """If the last forkserver reported an import that forks can't share, remove that import from the settings.
 
-        Returns whether there was such a report.
+        Returns whether there was such a message.
         """
         try:
             file = self._settings.unforkable_file

@@ -110,7 +110,7 @@ class RankSessions:
         surviving_pids = [await asyncio.shield(task) for task in tasks]
         return max((pid for pid in surviving_pids if pid is not None), default=None)
 
-    async def report_older(self, generation: int, emit: Callable[[EarlierRanksRemain], None]) -> None:
+    async def emit_older(self, generation: int, emit: Callable[[EarlierRanksRemain], None]) -> None:
         """Report the sessions of older generations that still exist after `SLOW_EXIT_SECONDS`."""
         await asyncio.sleep(SLOW_EXIT_SECONDS)
         sessions = [session for session in self._older_than(generation) if session.termination is not None]

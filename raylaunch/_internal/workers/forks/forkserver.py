@@ -51,7 +51,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn
 
-from raylaunch._internal.core.node.helper_process import detach, report_started
+from raylaunch._internal.core.node.helper_process import announce_start, detach
 from raylaunch._internal.core.node.processes import ProcessHandle, register_process
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.rank.hooks import import_rank_modules
@@ -228,7 +228,7 @@ class Forkserver:
                     if connection is not None:
                         return connection
                 elif file is fork.handle:
-                    self._report_exit(fork)
+                    self._send_exit(fork)
                 else:
                     self._reap(fork)
 
@@ -278,7 +278,7 @@ class Forkserver:
         if self._preload_error is not None:
             raise ForkserverError(self._preload_error)
 
-    def _report_exit(self, fork: Fork) -> None:
+    def _send_exit(self, fork: Fork) -> None:
         """Send a fork's exit status to the agent, without reaping the fork."""
         self._selector.unregister(fork.handle)
         self._selector.register(fork.connection, selectors.EVENT_READ, fork)
@@ -362,7 +362,7 @@ def main() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray 2.60 blocks SIGINT in its workers
     register_process(config.directory)  # so that the reaper finds this process
     listener = _listen(config.directory, f"{settings.name}.sock")
-    report_started()
+    announce_start()
 
     # Import the plugins before the script's head runs, so that no rank has to import them.
     import_rank_modules(config.spec.plugins)

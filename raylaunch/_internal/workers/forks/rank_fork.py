@@ -47,7 +47,7 @@ from raylaunch._internal.core.system.linux import high_descriptor, open_memory_f
 from raylaunch._internal.core.system.temporary_env import set_environment
 from raylaunch._internal.plugins.early_imports.forkserver import ScriptHead, script_directory
 from raylaunch._internal.plugins.early_imports.rank import EarlyImports
-from raylaunch._internal.workers.forks.failure_report import HANDLED_SUFFIX, write_error_file
+from raylaunch._internal.workers.forks.failure_details import HANDLED_SUFFIX, write_error_file
 from raylaunch._internal.workers.forks.messages import SIZE_BYTES, ForkRequest, ImportRequest, encode_message
 from raylaunch._internal.workers.forks.rank_function import ForkedRank
 from raylaunch._internal.workers.forks.rank_store import StoreProcess

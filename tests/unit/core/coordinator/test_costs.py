@@ -155,7 +155,7 @@ def test_the_status_has_what_a_state_has_saved():
     scenario = Scenario(1, spares=0).run("a")
 
     def reports(step: int, loaded: int, *saved: float) -> Saved | None:
-        scenario.send(e.StepReached, step, scenario.generation, loaded=loaded, saved=e.StateReport(*saved))
+        scenario.send(e.StepReached, step, scenario.generation, loaded=loaded, saved=e.SaveProgress(*saved))
         return status_of(scenario.coordinator, 0).saved
 
     assert status_of(scenario.coordinator, 0).saved is None

@@ -321,7 +321,7 @@ def test_a_node_may_die_while_ranks_leave():
 def failed_after_snapshots() -> Scenario:
     """Return a run whose State has a snapshot of step 50 and a checkpoint of step 20, and whose rank has failed."""
     scenario = Scenario(1, spares=0).run("a")
-    scenario.send(e.StepReached, 50, scenario.generation, loaded=0, saved=e.StateReport(snapshot=50, checkpoint=20))
+    scenario.send(e.StepReached, 50, scenario.generation, loaded=0, saved=e.SaveProgress(snapshot=50, checkpoint=20))
     scenario.fail(0)
     scenario.wait(2)
     return scenario
@@ -347,7 +347,7 @@ def test_a_stop_between_two_generations_names_the_lost_steps():
 
 
 def report_saves(scenario: Scenario, step: int, *, checkpoint: int) -> None:
-    saved = e.StateReport(snapshot=step, checkpoint=checkpoint)
+    saved = e.SaveProgress(snapshot=step, checkpoint=checkpoint)
     scenario.send(e.StepReached, step, scenario.generation, loaded=0, saved=saved)
 
 

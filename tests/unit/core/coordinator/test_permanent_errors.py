@@ -8,7 +8,7 @@ from raylaunch import errors
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.core.rank.collateral import is_collateral
-from raylaunch._internal.workers.forks.failure_report import explain_ending, write_error_file
+from raylaunch._internal.workers.forks.failure_details import explain_ending, write_error_file
 from raylaunch.errors import Ending, EndKind, ending_of
 from tests.helpers.scenario import CLOSED, Scenario
 

@@ -317,7 +317,7 @@ def test_a_needed_growth_group_is_not_given_to_other_jobs():
 def test_a_run_stays_on_the_node_with_its_only_snapshot(checkpoint: int, is_excluded: bool):
     scenario = Scenario(1).run("a").warm()
     for _ in range(3):
-        fail_after_progress(scenario, "a", saved=e.StateReport(snapshot=1, checkpoint=checkpoint))
+        fail_after_progress(scenario, "a", saved=e.SaveProgress(snapshot=1, checkpoint=checkpoint))
     assert ("excluded" in scenario.logged()) == is_excluded
 
 

@@ -249,7 +249,7 @@ def test_a_drain_during_formation():
     assert replace(scenario, "", "c") == "ac"
 
 
-def with_a_returned_bundle(saved: e.StateReport | None = None, **spec: Any) -> Scenario:
+def with_a_returned_bundle(saved: e.SaveProgress | None = None, **spec: Any) -> Scenario:
     """Return a run that has moved from node b to node c, after which Ray has placed b's bundle on node d."""
     scenario = training(2, "ab", **spec)
     replace(scenario, "b", "c")
@@ -264,7 +264,7 @@ def with_a_returned_bundle(saved: e.StateReport | None = None, **spec: Any) -> S
 
 
 @pytest.mark.parametrize("spares", [0, "auto"])
-@pytest.mark.parametrize("saved", [None, e.StateReport(snapshot=50, checkpoint=40)])
+@pytest.mark.parametrize("saved", [None, e.SaveProgress(snapshot=50, checkpoint=40)])
 def test_the_run_keeps_no_idle_node_when_a_replaced_bundle_returns(saved, spares):
     scenario = with_a_returned_bundle(saved, spares=spares)
     assert restart(scenario) == "ad"
@@ -273,7 +273,7 @@ def test_the_run_keeps_no_idle_node_when_a_replaced_bundle_returns(saved, spares
 
 
 def test_a_state_that_is_only_in_memory_stays_on_its_nodes():
-    scenario = with_a_returned_bundle(e.StateReport(snapshot=50, checkpoint=-1))
+    scenario = with_a_returned_bundle(e.SaveProgress(snapshot=50, checkpoint=-1))
     assert not notices(scenario)
     scenario.send(e.NodeDraining, "a", "spot", 30.0)
     assert restart(scenario) == "dc"

@@ -12,10 +12,10 @@ from raylaunch._internal.core.protocol import events as e
 from tests.helpers.scenario import Scenario
 from tests.unit.core.coordinator.test_replacements import notices, offer, pending, reserved_nodes, restart, training
 
-IN_MEMORY = e.StateReport(snapshot=5)
+IN_MEMORY = e.SaveProgress(snapshot=5)
 
 
-def elastic(nodes: str, *, asks: bool = True, saved: e.StateReport | None = None, **spec: Any) -> Scenario:
+def elastic(nodes: str, *, asks: bool = True, saved: e.SaveProgress | None = None, **spec: Any) -> Scenario:
     """Return a run with a minimum of one rank, which has grown to one rank on each node."""
     scenario = training((1, len(nodes)), nodes, asks=asks, **spec)
     scenario.send(e.FirstStep, 1)
@@ -102,7 +102,7 @@ def test_a_snapshot_keeps_its_mirrors_unless_a_checkpoint_has_the_last_step(path
     scenario.send(e.StateUsed, 1, e.StateAction.BEGAN, path)
     request(scenario, "cd")
     scenario.wait(61)
-    scenario.send(e.StepReached, 6, 1, answers_notices=True, saved=e.StateReport(snapshot=6, checkpoint=checkpoint))
+    scenario.send(e.StepReached, 6, 1, answers_notices=True, saved=e.SaveProgress(snapshot=6, checkpoint=checkpoint))
     assert restart(scenario) == remaining
 
 
@@ -117,7 +117,7 @@ def test_a_run_stays_if_its_next_size_cannot_hold_the_snapshot():
 @pytest.mark.parametrize(("checkpoint", "remaining"), [(-1, True), (5, False)])
 def test_a_waiting_run_does_not_risk_its_only_copy_for_a_queued_run(checkpoint, remaining):
     scenario = Scenario(2).run("a", "b")
-    scenario.send(e.StepReached, 5, 1, saved=e.StateReport(snapshot=5, checkpoint=checkpoint))
+    scenario.send(e.StepReached, 5, 1, saved=e.SaveProgress(snapshot=5, checkpoint=checkpoint))
     scenario.send(e.NodeLost, "b")
     scenario.send(e.OthersWaiting, True, (e.WaitingRequest(name="run queued", needs_all=True),))
     scenario.wait(70)

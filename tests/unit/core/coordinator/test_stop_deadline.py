@@ -113,7 +113,7 @@ def test_a_second_request_ends_the_wait():
 def test_the_setup_after_a_restart_is_awaited_if_a_snapshot_can_be_written(has_formed, path, checkpoint, seconds):
     scenario = Scenario(2).run("a", "a").warm()
     scenario.send(e.StateUsed, 1, e.StateAction.BEGAN, path)
-    scenario.send(e.StepReached, 50, 1, loaded=0, saved=e.StateReport(snapshot=50, checkpoint=checkpoint))
+    scenario.send(e.StepReached, 50, 1, loaded=0, saved=e.SaveProgress(snapshot=50, checkpoint=checkpoint))
     scenario.fail(0)
     if has_formed:
         scenario.join()

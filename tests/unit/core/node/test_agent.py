@@ -172,7 +172,7 @@ def test_a_failed_call_hides_no_exact_cause(agent, python, tmp_path):
     async def main() -> None:
         agent._workers, agent._steps = {1: SimpleNamespace(close=list)}, SimpleNamespace(forget=str)
         agent._deaths = deaths.DeathMonitor(
-            "token", str(tmp_path), Actors(None), agent._report_lost, on_exiting=agent._report_exiting
+            "token", str(tmp_path), Actors(None), agent._emit_lost, on_exiting=agent._emit_exiting
         )
         agent._deaths.watch(1, known)
         assert kill_and_wait(known, 60)

@@ -6,7 +6,7 @@ import asyncio
 
 from raylaunch._internal.core.node.driver_link import DriverLink
 from raylaunch._internal.core.protocol.events import Tick
-from raylaunch._internal.core.protocol.messages import AgentReport, CommandBatch
+from raylaunch._internal.core.protocol.messages import AgentReply, CommandBatch
 
 FIRST, SECOND = Tick(at=1.0), Tick(at=2.0)
 
@@ -23,9 +23,9 @@ def test_events_are_repeated_until_they_are_acknowledged():
     async def main() -> None:
         link = DriverLink(lambda *_: None)
         link.emit(FIRST)
-        assert await link.next_report(0) == AgentReport(0, 1, (FIRST,))
+        assert await link.next_reply(0) == AgentReply(0, 1, (FIRST,))
         link.emit(SECOND)
-        assert await link.next_report(0) == AgentReport(0, 1, (FIRST, SECOND))  # the first answer was lost
-        assert await link.next_report(1) == AgentReport(0, 2, (SECOND,))
+        assert await link.next_reply(0) == AgentReply(0, 1, (FIRST, SECOND))  # the first answer was lost
+        assert await link.next_reply(1) == AgentReply(0, 2, (SECOND,))
 
     asyncio.run(main())

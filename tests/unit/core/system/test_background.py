@@ -15,7 +15,7 @@ import ray.exceptions
 from raylaunch._internal.core.driver.loop import DriverLoop
 from raylaunch._internal.core.driver.nodes import NodeLink, Nodes
 from raylaunch._internal.core.protocol.events import NodeUnreachable
-from raylaunch._internal.core.protocol.messages import AgentReport
+from raylaunch._internal.core.protocol.messages import AgentReply
 from raylaunch._internal.core.system import background
 
 
@@ -64,8 +64,8 @@ def test_a_failed_handler_loses_no_other_event_of_an_agent(caplog):
     events = ("first", "malformed", "last")
     handled = []
 
-    async def next_report(received, _batches):
-        return AgentReport(last_applied=0, first=received + 1, events=events[received:])
+    async def next_reply(received, _batches):
+        return AgentReply(last_applied=0, first=received + 1, events=events[received:])
 
     def handle(event):
         if event == "malformed":
@@ -75,7 +75,7 @@ def test_a_failed_handler_loses_no_other_event_of_an_agent(caplog):
     nodes = object.__new__(Nodes)
     nodes._on_event = handle
     nodes._is_open = lambda link: link.last_received_event < len(events)
-    agent = SimpleNamespace(next_report=SimpleNamespace(remote=next_report))
+    agent = SimpleNamespace(next_reply=SimpleNamespace(remote=next_reply))
     asyncio.run(nodes._listen(NodeLink(node="a", incarnation=1, actor=agent)))
     assert handled == ["first", "last"]
     assert logged_errors(caplog) == [ValueError]

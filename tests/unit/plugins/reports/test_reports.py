@@ -44,7 +44,7 @@ def batch_at_end(folder) -> ReportBatch:
     link = DriverLink(print)
     ReportRelay(str(folder), link).flush()
     link.emit(RETURNED)
-    batch, last = asyncio.run(link.next_report(0)).events
+    batch, last = asyncio.run(link.next_reply(0)).events
     assert last == RETURNED
     return batch
 
@@ -177,8 +177,8 @@ def test_an_agent_whose_driver_hangs_bounds_memory_and_disk(context, tmp_path, m
                 context.report({"n": number})
             while path.stat().st_blocks * 512 > 65536:  # noqa: ASYNC110 - there is no event for it
                 await asyncio.sleep(0.01)
-        assert (await link.next_report(0)).events == (Tick(at=0.0),)
-        (batch,) = (await link.next_report(1)).events
+        assert (await link.next_reply(0)).events == (Tick(at=0.0),)
+        (batch,) = (await link.next_reply(1)).events
         return batch
 
     batch = asyncio.run(asyncio.wait_for(main(), 60))

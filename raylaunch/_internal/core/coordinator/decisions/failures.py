@@ -56,7 +56,7 @@ def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float 
     incident.add(worker.id, failure, state.now)
 
     _require_health_check(state, worker, ending)
-    graceful_exit.report_interrupted_save(state)
+    graceful_exit.log_interrupted_save(state)
     kill_delay = exclusion.begin_comparison(state, incident, failure)
     end_generation(state, cause=ending, kill_delay=kill_delay)
 
@@ -124,7 +124,7 @@ def review_failed_growth(state: CoordinatorState) -> bool:
     sizes.undecided = None
 
     worker_id, cause = incident.cause()
-    has_stepped = state.generation.first_step_at is not None  # The report of the step may have been late.
+    has_stepped = state.generation.first_step_at is not None  # The event of the step may have been late.
     if has_stepped or incident.lost_nodes or not root_cause.is_program_error(cause.ending):
         if _handle_if_fatal(state, cause) or not charge_restart(state, incident, incident.members[worker_id].worker):
             return False
@@ -251,7 +251,7 @@ def finish_run(
     workers = tuple(state.generation.members[rank] for rank in sorted(state.generation.members))
 
     if outcome is Outcome.STOPPED:
-        graceful_exit.report_stop(state)
+        graceful_exit.log_stop(state)
     end_generation(state)
     state.release_all()
     state.run.incidents.end_run()
@@ -354,7 +354,7 @@ def handle_rank_exit(state: CoordinatorState, worker: Worker, ending: Ending, *,
 
 
 def record_late_failure(state: CoordinatorState, worker_id: int, ending: Ending) -> None:
-    """Add a failure to its incident, when the report arrives after the worker's generation has ended."""
+    """Add a failure to its incident, when the event arrives after the worker's generation has ended."""
     incident = state.run.incidents.find_open(worker_id)
     if incident is None:
         state.output.ignore("the cause is settled, or the worker had no rank in a generation that failed")
@@ -373,7 +373,7 @@ def record_late_failure(state: CoordinatorState, worker_id: int, ending: Ending)
         failure = member.worker.failure(ending, member.state, state.now)
     incident.add(worker_id, failure, state.now)
 
-    # Every rank may report a collateral failure, and these reports change no decision.
+    # Every rank may report a collateral failure, and these events change no decision.
     state.output.skip_transitions(skip=ending._collateral and not ending._fatal)
     if worker_id in state.cluster.workers:
         _require_health_check(state, state.cluster.workers[worker_id], ending)

@@ -121,22 +121,22 @@ def _awaited_save(state: CoordinatorState, busy_workers: list[Worker]) -> str | 
     # The ranks of a restarted program don't know yet that their State has a snapshot to write to storage.
     steps = state.run.progress.steps
     saved = steps.saved()
-    is_setting_up = steps.report is not None and steps.report.generation < generation.number and not generation.can_save
+    is_setting_up = steps.latest is not None and steps.latest.generation < generation.number and not generation.can_save
     has_unwritten_snapshot = saved is not None and saved.steps_at_risk < saved.steps_since_checkpoint
     if is_setting_up and has_unwritten_snapshot and state.run.state_history.interrupted_path:
         return "the restarted ranks to finish their set-up and write a checkpoint"
     return None
 
 
-def report_stop(state: CoordinatorState) -> None:
+def log_stop(state: CoordinatorState) -> None:
     """Tell the user from which step the next run continues, if the stopped program uses State."""
     steps = state.run.progress.steps
     saved = steps.saved()
-    if saved is None or steps.report is None:
+    if saved is None or steps.latest is None:
         return
     if saved.steps_since_checkpoint:
         state.log(
-            f"step {steps.report.step} wasn't saved to storage, so the next run continues from"
+            f"step {steps.latest.step} wasn't saved to storage, so the next run continues from"
             f" {_describe_checkpoint(saved.checkpoint_step)}",
             Level.WARNING,
         )
@@ -144,7 +144,7 @@ def report_stop(state: CoordinatorState) -> None:
         state.log(f"saved step {saved.checkpoint_step}, from which the next run continues", Level.WARNING)
 
 
-def report_interrupted_save(state: CoordinatorState) -> None:
+def log_interrupted_save(state: CoordinatorState) -> None:
     """Tell the user if the live generation fails before its State has written a checkpoint that a notice requested."""
     request = state.generation.requested_save
     saved = state.run.progress.steps.saved()
@@ -159,7 +159,7 @@ def report_interrupted_save(state: CoordinatorState) -> None:
         )
 
 
-def report_late_ranks(state: CoordinatorState) -> None:
+def log_late_ranks(state: CoordinatorState) -> None:
     """Tell the user if a planned change kills ranks that had been given time to save."""
     request = state.generation.exit_request
     assert request is not None

@@ -479,14 +479,14 @@ def notice_ignored(state: CoordinatorState, event: events.NoticeIgnored) -> None
         state.output.ignore("the generation has ended")
         return
 
-    is_first_report = not generation.ignores_notices
+    is_first_event = not generation.ignores_notices
     generation.record_ignored_notice()
     if generation.exit_request is not None:
         # Act only if the ignored notice was a request to exit. A program that ignored an earlier request to save may
         # have begun to check for notices since then.
         if event.leaves:
             graceful_exit.handle_ignored_request(state)
-    elif is_first_report:
+    elif is_first_event:
         state.log("checkpoint delayed: the ranks haven't called `between_steps` yet", Level.WARNING)
 
 
@@ -498,7 +498,7 @@ def first_step(state: CoordinatorState, event: events.FirstStep) -> None:
     """Record the first step of a generation, which completes a recovery."""
     generation = state.generation
     stepped_at = state.now - event.ago
-    recovery.record_first_step(state, event.generation, stepped_at)  # Even a late report completes a recovery.
+    recovery.record_first_step(state, event.generation, stepped_at)  # Even a late event completes a recovery.
 
     if event.generation != generation.number or generation.first_step_at is not None:
         state.output.ignore("another node has reported the step, or a later generation has begun")

@@ -37,7 +37,7 @@ RAYS_VERDICT_SECONDS = 75.0
 #: Once a node has been unreachable for this long, it is taken as the root cause of connection errors on other nodes.
 SUSPECT_SECONDS = 1.0
 #: `NodeUnreachable` repeats about once per second, and less often in a run on many nodes (see `liveness.py`). A node
-#: counts as reachable again when no report has arrived for this long.
+#: counts as reachable again when no event has arrived for this long.
 REACHABLE_SECONDS = 3.0
 REACHABLE_SECONDS_PER_NODE = 0.01
 #: The user learns of an outage after this many seconds, and is then reminded at the given interval.
@@ -68,9 +68,9 @@ def node_unreachable(state: CoordinatorState, event: events.NodeUnreachable) -> 
         cuts_off_ranks=is_newly_cut_off or _has_cut_off_ranks(state, node.id),
     )
     state.cluster.set_outage(node, outage)
-    # The reports go on for minutes after the run has given up the node, but then they explain no wait of the ranks.
+    # The events go on for minutes after the run has given up the node, but then they explain no wait of the ranks.
     if node.occupied and not event.refused:
-        state.cluster.outage_reported_at = state.now
+        state.cluster.outage_seen_at = state.now
         _record_lost_time(state, seconds=event.seconds)
 
     is_lost = seconds_left <= 0
@@ -179,7 +179,7 @@ def nodes_probed(state: CoordinatorState, event: events.NodesProbed) -> None:
     if event.generation == state.generation.number:
         state.rendezvous.record_probe()
         if state.phase is Phase.RENDEZVOUS and state.spec.health_check:
-            formation.fill_slots(state)  # Later reports of the failure may have required a check in other slots.
+            formation.fill_slots(state)  # Later events of the failure may have required a check in other slots.
 
 
 def end_past_outages(state: CoordinatorState) -> None:
@@ -213,4 +213,4 @@ def delays_rendezvous(state: CoordinatorState) -> bool:
 
 def may_explain_wait(state: CoordinatorState, seconds: float) -> bool:
     """Return whether an outage may be the reason why the ranks have waited for the last `seconds`."""
-    return state.now - state.cluster.outage_reported_at < min(seconds, MAX_RETRANSMISSION_SECONDS)
+    return state.now - state.cluster.outage_seen_at < min(seconds, MAX_RETRANSMISSION_SECONDS)

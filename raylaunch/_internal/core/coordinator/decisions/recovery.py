@@ -82,17 +82,17 @@ def warn_if_started_over(state: CoordinatorState) -> None:
     `State` gets a warning for every generation that starts over.
     """
     progress = state.run.progress
-    report = progress.steps.report
+    event = progress.steps.latest
     lost_steps = progress.steps.earlier_highest
-    if report is None or not progress.steps.known or not _has_started_over(report, lost_steps):
+    if event is None or not progress.steps.known or not _has_started_over(event, lost_steps):
         return
 
-    uses_state = report.saved is not None
-    if progress.started_over_in == report.generation:
+    uses_state = event.saved is not None
+    if progress.started_over_in == event.generation:
         return
     if progress.started_over_in is not None and not uses_state:
         return
-    progress.record_start_over(report.generation)
+    progress.record_start_over(event.generation)
 
     if uses_state:
         advice = (
@@ -106,19 +106,19 @@ def warn_if_started_over(state: CoordinatorState) -> None:
             " such as torchtune, see docs/how-to/migrate.md"
         )
     loss = f"{plural(lost_steps, 'step was', 'steps were')} lost"
-    subject = "the program's optimizer" if report.source is StepSource.OPTIMIZER else "the program"
-    state.log(f"{loss}: in generation {report.generation}, {subject} began at step 0 again. {advice}", Level.WARNING)
+    subject = "the program's optimizer" if event.source is StepSource.OPTIMIZER else "the program"
+    state.log(f"{loss}: in generation {event.generation}, {subject} began at step 0 again. {advice}", Level.WARNING)
 
 
-def _has_started_over(report: StepReached, earlier_steps: int) -> bool:
-    """Return whether a report shows that its generation has discarded the steps of the earlier generations."""
-    began_at_zero = report.loaded is not None and report.loaded <= 0
+def _has_started_over(event: StepReached, earlier_steps: int) -> bool:
+    """Return whether an event shows that its generation has discarded the steps of the earlier generations."""
+    began_at_zero = event.loaded is not None and event.loaded <= 0
     if not began_at_zero or earlier_steps <= 0:
         return False
-    if report.saved is not None and earlier_steps == 1:  # State may have loaded its snapshot of step 0.
+    if event.saved is not None and earlier_steps == 1:  # State may have loaded its snapshot of step 0.
         return False
     # Some programs make one step to create the optimizer's state, and only then load their checkpoint.
-    return report.step >= 2
+    return event.step >= 2
 
 
 def _log_without_status(state: CoordinatorState, text: str) -> None:

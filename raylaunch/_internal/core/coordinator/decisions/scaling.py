@@ -498,9 +498,9 @@ def _poll_growth(state: CoordinatorState) -> bool:
 def _poll_restart_allowed(state: CoordinatorState) -> bool:
     """Return whether the run may restart by choice now. Request a `Tick` for `min_generation_age`."""
     progress = state.run.progress
-    program_reports_steps = progress.highest_step >= 0
-    has_resumed = progress.last_report is not None and progress.last_report.generation == state.generation.number
-    if program_reports_steps and not has_resumed:
+    program_counts_steps = progress.highest_step >= 0
+    has_resumed = progress.last_event is not None and progress.last_event.generation == state.generation.number
+    if program_counts_steps and not has_resumed:
         return False  # The ranks are still loading their checkpoint, and wouldn't see a notice.
 
     assert state.generation.formed_at is not None, "only a running generation changes its size"
@@ -522,7 +522,7 @@ def _may_give_up_surplus(state: CoordinatorState) -> bool:
     progress = state.run.progress
     saved = progress.steps.saved()
     is_only_in_memory = saved is not None and saved.checkpoint_step is None
-    polls_for_notices = progress.steps.report is not None and progress.steps.report.answers_notices
+    polls_for_notices = progress.steps.latest is not None and progress.steps.latest.answers_notices
     if not (progress.exits_on_notice or polls_for_notices) or is_only_in_memory:
         return False
     unused_bundles = [bundle for bundle in cluster.usable_bundles.values() if not bundle.occupied]

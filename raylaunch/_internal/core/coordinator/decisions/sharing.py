@@ -170,12 +170,12 @@ def _needs_replacement(state: CoordinatorState) -> bool:
 
 def _answers_notices(state: CoordinatorState, request_name: str) -> bool:
     """Return whether the live ranks are known to save and exit when they are asked to."""
-    report = state.run.progress.steps.report
-    if report is None or report.generation != state.generation.number:
+    event = state.run.progress.steps.latest
+    if event is None or event.generation != state.generation.number:
         return False
-    if not report.answers_notices:
+    if not event.answers_notices:
         _explain_refusal(state, request_name, "the program uses neither State nor Context.between_steps")
-    return report.answers_notices
+    return event.answers_notices
 
 
 def _explain_refusal(state: CoordinatorState, request_name: str, reason: str) -> None:

@@ -95,7 +95,7 @@ def running(state: CoordinatorState) -> None:
     if state.generation.exit_request is None:
         scaling.advance_planned_change(state)
     elif graceful_exit.poll_completion(state):
-        graceful_exit.report_late_ranks(state)
+        graceful_exit.log_late_ranks(state)
         scaling.restart(state)
 
 

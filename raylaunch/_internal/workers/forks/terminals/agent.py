@@ -74,7 +74,7 @@ class NodeTerminals:
         self._forget_released_terminals()
         self._terminals[worker] = terminal
         if terminal.stdin is not None:
-            self._background.start(self._report_prompts(worker, rank, terminal, terminal.stdin))
+            self._background.start(self._emit_prompts(worker, rank, terminal, terminal.stdin))
         return terminal
 
     def resize(self, command: Resize) -> None:
@@ -96,7 +96,7 @@ class NodeTerminals:
         self._terminals = {worker: terminal for worker, terminal in self._terminals.items() if not terminal.released}
 
     @restart_after_errors
-    async def _report_prompts(self, worker: int, rank: int, terminal: RankTerminal, stdin: TerminalInput) -> None:
+    async def _emit_prompts(self, worker: int, rank: int, terminal: RankTerminal, stdin: TerminalInput) -> None:
         """Poll a rank's stdin, and send a `Prompt` whenever its mode changes or the rank has consumed a line."""
         while not terminal.released:
             mode = stdin.poll_prompt_mode()

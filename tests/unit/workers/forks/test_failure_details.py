@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from raylaunch._internal.core.rank.collateral import is_collateral
-from raylaunch._internal.workers.forks import failure_report
-from raylaunch._internal.workers.forks.failure_report import explain_ending
+from raylaunch._internal.workers.forks import failure_details
+from raylaunch._internal.workers.forks.failure_details import explain_ending
 from raylaunch.errors import Ending, EndKind
 
 EXITED = Ending(EndKind.EXITED, exit_code=1)
@@ -50,7 +50,7 @@ def test_a_fork_records_its_exception(told, tmp_path):
         except RuntimeError as lost:
             raise ValueError("no more training") from lost
     except ValueError as error:
-        failure_report.write_error_file(error, str(tmp_path / "error.json"), skip_frames=0)
+        failure_details.write_error_file(error, str(tmp_path / "error.json"), skip_frames=0)
     ending = told(printed="Traceback (most recent call last):\nKeyError: later\n")
     assert (ending.error_type, ending.message) == ("ValueError", "ValueError: no more training")
     assert "Connection closed by peer" in ending.traceback
@@ -69,7 +69,7 @@ def test_a_traceback_in_stderr_is_shown_and_decides_nothing(told, ending, error)
 def test_a_recorded_exception_explains_a_crash_only_if_it_was_uncaught(told, tmp_path):
     aborted = Ending(EndKind.SIGNALED, signal=6)
     assert told(aborted, recorded=record("KeyError: 'handled'")) == aborted
-    failure_report.write_error_file(ValueError("uncaught"), str(tmp_path / "error.json"), skip_frames=0)
+    failure_details.write_error_file(ValueError("uncaught"), str(tmp_path / "error.json"), skip_frames=0)
     assert told(aborted).error_type == "ValueError"
 
 
@@ -81,7 +81,7 @@ def test_without_a_traceback_the_last_line_counts(told):
 
 @pytest.mark.parametrize("printed", ["", "a warning\n"])
 def test_a_full_disk_explains_an_unexplained_end(told, monkeypatch, tmp_path, printed):
-    monkeypatch.setattr(failure_report.shutil, "disk_usage", lambda _: SimpleNamespace(total=1, free=0))
+    monkeypatch.setattr(failure_details.shutil, "disk_usage", lambda _: SimpleNamespace(total=1, free=0))
     assert re.search(f"no space.*{tmp_path}", told(printed=printed).message)
 
 
