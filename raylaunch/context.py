@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -331,7 +332,13 @@ def get_context() -> Context:
     if _context is None and "TORCHELASTIC_RUN_ID" in os.environ:
         with contextlib.suppress(KeyError, ValueError):  # The program may have changed or removed the variables.
             enter_context(context_from_environment(os.environ))
-    return _context or Context()
+    if _context is not None:
+        return _context
+
+    caller = sys._getframe(1)  # noqa: SLF001 - Python documents this function
+    if caller.f_code.co_name == "<module>" and caller.f_globals.get("__name__") == "__main__":
+        current.top_level_call = f"{caller.f_code.co_filename}:{caller.f_lineno}"
+    return Context()
 
 
 def enter_context(context: Context) -> None:

@@ -58,7 +58,7 @@ from raylaunch._internal.core.pickling.pickled_call import PickledCall
 from raylaunch._internal.core.plugin_loader import WorkerPackage
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.rank_command import Entry, Logs, RankCommand
-from raylaunch._internal.core.rank import seeds, spawn_settings, torch_settings
+from raylaunch._internal.core.rank import current, seeds, spawn_settings, torch_settings
 from raylaunch._internal.core.rank.log_settings import current_log_settings
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.env import JOB_DIRECTORY, JOB_SAVE_SECONDS
@@ -187,10 +187,23 @@ def execute_run(
             _wait_for_shutdown(loop, stop_timeout, is_interrupted=is_interrupted)
 
 
+def warn_of_top_level_context() -> None:
+    """Warn if the script has read its rank in the driver. The pickler can refuse a `Context`, but not a number."""
+    if current.top_level_call:
+        logger.warning(
+            "%s has called get_context() in the driver, which is rank 0 of 1 on the CPU. The ranks don't run that line,"
+            " so they all get the driver's values. If train_fn uses such a value, call get_context() inside train_fn",
+            current.top_level_call,
+        )
+        current.top_level_call = ""
+
+
 def _request_run(loop: DriverLoop, pickled_call: PickledCall | None) -> None:
     if not ray.is_initialized():  # `ray.put` would initialize Ray again (Ray 2.60).
         raise ConnectionError("ray.shutdown() was called while the run was starting")
 
+    if pickled_call is not None:
+        warn_of_top_level_context()
     for hooks in loop.hooks:
         hooks.before_run()
     # The definitions stay in the driver, where the return values may refer to them.

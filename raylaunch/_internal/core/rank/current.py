@@ -20,6 +20,8 @@ build_context: Callable[[], None]
 #: The function behind `Context.get_dataset_shard`, in an actor whose run has datasets. It holds Ray's references, which
 #: must not be pickled along with the context.
 shards: Callable[[str, int], Any] | None = None
+#: The file and the line at which the top level of the main script has last obtained a context outside a rank, or "".
+top_level_call = ""
 
 
 @functools.cache
