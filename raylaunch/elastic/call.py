@@ -16,7 +16,7 @@ from raylaunch._internal.core.system.env import device_order
 from raylaunch._internal.core.system.linux import initial_environ
 from raylaunch.context import Context, get_context
 from raylaunch.elastic.rank_info import RankInfo
-from raylaunch.errors import ConfigError
+from raylaunch.errors import ConfigError, is_int
 
 #: This variable describes a rank's launcher to the processes that the rank spawns.
 LAUNCHER_VARIABLE = "RAYLAUNCH_LAUNCHER"
@@ -73,8 +73,13 @@ def _receive_launcher(launcher: RankInfo) -> RankEntrypoint:
     os.environ["ROLE_NAME"] = launcher.role_name
     parameters = {**vars(launcher.config), "run_options": {}}  # The options may contain classes and secrets.
     node_devices = vars(launcher._node_devices)  # noqa: SLF001 - private to this package
-    os.environ[LAUNCHER_VARIABLE] = json.dumps([parameters, node_devices], default=str)
+    os.environ[LAUNCHER_VARIABLE] = json.dumps([parameters, node_devices], default=_to_json)
     return RankEntrypoint.__new__(RankEntrypoint)
+
+
+def _to_json(value: Any) -> int | str:
+    """Convert a parameter that JSON doesn't support, such as an integer of NumPy or a path."""
+    return int(value) if is_int(value) else str(value)
 
 
 def node_indices(devices: Iterable[str]) -> list[int]:
