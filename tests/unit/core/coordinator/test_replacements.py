@@ -383,6 +383,14 @@ def test_a_returning_node_cancels_the_request_for_its_replacement():
     assert not pending(scenario)
 
 
+def test_a_start_that_hangs_on_a_returned_node_is_repeated():
+    scenario = without_node_b(2)
+    scenario.wait(1)
+    hanging_workers = set(scenario.due())
+    scenario.wait(scenario.spec.timeouts.start + 5)
+    assert set(scenario.due()) - hanging_workers
+
+
 def test_a_node_that_returns_after_its_replacement_was_placed_leaves_no_surplus():
     scenario = without_node_b((1, 2))
     offer(scenario, "c")

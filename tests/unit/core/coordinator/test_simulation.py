@@ -200,6 +200,8 @@ def test_no_further_schedule_breaks_the_coordinator():
         (1798819907042935, draw(1798819907042935).faults),
         # the witness counted the bundles on two silent nodes as resources that the run hoards
         (1798843678049660, draw(1798843678049660).faults),
+        # the simulator expected growth while all ranks were cut off
+        (1798846116025999, draw(1798846116025999).faults),
     ],
 )
 def test_schedules_that_once_broke_it(seed: int, faults: tuple[Fault, ...]):

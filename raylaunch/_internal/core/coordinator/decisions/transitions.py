@@ -183,6 +183,8 @@ def _handle_slot_timers(state: CoordinatorState) -> None:
     for slot in state.cluster.pop_due_slots(state.now):
         # A rendezvous and a planned change enforce their own timeouts.
         timeout_applies = state.phase is Phase.RUNNING and state.generation.plan is None
+        # An abandoned node that answers again stays unused until a worker starts there.
+        has_node_returned = slot.bundle.node in state.cluster.abandoned_nodes - state.cluster.outages.keys()
         if slot.spare is None:
             state.start_worker(slot)
         elif slot.spare.imported_as is not None:
@@ -190,7 +192,7 @@ def _handle_slot_timers(state: CoordinatorState) -> None:
             startup_failures.handle_spare_failure(state, slot.spare, ending)
         elif state.now < slot.spare.start_deadline:
             startup_failures.check_first_attempt(state, slot.spare)
-        elif timeout_applies and slot.bundle.state is BundleState.STARTING:
+        elif has_node_returned or (timeout_applies and slot.bundle.state is BundleState.STARTING):
             ending = Ending(EndKind.TIMED_OUT, message=f"not ready after {timeout:.0f} s")
             startup_failures.handle_spare_failure(state, slot.spare, ending)
         else:
