@@ -10,6 +10,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
+import ray
 
 import raylaunch
 from raylaunch import Timeouts
@@ -43,6 +44,8 @@ def test_evictions_and_preemptions_cost_no_step(evicted, changing_nodes, start, 
     with ranks can't reach any service, because they have the address that `conftest.py` sets.
     """
     drivers_node = changing_nodes.nodes[0]
+    # Once the drained node of this process has no stored object, Ray ends the node, and this process with it.
+    changing_nodes.stored_object = ray.put(None)
     checkpoint = tmp_path / "checkpoint"
     enough = tmp_path / "enough"
     with MetadataServer("aws") as drivers_service, MetadataServer("aws") as spot_service:

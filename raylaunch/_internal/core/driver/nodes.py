@@ -125,6 +125,8 @@ class Nodes:
         self._shutdowns = Background()
         #: The tasks that wait for the remaining output of agents that have shut down.
         self._last_outputs = Background()
+        # Ray 2.60 ends a draining node, and thus its driver, as soon as the node has no workers and no stored objects.
+        self._object_on_drivers_node = ray.put(None)
         plain_config = replace(config, coordinator=None, ray_options={}, plugin_settings={})
         self._local_pieces = to_pieces(plain_config)
         self._remote_pieces = to_pieces(replace(plain_config, inherited_locally=None))
