@@ -56,8 +56,7 @@ class ElasticLauncher(RankInfo):
         master_addr: Ignored. The address of rank 0's node is used.
         master_port: Ignored. Rank 0 binds a free port.
         max_restarts: The number of restarts allowed without progress, or -1 for no limit. The count is reset whenever
-            `State` or `Context.progress` reports a new highest step. As in `raylaunch.run`, an exception that returns
-            without progress can end the launch sooner.
+            `State` or `Context.progress` reports a new highest step.
         monitor_interval: Ignored, because failures are reported immediately.
         start_method: Ignored, because each rank is a Ray actor.
         redirects: The output streams to write to files instead of the console, as in torchrun. '1' is stdout, '2' is

@@ -3,8 +3,9 @@
 Two kinds of error end a run when they return:
 
 - A *bug* is an exception that a training function raises, unless it is `Ending._is_transient`. The bug has returned if
-  the same exception comes from the same lines, and the run has made no progress in between. gloo's abort after
-  mismatched collectives is a bug too. Scripts and `elastic_launch` are exempt, and are restarted as under torchrun.
+  the same exception comes from the same lines, and the run has made no progress in between. This rule applies only if
+  the user hasn't passed `max_restarts`. Scripts are restarted as under torchrun. gloo's abort after mismatched
+  collectives is a bug too.
 - A *divergence* is a NaN or an infinity that `State` has found. State checks only when it saves, so it finds the same
   NaN at different steps, which may look like progress. Before it raises the error, State therefore reports the range of
   steps in which the NaN has arisen. The divergence has returned if two ranges overlap. After the restart, State checks
@@ -88,9 +89,8 @@ class ErrorHistory:
             identity = (COLLECTIVE_MISMATCH,) if is_mismatch else _identity(ending)
             generation_after_bug = self._generation_after_bug.setdefault(identity, next_generation)
             if failure.generation >= generation_after_bug:
-                if is_mismatch:
-                    return "gloo has aborted in this way twice without progress"
-                return "the same line has raised this exception twice without progress (to retry it, raise an OSError)"
+                cause = "gloo has aborted in this way" if is_mismatch else "the same line has raised this exception"
+                return f"{cause} twice without progress (to retry it, pass max_restarts)"
         return None
 
     def _record_divergence(self, divergence: _Divergence, *, generation: int) -> str | None:

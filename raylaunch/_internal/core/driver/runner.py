@@ -128,7 +128,6 @@ def execute_run(
         spec,
         job_stop_seconds=ray_private.job_stop_seconds(),
         has_own_ray=has_own_ray,
-        ends_on_repeated_bug=command is None,  # Scripts and `elastic_launch` use all restarts, as under torchrun.
         default_grace_seconds=default_grace_seconds,
         default_save_seconds=float(os.environ.get(JOB_SAVE_SECONDS, spec.default_save_seconds)),
     )

@@ -28,8 +28,8 @@ def nan(finite_step, step, kind=EndKind.RAISED, error_type="raylaunch.errors.Not
     return steps, Ending(kind, error_type=error_type, _is_transient=True)
 
 
-def start(*, ends_on_repeated_bug=True):
-    return Scenario(2, ends_on_repeated_bug=ends_on_repeated_bug).run("a", "a").warm()
+def start(max_restarts=None):
+    return Scenario(2, max_restarts=max_restarts).run("a", "a").warm()
 
 
 def fail(scenario, ending, *, step):
@@ -130,8 +130,8 @@ def test_a_nan_at_the_same_steps_of_a_later_loop_is_a_new_nan():
 
 
 @pytest.mark.parametrize(("ending", "restarts"), [(typo(), 3), (nan(4, 8), 1)])
-def test_torchruns_policy_uses_all_restarts_except_for_a_nan(ending, restarts):
-    scenario = start(ends_on_repeated_bug=False)
+def test_a_limit_that_the_user_passes_is_obeyed_except_for_a_nan(ending, restarts):
+    scenario = start(max_restarts=3)
     for _ in range(restarts):
         assert fail(scenario, ending, step=10)
     assert not fail(scenario, ending, step=10)
