@@ -227,7 +227,7 @@ class CostMeter:
         self._blocked_seconds = 0.0
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Let a child process open the control page itself, because a copy of the page would reach nobody."""
+        """Let a child process open the control page itself, because the agent can't read a copy of the page."""
         values = {name: value for name, value in vars(self).items() if name not in ("_loop", "_page")}
         return type(self), (), values
 

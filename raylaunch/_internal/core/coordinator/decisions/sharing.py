@@ -83,7 +83,7 @@ def poll_probation(state: CoordinatorState) -> bool:
 
 
 def give_back_unused_groups(state: CoordinatorState) -> None:
-    """Release the growth groups that other jobs need and no rank uses. This costs no restart, so nobody has to wait."""
+    """Release the growth groups that other jobs need and no rank uses. The release needs no restart and no delay."""
     requests = state.placement.others.requests
     names = {group_id: request.name for request in requests for group_id in request.needed_groups}
     if not names or not state.spec.grow or _has_ranks_to_move(state):
