@@ -45,8 +45,6 @@ LONGEST_TIMEOUT = 1e8
 LARGEST_MINIMUM = 100_000
 #: The maximum length of `world_sizes`. The list must fit into an environment variable.
 MAX_LISTED_SIZES = 4096
-#: The number of restarts without progress if the user hasn't passed `max_restarts`.
-DEFAULT_MAX_RESTARTS = 3
 #: The defaults of `timeouts.stop` in seconds: the grace period between SIGTERM and SIGKILL, and the time for which a
 #: stop waits for ranks that can save.
 DEFAULT_GRACE_SECONDS = 10.0
@@ -489,7 +487,8 @@ class SharedOptions:
     )
     exclude_nodes: Sequence[str] = option(default=(), check=_list_of_strings("['10.0.0.7', 'gpu-12']"))
     backend: str | None = option(default="auto", check=optional(_check_backend))
-    max_restarts: int | None = option(default=None, check=optional(check_max_restarts))
+    max_restarts: int = option(default=3, check=check_max_restarts)
+    retry_repeated_exceptions: bool = option(default=False, check=check_boolean)
     grow: bool = option(default=True, check=check_boolean)
     spot: str | None = option(default=None, check=optional(one_of(*SPOT_CLOUDS)))
     spares: int | str = option(
@@ -520,8 +519,6 @@ class RunSpec(SharedOptions):
     health_check: bool = False
     #: Whether the user has given `datasets`.
     has_datasets: bool = False
-    #: Whether an exception that returns after a restart ends the run. A user's own `max_restarts` is obeyed instead.
-    ends_on_repeated_bug: bool = False
     #: The versions installed on the driver, by package name. Every node must have the same versions.
     versions: dict[str, str] = field(default_factory=dict)
     #: The glob patterns of the `{latest:GLOB}` placeholders in the script's arguments.
@@ -542,7 +539,6 @@ class RunSpec(SharedOptions):
 
     # The following options are declared again, because their resolved values have narrower types.
     num_workers: tuple[int, int] = field()
-    max_restarts: int = field()
     #: The allowed sizes in ascending order. The first and the last size equal the bounds in `num_workers`.
     world_sizes: tuple[int, ...] | None = None
     resources_per_worker: dict[str, float] = field()
@@ -667,8 +663,6 @@ class Options(SharedOptions):
             has_datasets=bool(self.datasets),
             num_workers=(sizes[0], sizes[-1]) if sizes else _as_bounds(self.num_workers),
             world_sizes=sizes or None,
-            max_restarts=DEFAULT_MAX_RESTARTS if self.max_restarts is None else self.max_restarts,
-            ends_on_repeated_bug=self.max_restarts is None,
             resources_per_worker=self._resolved_resources(),
             placement_strategy=self.placement_strategy or ("STRICT_SPREAD" if self.workers_per_node else "PACK"),
             label_selector=self.label_selector or None,

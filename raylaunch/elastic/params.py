@@ -49,6 +49,7 @@ LAUNCHER_CONTROLLED_OPTIONS = (
     "args",
     "kwargs",
     "max_restarts",
+    "retry_repeated_exceptions",
     "num_workers",
     "use_gpu",
     "workers_per_node",

@@ -172,8 +172,13 @@ def test_mismatched_collectives_show_their_line_and_are_tried_twice(actors):
 
         torch.distributed.all_reduce(torch.zeros(1 if is_last_rank() else 100))
 
-    error = error_of(actors, train, max_restarts=None, spares=0)
+    error = error_of(actors, train, max_restarts=3, spares=0)
     assert "op.nbytes" in error.message
     assert __file__ in error.message
     assert "all_reduce(torch.zeros(" in str(error)
+    assert error.root_cause.generation == 2
+
+
+def test_a_bug_is_tried_twice_whatever_the_limit(forks):
+    error = error_of(forks, lambda: {}["typo"], max_restarts=5, backend=None, preload=())
     assert error.root_cause.generation == 2

@@ -37,7 +37,7 @@ def divergence_of(outcomes):
 @pytest.mark.nightly
 def test_a_nan_in_one_shard_is_undone_or_leaves_a_finite_checkpoint(cluster, tmp_path):
     path = tmp_path / "run"
-    history = ErrorHistory(ends_on_repeated_bug=False)
+    history = ErrorHistory(retry_repeated_exceptions=True)
     reasons = []
     for generation in (1, 2):
         error = divergence_of(cluster.run("ab", train, "fsdp", during=diverges_at(3), path=path))

@@ -3,9 +3,10 @@
 Two kinds of error end a run when they return:
 
 - A *bug* is an exception that a training function raises, unless it is `Ending._is_transient`. The bug has returned if
-  the same exception comes from the same lines, and the run has made no progress in between. This rule applies only if
-  the user hasn't passed `max_restarts`. Scripts are restarted as under torchrun. gloo's abort after mismatched
-  collectives is a bug too.
+  the same exception comes from the same lines, and the run has made no progress in between. gloo's abort after
+  mismatched collectives is a bug too. An exception that only one node has raised may be a fault of that node, so it
+  is left to `decisions/exclusion.py` if the run could replace the node. `retry_repeated_exceptions` disables this
+  rule. Scripts and the compatibility interfaces set that option, because their originals use all restarts.
 - A *divergence* is a NaN or an infinity that `State` has found. State checks only when it saves, so it finds the same
   NaN at different steps, which may look like progress. Before it raises the error, State therefore reports the range of
   steps in which the NaN has arisen. The divergence has returned if two ranges overlap. After the restart, State checks
@@ -36,15 +37,22 @@ class _Divergence(NamedTuple):
     next_generation: int
 
 
+class _Bug(NamedTuple):
+    """The first generation after a bug, and the nodes on which the bug has occurred."""
+
+    next_generation: int
+    nodes: set[str]
+
+
 class ErrorHistory:
     """The exceptions of one run that may still return."""
 
-    def __init__(self, *, ends_on_repeated_bug: bool) -> None:
-        self._ends_on_repeated_bug = ends_on_repeated_bug
+    def __init__(self, *, retry_repeated_exceptions: bool) -> None:
+        self._retry_repeated_exceptions = retry_repeated_exceptions
         #: The first generation after the latest exception, or None if the run has made progress since then.
         self._generation_after_exception: int | None = None
-        #: The first generation after each bug since the last progress, by the bug's identity.
-        self._generation_after_bug: dict[tuple[str, ...], int] = {}
+        #: The bugs since the last progress, by their identities.
+        self._bugs: dict[tuple[str, ...], _Bug] = {}
         self._divergence: _Divergence | None = None
         self._divergence_event: StateUsed | None = None
 
@@ -63,7 +71,7 @@ class ErrorHistory:
         if self._divergence_event is None or event.generation >= self._divergence_event.generation:
             self._divergence_event = event
 
-    def record(self, failure: Failure, *, next_generation: int) -> str | None:
+    def record(self, failure: Failure, *, next_generation: int, can_replace_node: bool = False) -> str | None:
         """Record a rank's failure. If the failure repeats an earlier error, return why the run must end."""
         ending = failure.ending
         # The exception of a script is reported as an exit.
@@ -84,14 +92,18 @@ class ErrorHistory:
             return self._record_divergence(divergence, generation=failure.generation)
 
         is_bug = is_mismatch or (ending.kind is EndKind.RAISED and not ending._is_transient)
-        if is_bug and self._ends_on_repeated_bug:
-            # gloo aborts in the background, so the rank and its line may vary for the same mismatch.
-            identity = (COLLECTIVE_MISMATCH,) if is_mismatch else _identity(ending)
-            generation_after_bug = self._generation_after_bug.setdefault(identity, next_generation)
-            if failure.generation >= generation_after_bug:
-                cause = "gloo has aborted in this way" if is_mismatch else "the same line has raised this exception"
-                return f"{cause} twice without progress (to retry it, pass max_restarts)"
-        return None
+        if not is_bug or self._retry_repeated_exceptions:
+            return None
+
+        # gloo aborts in the background, so the rank and its line may vary for the same mismatch.
+        identity = (COLLECTIVE_MISMATCH,) if is_mismatch else _identity(ending)
+        bug = self._bugs.setdefault(identity, _Bug(next_generation=next_generation, nodes=set()))
+        bug.nodes.add(failure.node)
+        may_be_bad_node = can_replace_node and len(bug.nodes) == 1 and not is_mismatch
+        if failure.generation < bug.next_generation or may_be_bad_node:
+            return None
+        cause = "gloo has aborted in this way" if is_mismatch else "the same line has raised this exception"
+        return f"{cause} twice without progress (to retry it, pass retry_repeated_exceptions=True)"
 
     def _record_divergence(self, divergence: _Divergence, *, generation: int) -> str | None:
         earlier = self._divergence
@@ -105,8 +117,7 @@ class ErrorHistory:
         """Forget the exceptions that preceded a generation, because that generation has made progress."""
         if self._generation_after_exception is not None and self._generation_after_exception <= generation:
             self._generation_after_exception = None
-        bugs = self._generation_after_bug.items()
-        self._generation_after_bug = {bug: following for bug, following in bugs if following > generation}
+        self._bugs = {identity: bug for identity, bug in self._bugs.items() if bug.next_generation > generation}
 
     def record_next_loop(self, generation: int) -> None:
         """Forget a divergence that preceded a generation, whose new loop uses the same step numbers again."""

@@ -39,7 +39,7 @@ BACKOFF_SECONDS = (0.0, 0.0, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0)
 class RestartPolicy:
     """Counts the failures and restarts of one run, and applies the rules in the module's docstring."""
 
-    def __init__(self, *, max_restarts: int = 0, ends_on_repeated_bug: bool = False) -> None:
+    def __init__(self, *, max_restarts: int = 0, retry_repeated_exceptions: bool = False) -> None:
         self._max_restarts = max_restarts
         #: The number of restarts in the whole run.
         self.total = 0
@@ -53,7 +53,7 @@ class RestartPolicy:
         self._highest_event: StepReached | None = None
         #: The value of `total` when each recent generation began. Three are kept, because steps may be reported late.
         self._total_at_start: dict[int, int] = {}
-        self.errors = ErrorHistory(ends_on_repeated_bug=ends_on_repeated_bug)
+        self.errors = ErrorHistory(retry_repeated_exceptions=retry_repeated_exceptions)
 
     @property
     def used(self) -> int:

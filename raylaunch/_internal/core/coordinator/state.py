@@ -253,7 +253,9 @@ class CoordinatorState:
         self.run = Run(
             requested_at=self.now - ray_start_seconds,
             seed=seed,
-            restarts=RestartPolicy(max_restarts=spec.max_restarts, ends_on_repeated_bug=spec.ends_on_repeated_bug),
+            restarts=RestartPolicy(
+                max_restarts=spec.max_restarts, retry_repeated_exceptions=spec.retry_repeated_exceptions
+            ),
         )
         self.request_group(spec.bounds.min_units, minimum=True)
         self.begin_rendezvous(backoff=0.0, expected_bundles=0)

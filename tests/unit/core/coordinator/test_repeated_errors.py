@@ -28,8 +28,10 @@ def nan(finite_step, step, kind=EndKind.RAISED, error_type="raylaunch.errors.Not
     return steps, Ending(kind, error_type=error_type, _is_transient=True)
 
 
-def start(max_restarts=None):
-    return Scenario(2, max_restarts=max_restarts).run("a", "a").warm()
+def start(nodes="aa", *, retry_repeated_exceptions=False, **options):
+    scenario = Scenario(2, retry_repeated_exceptions=retry_repeated_exceptions, **options)
+    scenario.send(e.ClusterMeasured, nodes=len(set(nodes)), enough=True, growth=e.Growth.BY_HAND)
+    return scenario.run(*nodes).warm()
 
 
 def fail(scenario, ending, *, step):
@@ -130,8 +132,8 @@ def test_a_nan_at_the_same_steps_of_a_later_loop_is_a_new_nan():
 
 
 @pytest.mark.parametrize(("ending", "restarts"), [(typo(), 3), (nan(4, 8), 1)])
-def test_a_limit_that_the_user_passes_is_obeyed_except_for_a_nan(ending, restarts):
-    scenario = start(max_restarts=3)
+def test_torchruns_policy_uses_all_restarts_except_for_a_nan(ending, restarts):
+    scenario = start(retry_repeated_exceptions=True)
     for _ in range(restarts):
         assert fail(scenario, ending, step=10)
     assert not fail(scenario, ending, step=10)
@@ -149,3 +151,35 @@ def test_a_long_generation_is_progress_only_if_it_has_made_a_step(has_stepped):
     scenario.fail(0, typo())
     scenario.wait(5)
     assert (scenario.phase is not Phase.DONE) == has_stepped
+
+
+@pytest.mark.parametrize("max_restarts", [3, 10, -1])
+@pytest.mark.parametrize("nodes", ["aa", "ab"])
+def test_a_bug_on_all_nodes_is_tried_twice_whatever_the_limit(nodes, max_restarts):
+    scenario = start(nodes, max_restarts=max_restarts)
+    assert fail(scenario, typo(), step=10)
+    assert not fail(scenario, typo(), step=10)
+
+
+def fail_twice_on_one_node():
+    scenario = start("ab", max_restarts=-1)
+    scenario.fail(1, typo(error_type="RuntimeError"))
+    scenario.join()
+    scenario.warm()
+    scenario.fail(1, typo(error_type="RuntimeError"))
+    return scenario
+
+
+def test_an_exception_that_only_one_node_repeats_excludes_that_node():
+    scenario = fail_twice_on_one_node()
+    scenario.wait(5)
+    assert scenario.phase is not Phase.DONE
+    assert "the node is excluded" in scenario.logged()
+
+
+def test_the_exception_is_a_bug_once_a_slower_node_has_raised_it_too():
+    scenario = fail_twice_on_one_node()
+    scenario.fail(0, typo(error_type="RuntimeError"), after=1.0)
+    scenario.wait(5)
+    assert scenario.finish.outcome is Outcome.FAILED
+    assert "excluded" not in scenario.logged()

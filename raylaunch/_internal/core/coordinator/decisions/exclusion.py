@@ -106,7 +106,7 @@ def _reason_to_exclude(state: CoordinatorState, node_id: str, incident: Incident
         return None
 
     max_excluded = max(MAX_EXCLUDED_NODES, int(MAX_EXCLUDED_FRACTION * len(incident.member_nodes())))
-    may_exclude = _can_replace_nodes(state) and len(excluded_nodes(state)) < max_excluded
+    may_exclude = can_replace_nodes(state) and len(excluded_nodes(state)) < max_excluded
     return reason if may_exclude else None
 
 
@@ -131,7 +131,7 @@ def exclude(
     state: CoordinatorState, node: Node, *, reason: str, first_seconds: float = FIRST_EXCLUSION_SECONDS
 ) -> None:
     """Exclude a node temporarily, if another node could replace it. `reason` completes the sentence "node X ..."."""
-    if node.accepts_ranks and _can_replace_nodes(state):
+    if node.accepts_ranks and can_replace_nodes(state):
         _begin_exclusion(state, node, f"node {state.cluster.name_of(node.id)} {reason}", first_seconds=first_seconds)
 
 
@@ -163,7 +163,7 @@ def may_exclude_soon(state: CoordinatorState) -> bool:
     return False
 
 
-def _can_replace_nodes(state: CoordinatorState) -> bool:
+def can_replace_nodes(state: CoordinatorState) -> bool:
     """Return whether the run could move from one of its nodes to another node."""
     capacity = state.placement.capacity
     is_single_node_cluster = capacity is not None and capacity.nodes == 1

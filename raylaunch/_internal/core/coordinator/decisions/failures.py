@@ -170,7 +170,9 @@ def _handle_if_fatal(state: CoordinatorState, failure: Failure) -> bool:
         fail_run(state, fatal_reason(ending))
         return True
 
-    repetition = state.run.restarts.errors.record(failure, next_generation=state.generation.number + 1)
+    repetition = state.run.restarts.errors.record(
+        failure, next_generation=state.generation.number + 1, can_replace_node=exclusion.can_replace_nodes(state)
+    )
     if repetition is not None:
         fail_run(state, repetition)
     return repetition is not None
