@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import signal
@@ -10,7 +11,6 @@ import tempfile
 from pathlib import Path
 
 import pytest
-import ray
 
 import raylaunch
 from raylaunch import Timeouts
@@ -44,8 +44,6 @@ def test_evictions_and_preemptions_cost_no_step(evicted, changing_nodes, start, 
     with ranks can't reach any service, because they have the address that `conftest.py` sets.
     """
     drivers_node = changing_nodes.nodes[0]
-    # Once the drained node of this process has no stored object, Ray ends the node, and this process with it.
-    changing_nodes.stored_object = ray.put(None)
     checkpoint = tmp_path / "checkpoint"
     enough = tmp_path / "enough"
     with MetadataServer("aws") as drivers_service, MetadataServer("aws") as spot_service:
@@ -89,5 +87,6 @@ def test_evictions_and_preemptions_cost_no_step(evicted, changing_nodes, start, 
     assert result.restarts == 0
     assert steps_made(tmp_path) == list(range(1, result[0] + 1))
     assert caplog.text.count("metadata service") == 1
+    gc.collect()  # The drained node of this process must outlive the objects of the run.
     with pytest.raises(ConnectionError, match="drained"):
         raylaunch.run(print, log_dir=str(tmp_path / "runs"))

@@ -26,6 +26,7 @@ import ray.exceptions
 from ray.util.placement_group import PlacementGroup
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.liveness import Address, connect, raylet_addresses
 from raylaunch._internal.core.driver.console import Console
 from raylaunch._internal.core.node.agent import NodeAgent
@@ -95,6 +96,20 @@ class NodeLink:
     received_chunks: int = 0
 
 
+#: See `_keep_drivers_node_alive`.
+_stored_objects: list[Any] = []
+
+
+def _keep_drivers_node_alive() -> None:
+    """Store an object until this process ends, because the program still needs its node after the run.
+
+    Ray 2.60 ends a draining node, and thus a driver there, as soon as the node has no workers and no stored objects.
+    A driver in a task or an actor is a worker itself.
+    """
+    if not ray_private.in_worker():
+        _stored_objects[:] = [ray.put(None)]
+
+
 class Nodes:
     """Manages the connections to all agents of a run. Its methods run on the driver loop.
 
@@ -125,8 +140,7 @@ class Nodes:
         self._shutdowns = Background()
         #: The tasks that wait for the remaining output of agents that have shut down.
         self._last_outputs = Background()
-        # Ray 2.60 ends a draining node, and thus its driver, as soon as the node has no workers and no stored objects.
-        self._object_on_drivers_node = ray.put(None)
+        _keep_drivers_node_alive()
         plain_config = replace(config, coordinator=None, ray_options={}, plugin_settings={})
         self._local_pieces = to_pieces(plain_config)
         self._remote_pieces = to_pieces(replace(plain_config, inherited_locally=None))
