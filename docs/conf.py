@@ -28,7 +28,7 @@ extensions = [
 ]
 exclude_patterns = ["_build"]
 # The callbacks' libraries are large, and only their names matter here.
-autodoc_mock_imports = ["accelerate", "transformers", "lightning"]
+autodoc_mock_imports = ["accelerate", "transformers", "lightning", "pyarrow", "ray.data", "ray.train"]
 html_theme = "furo"
 html_title = f"raylaunch {release}"
 

@@ -8,6 +8,7 @@ A library runs inside the ranks. It finds the generation in the `Context`, and r
 - `CostMeter` publishes which steps have been saved, and at what cost.
 - `new_group` and `wait_until` let a library communicate and wait without misleading hang detection.
 - `when_imported` lets a library wait for the program's import of a framework.
+- `connect` lets a library that starts a run create its own actors first.
 
 The module also works outside a run, where there is no `NodeMemory`, and where announcements have no effect.
 
@@ -49,6 +50,8 @@ from raylaunch._internal.core.rank.progress import wait_until
 from raylaunch._internal.core.rank.step_loop import AGREEMENT_GROUP
 from raylaunch._internal.core.system import env
 from raylaunch._internal.core.system.linux import free_memory, open_memory_file
+from raylaunch._internal.core.system.own_ray import import_ray
+from raylaunch._internal.options import Options
 from raylaunch.context import get_context
 
 if TYPE_CHECKING:
@@ -60,6 +63,7 @@ __all__ = [
     "CostMeter",
     "NodeMemory",
     "StateAction",
+    "connect",
     "free_memory",
     "new_group",
     "wait_until",
@@ -295,6 +299,31 @@ def new_group(timeout: float) -> ProcessGroup:
 
     group = dist.new_group(backend="gloo", timeout=dt.timedelta(seconds=timeout), group_desc=AGREEMENT_GROUP)
     return cast("ProcessGroup", group)
+
+
+def connect(**options: Any) -> None:
+    """Connect the driver to Ray as `raylaunch.run` would, and start a local Ray instance if there is no cluster.
+
+    Ray's own functions would otherwise start an instance with Ray's defaults. An existing connection is kept.
+
+    Example:
+        Create an actor that the ranks can call::
+
+            connect(num_workers=4)
+            raylaunch.run(train, args=(Counter.remote(),), num_workers=4)
+
+    Args:
+        options: The keyword arguments for `raylaunch.run`, except `run_id`. They determine the size of a new instance.
+
+    Raises:
+        ConfigError: An option is invalid.
+        ConnectionError: The cluster doesn't answer, or Ray can't start.
+    """
+    checked_options = Options(**options)
+    import_ray()
+    from raylaunch._internal.core.driver import connection
+
+    connection.connect(checked_options)
 
 
 def _ask(directory: Path | None, request: str, value: object, timeout: float = _MESSAGE_TIMEOUT) -> bool:

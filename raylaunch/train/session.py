@@ -1,0 +1,286 @@
+"""Answers Ray Train's functions in a rank, such as `report`, `get_checkpoint` and `get_context`.
+
+All of these functions ask one object in the worker. `train_on_rank` installs a `Session` as that object, gives the
+process the environment of Ray Train's workers, and calls the user's function. The methods of `Session` therefore have
+the names and the parameters of Ray Train's private `TrainFnUtils` and `TrainContext`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime as dt
+import itertools
+import os
+import pickle
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import PurePath
+from typing import Any, NoReturn
+
+import ray
+import ray.cloudpickle
+import ray.exceptions
+import torch
+import torch.distributed as dist
+from ray.train import Checkpoint, CheckpointUploadMode, ControllerError
+
+from raylaunch.client import Client, wait_until
+from raylaunch.context import Context, get_context
+from raylaunch.errors import ConfigError
+from raylaunch.train import ray_train_private
+from raylaunch.train.controller import RETURN, Caller, RankReport
+
+#: How long a node may take to see the run's directory, in seconds. NFS caches the absence of a file for a while.
+STORAGE_VISIBILITY_SECONDS = 10.0
+#: The pauses before the further attempts of an upload, in seconds. Ray Train 2.60 makes three attempts too.
+UPLOAD_PAUSES = (1.0, 2.0)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Program:
+    """The user's function, and everything that a rank needs to run it."""
+
+    function: Callable[[], Any]
+    controller: Any
+    #: Ray Train's `StorageContext`.
+    storage: Any
+    #: Whether the user has chosen the `storage_path`. Ray Train's default is a directory in the driver's home.
+    has_storage_path: bool
+    has_callbacks: bool
+    #: The datasets that each rank reads completely, and the names of the datasets that raylaunch splits.
+    whole_datasets: Mapping[str, Any]
+    split_dataset_names: tuple[str, ...]
+    #: The driver's `DataContext`.
+    data_context: Any
+    gpus_per_worker: float
+    #: The backend and its timeout in seconds, for a process group that raylaunch hasn't created.
+    backend: str
+    timeout_s: float
+    #: Whether the function runs in a directory of Ray's session, as it does by default under Ray Train.
+    changes_directory: bool
+
+
+def train_on_rank(program: Program) -> Any:
+    """Call the user's function. Return its value on rank 0, because Ray Train keeps only that value."""
+    context = get_context()
+    session = Session(program, context)
+    try:
+        session.begin()
+        value = program.function()
+    except Exception as error:
+        session.record_exception(error)
+        raise
+    session.call_controller(RETURN)
+    return value if context.rank == 0 else None
+
+
+class Session:
+    """One rank's state for Ray Train's functions."""
+
+    def __init__(self, program: Program, context: Context) -> None:
+        self._program = program
+        self._context = context
+        self._storage = program.storage
+        self._caller = Caller(
+            generation=context.generation,
+            restart_count=context.restart_count,
+            rank=context.rank,
+            world_size=context.world_size,
+        )
+        self._call_numbers = itertools.count()
+        self._checkpoint: Checkpoint | None = None
+        self._local_rank = 0
+
+    def begin(self) -> None:
+        """Prepare this process as Ray Train prepares a worker, and wait until all ranks have done so."""
+        program = self._program
+        context = self._context
+        devices = [context.device]
+        if program.gpus_per_worker > 1:  # Such a rank sees only its own GPUs.
+            devices = [torch.device("cuda", index) for index in range(int(program.gpus_per_worker))]
+        ray_train_private.install(self, devices=devices, data_context=program.data_context)
+        os.environ["ACCELERATE_TORCH_DEVICE"] = str(context.device)
+        if program.changes_directory:
+            os.makedirs(self._storage.local_working_directory, exist_ok=True)
+            os.chdir(self._storage.local_working_directory)
+        if not dist.is_initialized():
+            dist.init_process_group(program.backend, timeout=dt.timedelta(seconds=program.timeout_s))
+
+        self._check_storage()
+        node_ranks, self._checkpoint = self.call_controller("begin", context.node_rank)
+        # LOCAL_RANK is 0 in a rank that sees only its own GPUs.
+        self._local_rank = node_ranks[: context.rank].count(context.node_rank)
+
+    def _check_storage(self) -> None:
+        """Refuse a `storage_path` that this node can't see. The default path suits a program without checkpoints."""
+        has_storage_path = self._program.has_storage_path
+        timeout = STORAGE_VISIBILITY_SECONDS if has_storage_path else 0.0
+        if wait_until(lambda: ray_train_private.is_storage_visible(self._storage), timeout):
+            return
+        problem = (
+            f"node {os.uname().nodename} can't see {self._storage.experiment_fs_path}, which the driver has created."
+            " Set RunConfig(storage_path=...) to a directory that all nodes share, or to a URL such as s3://bucket/runs"
+        )
+        if not has_storage_path:
+            Client().show_message(f"a reported checkpoint would fail, because {problem}", topic="storage_path")
+        elif self._context.generation == 1:
+            raise ConfigError(f"storage_path: {problem}")
+        else:  # The path has worked before, so waiting or another node may help.
+            raise FileNotFoundError(f"storage_path: {problem}")
+
+    def call_controller(self, name: str, value: Any = None) -> Any:
+        """Make a collective call. See controller.py."""
+        return fetch(self._program.controller.call.remote(self._caller, next(self._call_numbers), name, value))
+
+    def record_exception(self, error: Exception) -> None:
+        """Send the function's exception to the controller, for `worker_failures` and `after_exception`."""
+        try:
+            pickled = ray.cloudpickle.dumps(error)
+            pickle.loads(pickled)  # noqa: S301 - a check of this process's own pickle
+        except Exception:
+            pickled = pickle.dumps(RuntimeError(f"{type(error).__name__}: {error}"))
+        is_last_attempt = 0 <= self._context.max_restarts <= self._context.restart_count
+        waits_for_peers = is_last_attempt or self._program.has_callbacks
+        controller = self._program.controller
+        with contextlib.suppress(ray.exceptions.RayError):  # That error would hide the function's exception.
+            ray.get(controller.record_exception.remote(self._caller, pickled, waits_for_peers=waits_for_peers))
+
+    # -- the functions of ray.train ------------------------------------------------------------------------------------
+
+    def report(
+        self,
+        *,
+        metrics: dict[str, Any],
+        checkpoint: Checkpoint | None,
+        checkpoint_dir_name: str | None,
+        checkpoint_upload_mode: CheckpointUploadMode,
+        delete_local_checkpoint_after_upload: bool,
+        checkpoint_upload_fn: Callable[[Checkpoint, str], Checkpoint] | None,
+        **other_arguments: Any,
+    ) -> None:
+        """Upload this rank's part of a checkpoint, and wait until the whole checkpoint is listed."""
+        for argument, value in other_arguments.items():
+            if value:
+                _refuse(f"ray.train.report({argument}=...)")
+        if ray_train_private.contains_tensor(metrics):
+            raise ValueError("metrics: Ray Train doesn't accept Torch tensors. Convert each tensor, as with item()")
+        must_upload = checkpoint is not None and checkpoint_upload_mode is not CheckpointUploadMode.NO_UPLOAD
+        must_delete = must_upload and delete_local_checkpoint_after_upload
+        if must_delete and checkpoint is not None:
+            run_directory = os.path.realpath(self._storage.experiment_fs_path)
+            if PurePath(run_directory).is_relative_to(os.path.realpath(checkpoint.path)):
+                raise ValueError(f"deleting {checkpoint.path} after its upload would delete the run's directory")
+
+        name = self.call_controller("report", checkpoint_dir_name or None)
+        stored = checkpoint
+        if must_upload and checkpoint_upload_fn is not None:
+            stored = checkpoint_upload_fn(checkpoint, name)
+            if not isinstance(stored, Checkpoint):
+                raise ValueError(f"checkpoint_upload_fn must return a `ray.train.Checkpoint`, not {stored!r}")
+        elif must_upload:
+            stored = self._upload(checkpoint, name)
+        directory = None if stored is None else self._storage.extract_checkpoint_dir_name_from_path(stored.path)
+        listed = self.call_controller("commit", RankReport(metrics=metrics, directory=directory))
+
+        self._checkpoint = listed or self._checkpoint
+        if must_delete and checkpoint is not None and checkpoint.path != listed.path:
+            with contextlib.suppress(OSError):  # Several ranks of a node may have reported the same directory.
+                checkpoint.filesystem.delete_dir(checkpoint.path)
+        if self._context.rank == 0:
+            self._publish(metrics)
+
+    def _upload(self, checkpoint: Checkpoint, name: str) -> Checkpoint:
+        for pause in UPLOAD_PAUSES:
+            try:
+                return self._storage.persist_current_checkpoint(checkpoint, name)
+            except OSError as error:
+                if "AWS Error" not in str(error):
+                    raise
+            time.sleep(pause)
+        return self._storage.persist_current_checkpoint(checkpoint, name)
+
+    def _publish(self, metrics: Mapping[str, Any]) -> None:
+        """Show metrics in `raylaunch status` and in the HTML report. Ray Train accepts any object as a metric."""
+        try:
+            self._context.report(metrics)
+        except ConfigError:
+            with contextlib.suppress(ConfigError, AttributeError):
+                self._context.report({name: value for name, value in metrics.items() if isinstance(value, int | float)})
+
+    def get_checkpoint(self) -> Checkpoint | None:
+        return self._checkpoint
+
+    def get_all_reported_checkpoints(self, **_how_long_to_wait: Any) -> Any:
+        """Return the listed checkpoints. No upload is ever pending, so there is nothing to wait for."""
+        return fetch(self._program.controller.get_all_reported_checkpoints.remote())
+
+    def get_dataset_shard(self, request: Any) -> Any:
+        name = request.dataset_name
+        if getattr(request, "state_dict", None) is not None:  # Ray 2.61 has added this argument.
+            _refuse("ray.train.get_dataset_shard(state_dict=...)")
+        if name in self._program.whole_datasets:
+            return self._program.whole_datasets[name].iterator()
+        if name not in self._program.split_dataset_names:
+            raise KeyError(f"the trainer has no dataset {name!r}. Pass it to TorchTrainer in `datasets`")
+        return self._context.get_dataset_shard(name)
+
+    def barrier(self) -> None:
+        self.call_controller("barrier")
+
+    def broadcast_from_rank_zero(self, data: Any) -> Any:
+        # The controller doesn't unpickle the data, which may need torch or a GPU.
+        pickled = ray.cloudpickle.dumps(data) if self._context.rank == 0 else None
+        return pickle.loads(self.call_controller("broadcast_from_rank_zero", pickled))  # noqa: S301 - from rank 0
+
+    def is_distributed(self) -> bool:
+        return True
+
+    def get_context(self) -> Any:
+        return ray_train_private.public_context()
+
+    # -- the methods of ray.train.get_context() ------------------------------------------------------------------------
+
+    def get_experiment_name(self) -> str:
+        return str(self._storage.experiment_dir_name)
+
+    def get_world_size(self) -> int:
+        return self._context.world_size
+
+    def get_world_rank(self) -> int:
+        return self._context.rank
+
+    def get_local_rank(self) -> int:
+        return self._local_rank
+
+    def get_local_world_size(self) -> int:
+        return self._context.local_world_size
+
+    def get_node_rank(self) -> int:
+        return self._context.node_rank
+
+    def get_storage(self) -> Any:
+        return self._storage
+
+    def __getattr__(self, name: str) -> NoReturn:
+        """Refuse Ray Train's other functions, such as `get_preemption_info`, and those of later releases."""
+        if name.startswith("_"):
+            raise AttributeError(name)
+        _refuse(f"Ray Train's {name}")
+
+
+def _refuse(feature: str) -> NoReturn:
+    raise ConfigError(
+        f"raylaunch.train doesn't support {feature}. Do without it, or import TorchTrainer from ray.train.torch."
+        f" {ray_train_private.describe_releases()}"
+    )
+
+
+def fetch(reference: Any) -> Any:
+    """Return the result of a call to the controller, or raise the controller's exception without Ray's wrapper."""
+    try:
+        return ray.get(reference)
+    except ray.exceptions.RayActorError as error:
+        raise ControllerError(error) from None
+    except ray.exceptions.RayTaskError as error:
+        raise error.cause from error

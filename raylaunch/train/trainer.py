@@ -1,0 +1,169 @@
+"""`TorchTrainer`, which runs Ray Train's program with `raylaunch.run`. This module runs in the driver."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import ray
+import ray.data
+import ray.train.torch
+from ray.train import ControllerError, DataConfig, Result, RunConfig, ScalingConfig, WorkerGroupError
+from ray.train.torch import TorchConfig
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from raylaunch import client
+from raylaunch.api import run
+from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError
+from raylaunch.train import ray_train_private, settings
+from raylaunch.train.controller import Controller
+from raylaunch.train.session import Program, fetch, train_on_rank
+
+#: The limit of the controller's concurrent calls. Each rank may wait in a call, and so may the ranks of an ended
+#: generation. Ray's default is 1000.
+_MAX_WAITING_CALLS = 1_000_000
+
+
+class TorchTrainer(ray.train.torch.TorchTrainer):  # type: ignore[misc]
+    """Ray Train v2's `TorchTrainer`, whose workers raylaunch starts and restarts.
+
+    The arguments, the functions in a worker, the checkpoints in storage and the result are Ray Train's. So either
+    trainer continues a run that the other trainer has begun, given the same `storage_path` and `name`.
+    docs/how-to/migrate.md lists the settings that are refused, and the differences.
+
+    Example:
+        Train on 16 GPUs, and continue from the last reported checkpoint after up to three failures::
+
+            from ray.train import FailureConfig, RunConfig, ScalingConfig
+            from raylaunch.train import TorchTrainer
+
+            trainer = TorchTrainer(
+                train,
+                train_loop_config={"lr": 0.1},
+                scaling_config=ScalingConfig(num_workers=16, use_gpu=True),
+                run_config=RunConfig(storage_path="s3://bucket/runs", failure_config=FailureConfig(max_failures=3)),
+            )
+            print(trainer.fit().checkpoint)
+
+    Raises:
+        ConfigError: raylaunch doesn't support a setting. The message names each such setting.
+    """
+
+    def __init__(
+        self,
+        train_loop_per_worker: Callable[..., Any],
+        *,
+        train_loop_config: dict[str, Any] | None = None,
+        torch_config: TorchConfig | None = None,
+        scaling_config: ScalingConfig | None = None,
+        run_config: RunConfig | None = None,
+        datasets: dict[str, Any] | None = None,
+        dataset_config: DataConfig | None = None,
+        **other_arguments: Any,
+    ) -> None:
+        super().__init__(
+            train_loop_per_worker,
+            train_loop_config=train_loop_config,
+            torch_config=torch_config,
+            scaling_config=scaling_config,
+            run_config=run_config,
+            datasets=datasets,
+            dataset_config=dataset_config,
+        )
+        settings.refuse_unsupported(self, other_arguments=other_arguments)
+
+    def fit(self, **options: Any) -> Result:
+        """Run the training function on all workers, and return Ray Train's `Result`.
+
+        Example:
+            Check each node before its first rank starts::
+
+                result = trainer.fit(health_check=["dcgmi", "diag", "-r", "1"])
+
+        Args:
+            options: Keyword arguments of `raylaunch.run` that Ray Train's configurations don't cover, such as
+                `health_check`, `spot`, `timeouts` or `run_id`. The default id begins with `RunConfig.name`.
+
+        Raises:
+            ConfigError: A setting or an option is invalid or unsupported. Nothing was started.
+            ray.train.WorkerGroupError: The workers have failed more often than `max_failures` allows. The cause of the
+                error is raylaunch's `RunFailedError`.
+            ray.train.ControllerError: A callback has raised an exception, the list of checkpoints is invalid, or the
+                workers couldn't be placed within `timeouts.placement`.
+            RunStoppedError: The run was stopped with `raylaunch stop`.
+        """
+        settings.refuse_unsupported(self, other_arguments={})  # The program may have changed a configuration.
+        settings.warn_of_variables()
+        run_id = options.pop("run_id", None) or settings.new_run_id(self.run_config.name)
+        options = settings.run_options(self, options)
+        function = ray_train_private.train_function(self)
+
+        client.connect(**options)
+        storage = ray_train_private.create_storage(self.run_config)
+        split_datasets, whole_datasets = self._prepare_datasets()
+        controller = self._start_controller(storage)
+        program = Program(
+            function=function,
+            controller=controller,
+            storage=storage,
+            has_storage_path=self.run_config.storage_path != RunConfig().storage_path,
+            has_callbacks=bool(self.run_config.callbacks),
+            whole_datasets=whole_datasets,
+            split_dataset_names=tuple(split_datasets),
+            data_context=ray.data.DataContext.get_current(),
+            gpus_per_worker=self.scaling_config.num_gpus_per_worker,
+            backend=self.backend_config.backend,
+            timeout_s=options["timeouts"].collective,
+            changes_directory=os.environ.get("RAY_CHDIR_TO_TRIAL_DIR", "1").lower() in ("1", "true"),
+        )
+        # A restart can repair neither an unsupported call nor an error of the controller.
+        options["no_retry"] = (*options.get("no_retry", ()), ConfigError, ControllerError)
+        try:
+            values = run(functools.partial(train_on_rank, program), datasets=split_datasets, run_id=run_id, **options)
+            result = fetch(controller.succeed.remote())
+        except RunFailedError as error:
+            raise _as_ray_error(error, controller) from error
+        finally:
+            if ray.is_initialized():  # `ray.kill` would initialize Ray again (Ray 2.60).
+                ray.kill(controller)
+        result.return_value = values[0]
+        return result
+
+    def _prepare_datasets(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the datasets that are split among the ranks, and the datasets that each rank reads completely."""
+        split_datasets = {}
+        whole_datasets = {}
+        for name, source in self.datasets.items():
+            dataset = source() if callable(source) else source
+            if not isinstance(dataset, ray.data.Dataset):
+                raise ConfigError(f"datasets[{name!r}]: must be a ray.data.Dataset, but is a {type(dataset).__name__}")
+            dataset, is_split = ray_train_private.configure_dataset(self.data_config, name, dataset)
+            if is_split:
+                split_datasets[name] = dataset
+            else:
+                whole_datasets[name] = dataset
+        return split_datasets, whole_datasets
+
+    def _start_controller(self, storage: Any) -> Any:
+        drivers_node = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
+        controller_class = ray.remote(Controller).options(
+            num_cpus=0, scheduling_strategy=drivers_node, max_concurrency=_MAX_WAITING_CALLS, max_task_retries=-1
+        )
+        # Only callbacks need the context, whose `TorchConfig` makes the actor import torch.
+        run_context = self.train_run_context if self.run_config.callbacks else None
+        return controller_class.remote(storage, self.run_config.checkpoint_config, run_context)
+
+
+def _as_ray_error(error: RunFailedError, controller: Any) -> BaseException:
+    """Return the error that Ray Train would raise instead of the error of a run."""
+    if isinstance(error.__cause__, ControllerError):
+        return error.__cause__
+    root_cause = error.root_cause
+    if root_cause is None or root_cause.rank is None or isinstance(error, PlacementTimeout):
+        return ControllerError(error)
+
+    exception = error.__cause__ or ray_train_private.dead_worker_error(root_cause.describe())
+    failures: Mapping[int, BaseException] = {root_cause.rank: exception}
+    return WorkerGroupError(str(error), fetch(controller.fail.remote(root_cause.generation, failures)))
