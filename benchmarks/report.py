@@ -30,7 +30,7 @@ OVERVIEW = {
         "A script",
         [("lora", "launch"), ("lora", "kill"), ("lora", "memory"), ("compiled", "kill"), ("vanished", "replacement")],
     ),
-    RAY_TRAIN: ("A function", [("lora-function", "launch"), ("lora-function", "kill")]),
+    RAY_TRAIN: ("A program for Ray Train", [("lora-function", "launch"), ("lora-function", "kill")]),
 }
 
 

@@ -30,7 +30,6 @@ ENVIRONMENTS = {
     # would dominate the result.
     RAY_TRAIN: {"RAY_TRAIN_V2_ENABLED": "1", "RAY_TRAIN_WORKER_GROUP_START_TIMEOUT_S": "12"},
 }
-FUNCTION_PEERS = {OURS: "with_raylaunch", RAY_TRAIN: "with_ray_train"}
 
 #: The names of figures, each with its value.
 Figures = Iterator[tuple[str, float]]
@@ -54,7 +53,7 @@ class Scenario:
 def train_project(launcher: str, folder: str, *, as_function: bool, program: str = PROJECT) -> Figures:
     """Launch the project, and kill a rank after its first checkpoint. The function runs on two nodes."""
     order = Order(folder, launcher, ranks=2, nodes=2 if as_function else 1, program=program)
-    module = FUNCTION_PEERS[launcher] if as_function else "on_one_host"
+    module = "with_ray_train" if as_function else "on_one_host"
     with Experiment(f"benchmarks.peers.{module}", order, ENVIRONMENTS[launcher]) as experiment:
         group = experiment.wait_for_group("the first step", order.ranks, LAUNCH_SECONDS)
         yield "launch", last_time(group) - experiment.read("called")
@@ -122,8 +121,7 @@ def replace_host(launcher: str, folder: str) -> Figures:
 def train_function(launcher: str, folder: str) -> Figures:
     """Launch the function on two nodes, kill a rank, and then kill the node without the driver."""
     order = Order(folder, launcher, ranks=2, nodes=2)
-    module = FUNCTION_PEERS[launcher]
-    with Experiment(f"benchmarks.peers.{module}", order, ENVIRONMENTS[launcher]) as experiment:
+    with Experiment("benchmarks.peers.with_ray_train", order, ENVIRONMENTS[launcher]) as experiment:
         group = experiment.wait_for_group("the first step", order.ranks, WAIT_SECONDS)
         yield "launch", last_time(group) - experiment.read("called")
 
