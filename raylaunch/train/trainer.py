@@ -88,8 +88,7 @@ class TorchTrainer(ray.train.torch.TorchTrainer):  # type: ignore[misc]
 
         Raises:
             ConfigError: A setting or an option is invalid or unsupported. Nothing was started.
-            ray.train.WorkerGroupError: The workers have failed more often than `max_failures` allows. The cause of the
-                error is raylaunch's `RunFailedError`.
+            ray.train.WorkerGroupError: The workers have failed more often than `max_failures` allows.
             ray.train.ControllerError: A callback has raised an exception, the list of checkpoints is invalid, or the
                 workers couldn't be placed within `timeouts.placement`.
             RunStoppedError: The run was stopped with `raylaunch stop`.
@@ -124,7 +123,7 @@ class TorchTrainer(ray.train.torch.TorchTrainer):  # type: ignore[misc]
             values = run(functools.partial(train_on_rank, program), datasets=split_datasets, run_id=run_id, **options)
             result = fetch(controller.succeed.remote())
         except RunFailedError as error:
-            raise _as_ray_error(error, controller) from error
+            raise _as_ray_error(error, controller) from None  # The new error's message has the rank's traceback.
         finally:
             if ray.is_initialized():  # `ray.kill` would initialize Ray again (Ray 2.60).
                 ray.kill(controller)

@@ -282,11 +282,13 @@ def test_a_storage_path_that_a_node_cannot_see_is_refused_before_the_function_ru
 
 @pytest.mark.nightly
 def test_state_resumes_from_memory_inside_the_function(fit):
+    import ray.train.torch
     import torch
 
     def train():
         context = raylaunch.get_context()
-        with raylaunch.State({"model": torch.nn.Linear(1, 1)}, overhead="every_step") as state:
+        model = ray.train.torch.prepare_model(torch.nn.Linear(1, 1))
+        with raylaunch.State({"model": model}, overhead="every_step") as state:
             first_step = state.step
             for step in state.steps(20):
                 if (context.generation, context.rank, step) == (1, 1, 10):
