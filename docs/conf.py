@@ -28,7 +28,14 @@ extensions = [
 ]
 exclude_patterns = ["_build"]
 # The callbacks' libraries are large, and only their names matter here.
-autodoc_mock_imports = ["accelerate", "transformers", "lightning", "pyarrow", "ray.data", "ray.train"]
+autodoc_mock_imports = [
+    "accelerate",
+    "transformers",
+    "lightning",
+    "ray.data",
+    "ray.train",
+    "raylaunch.train.ray_train_private",
+]
 html_theme = "furo"
 html_title = f"raylaunch {release}"
 

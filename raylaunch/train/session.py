@@ -263,7 +263,7 @@ class Session:
         return self._storage
 
     def __getattr__(self, name: str) -> NoReturn:
-        """Refuse Ray Train's other functions, such as `get_preemption_info`, and those of later releases."""
+        """Refuse Ray Train's other functions, such as `get_preemption_info`, and the functions of later releases."""
         if name.startswith("_"):
             raise AttributeError(name)
         _refuse(f"Ray Train's {name}")

@@ -155,7 +155,7 @@ class TorchTrainer(ray.train.torch.TorchTrainer):  # type: ignore[misc]
         return controller_class.remote(storage, self.run_config.checkpoint_config, run_context)
 
 
-def _as_ray_error(error: RunFailedError, controller: Any) -> BaseException:
+def _as_ray_error(error: RunFailedError, controller: Any) -> Any:
     """Return the error that Ray Train would raise instead of the error of a run."""
     if isinstance(error.__cause__, ControllerError):
         return error.__cause__
