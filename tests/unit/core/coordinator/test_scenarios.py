@@ -682,6 +682,14 @@ def test_a_small_cluster_is_reported_at_once(growth, timeouts, longest):
     assert scenario.logged().count("fewer workers") == warnings, "the log doesn't repeat the error's advice"
 
 
+def test_the_longest_timeout_for_resources_is_not_shown_as_a_countdown():
+    scenario = Scenario(2, timeouts={"placement": 1e8})
+    scenario.send(e.ClusterMeasured, 1, False, e.Growth.MANAGED)
+    scenario.wait(3600)
+    assert any(log.shortage for log in scenario.all(c.Log))
+    assert "timeout in" not in scenario.logged()
+
+
 @pytest.mark.parametrize("growth", e.Growth)
 def test_a_run_keeps_its_turn_in_a_busy_cluster(growth):
     scenario = Scenario(2)

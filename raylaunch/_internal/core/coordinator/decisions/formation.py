@@ -41,7 +41,7 @@ from raylaunch._internal.core.coordinator.restart_policy import jitter
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Level
 from raylaunch._internal.core.protocol.events import Growth
-from raylaunch._internal.options import describe_resources
+from raylaunch._internal.options import LONGEST_TIMEOUT, describe_resources
 from raylaunch._internal.text import plural
 
 #: The lower bound of `timeouts.placement`. Ray places a feasible placement group in about 5 ms.
@@ -398,7 +398,7 @@ def _log_waiting(state: CoordinatorState, *, seconds_left: float) -> None:
         message += f"; no answer from {', '.join(silent_nodes[:MAX_LISTED_NODES])}"
     if state.rendezvous.is_queued:
         message += "; the cluster is large enough, but its resources are in use (timeouts.placement can limit the wait)"
-    else:
+    elif state.spec.placement_seconds < LONGEST_TIMEOUT:
         message += f" (timeout in {seconds_left:.0f} s)"
     _log_if_due(state, reminder, message, shortage=lacks_capacity)
 
