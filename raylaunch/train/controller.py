@@ -89,8 +89,14 @@ class Records:
         self._final_names[staging_name] = name
         return staging_name
 
-    def commit(self, reports: Sequence[RankReport]) -> Checkpoint | None:
-        """End a report: list its checkpoint, and return that checkpoint. Training goes on during the callbacks."""
+    def commit(self, values: Sequence[RankReport | None]) -> Checkpoint | None:
+        """End a report: list its checkpoint, and return that checkpoint. Training goes on during the callbacks.
+
+        A rank whose upload has failed passes None. The checkpoint is then incomplete, so the report is dropped.
+        """
+        reports = [report for report in values if report is not None]
+        if len(reports) < len(values):
+            return None
         names = {report.directory for report in reports if report.directory is not None}
         if len(names) > 1:
             raise ValueError(f"the ranks have reported checkpoints in different directories: {sorted(names)}")

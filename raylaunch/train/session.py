@@ -173,24 +173,28 @@ class Session:
                 raise ValueError(f"deleting {checkpoint.path} after its upload would delete the run's directory")
 
         name = self.call_controller("report", checkpoint_dir_name or None)
-        stored = checkpoint
-        if must_upload and checkpoint_upload_fn is not None:
-            stored = checkpoint_upload_fn(checkpoint, name)
-            if not isinstance(stored, Checkpoint):
-                raise ValueError(f"checkpoint_upload_fn must return a `ray.train.Checkpoint`, not {stored!r}")
-        elif must_upload:
-            stored = self._upload(checkpoint, name)
-        directory = None if stored is None else self._storage.extract_checkpoint_dir_name_from_path(stored.path)
+        try:
+            stored = self._upload(checkpoint, name, upload_fn=checkpoint_upload_fn) if must_upload else checkpoint
+            directory = None if stored is None else self._storage.extract_checkpoint_dir_name_from_path(stored.path)
+        except Exception:
+            self.call_controller("commit", None)  # The program may catch the error, and report again later.
+            raise
         listed = self.call_controller("commit", RankReport(metrics=metrics, directory=directory))
 
         self._checkpoint = listed or self._checkpoint
-        if must_delete and checkpoint is not None and checkpoint.path != listed.path:
+        if must_delete and checkpoint is not None and listed is not None and checkpoint.path != listed.path:
             with contextlib.suppress(OSError):  # Several ranks of a node may have reported the same directory.
                 checkpoint.filesystem.delete_dir(checkpoint.path)
         if self._context.rank == 0:
             self._publish(metrics)
 
-    def _upload(self, checkpoint: Checkpoint, name: str) -> Checkpoint:
+    def _upload(self, checkpoint: Checkpoint, name: str, *, upload_fn: Callable[..., Checkpoint] | None) -> Checkpoint:
+        if upload_fn is not None:
+            stored = upload_fn(checkpoint, name)
+            if not isinstance(stored, Checkpoint):
+                raise ValueError(f"checkpoint_upload_fn must return a `ray.train.Checkpoint`, not {stored!r}")
+            return stored
+
         for pause in UPLOAD_PAUSES:
             try:
                 return self._storage.persist_current_checkpoint(checkpoint, name)

@@ -123,7 +123,8 @@ class TorchTrainer(ray.train.torch.TorchTrainer):  # type: ignore[misc]
             values = run(functools.partial(train_on_rank, program), datasets=split_datasets, run_id=run_id, **options)
             result = fetch(controller.succeed.remote())
         except RunFailedError as error:
-            raise _as_ray_error(error, controller) from None  # The new error's message has the rank's traceback.
+            # The message of Ray's error has the rank's traceback, which a cause would repeat.
+            raise _as_ray_error(error, controller) from None
         finally:
             if ray.is_initialized():  # `ray.kill` would initialize Ray again (Ray 2.60).
                 ray.kill(controller)

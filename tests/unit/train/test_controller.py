@@ -118,6 +118,17 @@ def test_after_a_death_the_callbacks_get_an_error_and_may_fail_themselves(tmp_pa
     asyncio.run(main())
 
 
+def test_a_failed_upload_of_one_rank_drops_only_that_report(tmp_path):
+    async def main():
+        ranks = Ranks(tmp_path)
+        await ranks.restart()
+        await ranks.call("commit", await ranks.upload("incomplete"), None)
+        await ranks.report("complete")
+        assert ranks.stored() == ["complete"]
+
+    asyncio.run(main())
+
+
 def test_a_replaced_generation_changes_nothing(tmp_path):
     async def main():
         ranks = Ranks(tmp_path, num_to_keep=1)
