@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 from typing import Any, NamedTuple
 
+import ray.cloudpickle
 from ray.train import Checkpoint, ControllerError
 
 from raylaunch.errors import ConfigError
@@ -48,6 +49,15 @@ class RankReport(NamedTuple):
     metrics: dict[str, Any]
     #: The name of the directory that the rank has uploaded to, or None if the rank has no checkpoint.
     directory: str | None
+
+
+def portable(error: BaseException) -> BaseException:
+    """Return an exception, or a description of it if pickling can't copy it, as with many custom constructors."""
+    try:
+        pickle.loads(ray.cloudpickle.dumps(error))  # noqa: S301 - this process's own pickle
+    except Exception:
+        return RuntimeError(f"{type(error).__name__}: {error}")
+    return error
 
 
 class Records:
@@ -149,13 +159,13 @@ class Records:
         except (OSError, ConfigError):
             raise
         except Exception as error:
-            raise ControllerError(error) from error
+            raise ControllerError(portable(error)) from error
         self._raise_callback_error()
         return result
 
     def _raise_callback_error(self) -> None:
         if self._callback_error is not None:
-            raise ControllerError(self._callback_error) from self._callback_error
+            raise ControllerError(portable(self._callback_error)) from self._callback_error
 
 
 @dataclass
@@ -203,9 +213,9 @@ class Controller:
     async def get_all_reported_checkpoints(self) -> Any:
         return await self._run("get_all_reported_checkpoints")
 
-    async def record_exception(self, caller: Caller, pickled: bytes, *, waits_for_peers: bool) -> None:
+    async def record_exception(self, caller: Caller, error: Exception, *, waits_for_peers: bool) -> None:
         await self._enter_generation(caller)
-        self._exceptions[caller.rank] = pickle.loads(pickled)  # noqa: S301 - the run's own rank has sent it
+        self._exceptions[caller.rank] = error
         if len(self._exceptions) == caller.world_size:
             self._have_all_raised.set()
         if waits_for_peers:

@@ -29,7 +29,7 @@ from raylaunch.client import Client, wait_until
 from raylaunch.context import Context, get_context
 from raylaunch.errors import ConfigError
 from raylaunch.train import ray_train_private
-from raylaunch.train.controller import RETURN, Caller, RankReport
+from raylaunch.train.controller import RETURN, Caller, RankReport, portable
 
 #: How long a node may take to see the run's directory, in seconds. NFS caches the absence of a file for a while.
 STORAGE_VISIBILITY_SECONDS = 10.0
@@ -135,16 +135,11 @@ class Session:
 
     def record_exception(self, error: Exception) -> None:
         """Send the function's exception to the controller, for `worker_failures` and `after_exception`."""
-        try:
-            pickled = ray.cloudpickle.dumps(error)
-            pickle.loads(pickled)  # noqa: S301 - a check of this process's own pickle
-        except Exception:
-            pickled = pickle.dumps(RuntimeError(f"{type(error).__name__}: {error}"))
         is_last_attempt = 0 <= self._context.max_restarts <= self._context.restart_count
         waits_for_peers = is_last_attempt or self._program.has_callbacks
         controller = self._program.controller
         with contextlib.suppress(ray.exceptions.RayError):  # That error would hide the function's exception.
-            ray.get(controller.record_exception.remote(self._caller, pickled, waits_for_peers=waits_for_peers))
+            ray.get(controller.record_exception.remote(self._caller, portable(error), waits_for_peers=waits_for_peers))
 
     # -- the functions of ray.train ------------------------------------------------------------------------------------
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 import ray
@@ -18,7 +18,7 @@ from raylaunch import client
 from raylaunch.api import run
 from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError
 from raylaunch.train import ray_train_private, settings
-from raylaunch.train.controller import Controller
+from raylaunch.train.controller import Controller, portable
 from raylaunch.train.session import Program, fetch, train_on_rank
 
 #: The limit of the controller's concurrent calls. Each rank may wait in a call, and so may the ranks of an ended
@@ -165,5 +165,5 @@ def _as_ray_error(error: RunFailedError, controller: Any) -> Any:
         return ControllerError(error)
 
     exception = error.__cause__ or ray_train_private.dead_worker_error(root_cause.describe())
-    failures: Mapping[int, BaseException] = {root_cause.rank: exception}
-    return WorkerGroupError(str(error), fetch(controller.fail.remote(root_cause.generation, failures)))
+    failures = fetch(controller.fail.remote(root_cause.generation, {root_cause.rank: portable(exception)}))
+    return WorkerGroupError(str(error), {**failures, root_cause.rank: exception})

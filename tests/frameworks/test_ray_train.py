@@ -153,6 +153,22 @@ def test_the_error_after_a_kill_names_the_dead_rank(fit, programs):
 
 
 @pytest.mark.nightly
+def test_an_exception_that_pickle_cannot_copy_still_arrives(fit):
+    from ray.train import WorkerGroupError
+
+    class ShapeError(Exception):
+        def __init__(self, expected, found):
+            super().__init__(f"expected {expected}, found {found}")
+
+    def train():
+        raise ShapeError(1, 2)
+
+    with pytest.raises(WorkerGroupError) as caught:
+        fit(OURS, train, num_workers=1)
+    assert "expected 1, found 2" in str(caught.value.worker_failures[0])
+
+
+@pytest.mark.nightly
 def test_an_unsupported_call_is_refused_without_a_restart(fit):
     import ray.train
 
