@@ -1,15 +1,8 @@
 """Runs the head of a script in the script forkserver, so that all ranks on a node share the head's imports.
 
-The head is the longest sequence of statements at the top of the script that only import known libraries, or assign
-string literals to `os.environ`. The standard library, `FRAMEWORKS`, the packages that these have already imported and
-the modules in `preload` are known. For example::
-
-    import os
-    os.environ["HF_HOME"] = "/data"
-    import torch                         # the last statement of the head
-    import my_model                      # the user's own code, which never runs early
-
-Each rank later runs the whole script, including the head, and finds the modules already in `sys.modules`.
+The head is the beginning of the program, up to the first statement that could affect a library in an unknown way.
+`forkserver_reader.py` finds the head, and this module performs its imports of known libraries, with the variables that
+the program has set by then. Each rank later runs the whole script, and finds these modules already in `sys.modules`.
 
 An import can be shared only if it would do the same in every rank. So `ScriptHead.run` watches each import. It raises
 `UnshareableError` if the import reads a variable such as RANK, or runs the user's code. By then the forkserver is
@@ -19,28 +12,38 @@ contaminated, so it is replaced by a new forkserver whose head stops before that
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import functools
 import importlib.util
+import io
+import itertools
 import os
 import random
+import re
 import sys
-import warnings
 from collections.abc import Iterator, Sequence
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
 from raylaunch._internal.core.protocol.config import WorkerConfig
-from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
+from raylaunch._internal.core.protocol.rank_command import RankCommand
 from raylaunch._internal.core.rank.import_hooks import SpecObserver, load_within
 from raylaunch._internal.core.rank.preload import EnvironReads, shadowed_modules, watch_environ
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
+from raylaunch._internal.core.system.temporary_env import environment, set_environment
+from raylaunch._internal.plugins.early_imports.forkserver_reader import (
+    Action,
+    HeadReader,
+    Import,
+    LoadDotenv,
+    SetVariable,
+)
 from raylaunch._internal.plugins.early_imports.rank import EarlyImports
 from raylaunch._internal.plugins.early_imports.rank_effects import (
-    FRAMEWORKS,
     EnvChanges,
     Owner,
+    copy_environ,
+    diff_environ,
     owner_of,
     treat_as_frameworks,
     unknown_searchers,
@@ -50,7 +53,9 @@ from raylaunch._internal.plugins.early_imports.rank_effects import (
 _RANK_READERS = frozenset({"lightning", "lightning_fabric", "pytorch_lightning", "torchmetrics", "deepspeed"})
 #: Any import of these packages imports torch.
 _TORCH_PACKAGES = _RANK_READERS | {"torch", "torchvision", "torchaudio", "timm", "accelerate", "peft"}
-_IMPORT_STATEMENTS = (ast.Import, ast.ImportFrom)
+#: A program's first optimizer or DDP model imports `torch._dynamo` (torch 2.13). That module reads variables that the
+#: program may still set, but its largest dependency can be shared.
+_SYMPY = Import("sympy", "import sympy")
 
 
 class UnshareableError(BaseException):
@@ -70,17 +75,18 @@ class ScriptHead:
 
     def __init__(self, config: WorkerConfig, early_imports: EarlyImports) -> None:
         command = config.command
-        self._path = os.path.join(command.cwd, command.target)
-        self._script_directory = script_directory(self._path) if command.entry is Entry.SCRIPT else ""
-        self._is_module = command.entry is Entry.MODULE
+        self._command = command
+        self._reader = HeadReader(command)
         self._cwd = command.cwd
         self._argv = [command.target, *command.args]
         self._early_imports = early_imports
         treat_as_frameworks(config.preload)
-        #: The `ast.dump` of each statement of the head so far.
-        self._statement_dumps: list[str] = []
-        #: The environment variables to which the head has assigned literals so far.
+        #: The actions of the head so far.
+        self._actions: list[Action] = []
+        #: The environment variables that the head has set so far.
         self._assigned_variables: EnvChanges = {}
+        #: The variables that the shared imports have read by name.
+        self._names_read: set[str] = set()
         #: The variables that the current import must not read, because a rank has other values.
         self._unknown_variables = set(GENERATION_VARIABLES.union(RANK_VARIABLES))
         if not config.use_gpu:
@@ -88,31 +94,41 @@ class ScriptHead:
         #: The random generators that libraries have created without a fixed seed. Each fork must reseed them.
         self.random_generators: set[random.Random] = set()
 
-    def statements(self, max_imports: int) -> Iterator[ast.stmt]:
-        """Yield the head's import statements. The caller must `run` each statement before requesting the next.
-
-        The head ends after `max_imports` statements, because an earlier forkserver couldn't share the next import.
-        """
-        if self._is_module or shadowed_modules(self._script_directory):
+    def imports(self) -> Iterator[Import]:
+        """Yield the imports to share. The caller must `run` each import before requesting the next."""
+        if shadowed_modules(self._reader.directory):
             return
+        with contextlib.suppress(UnshareableError):
+            yield from self._follow_head()
+        if "torch" in sys.modules:
+            yield _SYMPY
 
-        import_count = 0
-        for statement in parse(self._path):
-            if isinstance(statement, _IMPORT_STATEMENTS):
-                if import_count == max_imports or not self._imports_only_libraries(statement):
-                    break
-                import_count += 1
-                if _RANK_READERS.intersection(imported_packages(statement)):
-                    self._statement_dumps.append(ast.dump(statement))
-                    yield ast.parse("import torch").body[0]
-                    break
-                yield statement
-            else:
-                assigned = self._literal_assignments(statement)
-                if assigned is None:
-                    break
-                self._assigned_variables.update(assigned)
-            self._statement_dumps.append(ast.dump(statement))
+    def _follow_head(self) -> Iterator[Import]:
+        for action in self._reader.actions():
+            self._actions.append(action)
+            match action:
+                case Import(package) if package in _RANK_READERS:
+                    yield Import("torch", "import torch")
+                    return
+                case Import():
+                    yield action
+                case SetVariable(name=name):
+                    existing_names = (*os.environ, *self._assigned_variables, *RANK_VARIABLES, *GENERATION_VARIABLES)
+                    if action.overrides or name not in existing_names:
+                        self._assigned_variables[name] = action.value
+                case LoadDotenv():
+                    self._assigned_variables.update(self._dotenv_changes(action))
+
+    def _dotenv_changes(self, action: LoadDotenv) -> EnvChanges:
+        """Return the variables that a call of `load_dotenv` sets, unless the result may depend on the rank."""
+        if self._unknown_variables.intersection(re.findall(r"\w+", action.contents)):
+            raise UnshareableError
+        with environment(self._assigned_variables), contextlib.redirect_stderr(None):  # The ranks show any warning.
+            environ_before = copy_environ()
+            sys.modules["dotenv"].load_dotenv(stream=io.StringIO(action.contents, None), override=action.overrides)
+            changes = diff_environ(environ_before, copy_environ())
+            set_environment({name: environ_before.get(name) for name in changes})
+        return changes
 
     def require_modules(self, names: Sequence[str]) -> None:
         """Raise `ModuleNotFoundError` if the package of one of these modules doesn't exist. Nothing is imported."""
@@ -123,11 +139,12 @@ class ScriptHead:
                     raise ModuleNotFoundError(f"No module named {package!r}")
 
     def _search_path(self) -> list[str]:
-        return [self._script_directory, *sys.path] if self._script_directory else list(sys.path)
+        return [self._reader.directory, *sys.path] if self._reader.directory else list(sys.path)
 
-    def run(self, statement: ast.stmt) -> None:
+    def run(self, action: Import) -> None:
         """Run an import statement. Raises `UnshareableError`, or whatever the import raises."""
-        code = compile(ast.Module([statement], []), self._path, "exec", dont_inherit=True)
+        path = os.path.join(self._cwd, self._command.target)
+        code = compile(action.statement, path, "exec", dont_inherit=True)
         changes_before = dict(self._early_imports.env_changes)
         with (
             self.import_context(),
@@ -135,9 +152,10 @@ class ScriptHead:
             contextlib.closing(SpecObserver(functools.partial(self._on_module_found, reads))),
             self._watch_seeds(),
         ):
-            exec(code, {"__name__": "__main__", "__file__": self._path})  # noqa: S102 - an import statement
+            exec(code, {"__name__": "__main__", "__file__": path})  # noqa: S102 - an import statement
             self._check_environ_reads(reads)
-        if unknown_searchers(reads.searchers, packages=imported_packages(statement)):
+        self._names_read |= reads.names()
+        if unknown_searchers(reads.searchers, packages=[action.package]):
             raise UnshareableError
 
         # If the library has overwritten a variable that the head assigns, each rank would undo the library's change
@@ -148,10 +166,18 @@ class ScriptHead:
 
     def is_outdated(self) -> bool:
         """Return whether the user has edited the program in a way that may invalidate the imports."""
-        if not self._statement_dumps:
+        if not self._reader.has_changed_files():
             return False
-        leading_statements = parse(self._path)[: len(self._statement_dumps)]
-        return [ast.dump(statement) for statement in leading_statements] != self._statement_dumps
+        new_actions = itertools.islice(HeadReader(self._command).actions(), len(self._actions))
+        return list(map(self._effect_on_imports, new_actions)) != list(map(self._effect_on_imports, self._actions))
+
+    def _effect_on_imports(self, action: Action) -> object:
+        """Return the action, or for a `.env` file only the values that the shared imports have read."""
+        if not isinstance(action, LoadDotenv) or "dotenv" not in sys.modules:
+            return action
+        with contextlib.redirect_stderr(None):
+            values = sys.modules["dotenv"].dotenv_values(stream=io.StringIO(action.contents, None))
+        return action.overrides, {name: values[name] for name in values.keys() & self._names_read}
 
     def _check_environ_reads(self, reads: EnvironReads) -> None:
         """Raise `UnshareableError` if the import has read a variable whose value is known only in a rank."""
@@ -188,109 +214,13 @@ class ScriptHead:
             cwd=self._cwd, path=self._search_path(), argv=self._argv, env_changes=self._assigned_variables
         )
 
-    def _imports_only_libraries(self, statement: ast.Import | ast.ImportFrom) -> bool:
-        """Return whether the statement names only known libraries."""
-        with self.import_context(), contextlib.suppress(ImportError, ValueError):
-            packages = imported_packages(statement)
-            return bool(packages) and all(map(self._is_known, packages))
-        return False
-
-    def _is_known(self, package: str) -> bool:
-        spec = importlib.util.find_spec(package)
-        if spec is None:
-            return False
-        is_namespace_package = not spec.has_location and spec.submodule_search_locations is not None
-        owner = Owner.INSTALLED if is_namespace_package else owner_of(spec)
-        if owner is Owner.INSTALLED:
-            return package in sys.modules
-        return owner is not Owner.USER
-
-    def _literal_assignments(self, statement: ast.stmt) -> EnvChanges | None:
-        """Return the environment variables that a statement sets to literals, or None if it has other effects."""
-        is_docstring = isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
-        if is_docstring or isinstance(statement, ast.Pass):
-            return {}
-        constants = literal_assignments(statement)
-        if not constants:
-            return None
-
-        is_setdefault = isinstance(statement, ast.Expr)
-        if not is_setdefault:
-            return dict(constants)
-        existing_names = (*os.environ, *self._assigned_variables, *RANK_VARIABLES, *GENERATION_VARIABLES)
-        return {name: value for name, value in constants.items() if name not in existing_names}
-
 
 def head_imports_torch(command: RankCommand) -> bool:
-    """Return whether a script imports torch before any package that might end its head."""
-    statements = [] if command.entry is Entry.MODULE else parse(os.path.join(command.cwd, command.target))
-    for statement in statements:
-        packages = set(imported_packages(statement))
-        is_docstring = isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
-        has_only_known_packages = bool(packages) and packages <= FRAMEWORKS | sys.stdlib_module_names
-        if not (has_only_known_packages or is_docstring or literal_assignments(statement)):
-            return False
-        if packages & _TORCH_PACKAGES:
-            return True
-    return False
-
-
-def script_directory(path: str) -> str:
-    """Return the directory that `python PATH` prepends to `sys.path`.
-
-    The result is empty if PYTHONSAFEPATH (Python 3.11) turns this behavior off.
-    """
-    return "" if getattr(sys.flags, "safe_path", False) else os.path.dirname(os.path.realpath(path))
+    """Return whether the head of a script is expected to import torch."""
+    actions = HeadReader(command).actions()
+    return any(isinstance(action, Import) and action.package in _TORCH_PACKAGES for action in actions)
 
 
 def _reject_user_code() -> contextlib.AbstractContextManager[None]:
     """Abort the import when one of the user's modules is about to be executed."""
     raise UnshareableError
-
-
-def imported_packages(statement: ast.stmt) -> list[str]:
-    """Return the top-level packages that an import statement names. A relative import names none."""
-    if isinstance(statement, ast.ImportFrom) and statement.module and not statement.level:
-        return [statement.module.partition(".")[0]]
-    if isinstance(statement, ast.Import):
-        return [alias.name.partition(".")[0] for alias in statement.names]
-    return []
-
-
-def parse(path: str) -> list[ast.stmt]:
-    """Return a file's top-level statements, or an empty list if the file can't be read or parsed.
-
-    Errors are ignored here, because the rank reports them when it runs the file.
-    """
-    with contextlib.suppress(OSError, SyntaxError, ValueError, RecursionError), warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        if os.path.isfile(path):  # reading a pipe would consume it
-            return ast.parse(SourceFileLoader("__main__", path).get_data(path)).body
-    return []
-
-
-def literal_assignments(statement: ast.stmt) -> dict[str, str]:
-    """Return the names and values of the environment variables to which a statement assigns a literal.
-
-    This recognizes `os.environ["NAME"] = "literal"` and `os.environ.setdefault("NAME", "literal")`. For any other
-    statement, the result is empty.
-    """
-    match statement:
-        case ast.Assign(targets, ast.Constant(str(value))) if "\0" not in value:
-            names = [_variable_name(target) for target in targets]
-            valid_names = [name for name in names if name is not None and name.isidentifier()]
-            if len(valid_names) == len(targets):
-                return dict.fromkeys(valid_names, value)
-        case ast.Expr(ast.Call(function, [ast.Constant(str(name)), ast.Constant(str(value))], [])):
-            is_setdefault = ast.unparse(function) == "os.environ.setdefault"
-            if is_setdefault and name.isidentifier() and "\0" not in value:
-                return {name: value}
-    return {}
-
-
-def _variable_name(target: ast.expr) -> str | None:
-    """Return NAME if `target` has the form `os.environ["NAME"]`, and otherwise None."""
-    match target:
-        case ast.Subscript(value, ast.Constant(str(name))) if ast.unparse(value) == "os.environ":
-            return name
-    return None

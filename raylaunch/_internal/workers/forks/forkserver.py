@@ -36,6 +36,7 @@ import contextlib
 import ctypes
 import faulthandler
 import importlib
+import itertools
 import json
 import os
 import selectors
@@ -121,7 +122,8 @@ class Forkserver:
         if self._settings.name != SCRIPT_FORKSERVER:
             return
         unforkable_file = self._settings.unforkable_file
-        for position, statement in enumerate(self.head.statements(self._settings.max_head_imports)):
+        imports = itertools.islice(self.head.imports(), self._settings.max_head_imports)
+        for position, statement in enumerate(imports):
             # Blame the import in advance, because this process can't write the file after a crash.
             unforkable_file.write_text(json.dumps([position, None]))
             try:

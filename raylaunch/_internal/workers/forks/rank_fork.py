@@ -45,7 +45,8 @@ from raylaunch._internal.core.rank.hooks import load_rank_hooks
 from raylaunch._internal.core.rank.preload import forget_modules, shadowed_modules
 from raylaunch._internal.core.system.linux import high_descriptor, open_memory_file, own_process, set_title
 from raylaunch._internal.core.system.temporary_env import set_environment
-from raylaunch._internal.plugins.early_imports.forkserver import ScriptHead, script_directory
+from raylaunch._internal.plugins.early_imports.forkserver import ScriptHead
+from raylaunch._internal.plugins.early_imports.forkserver_reader import script_directory
 from raylaunch._internal.plugins.early_imports.rank import EarlyImports
 from raylaunch._internal.workers.forks.failure_details import HANDLED_SUFFIX, write_error_file
 from raylaunch._internal.workers.forks.messages import SIZE_BYTES, ForkRequest, ImportRequest, encode_message
@@ -56,7 +57,7 @@ from raylaunch._internal.workers.forks.rank_store import StoreProcess
 _EXIT_NOT_FOUND = 127
 _EXIT_NOT_EXECUTABLE = 126
 _EDITED_WARNING = (
-    "the script or one of its modules has been edited or can't be read, so the ranks start in new interpreters and"
+    "the script, a module or a .env file has been edited or can't be read, so the ranks start in new interpreters and"
     " import their libraries again. To keep restarts fast, edit a copy while the run lasts"
 )
 

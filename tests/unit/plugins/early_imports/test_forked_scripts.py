@@ -61,14 +61,18 @@ def variables(rank: int, generation: int) -> dict[str, str]:
 
 
 class Project:
-    """A script with its files. Those whose names begin with `lib` are installed."""
+    """A script with its files. Those whose names begin with `lib` are installed.
+
+    The note at the end of a file ends the head, so the files whose names begin with `app` have no note.
+    """
 
     def __init__(self, folder: Path, files: dict[str, str], preload: tuple[str, ...] = ()) -> None:
         self.folder, self.notes = folder / "project", folder / "notes"
         for name, text in files.items():
             path = (folder / "site-packages" if name.startswith("lib") else self.folder) / f"{as_frameworks(name)}.py"
             path.parent.mkdir(exist_ok=True, parents=True)
-            note = "" if name == "train" else NOTE.format(notes=str(self.notes), name=name)
+            has_note = name != "train" and not name.startswith("app")
+            note = NOTE.format(notes=str(self.notes), name=name) if has_note else ""
             path.write_text(as_frameworks(textwrap.dedent(text)) + note)
         self.env = {**os.environ, "PYTHONPATH": str(folder / "site-packages"), "RAYLAUNCH_RUN_ID": "r"}
         self.env["CUDA_VISIBLE_DEVICES"] = ""
@@ -432,6 +436,115 @@ def test_a_script_prints_what_it_prints_in_a_new_interpreter(project, name):
     assert made.fork(1, 3)[0] == made.python(1, 3)
 
 
+@dataclass(kw_only=True)
+class Head:
+    """The statements above `SHOW`, and whether all ranks then share the import of `lib`."""
+
+    train: str
+    is_shared: bool
+    modules: dict[str, str] = field(default_factory=dict)
+    dotenv: str = "SETTING=file"
+
+
+DEFINITIONS = """
+    import dataclasses, logging, lib_b
+    from typing import TYPE_CHECKING
+    if TYPE_CHECKING:
+        import missing
+    try:
+        import missing
+    except ImportError:
+        missing = None
+    logger = logging.getLogger(__name__)
+
+    @dataclasses.dataclass
+    class Model:
+        sizes: list = dataclasses.field(default_factory=list)
+
+    def main():
+        raise SystemExit
+
+    if __name__ == "__main__":
+        main()
+"""
+SETS = "import os\nos.environ['SETTING'] = 'own'"
+COMPUTES = "import os\nos.environ['SETTING'] = str(1 + 1)"
+HEADS = {
+    "a module of definitions": Head(train="from app import Model", modules={"app": DEFINITIONS}, is_shared=True),
+    "a literal in a submodule": Head(
+        train="from app import part",
+        modules={"app/__init__": "", "app/part": "from . import setting", "app/setting": SETS},
+        is_shared=True,
+    ),
+    "a package hides its submodule": Head(
+        train="from app import part", modules={"app/__init__": "part = 1", "app/part": SETS}, is_shared=True
+    ),
+    "a computed variable in a module": Head(train="import app.part", modules={"app/part": COMPUTES}, is_shared=False),
+    "a computed variable in a class": Head(
+        train="import os\nclass Settings:\n    os.environ['SETTING'] = 'class'", is_shared=False
+    ),
+    "an assigned call": Head(
+        train="import os\ndef set_up():\n    os.environ['SETTING'] = 'call'\nresult = set_up()", is_shared=False
+    ),
+    "an optional module that exists": Head(
+        train="try:\n    import app\nexcept ImportError:\n    pass", modules={"app": COMPUTES}, is_shared=False
+    ),
+    "all submodules": Head(
+        train="from app import *", modules={"app/__init__": "__all__ = ['part']", "app/part": SETS}, is_shared=False
+    ),
+    "a .env file": Head(train="import dotenv\ndotenv.load_dotenv()", is_shared=True),
+    "a .env file above a module": Head(
+        train="import app.part", modules={"app/part": "from dotenv import load_dotenv\nload_dotenv()"}, is_shared=True
+    ),
+    "a .env file that doesn't override": Head(train=f"{SETS}\nimport dotenv\ndotenv.load_dotenv()", is_shared=True),
+    "a .env file that overrides": Head(
+        train=f"{SETS}\nimport dotenv, pathlib\ndotenv.load_dotenv(pathlib.Path(__file__).parent / '.env', override=1)",
+        dotenv="SETTING=${SETTING}-file",
+        is_shared=True,
+    ),
+    "a missing .env file": Head(train="import dotenv\ndotenv.load_dotenv('other.env')", is_shared=True),
+    "a .env file that uses the rank": Head(
+        train="import dotenv\ndotenv.load_dotenv()", dotenv="SETTING=/cache/${LOCAL_RANK}", is_shared=False
+    ),
+    "another function with the name load_dotenv": Head(
+        train="from dotenv import load_dotenv\ndef load_dotenv():\n    pass\nload_dotenv()", is_shared=False
+    ),
+}
+
+
+@pytest.mark.parametrize("name", HEADS)
+def test_the_head_passes_only_statements_whose_effect_is_known(project, tmp_path, name):
+    head = HEADS[name]
+    (tmp_path / "project").mkdir()
+    (tmp_path / "project" / ".env").write_text(head.dotenv)
+    made = project({"train": head.train + SHOW, "lib": SETTING, "lib_b": "", **head.modules})
+    assert made.fork(1, 1)[0] == made.python(1, 1)
+    assert ("lib" in made.early()) == head.is_shared
+
+
+@pytest.mark.parametrize(
+    ("file", "addition", "affects_head"),
+    [
+        ("app.py", "def train(): ...", False),
+        ("app.py", COMPUTES, True),
+        (".env", "LEARNING_RATE=0.1", False),
+        (".env", "SETTING=new", True),
+    ],
+)
+def test_only_an_edit_that_affects_the_shared_imports_costs_them(project, file, addition, affects_head):
+    made = project({"train": f"import app{SHOW}", "app": "import dotenv\ndotenv.load_dotenv()", "lib": SETTING})
+    made.fork(0, 1)
+    with (made.folder / file).open("a") as edited:
+        edited.write(f"\n{addition}")
+    assert made.fork(0, 2)[0] == made.python(0, 2)
+    assert bool(made.advice()) == affects_head
+
+
+def test_the_ranks_share_sympy_but_not_the_compiler(project):
+    made = project({"train": "import sys, torch\nprint('sympy' in sys.modules, 'torch._dynamo' in sys.modules)"})
+    assert made.fork(0, 1)[0] == "True False\n"
+
+
 #: Makes the import of a library count as slow, but only in a rank.
 SLOW = """
 import sys
@@ -441,7 +554,7 @@ if hasattr(sys.modules["__main__"], "__file__"):
 """
 LOADS_DOTENV = """
     import dotenv, raylaunch
-    dotenv.load_dotenv()
+    dotenv.load_dotenv(verbose=False)  # This argument ends the head, so the spares import the libraries.
     import lib_b, lib
     print(lib.VALUE)
     raylaunch.get_context().progress(0)
