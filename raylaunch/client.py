@@ -3,7 +3,8 @@
 A library runs inside the ranks. It finds the generation in the `Context`, and reports steps and receives notices with
 `Context.between_steps`. This module adds what only a library needs:
 
-- `Client` shows messages, tells the run which paths are in use, and describes the earlier generations.
+- `Client` shows messages, tells the run which paths are in use, and describes the earlier generations. It also lets a
+  library merge the all-reduce of `between_steps` into its own.
 - `NodeMemory` is memory that outlives a rank.
 - `CostMeter` publishes which steps have been saved, and at what cost.
 - `new_group` and `wait_until` let a library communicate and wait without misleading hang detection.
@@ -38,7 +39,7 @@ import datetime as dt
 import json
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
@@ -105,6 +106,20 @@ class Client:
         """Return whether this rank's latest notice ends the whole run. The other ranks may not have the notice yet."""
         loop = self._context._loop
         return loop is not None and bool(loop.page.stops_run)
+
+    def cast_vote(self, step: int) -> Sequence[int]:
+        """Return a few 64-bit integers, which the library adds to its own all-reduce. See `between_steps`."""
+        context = self._context
+        loop = context._loop
+        return () if loop is None else loop.cast_vote(step, context.rank, context.world_size)
+
+    def between_steps(self, step: int, total: int | None, *, save: Callable[[], Any], votes: Sequence[int]) -> bool:
+        """Act like `Context.between_steps`, but start no all-reduce.
+
+        `votes` is the element-wise maximum of `cast_vote` over all ranks, from this step or the previous step. If
+        `votes` is empty on all ranks, the call makes a blocking all-reduce instead.
+        """
+        return self._context._between_steps(step, total, save=save, carried=votes)
 
     def show_message(self, text: str, *, topic: str | None = None) -> bool:
         """Show a message on the driver's console, and return whether the run has accepted the message.

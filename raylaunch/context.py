@@ -145,8 +145,9 @@ class Context:
         are lost, and the change doesn't count as a failure. If a notice requests only a checkpoint, the method calls
         `save` and returns True.
 
-        The method always returns True outside a run, and in child processes such as data loader workers. A call takes a
-        few microseconds, because the ranks reach agreement asynchronously.
+        The method always returns True outside a run, and in child processes such as data loader workers. A call starts
+        one asynchronous all-reduce over gloo, which takes about half a millisecond of CPU time, and doesn't wait for
+        the GPU (`python -m benchmarks.step_cost`).
 
         Example:
             Use the method in the condition of the training loop::
@@ -165,6 +166,11 @@ class Context:
             ConfigError: An argument is invalid.
             RuntimeError: The ranks passed different steps. The message names two ranks that disagree.
         """
+        return self._between_steps(step, total, save=save, carried=None)
+
+    def _between_steps(
+        self, step: int, total: int | None, *, save: Callable[[], Any] | None, carried: Sequence[int] | None
+    ) -> bool:
         finished_steps = check_integer("step", step, minimum=0, maximum=STEPS_LIMIT - 1)
         total_steps = None if total is None else check_integer("total", total, minimum=0, maximum=STEPS_LIMIT - 1)
         if save is not None and not callable(save):
@@ -173,7 +179,7 @@ class Context:
         if loop is None or not loop.is_rank_process:
             return True
         loop.reached(finished_steps, total_steps, before_step=True)
-        return loop.between(finished_steps, save, self.rank, self.world_size)
+        return loop.between(finished_steps, save, self.rank, self.world_size, carried)
 
     def poll_notice(self) -> Notice | None:
         """Return the latest notice of this generation, or None, and tell raylaunch that the program handles notices.

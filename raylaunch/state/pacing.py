@@ -54,11 +54,13 @@ class FallbackTimer:
         self._duration: float | None = None
         self._interval_began_at = generation_age()
 
-    def is_due(self) -> bool:
+    def due_at(self) -> float:
+        """Return the time of the next checkpoint on the monotonic clock."""
         interval = self._save_interval_s
         if interval is None:
             interval = fallback_interval(self._duration, age=self._interval_began_at)
-        return generation_age() - self._interval_began_at >= interval
+        seconds_left = self._interval_began_at + interval - generation_age()
+        return time.monotonic() + seconds_left
 
     def begin_interval(self) -> None:
         self._interval_began_at = generation_age()

@@ -116,28 +116,22 @@ class PeerGroup:
         (result,) = self.maximum([condition])
         return bool(result)
 
-    def is_true_on_rank_0(self, condition: bool) -> bool:
-        flag = torch.tensor([condition], dtype=torch.uint8, device="cpu")
-        if self.size > 1:
-            dist.broadcast(flag, src=0, group=self.group)
-        return bool(flag)
-
     def barrier(self) -> None:
         self.maximum([0])
 
     def maximum(self, numbers: Sequence[float]) -> list[float]:
         """Return the element-wise maximum over all ranks."""
-        return self.start_maximum(numbers)()
+        return self.start_maximum(numbers, dtype=torch.float64)()
 
-    def start_maximum(self, numbers: Sequence[float]) -> Callable[[], list[float]]:
+    def start_maximum(self, numbers: Sequence[float], *, dtype: torch.dtype) -> Callable[[], list[Any]]:
         """Start to compute `maximum` in the background, and return a function that waits for the result."""
         if self.size == 1:
-            return lambda: [float(number) for number in numbers]
-        tensor = torch.tensor(numbers, dtype=torch.float64, device="cpu")
+            return lambda: list(numbers)
+        tensor = torch.tensor(numbers, dtype=dtype, device="cpu")
         work = dist.all_reduce(tensor, op=dist.ReduceOp.MAX, group=self.group, async_op=True)
 
-        def wait() -> list[float]:
-            if self.on_long_wait is not None:
+        def wait() -> list[Any]:
+            if self.on_long_wait is not None and not work.is_completed():
                 # This timeout doesn't cancel the collective. The second wait raises any other error again.
                 with contextlib.suppress(RuntimeError):
                     work.wait(dt.timedelta(seconds=LONG_WAIT_SECONDS))

@@ -1,9 +1,9 @@
-"""Decides at which steps the ranks take a snapshot or begin a checkpoint. `saver.py` asks between all steps.
+"""Decides at which steps the ranks take a snapshot or begin a checkpoint, in State and in the frameworks' fallbacks.
 
 All ranks must save at the same steps, but their clocks differ, and past steps don't predict the duration of the next
 step. So the ranks never plan ahead by counting steps. Instead, they read their clocks between all steps, and combine
 their answers in an asynchronous all-reduce, the *poll*. The poll overlaps with the next step, after which all ranks act
-on the same result.
+on the same result. The poll also carries the votes of `between_steps`, so that a step has only one collective.
 """
 
 from __future__ import annotations
@@ -13,6 +13,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
+import torch
+
+from raylaunch.client import Client
 from raylaunch.state.peers import PeerGroup
 
 #: The next step is expected to take as long as the shortest of this many recent steps. The shortest step is
@@ -33,7 +36,7 @@ class Poll(NamedTuple):
 
 
 class Schedule:
-    """Holds the polls of one State. All ranks must call the methods together.
+    """Holds the polls of one training loop. All ranks must call the methods together.
 
     Attributes:
         snapshot_at: The earliest time for the next snapshot, on this rank's monotonic clock.
@@ -44,11 +47,16 @@ class Schedule:
         self._peers = peers
         self.snapshot_at = 0.0
         self.checkpoint_at = 0.0
-        self._wait_for_poll: Callable[[], list[float]] | None = None
+        self._client = Client()
+        self._wait_for_poll: Callable[[], list[int]] | None = None
+        #: The votes in the last poll, until `between_steps` uses them.
+        self._votes: list[int] = []
         self._step_started_at = 0.0
         self._recent_steps: deque[float] = deque(maxlen=RECENT_STEPS)
 
-    def start_poll(self, *, is_writing: bool, is_mirroring: bool, is_requested: bool) -> None:
+    def start_poll(
+        self, step: int, *, is_writing: bool = False, is_mirroring: bool = False, is_requested: bool = False
+    ) -> None:
         """Ask the ranks what will be due after the next step. `is_writing` is true until a checkpoint is written."""
         self._step_started_at = time.monotonic()
         step_ends_at = self._step_started_at + min(self._recent_steps, default=0.0)
@@ -59,7 +67,9 @@ class Schedule:
             is_mirroring=is_mirroring,
             lacks_request=not is_requested,
         )
-        self._wait_for_poll = self._peers.start_maximum(answers)
+        # A single rank needn't wait for the next step to act on a notice.
+        vote = self._client.cast_vote(step) if self._peers.size > 1 else ()
+        self._wait_for_poll = self._peers.start_maximum([*answers, *vote], dtype=torch.int64)
 
     def finish_poll(self) -> Poll:
         """Wait for the result of the last poll. If no poll is pending, only a snapshot can be due."""
@@ -68,4 +78,12 @@ class Schedule:
             return Poll(is_mirroring=True)
         self._wait_for_poll = None
         self._recent_steps.append(time.monotonic() - self._step_started_at)
-        return Poll(*map(bool, wait_for_poll()))
+        maxima = wait_for_poll()
+        self._votes = maxima[len(Poll._fields) :]
+        return Poll(*map(bool, maxima[: len(Poll._fields)]))
+
+    def between_steps(self, step: int, total: int | None, *, save: Callable[[], None]) -> bool:
+        """Report the step, act on any notice, and return whether training continues. See `Context.between_steps`."""
+        votes = self._votes
+        self._votes = []
+        return self._client.between_steps(step, total, save=save, votes=votes)

@@ -7,6 +7,7 @@ import importlib
 import pickle
 import shutil
 import threading
+import types
 
 import pytest
 
@@ -307,11 +308,12 @@ def test_the_fallback_paces_its_checkpoints(trainings, tmp_path, monkeypatch):
 
     trainer, model = trainings.build("Streaming", tmp_path, options={"keep": 9}, max_epochs=5, callbacks=[])
     # On this clock, each step and each checkpoint takes ten minutes.
-    monkeypatch.setattr(
-        "raylaunch.state.pacing.generation_age", lambda: 600 * (trainer.global_step + len(saved_steps()))
-    )
+    clock = types.SimpleNamespace(monotonic=lambda: 600 * (trainer.global_step + len(saved_steps())))
+    monkeypatch.setattr("raylaunch.state.pacing.generation_age", clock.monotonic)
+    monkeypatch.setattr("raylaunch.state.pacing.time", clock)
+    monkeypatch.setattr("raylaunch.state.schedule.time", clock)
     trainer.fit(model)
-    assert saved_steps() == [1, 6, 13]
+    assert saved_steps() == [2, 7, 14]  # The duration of the first step can't be predicted.
 
 
 def test_a_stateful_loader_continues_at_the_next_sample_in_the_fallback(trainings, tmp_path, monkeypatch):

@@ -646,9 +646,9 @@ def test_the_fallback_counts_save_interval_from_the_last_checkpoint_of_either_ki
     assert saved_steps(cluster.folder / "line" / "out" / "_raylaunch-fallback") == [3, 8]
 
 
-def test_the_fallback_paces_its_checkpoints_by_the_clock_of_rank_0(cluster):
-    run(cluster, "ab", "line", kind="own_loading", step_seconds=600, max_steps=14)
-    assert saved_steps(cluster.folder / "line" / "out" / "_raylaunch-fallback") == [1, 6, 13]
+def test_the_fallback_paces_its_checkpoints_by_the_fastest_clock(cluster):
+    run(cluster, "ab", "line", kind="own_loading", step_seconds=600, max_steps=15)
+    assert saved_steps(cluster.folder / "line" / "out" / "_raylaunch-fallback") == [2, 7, 14]
 
 
 @pytest.mark.parametrize("strategy", [{**BY_EPOCH, **BEST}, {**BY_STEPS, "save_only_model": True}])

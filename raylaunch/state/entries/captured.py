@@ -54,15 +54,15 @@ class CapturedState:
             position += chunk.tensor.nbytes
         return shares[index]
 
-    def checkpoint_share(self, rank: int, world_size: int) -> list[Chunk]:
-        """Return the replicated tensors that a rank writes into a checkpoint.
+    def checkpoint_share(self, index: int, world_size: int) -> list[Chunk]:
+        """Return the replicated tensors that a rank writes into a checkpoint. Each rank has another `index`.
 
         Each rank later reads all of these tensors. If small tensors, such as Adam's step counts, were spread over all
         ranks, each rank would have to read from every file.
         """
         total = sum(chunk.tensor.nbytes for chunk in self.replicated)
         writer_count = min(world_size, total // BYTES_PER_WRITER + 1)
-        return self.share(rank, writer_count) if rank < writer_count else []
+        return self.share(index, writer_count) if index < writer_count else []
 
     def without_tensors(self) -> CapturedState:
         """Return a copy that doesn't keep the training's tensors alive, but has the same signature."""

@@ -31,6 +31,7 @@ part, so a replaced rank that is still running can't corrupt a newer snapshot.
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import itertools
 import time
@@ -115,7 +116,8 @@ class SnapshotStore:
         self._write_buffer = 0
         # A later State in this process may have the same name, and its snapshots must have higher serial numbers.
         self._serials = itertools.count(ordinal << 40)
-        self._copies: list[Chunk] = []
+        #: The chunks in the write buffer, from `copy` until the snapshot is committed or abandoned.
+        self.copies: list[Chunk] = []
 
         #: The parts that earlier generations have left on this node, by name.
         self._earlier_parts = dict(self._open_earlier_parts())
@@ -147,6 +149,17 @@ class SnapshotStore:
         if self._shard_part_indices:
             self._replicated_shardings = list(set(shardings.values()))
 
+    def writer_index(self) -> int:
+        """Return the share of the replicated tensors that this rank should write into a checkpoint.
+
+        The shares go to the ranks in the order of their local ranks. On equal nodes, a rank's share of a checkpoint is
+        then a part of its share of a snapshot.
+        """
+        own_place = (self._local_rank, self._node_rank)
+        rank_counts = collections.Counter(self._node_ranks)
+        places = [(local_rank, node) for node, count in rank_counts.items() for local_rank in range(count)]
+        return sorted(places).index(own_place)
+
     # -- taking a snapshot -------------------------------------------------------------------------------------------
 
     def copy(self, capture: CapturedState) -> bool:
@@ -159,7 +172,7 @@ class SnapshotStore:
             NoMemoryError: A part can't be allocated.
         """
         existing_parts = list(self._parts.values())
-        self._copies = []
+        self.copies = []
         share = capture.share(self._local_rank, len(self._ranks_on_node))
         own_chunks = [chunk for chunk in capture.rank_local if chunk.leaf.sharding not in self._replicated_shardings]
         self._copy_into_part(_RANK_ROLE, own_chunks, structure=capture.structure)
@@ -173,11 +186,11 @@ class SnapshotStore:
         layout = PartLayout(chunks, previous=self._layouts.get(role))
         self._layouts[role] = layout
         part = self._ensure_part(role, layout.size(structure))
-        self._copies += part.fill(chunks, layout, structure)
+        self.copies += part.fill(chunks, layout, structure)
 
     def non_finite_key(self) -> str | None:
         """Return the key of a copied parameter or optimizer state that contains NaN or infinity, or None."""
-        return first_non_finite(self._copies)
+        return first_non_finite(self.copies)
 
     def pin_error(self) -> int:
         """Return CUDA's error code if a part couldn't be pinned, or 0 (cudaSuccess)."""
@@ -274,7 +287,7 @@ class SnapshotStore:
             self._memory.drop(freed_names)
         self._inherited_names = [name for name in self._inherited_names if name not in freed_names]
         self._parts = {key: part for key, part in self._parts.items() if self._part_name(*key) not in freed_names}
-        self._copies = []
+        self.copies = []
 
     def _ensure_part(self, role: str, size: int) -> SnapshotPart:
         """Return the write buffer's part for a role. Allocate a new part if the part is missing or too small."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import types
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +27,7 @@ from raylaunch._internal.core.rank.current import step_loop
 from raylaunch.integrations import transformers as integration
 from raylaunch.integrations.resume_trainer import patch_trainer
 from raylaunch.integrations.transformers import support
-from raylaunch.state import pacing
+from raylaunch.state import pacing, schedule
 from raylaunch.state.checkpoints.checksums import BLOCK_BYTES
 from tests.frameworks.programs.training import skip_deepspeed_compilation
 
@@ -421,12 +422,12 @@ def run(
     if notice_at is not None:
         trainer.add_callback(PlannedChange(notice_at))
     if step_seconds is not None:
-        # On this clock, each checkpoint of the fallback takes as long as a step. The other ranks' clocks run faster.
+        # On this clock, each checkpoint of the fallback takes as long as a step. The other ranks' clocks run slower.
         def age() -> float:
             saves = len(list(folder.glob("out/_raylaunch-fallback/checkpoint-*")))
-            return (trainer.state.global_step + saves) * step_seconds * (1 + trainer.args.process_index)
+            return (trainer.state.global_step + saves) * step_seconds / (1 + trainer.args.process_index)
 
-        pacing.generation_age = age
+        pacing.time = schedule.time = types.SimpleNamespace(monotonic=age)
 
     def note_samples(module: Any, _args: Any, inputs: dict[str, Any]) -> None:
         if module.training:

@@ -7,6 +7,7 @@ import os
 import resource
 import shutil
 import threading
+import time
 
 import pytest
 import torch
@@ -23,11 +24,13 @@ from raylaunch._internal.core.protocol.control_page import write_notice
 from raylaunch._internal.core.rank.progress import wait_until
 from raylaunch._internal.core.system.linux import free_memory, open_memory_file
 from raylaunch._internal.plugins.snapshots.agent import SnapshotHolder
+from raylaunch.state import saver
 from raylaunch.state.candidates import shard_part_indices
 from raylaunch.state.data.permutation import index_blocks
+from raylaunch.state.entries import captured
 from raylaunch.state.format import DataOrder
 from raylaunch.state.snapshots import memory, parts, reader
-from tests.helpers.trainings import train
+from tests.helpers.trainings import die, train
 from tests.unit.state.test_entries_on_ranks import whole
 from tests.unit.state.test_loops_on_ranks import become_a_rank
 from tests.unit.state.test_state import error_of, first_step, steps_in
@@ -152,6 +155,72 @@ def test_small_replicated_tensors_are_not_spread_over_the_files_of_all_ranks(clu
     files = {location.relative_path for index, location in locations.items() if index.fqn.startswith("tensors")}
     assert len(files) == file_count
     assert cluster.run("aaa", run, 2, agents=False) == [[2] * 4] * 3
+
+
+def count_with_checkpoints(path, total, *, before_copy=lambda: None):
+    """Add 1 to each element in each step. Return the first step, and the ratio of deferred to all copied bytes."""
+    copy_to_host, write = saver._copy_to_host, saver.Saver._write
+    deferred_shares = []
+
+    def observe_copy(chunks, *, snapshot):
+        new_chunks, deferred = copy_to_host(chunks, snapshot=snapshot)
+        deferred_shares.append(sum(target.nbytes for target, _ in deferred) / sum(c.tensor.nbytes for c in chunks))
+        return new_chunks, deferred
+
+    def delayed_write(*arguments):
+        before_copy()
+        write(*arguments)
+
+    saver._copy_to_host, saver.Saver._write = observe_copy, delayed_write
+    captured.BYTES_PER_WRITER = 1
+    tensors = [torch.zeros(1000) for _ in range(8)]
+    own = torch.zeros(1000) + dist.get_rank()
+    options = {"path": path, "save_interval_s": 0, "keep": 99, "overhead": "every_step"}
+    with raylaunch.State({"tensors": tensors}, per_rank={"own": own}, **options) as state, torch.inference_mode():
+        first = state.step
+        for step in state.steps(total):
+            assert all((tensor == step).all() for tensor in (*tensors, own - dist.get_rank()))
+            torch._foreach_add_([*tensors, own], 1)
+    return first, min(deferred_shares, default=None)
+
+
+def test_a_regular_checkpoint_is_copied_from_the_snapshot_of_its_step(cluster, tmp_path):
+    """The training thread copies nothing, also with several nodes, and no later snapshot overwrites the source."""
+    path = tmp_path / "run"
+    outcomes = cluster.run("aabb", count_with_checkpoints, path, 12, before_copy=lambda: time.sleep(0.2))
+    assert outcomes == [(0, 1.0)] * 4
+
+    *regular_steps, final_step = steps_in(path)
+    shutil.rmtree(next(path.glob(f"step-*{final_step}-*")))
+    outcomes = cluster.run("aabb", count_with_checkpoints, path, 12, agents=False)
+    assert [first for first, _ in outcomes] == [regular_steps[-1]] * 4
+
+
+def test_a_kill_during_the_copy_of_a_checkpoint_leaves_the_earlier_checkpoint(cluster, tmp_path):
+    path = tmp_path / "run"
+
+    def die_in_second_checkpoint():
+        if steps_in(path) and dist.get_rank() == 1:
+            die()
+
+    assert cluster.run("ab", count_with_checkpoints, path, 999, before_copy=die_in_second_checkpoint) == [None] * 2
+    (saved_step,) = steps_in(path)
+    assert cluster.run("ab", count_with_checkpoints, path, 9, agents=False)[0][0] == saved_step
+
+
+def test_a_step_has_one_collective(cluster):
+    def count_collectives():
+        become_a_rank()
+        steps = raylaunch.State({"number": 0}, overhead="no_regular_snapshots").steps(99)
+        for _ in range(5):
+            next(steps)
+        all_reduce, calls = dist.all_reduce, []
+        dist.all_reduce = lambda *args, **options: calls.append(options.get("async_op")) or all_reduce(*args, **options)
+        for _ in range(10):
+            next(steps)
+        return calls
+
+    assert cluster.run("ab", count_collectives) == [[True] * 10] * 2
 
 
 def test_the_agent_does_not_wait_while_memory_is_freed(tmp_path, monkeypatch):

@@ -18,7 +18,8 @@ ranks act after the same step, even if only one of them has seen the notice.
 A blocking all-reduce would slow down every step. Instead, each call of `between_steps` starts an asynchronous
 all-reduce, and the next call reads its result. The communication overlaps with the training step, at the price of
 acting on a notice one step later. Only two votes block: the first vote, and the vote after a save, which ensures that
-no rank exits before all ranks have saved.
+no rank exits before all ranks have saved. A library that has an all-reduce of its own in each step may carry the votes
+in that all-reduce instead (`Client.cast_vote`).
 
 The protocol requires all ranks to call `between_steps` at the same steps. A vote also contains the rank's step, so that
 a program that breaks this rule receives a clear error.
@@ -233,28 +234,33 @@ class StepLoop:
             self.page.loaded = step
             self._first_update = None
 
-    def between(self, step: int, save: Callable[[], Any] | None, rank: int, world_size: int) -> bool:
+    def cast_vote(self, step: int, rank: int, world_size: int) -> Sequence[int]:
+        position = step * world_size + rank
+        return _Vote(position, -position, notice_code=int(2 * self.page.notice + self.page.leaves))
+
+    def between(
+        self, step: int, save: Callable[[], Any] | None, rank: int, world_size: int, carried: Sequence[int] | None
+    ) -> bool:
         """Call `save` if any rank has received a new notice, and return whether training should continue.
 
         This is a collective operation. Every rank must call it with the same `step`, and not from a child process.
+        `carried` is None unless a library carries the votes. See `Client.between_steps`.
         """
         if self._has_exited_loop:
             return False
         self.page.polls_for_notices = 1
         self.page.can_save = self.has_storage
-        position = step * world_size + rank
+        cast_vote = functools.partial(self.cast_vote, step, rank, world_size)
 
-        def cast_vote() -> _Vote:
-            notice_code = int(2 * self.page.notice + self.page.leaves)
-            return _Vote(position, -position, notice_code)
-
-        # Use the vote that the previous call started. The first call has to vote now.
-        maxima = self._reducer.finish() or self._reducer.reduce(cast_vote)
+        # Use the vote of the previous step. The first call has to vote now.
+        own_result = self._reducer.finish()
+        maxima = carried or own_result or self._reducer.reduce(cast_vote)
         while True:
             result = _Vote(*maxima)
             _check_same_step(result, world_size)
             if result.notice_code <= self._last_handled_notice:
-                self._reducer.start(cast_vote)
+                if carried is None:
+                    self._reducer.start(cast_vote)
                 if rank == 0 and self.has_storage:
                     self.stop_warning.before_step(time.monotonic(), world_size)
                 return True
