@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from pathlib import Path
 
 from raylaunch._internal.core.node.driver_link import OutputReader
@@ -58,3 +59,18 @@ def test_the_agent_repeats_what_was_not_shown(tmp_path):
         assert await reader.next(1) is None
 
     asyncio.run(main())
+
+
+def test_frequent_lines_are_forwarded_in_few_batches(tmp_path):
+    async def measure_rate(log) -> float:
+        reader = OutputReader()
+        reader.follow(OUT, log.name)
+        started_at = time.monotonic()
+        for number in range(5):
+            log.write(b"a line\n")
+            assert await reader.next(number) == [(OUT, b"a line\n")]
+        return 4 / (time.monotonic() - started_at)
+
+    with open(tmp_path / "log", "wb", buffering=0) as log:
+        batches_per_second = asyncio.run(measure_rate(log))
+    assert batches_per_second < 12
