@@ -36,7 +36,7 @@ wait()
 """
 LOADS_DOTENV = """
 import dotenv, signal
-dotenv.load_dotenv()
+dotenv.load_dotenv(verbose=False)  # This argument ends the head, so the rank records the import.
 import numpy
 signal.pause()
 """
@@ -175,3 +175,24 @@ def test_a_killed_job_leaves_no_variable_on_the_disk(machine, tmp_path):
         finally:
             job.kill()
     eventually(lambda: not files_with_secret(), "the removal of the record")
+
+
+#: Runs on a cluster with Ray's own settings, from a launcher with a nice value of 3.
+PRIORITIES = """
+import os, subprocess, sys, ray, raylaunch
+from raylaunch._internal.core.system import own_ray
+
+ray.init(address="local", num_cpus=2, **own_ray.HEAD_OPTIONS)
+os.nice(3)
+niceness = os.nice(0)
+assert raylaunch.run(os.nice, args=(0,), spares=0)[0] == niceness
+chosen = {"env_vars": {"RAY_worker_niceness": str(niceness + 2)}}
+assert raylaunch.run(os.nice, args=(0,), spares=0, runtime_env=chosen)[0] == niceness + 2
+
+script = [f"--address={ray.get_runtime_context().gcs_address}", "--spares=0", "--no-python", "nice"]
+assert int(subprocess.check_output([sys.executable, "-m", "raylaunch", "run", *script])) == niceness
+"""
+
+
+def test_ranks_on_a_plain_cluster_have_the_launchers_priority_unless_another_is_chosen(machine):
+    subprocess.run([sys.executable, "-c", PRIORITIES], check=True, timeout=2 * LONGEST)

@@ -294,10 +294,13 @@ def _decide(machine: Coordinator, event: Event) -> Decision | None:
         return machine.refuse(error)
 
 
-def start_coordinator(run_id: str, timeouts: Timeouts, *, owns_job: bool, launch_identity: bytes) -> Any:
+def start_coordinator(
+    run_id: str, timeouts: Timeouts, *, owns_job: bool, launch_identity: bytes, variables: dict[str, str]
+) -> Any:
     """Start the coordinator's actor on this node, and return its handle. The actor reserves no resources.
 
     `owns_job` is true if the calling process is the driver of its Ray job, and false if it is a Ray task or actor.
+    `variables` are added to the actor's environment.
 
     Raises:
         RunInUseError: A run with this id is already active in the cluster.
@@ -314,6 +317,7 @@ def start_coordinator(run_id: str, timeouts: Timeouts, *, owns_job: bool, launch
             max_restarts=-1,
             max_concurrency=100_000,  # many calls may wait while it restarts
             scheduling_strategy=this_node,
+            runtime_env={"env_vars": variables} if variables else None,
         ).remote(run_id, timeouts, os.getpid(), owns_job, launch_identity)
     except ray.exceptions.ActorAlreadyExistsError as error:
         raise RunInUseError(

@@ -28,6 +28,7 @@ _KEYS_THAT_REPLACE_PYTHON = frozenset(
 )
 #: Ray 2.60 preloads this library in a raylet, but not in the raylet's workers.
 _RAYS_ALLOCATOR = "/ray/core/libjemalloc.so"
+_NICENESS = "RAY_worker_niceness"
 
 
 def inheritances(driver: DriverEnvironment, options: Options, *, is_per_node: bool) -> tuple[Inheritance, Inheritance]:
@@ -49,6 +50,20 @@ def inheritances(driver: DriverEnvironment, options: Options, *, is_per_node: bo
         return replace(inherited, defaults=defaults, path=driver.path, installed_path=installed_path)
 
     return inheritance(is_local=False), inheritance(is_local=True)
+
+
+def priority_variables(driver: DriverEnvironment, options: Options) -> dict[str, str]:
+    """Return the variables for a runtime_env with which the run's processes get the launcher's priority.
+
+    Ray 2.60 gives its workers a nice value of 15, which only root could undo. The result is empty if the user has
+    chosen a value for the node, the job or the run, because any runtime_env costs time at the launch.
+    """
+    variables = _trace_variables(dict(driver.variables), options)
+    if _NICENESS in variables.node or _NICENESS in variables.passed_names:
+        return {}
+    # The driver of a job or in a task has inherited Ray's value.
+    niceness = 0 if variables.descends_from_node else max(0, os.nice(0))
+    return {_NICENESS: driver.variables.get(_NICENESS, str(niceness))}
 
 
 def runtime_env_variables(config: WorkerConfig) -> dict[str, str]:

@@ -44,7 +44,7 @@ from raylaunch._internal.core.driver.caller import Caller, raise_if_cancelled
 from raylaunch._internal.core.driver.connection import connect, fit_private_ray, upload_runtime_env, with_string_paths
 from raylaunch._internal.core.driver.console_logging import flush_messages
 from raylaunch._internal.core.driver.discovery import raylets
-from raylaunch._internal.core.driver.environment import inheritances, runtime_env_variables
+from raylaunch._internal.core.driver.environment import inheritances, priority_variables, runtime_env_variables
 from raylaunch._internal.core.driver.hooks import check_plugin_options, driver_functions
 from raylaunch._internal.core.driver.loop import DriverLoop
 from raylaunch._internal.core.driver.signals import (
@@ -140,6 +140,7 @@ def execute_run(
         runtime_env = cleanup.enter_context(upload_runtime_env(options.runtime_env))
         # Plugins may keep the options until the next garbage collection, and the arguments may be large.
         options = replace(options, runtime_env=runtime_env, train_fn=None, args=(), kwargs=None)
+        priority = priority_variables(environment, options)
 
         # Inside a Ray task, the coordinator is a detached actor. An interrupt between these lines would leak it.
         with interrupt_deferred():
@@ -148,6 +149,7 @@ def execute_run(
                 spec.timeouts,
                 owns_job=not ray_private.in_worker(),
                 launch_identity=b"" if command is None else command.launch_identity,
+                variables=priority,
             )
             on_error.callback(ray.kill, coordinator)
 
@@ -157,7 +159,14 @@ def execute_run(
             cleanup.callback(caller.delete_claims, spec.run_id)
 
         config = _worker_config(
-            spec, options, coordinator, workers=workers, command=command, logs=logs or Logs(), environment=environment
+            spec,
+            options,
+            coordinator,
+            workers=workers,
+            command=command,
+            logs=logs or Logs(),
+            environment=environment,
+            priority=priority,
         )
         for configure in driver_functions(config, "configure"):
             config = configure(config, options)
@@ -294,9 +303,12 @@ def _worker_config(
     command: RankCommand | None,
     logs: Logs,
     environment: DriverEnvironment,
+    priority: Mapping[str, str],
 ) -> WorkerConfig:
     context = ray.get_runtime_context()
     runtime_env = dict(options.runtime_env or {})
+    if priority:  # The workers inherit the agent's runtime_env.
+        runtime_env["env_vars"] = {**priority, **(runtime_env.get("env_vars") or {})}
     ray_options: dict[str, Any] = {"num_cpus": 0, "max_restarts": 0}
     if runtime_env:
         ray_options["runtime_env"] = runtime_env

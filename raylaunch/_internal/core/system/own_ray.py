@@ -28,6 +28,8 @@ VARIABLES = {
     "RAY_memory_monitor_refresh_ms": "0",
     # The default of 30 s is too short on a busy machine.
     "RAY_raylet_start_wait_time_s": "120",
+    # `ray start` has the same default. The old autoscaler would delay each `ray.shutdown` by a second.
+    "RAY_enable_autoscaler_v2": "1",
     # Ray would start an idle worker for each CPU, and `ray.init` would wait for all of these workers.
     "RAY_prestart_worker_first_driver": "0",
     "RAY_enable_worker_prestart": "0",
