@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from raylaunch.state.pacing import fallback_interval, snapshot_interval
+from raylaunch.state.pacing import SAVE_INTERVAL_SECONDS, fallback_interval, snapshot_interval
 
 #: The default of State's `overhead`.
 OVERHEAD = 0.03
@@ -44,6 +44,8 @@ class Workload:
     save_seconds: float
     #: How much later the save is complete. The next save can't begin earlier.
     background_seconds: float = 0
+    #: Whether State's checkpoints are written too. Each blocks training for a snapshot, which may then come early.
+    has_checkpoints: bool = False
     #: The time for the set-up and for loading, after a failure.
     restart_seconds: float
 
@@ -57,6 +59,7 @@ def ways_to_save(model: str, *, copy: float, mirror: float, restore: float, stor
     snapshots = Workload(
         title=f"{model}, snapshots",
         takes_snapshots=True,
+        has_checkpoints=True,
         save_seconds=copy,
         background_seconds=mirror,
         restart_seconds=SET_UP_SECONDS + restore,
@@ -64,6 +67,7 @@ def ways_to_save(model: str, *, copy: float, mirror: float, restore: float, stor
     background = replace(
         snapshots,
         title=f"{model}, background checkpoints",
+        has_checkpoints=False,
         background_seconds=storage,
         restart_seconds=SET_UP_SECONDS + storage,
     )
@@ -89,6 +93,7 @@ def plan_saves(workload: Workload, fixed_interval: float | None) -> tuple[list[f
     """Return a generation's age and training time after each save, if no failure occurs. Both begin with 0."""
     ages = [0.0]
     trained = [0.0]
+    checkpoint_at: float = SAVE_INTERVAL_SECONDS
     while trained[-1] < TRAINING_SECONDS:
         age = ages[-1]
         if fixed_interval is not None:
@@ -97,6 +102,9 @@ def plan_saves(workload: Workload, fixed_interval: float | None) -> tuple[list[f
             interval = snapshot_interval(workload.save_seconds, age=age, overhead=OVERHEAD)
         else:
             interval = fallback_interval(workload.save_seconds if age else None, age=age)
+        if workload.has_checkpoints and age + interval >= checkpoint_at:
+            interval = checkpoint_at - age
+            checkpoint_at += SAVE_INTERVAL_SECONDS
         steps = math.ceil(max(interval, workload.background_seconds) / STEP_SECONDS)
         ages.append(age + steps * STEP_SECONDS + workload.save_seconds)
         trained.append(trained[-1] + steps * STEP_SECONDS)

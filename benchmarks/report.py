@@ -20,9 +20,9 @@ RESULTS = "benchmarks/results.json"
 ROUNDS = 5
 #: The tables of benchmarks/README.md, by the names of their markers, with their scenarios.
 SECTIONS = {
-    "scripts": ("lora", "compiled", "script", "eight", "hosts", "vanished"),
+    "scripts": ("lora", "unshared", "compiled", "script", "eight", "hosts", "vanished"),
     "functions": ("lora-function", "function"),
-    "tests": ("test",),
+    "spawn": ("spawn", "test"),
 }
 #: The tables of the project's README, by their peers: a heading, and the scenario and figure of each row.
 OVERVIEW = {

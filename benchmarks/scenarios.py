@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 
 from benchmarks.experiment import Experiment, Failed, Note, kill, tree
-from benchmarks.peers import COMPILED_PROJECT, OURS, PROJECT, RAY_TRAIN, TORCHRUN, Order
+from benchmarks.peers import COMPILED_PROJECT, OURS, PROJECT, RAY_TRAIN, SPAWN, TORCHRUN, UNSHARED_PROJECT, Order
 from benchmarks.quiet import wait_until_quiet
 
 #: A longer wait counts as a failure, in seconds.
@@ -24,6 +24,7 @@ LAUNCH_SECONDS = 600.0
 SPARE_SECONDS = 30.0
 ENVIRONMENTS = {
     OURS: {},
+    SPAWN: {},
     # By default, torch 2.13 uses one store for all restarts, in which gloo finds the addresses of dead ranks.
     TORCHRUN: {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"},
     # After the loss of a node, Ray Train 2.60 waits this long for the original number of workers. Its default of 60 s
@@ -71,10 +72,12 @@ def train_project(launcher: str, folder: str, *, as_function: bool, program: str
         if group[0].step == 1:
             raise Failed("the training began at step 0 again")
         yield "kill", last_time(group) - killed_at
+        if not as_function:
+            yield "exit", time_to_exit(experiment, order)
 
 
 def train_script(launcher: str, folder: str) -> Figures:
-    """Launch the script, time its steps, kill a rank, and let the script end."""
+    """Launch the script, let it save a checkpoint, kill a rank, and let the script end."""
     order = Order(folder, launcher, ranks=2)
     with Experiment("benchmarks.peers.on_one_host", order, ENVIRONMENTS[launcher]) as experiment:
         group = experiment.wait_for_group("the first step", order.ranks, WAIT_SECONDS)
@@ -87,7 +90,7 @@ def train_script(launcher: str, folder: str) -> Figures:
         yield "memory", memory_of(experiment) / 1e9
 
         experiment.say("go")
-        yield "step", 1000 * experiment.wait_for("the timed steps", partial(experiment.read, "step"), WAIT_SECONDS)
+        experiment.wait_for("the checkpoint", partial(experiment.read, "saved"), WAIT_SECONDS)
 
         killed_at = kill([group[-1].pid])
         group = experiment.wait_for_group("a step after the kill", order.ranks, WAIT_SECONDS, after=killed_at)
@@ -104,6 +107,14 @@ def launch_script(launcher: str, folder: str, *, module: str, ranks: int, nodes:
         group = experiment.wait_for_group("the first step", ranks, WAIT_SECONDS)
         yield "launch", last_time(group) - experiment.read("called")
         yield "exit", time_to_exit(experiment, order)
+
+
+def launch_function(launcher: str, folder: str) -> Figures:
+    """Start a program that launches a function without a cluster."""
+    order = Order(folder, launcher, ranks=2)
+    with Experiment("benchmarks.peers.with_spawn", order, ENVIRONMENTS[launcher]) as experiment:
+        group = experiment.wait_for_group("the first step", order.ranks, WAIT_SECONDS)
+        yield "launch", last_time(group) - experiment.read("called")
 
 
 def replace_host(launcher: str, folder: str) -> Figures:
@@ -173,25 +184,23 @@ def memory_of(experiment: Experiment) -> int:
     return total
 
 
+def project_scenario(title: str, program: str) -> Scenario:
+    return Scenario(
+        peer=TORCHRUN,
+        run=partial(train_project, as_function=False, program=program),
+        figures={
+            "launch": f"{title}: launch, s",
+            "memory": f"{title}: memory of all processes, GB",
+            "kill": f"{title}: recovery from a killed rank, s",
+            "exit": f"{title}: from the last step to the prompt, s",
+        },
+    )
+
+
 SCENARIOS = {
-    "lora": Scenario(
-        peer=TORCHRUN,
-        run=partial(train_project, as_function=False),
-        figures={
-            "launch": "LoRA project: launch, s",
-            "memory": "LoRA project: memory of all processes, GB",
-            "kill": "LoRA project: recovery from a killed rank, s",
-        },
-    ),
-    "compiled": Scenario(
-        peer=TORCHRUN,
-        run=partial(train_project, as_function=False, program=COMPILED_PROJECT),
-        figures={
-            "launch": "With `torch.compile`: launch, s",
-            "memory": "With `torch.compile`: memory of all processes, GB",
-            "kill": "With `torch.compile`: recovery from a killed rank, s",
-        },
-    ),
+    "lora": project_scenario("LoRA project", PROJECT),
+    "unshared": project_scenario("With imports that can't be shared", UNSHARED_PROJECT),
+    "compiled": project_scenario("With `torch.compile`", COMPILED_PROJECT),
     "lora-function": Scenario(
         peer=RAY_TRAIN,
         run=partial(train_project, as_function=True),
@@ -206,7 +215,6 @@ SCENARIOS = {
         figures={
             "launch": "Launch with 2 ranks, s",
             "memory": "Memory of all processes, GB",
-            "step": "Training step, ms",
             "kill": "Recovery of a toy script (the launcher's own share), s",
             "exit": "From the last step to the prompt with 2 ranks, s",
         },
@@ -237,8 +245,9 @@ SCENARIOS = {
             "node": "Recovery from a lost node, s",
         },
     ),
+    "spawn": Scenario(peer=SPAWN, run=launch_function, figures={"launch": "The README's function: launch, s"}),
     "test": Scenario(
-        peer="mp.spawn",
+        peer=SPAWN,
         run=None,
         figures={"wall": "Duration of a test with 2 ranks, s", "CPU": "CPU time of that test, s"},
     ),

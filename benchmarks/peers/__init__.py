@@ -26,6 +26,7 @@ from typing import Any
 OURS = "raylaunch"
 TORCHRUN = "torchrun"
 RAY_TRAIN = "Ray Train"
+SPAWN = "mp.spawn"
 #: A run's limit for restarts. Some peers need several restarts for one failure.
 MAX_RESTARTS = 6
 PROGRAMS = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__))), "programs")
@@ -33,6 +34,7 @@ PROGRAMS = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__
 TOY = "train_ddp"
 PROJECT = "lora.finetune"
 COMPILED_PROJECT = "lora.compiled"
+UNSHARED_PROJECT = "lora.unshared"
 
 
 @dataclass(frozen=True)

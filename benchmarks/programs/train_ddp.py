@@ -18,7 +18,6 @@ import torch.distributed as dist
 from torch import nn
 
 WIDTH = 128
-TIMED_STEPS = 100
 #: The time between two all-reduces of waiting ranks, in seconds. It leaves the cores to the launcher.
 IDLE_SECONDS = 0.05
 
@@ -50,7 +49,7 @@ class Training:
 
 
 def train(folder: str) -> None:
-    """Take a step, wait for `go`, time some steps, save a checkpoint, and continue until `stop`."""
+    """Take a step, wait for `go`, save a checkpoint, and continue until `stop`."""
     training = Training()
     checkpoint = Path(folder, "checkpoint.pt")
     is_resumed = checkpoint.exists()
@@ -63,13 +62,10 @@ def train(folder: str) -> None:
         time.sleep(IDLE_SECONDS)
 
     if not is_resumed and all_see(Path(folder, "go")):
-        started = time.monotonic()
-        for _ in range(TIMED_STEPS):
-            training.step()
-        step_seconds = (time.monotonic() - started) / TIMED_STEPS
+        training.step()
         if dist.get_rank() == 0:
             training.save(checkpoint)
-            write(f"{folder}/step.json", step_seconds)
+            write(f"{folder}/saved.json", training.steps)
 
     training.step()
     while not all_see(Path(folder, "stop")):

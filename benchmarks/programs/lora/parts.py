@@ -46,3 +46,4 @@ class BenchmarkCallback(TrainerCallback):  # type: ignore[misc]
         while not all_see(Path(self._folder, "stop")):
             time.sleep(IDLE_SECONDS)
         control.should_training_stop = True
+        write(f"{self._folder}/last-{os.environ['RANK']}.json", time.monotonic())
