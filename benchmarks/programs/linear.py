@@ -28,7 +28,7 @@ def train(folder: str, *, uses_state: bool) -> None:
         inputs = torch.randn(64, 10)
         loss = torch.nn.functional.mse_loss(model(inputs), inputs.sum(dim=1, keepdim=True))
         optimizer.zero_grad()
-        loss.backward()  # type: ignore[no-untyped-call]
+        loss.backward()
         optimizer.step()
         if step == 0:
             note_first_step(folder, step=1)
@@ -46,7 +46,7 @@ def main(folder: str, launcher: str) -> None:
 
         raylaunch.run(train, args=(folder,), kwargs={"uses_state": True}, num_workers=RANKS)
     else:
-        torch.multiprocessing.spawn(train_after_spawn, args=(folder,), nprocs=RANKS)  # type: ignore[attr-defined,no-untyped-call]
+        torch.multiprocessing.spawn(train_after_spawn, args=(folder,), nprocs=RANKS)
 
 
 if __name__ == "__main__":

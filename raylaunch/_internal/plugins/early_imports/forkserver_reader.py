@@ -30,7 +30,9 @@ from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.plugins.early_imports.rank_effects import Owner, owner_of
 
 #: A module may assign the result of these functions to a name, because their calls can't affect a later import.
-_HARMLESS_FUNCTIONS = frozenset({"logging.getLogger", "typing.TypeVar", "collections.namedtuple", "re.compile"})
+_HARMLESS_FUNCTIONS = frozenset(
+    {"logging.getLogger", "typing.TypeVar", "collections.namedtuple", "re.compile", "os.getenv", "os.environ.get"}
+)
 _IMPORT_ERRORS = ("ModuleNotFoundError", "ImportError", "Exception")
 
 
@@ -146,7 +148,39 @@ class HeadReader:
                 if module.path == self._script:
                     raise _EndOfHeadError
             case _:
-                module.names.update(dict.fromkeys(_defined_names(statement, module), ""))
+                module.names.update(dict.fromkeys(self._defined_names(statement, module), ""))
+
+    def _defined_names(self, statement: ast.stmt, module: _Module, *, is_in_class: bool = False) -> list[str]:
+        """Return the names that a statement defines. The head ends if the statement may do more than define names."""
+        match statement:
+            case ast.Pass() | ast.Expr(ast.Constant()):
+                return []
+            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
+                functions = [*statement.decorator_list, *_called_functions(*statement.decorator_list, statement.args)]
+            case ast.ClassDef(name):
+                functions = [*statement.decorator_list, *_called_functions(*statement.decorator_list, *statement.bases)]
+                for member in statement.body:
+                    self._defined_names(member, module, is_in_class=True)
+            case ast.Assign([ast.Name(name)]) | ast.AnnAssign(ast.Name(name)):
+                functions = _called_functions(statement)
+                if not is_in_class and not _HARMLESS_FUNCTIONS.issuperset(map(module.full_name, functions)):
+                    raise _EndOfHeadError
+            case _:
+                raise _EndOfHeadError
+        if not all(self._only_declares(function, module) for function in functions):
+            raise _EndOfHeadError
+        return [name]
+
+    def _only_declares(self, function: ast.expr, module: _Module) -> bool:
+        """Return whether a decorator, a field or a default value comes from a library, and so configures nothing."""
+        if module.full_name(function) in _HARMLESS_FUNCTIONS:
+            return True
+        while isinstance(function, (ast.Attribute, ast.Call)):
+            function = function.value if isinstance(function, ast.Attribute) else function.func
+        if not isinstance(function, ast.Name) or function.id not in module.names:  # Such as `property`.
+            return True
+        package = module.names[function.id].partition(".")[0]
+        return package not in ("", "os", "sys", "dotenv") and self._is_known(package)
 
     def _catches_missing_package(self, handler: ast.ExceptHandler, statement: ast.stmt) -> bool:
         """Return whether a statement imports a package that isn't installed, and the handler catches that error."""
@@ -254,22 +288,8 @@ def _set_variable(name: ast.expr, value: ast.expr, *, overrides: bool) -> SetVar
     raise _EndOfHeadError
 
 
-def _defined_names(statement: ast.stmt, module: _Module, *, is_in_class: bool = False) -> list[str]:
-    """Return the names that a statement defines. The head ends if the statement does more than define names."""
-    match statement:
-        case ast.Pass() | ast.Expr(ast.Constant()):
-            return []
-        case ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
-            return [name]
-        case ast.ClassDef(name):
-            for member in statement.body:
-                _defined_names(member, module, is_in_class=True)
-            return [name]
-        case ast.Assign([ast.Name(name)]) | ast.AnnAssign(ast.Name(name)):
-            functions = {module.full_name(node.func) for node in ast.walk(statement) if isinstance(node, ast.Call)}
-            if is_in_class or functions <= _HARMLESS_FUNCTIONS:  # A class declares its fields with calls.
-                return [name]
-    raise _EndOfHeadError
+def _called_functions(*trees: ast.AST) -> list[ast.expr]:
+    return [node.func for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Call)]
 
 
 def _evaluate_path(node: ast.expr, module: _Module) -> Path:

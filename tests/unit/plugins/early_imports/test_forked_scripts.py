@@ -483,6 +483,13 @@ HEADS = {
     "a computed variable in a class": Head(
         train="import os\nclass Settings:\n    os.environ['SETTING'] = 'class'", is_shared=False
     ),
+    "a field that sets a variable": Head(
+        train="import os\nclass Settings:\n    cache = os.environ.setdefault('SETTING', 'field')", is_shared=False
+    ),
+    "a decorator of the program": Head(
+        train="import os\ndef set_up(_):\n    os.environ['SETTING'] = 'decorator'\n@set_up\ndef main(): ...",
+        is_shared=False,
+    ),
     "an assigned call": Head(
         train="import os\ndef set_up():\n    os.environ['SETTING'] = 'call'\nresult = set_up()", is_shared=False
     ),
