@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, field
 from importlib.metadata import version
 from pathlib import Path
 
-from benchmarks.peers import OURS, RAY_TRAIN, TORCHRUN
+from benchmarks.peers import OURS, RAY_TRAIN, SPAWN, TORCHRUN
 from benchmarks.scenarios import SCENARIOS
 
 RESULTS = "benchmarks/results.json"
@@ -28,9 +28,15 @@ SECTIONS = {
 OVERVIEW = {
     TORCHRUN: (
         "A script",
-        [("lora", "launch"), ("lora", "kill"), ("lora", "memory"), ("compiled", "kill"), ("vanished", "replacement")],
+        [
+            *[("lora", figure) for figure in ("launch", "kill", "memory")],
+            *[("unshared", figure) for figure in ("launch", "memory")],
+            ("compiled", "kill"),
+            ("vanished", "replacement"),
+        ],
     ),
     RAY_TRAIN: ("A program for Ray Train", [("lora-function", "launch"), ("lora-function", "kill")]),
+    SPAWN: ("A function", [("spawn", "launch")]),
 }
 
 
