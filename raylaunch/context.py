@@ -146,7 +146,7 @@ class Context:
         `save` and returns True.
 
         The method always returns True outside a run, and in child processes such as data loader workers. A call starts
-        one asynchronous all-reduce over gloo, which takes about half a millisecond of CPU time, and doesn't wait for
+        one asynchronous all-reduce over gloo, which costs the calling thread about 0.4 ms, and doesn't wait for
         the GPU (`python -m benchmarks.step_cost`).
 
         Example:
