@@ -252,7 +252,7 @@ class Context:
             loop.moved()
 
     def report(self, metrics: Mapping[str, Any]) -> None:
-        """Send metrics to the `on_report` callback, to `raylaunch status` and to the HTML report.
+        """Send metrics to `RunResult.history`, the `on_report` callback, `raylaunch status` and the HTML report.
 
         Any rank may call this method, from any thread or child process. The call doesn't wait for the other ranks, the
         driver or the callback. Outside a run, it only validates its argument.
@@ -280,7 +280,7 @@ class Context:
             # The control page stores the step plus one, so that zero can mean that no step was reported.
             step = loop.page.reached - 1
 
-        line = encode_report(self.rank, self.generation, step, metrics)
+        line = encode_report(self.rank, self.generation, step, metrics, loop=0 if loop is None else loop.page.loop)
         if self._control_page is not None:
             append_report(self._control_page.parent, line)
 

@@ -32,6 +32,10 @@ class RunResult(Sequence[Value_co]):
             result = raylaunch.run(train, num_workers=4)
             print(result[0], result.restarts)
 
+        Plot a loss that the ranks have passed to `Context.report`::
+
+            pandas.DataFrame(result.history).plot(x="step", y="loss")
+
     Attributes:
         values: The return values, one for each rank. Any tensors in them are on the CPU.
         run_id: The id of the run.
@@ -43,6 +47,9 @@ class RunResult(Sequence[Value_co]):
         recoveries: The cause and the cost of each recovery from a failure.
         costs: The duration of the run, the total cost of its recoveries, and its goodput.
         metrics: The metrics of rank 0's last call of `Context.report` in this run, or an empty dict without a call.
+        history: A dict for each report of rank 0 in this run, with its "step", its "generation" and its metrics. If a
+            restart repeats steps, only their last reports remain. Reports without a step always remain. Beyond about
+            100,000 reports (32 MiB), the most frequent kinds of report are thinned out.
     """
 
     values: tuple[Value_co, ...]
@@ -54,6 +61,7 @@ class RunResult(Sequence[Value_co]):
     recoveries: tuple[Recovery, ...] = field(default=())
     costs: Costs = field(default_factory=Costs)
     metrics: dict[str, Any] = field(default_factory=dict, hash=False)
+    history: list[dict[str, Any]] = field(default_factory=list, hash=False)
 
     @overload
     def __getitem__(self, rank: int) -> Value_co: ...

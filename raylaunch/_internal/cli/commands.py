@@ -193,7 +193,7 @@ def _add_report(commands: Any) -> None:
 
 
 def _report(args: argparse.Namespace) -> int:
-    from raylaunch._internal.cli.journals import journal_of
+    from raylaunch._internal.cli.journals import journal_of, status_of
     from raylaunch._internal.cli.report.history import History
     from raylaunch._internal.cli.report.page import page
 
@@ -202,7 +202,9 @@ def _report(args: argparse.Namespace) -> int:
         output = args.output or _default_report_name(history.header.run)
         if os.path.exists(output) and os.path.samefile(output, path):
             raise ConfigError(f"{output} is the run's journal. Choose another file with --output")
-        text = page(history, ask_cluster=True)
+        is_unfinished = history.run.finish is None
+        status = status_of(history.header.run, journal=path if path == args.run else None) if is_unfinished else None
+        text = page(history, ask_cluster=True, activity=None if status is None else status.state)
     try:
         shared_folders.write_text(output, text, named_by_user=bool(args.output))
     except shared_folders.UntrustedPathError as error:

@@ -51,6 +51,17 @@ def journal_of(run: str | None) -> Iterator[str]:
             yield _find_journal(run, copy_path=os.path.join(directory, "journal.jsonl"))
 
 
+def status_of(run: str, *, journal: str | None) -> RunStatus | None:
+    """Return a run's status, or None if it is unknown. If a `journal` is given, the status must belong to it."""
+    from raylaunch._internal.cli.runs import RunFinder
+
+    with contextlib.suppress(ConfigError, OSError), RunFinder() as finder:
+        status = finder.find(run, ended=True).status
+        if journal is None or os.path.samefile(journal, status.journal):
+            return status
+    return None
+
+
 def _find_journal(run: str | None, *, copy_path: str) -> str:
     """Return a local path to a run's journal. A journal on another node is copied to `copy_path`, with its metrics."""
     from raylaunch._internal.cli.runs import RunFinder, WhichRunError  # Imported late, because importing Ray is slow.

@@ -5,6 +5,7 @@ The output stays short for any number of ranks, because similar entries are merg
 
 from __future__ import annotations
 
+import textwrap
 import time
 from collections import defaultdict
 from collections.abc import Sequence
@@ -21,6 +22,7 @@ MAX_ENDED_RUNS = 5
 IDLE_LINES = 4
 NODE_LINES = 5
 MESSAGE_LINES = 4
+METRIC_LINES = 3
 #: Longer lines are truncated.
 LINE_LENGTH = 160
 
@@ -52,13 +54,13 @@ def format_table(runs: Sequence[RunStatus], now: float) -> str:
 
 
 def format_details(status: RunStatus, now: float) -> str:
-    """Return the details of a run, in at most 24 lines."""
+    """Return the details of a run, in at most 26 lines."""
     ended = status.state in ENDED
     lines = [("run", f"{status.run}: {_format_state(status, now)}")]
     if status.step >= 0:
         lines.append(("step", _format_progress(status)))
-    if status.metrics:
-        lines.append(("metrics", f"rank {status.metrics_rank}: {_format_metrics(status)}"))
+    metric_lines = textwrap.wrap(_format_metrics(status), LINE_LENGTH - 10, max_lines=METRIC_LINES, placeholder=" ...")
+    lines += _with_title("metrics", metric_lines)
     if status.saved is not None:
         lines.append(("saved", _format_saved(status.saved, ended=ended)))
 

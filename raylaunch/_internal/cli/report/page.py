@@ -28,6 +28,7 @@ from raylaunch._internal.core.system.masking import find_secrets, fingerprints, 
 from raylaunch._internal.core.system.paths import rank_folder
 from raylaunch._internal.costs import Costs, Recovery, Saved, describe_parts
 from raylaunch._internal.plugins.reports.curves import MAX_CURVES, MAX_NAME_LENGTH
+from raylaunch._internal.plugins.status.coordinator import ENDED, Activity
 from raylaunch._internal.text import duration, shorten
 from raylaunch.errors import EndKind, printable, short_id
 
@@ -55,8 +56,12 @@ _NON_FAILURE_STATES = {
 }
 
 
-def page(history: History, *, ask_cluster: bool = False) -> str:
-    """Return the report as HTML. With `ask_cluster`, the last failed rank's log is fetched from its node."""
+def page(history: History, *, ask_cluster: bool = False, activity: Activity | None = None) -> str:
+    """Return the report as HTML.
+
+    With `ask_cluster`, the last failed rank's log is fetched from its node. `activity` comes from the status of a run
+    whose journal has no end.
+    """
     run = history.run
     templates = jinja2.Environment(
         loader=jinja2.FileSystemLoader(Path(__file__).with_name("templates")),
@@ -67,13 +72,14 @@ def page(history: History, *, ask_cluster: bool = False) -> str:
         keep_trailing_newline=True,
     )
     templates.filters.update(duration=duration, moment=_format_time, thousands="{:,}".format)
-    state_class, state = _state(run)
+    state_class, state = _state(run, activity)
     world_sizes = sorted({record.world_size for record in history.generations if record.formed})
     reason, traceback, logs = _last_failure(history, ask_cluster)
     return templates.get_template("report.html.jinja").render(
         history=history,
         state_class=state_class,
         state=state,
+        is_state_known=run.finish is not None or activity is not None,
         failed=_has_failed(run),
         figures=_figures(history, world_sizes),
         section=charts.metrics_section(history),
@@ -96,8 +102,12 @@ def _has_failed(run: RunRecord) -> bool:
     return run.finish is not None and run.finish.outcome not in _NON_FAILURE_STATES
 
 
-def _state(run: RunRecord) -> tuple[str, str]:
+def _state(run: RunRecord, activity: Activity | None) -> tuple[str, str]:
     """Return the state's CSS class and its name."""
+    if activity is Activity.DIED:
+        return "bad", "The driver died"
+    if activity is not None:
+        return "open", activity.value.capitalize() if activity in ENDED else f"Active ({activity.value})"
     return _NON_FAILURE_STATES.get(None if run.finish is None else run.finish.outcome, ("bad", "Failed"))
 
 

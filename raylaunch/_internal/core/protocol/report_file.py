@@ -27,12 +27,15 @@ MAX_REPORT_BYTES = 1 << 20
 _MAX_FLOAT = sys.float_info.max
 
 
-def encode_report(rank: int, generation: int, step: int | None, metrics: Mapping[str, Any]) -> bytes:
-    """Encode a report as one line of JSON. Raise `ConfigError` if the metrics are invalid or too large."""
+def encode_report(rank: int, generation: int, step: int | None, metrics: Mapping[str, Any], *, loop: int = 0) -> bytes:
+    """Encode a report as one line of JSON. Raise `ConfigError` if the metrics are invalid or too large.
+
+    `loop` counts how often the rank's steps have begun anew, as they do in a second training phase.
+    """
     if not isinstance(metrics, Mapping):
         raise ConfigError(f"metrics={reprlib.repr(metrics)}: must map names to values, as {{'loss': 0.3}}")
     try:
-        line = json.dumps([rank, generation, step, _to_json_types("metrics", metrics)]).encode()
+        line = json.dumps([rank, generation, step, _to_json_types("metrics", metrics), loop]).encode()
     except RecursionError:
         raise ConfigError("metrics: must not contain themselves") from None
     if len(line) > MAX_REPORT_BYTES:

@@ -12,6 +12,7 @@ Reporting never waits for a slow consumer. Every queue on this path is bounded, 
 
     agent.py           reads the node's report file (`core/protocol/report_file.py`), and sends the lines to the driver
     driver.py          calls `on_report` in the thread that waits for the run
+    driver_history.py  collects rank 0's reports for the run's result
     driver_curves.py   maintains the summary in a file next to the journal
     curves.py          defines the summary and its file format
     messages.py        defines the format of a report, and the bounded queue

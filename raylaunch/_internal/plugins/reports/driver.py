@@ -17,6 +17,7 @@ from typing import Any
 from raylaunch._internal.core.driver.caller import raise_if_cancelled
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.plugins.reports.driver_curves import CurveRecorder
+from raylaunch._internal.plugins.reports.driver_history import History
 from raylaunch._internal.plugins.reports.messages import (
     MAX_WAITING,
     MAX_WAITING_BYTES,
@@ -24,13 +25,17 @@ from raylaunch._internal.plugins.reports.messages import (
     ReportBatch,
     decode_report,
 )
-from raylaunch.result import Report
+from raylaunch.result import Report, RunResult
 
 logger = logging.getLogger("raylaunch")
 
 #: How often the user's thread wakes up, in seconds. The thread polls because an exception that is injected to cancel it
 #: (an asynchronous exception) can't interrupt a blocking wait.
 POLL_INTERVAL = 0.05
+#: The status reads only this many reports of each batch, because that work delays the driver's loop.
+MAX_STATUS_REPORTS = 200
+#: The status forgets its earlier metrics if it has more than this many, as when their names contain the step.
+MAX_STATUS_METRICS = 200
 
 
 class ReportQueue:
@@ -85,30 +90,34 @@ class ReportQueue:
             self._callback = None  # Discard any reports that arrive while the run is stopping.
 
 
-def last_report_of_rank_0(batch: ReportBatch, *, previous: Report) -> Report:
-    """Return rank 0's last report after a batch has arrived. A node of an earlier generation may deliver late."""
-    for line in reversed(batch.lines):
-        report = decode_report(line) if line.startswith(b"[0,") else None
-        if report is not None and report.generation >= previous.generation:
-            return report
-    return previous
+class LatestMetrics:
+    """The latest value of each metric, for the run's status, and the rank that has reported last."""
 
+    def __init__(self) -> None:
+        self.values: dict[str, Any] = {}
+        self.rank: int | None = None
 
-def last_report(batch: ReportBatch) -> Report | None:
-    """Return the last report in a batch, for the run's status."""
-    if not batch.lines:
-        return None
-    return decode_report(batch.lines[-1], parse_constant=str)  # The status is strict JSON, so NaN must become a string.
+    def put(self, batch: ReportBatch) -> None:
+        for line in batch.lines[-MAX_STATUS_REPORTS:]:
+            report = decode_report(line, parse_constant=str)  # The status is strict JSON, so NaN must become a string.
+            if report is not None:
+                earlier_values = self.values if len(self.values) <= MAX_STATUS_METRICS else {}
+                self.values = {**earlier_values, **report.metrics}
+                self.rank = report.rank
 
 
 def hooks(driver: Driver) -> RunHooks:
     curves = CurveRecorder(driver.journal.path, driver.journal.header)
     queue = ReportQueue(driver.config.spec.run_id, driver.options.on_report)
-    final_report = Report(metrics={}, rank=0, generation=0, step=None)
+    history = History()
+
+    def complete_result(result: RunResult) -> RunResult:
+        # No caller receives a script's history, and a launcher may store the result in Ray's control store.
+        records = history.records() if driver.config.calls_function else []
+        return replace(result, metrics=history.last_metrics(), history=records)
 
     def distribute(batch: ReportBatch) -> None:
-        nonlocal final_report
-        final_report = last_report_of_rank_0(batch, previous=final_report)
+        history.put(batch)
         curves.put(batch)
         queue.put(batch)
 
@@ -116,6 +125,6 @@ def hooks(driver: Driver) -> RunHooks:
         while_waiting=queue.deliver_until,
         messages={ReportBatch: distribute},
         before_result=curves.flush,  # The caller may read the curves as soon as it has the result.
-        complete_result=lambda result: replace(result, metrics=final_report.metrics),
+        complete_result=complete_result,
         close=curves.close,
     )

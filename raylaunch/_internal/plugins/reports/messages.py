@@ -1,6 +1,6 @@
 """The format and the size limits of reports, which the ranks, the agents and the driver share.
 
-A report is one line of JSON: `[rank, generation, step, metrics]`. The agent forwards the lines as bytes, and
+A report is one line of JSON: `[rank, generation, step, metrics, loop]`. The agent forwards the lines as bytes, and
 only the driver parses them.
 """
 
@@ -62,6 +62,6 @@ def decode_report(line: bytes, parse_constant: Callable[[str], Any] = float) -> 
     `parse_constant` is passed to `json.loads`.
     """
     with contextlib.suppress(ValueError, RecursionError):
-        rank, generation, step, metrics = json.loads(line, parse_constant=parse_constant)
+        rank, generation, step, metrics, _loop = json.loads(line, parse_constant=parse_constant)
         return Report(metrics=metrics, rank=rank, generation=generation, step=step)
     return None

@@ -132,9 +132,9 @@ class RunStatus:
 
     # The driver fills in the remaining fields.
 
-    #: The metrics of the latest `Context.report`. NaN and the infinities are converted to strings.
+    #: The latest value of each metric from `Context.report`. NaN and the infinities are converted to strings.
     metrics: dict[str, Any] = field(default_factory=dict)
-    #: The rank that reported these metrics.
+    #: The rank that has reported last.
     metrics_rank: int = NO_RANK
     #: The time at which this status was published.
     written: float = 0.0

@@ -25,12 +25,11 @@ from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.commands import Finish, Outcome
 from raylaunch._internal.core.system.background import restart_after_errors
 from raylaunch._internal.core.system.paths import ray_session_directory
-from raylaunch._internal.plugins.reports.driver import last_report
+from raylaunch._internal.plugins.reports.driver import LatestMetrics
 from raylaunch._internal.plugins.reports.messages import ReportBatch
 from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, RunStatus
 from raylaunch._internal.plugins.status.driver_metrics import set_gauges
-from raylaunch.result import Report
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
@@ -89,7 +88,7 @@ class StatusPublisher:
         status_files.prepare(self._ray_session_dir)
         self._has_ended = False
         self._last_status: RunStatus | None = None
-        self._last_report: Report | None = None
+        self._metrics = LatestMetrics()
         self._update_needed = asyncio.Event()
         self._store_lock = asyncio.Lock()
 
@@ -98,10 +97,8 @@ class StatusPublisher:
         _put(status)
 
     def record_metrics(self, batch: ReportBatch) -> None:
-        report = last_report(batch)
-        if report is not None:
-            self._last_report = report
-            self.schedule_update()
+        self._metrics.put(batch)
+        self.schedule_update()
 
     def schedule_update(self) -> None:
         self._update_needed.set()
@@ -138,9 +135,8 @@ class StatusPublisher:
                 return
 
             status = replace(status, written=time.time(), **self._driver_fields)
-            report = self._last_report
-            if report is not None:
-                status = replace(status, metrics=report.metrics, metrics_rank=report.rank)
+            if self._metrics.rank is not None:
+                status = replace(status, metrics=self._metrics.values, metrics_rank=self._metrics.rank)
             if finish is not None:
                 state = _FINAL_STATES.get(finish.outcome, Activity.FAILED)
                 status = replace(status, state=state, ranks=finish.world_size, costs=finish.costs)

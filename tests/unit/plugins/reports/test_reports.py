@@ -20,8 +20,9 @@ from raylaunch._internal.core.node.driver_link import DriverLink
 from raylaunch._internal.core.protocol.events import Tick, WorkerReturned
 from raylaunch._internal.core.protocol.report_file import MAX_REPORT_BYTES, REPORTS_FILE, encode_report
 from raylaunch._internal.plugins.reports import agent as relay_module
+from raylaunch._internal.plugins.reports import driver_history
 from raylaunch._internal.plugins.reports.agent import ReportRelay
-from raylaunch._internal.plugins.reports.driver import ReportQueue, last_report
+from raylaunch._internal.plugins.reports.driver import LatestMetrics, ReportQueue
 from raylaunch._internal.plugins.reports.messages import (
     MAX_WAITING,
     MAX_WAITING_BYTES,
@@ -75,8 +76,10 @@ def test_values_arrive_as_plain_python(context, tmp_path):
     assert repr(first) == repr(Report({**plain, "more": {"é\n": None, "low": -math.inf}}, 3, 2, None))
     assert second.step == 0
     assert math.isnan(second.metrics["loss"])
-    for_status = last_report(batch)
-    assert json.dumps(for_status.metrics, allow_nan=False) == '{"loss": "NaN"}'
+    for_status = LatestMetrics()
+    for_status.put(batch)
+    assert json.loads(json.dumps(for_status.values, allow_nan=False)).keys() == {"torch", "numpy", "more", "loss"}
+    assert for_status.values["loss"] == "NaN"
 
 
 def test_keys_arrays_and_paths_get_their_form_in_json(context, tmp_path):
@@ -184,3 +187,39 @@ def test_an_agent_whose_driver_hangs_bounds_memory_and_disk(context, tmp_path, m
     batch = asyncio.run(asyncio.wait_for(main(), 60))
     assert batch.dropped
     assert [one.metrics["n"] for one in delivered(batch)] == list(range(5000, MAX_WAITING + 5000))
+
+
+def history_of(*lines: bytes) -> list[dict]:
+    history = driver_history.History()
+    history.put(ReportBatch(lines, dropped=False))
+    return history.records()
+
+
+@pytest.mark.parametrize(
+    ("reports", "kept"),
+    [
+        pytest.param("1:0:0 1:0:1 1:0:2 2:0:1 2:0:2", "1:0 2:1 2:2", id="a restart repeats steps"),
+        pytest.param("1:0:0 1:0:1 2:0:2", "1:0 1:1 2:2", id="a planned change repeats none"),
+        pytest.param("1:0:0 1:0:1 2:0:- 2:0:1", "1:0 2:None 2:1", id="the set-up reports too"),
+        pytest.param("1:0:0 1:0:1 1:1:0 1:1:1 2:1:0", "1:0 1:1 2:0", id="the second loop starts again"),
+        pytest.param("1:0:0 1:0:1 2:1:0", "1:0 1:1 2:0", id="a failure between two loops"),
+        pytest.param("1:0:0 2:0:1 1:0:1", "1:0 2:1", id="a late report"),
+    ],
+)
+def test_the_history_omits_repeated_steps(reports, kept):
+    """A report is written as GENERATION:LOOP:STEP, and a row as GENERATION:STEP."""
+    lines = [encode_report(1, 1, 0, {})]
+    for generation, loop, step in (report.split(":") for report in reports.split()):
+        lines.append(encode_report(0, int(generation), None if step == "-" else int(step), {}, loop=int(loop)))
+    assert [f"{row['generation']}:{row['step']}" for row in history_of(*lines)] == kept.split()
+
+
+@pytest.mark.parametrize("name", ["loss", "loss of step {}"])
+def test_a_full_history_keeps_rare_reports_and_the_last_report(monkeypatch, name):
+    monkeypatch.setattr(driver_history, "MAX_BYTES", 1000 * driver_history.ROW_BYTES)
+    metrics = [{"val_loss": 1} if step % 100 == 0 else {name.format(step): 1} for step in range(5000)]
+    history = history_of(*(encode_report(0, 1, step, values) for step, values in enumerate(metrics)))
+    assert 300 < len(history) < 1000
+    assert history[-1]["step"] == 4999
+    if name == "loss":
+        assert sum("val_loss" in row for row in history) == 50
