@@ -115,7 +115,8 @@ os.environ.pop("PYTHONBREAKPOINT", None)
 signal.signal(signal.SIGTERM, lambda *_: say("own handler", os.environ.get("PYTHONBREAKPOINT")))
 try:
     raylaunch.run(print, num_workers=9, run_id="waiting", log_dir=log_dir, timeouts=raylaunch.Timeouts(placement=600))
-except KeyboardInterrupt:
+except KeyboardInterrupt as interrupt:
+    (line_in_jupyter,) = interrupt._render_traceback_()
     say("interrupted")
 wait_for("continue")
 raylaunch.run(train, run_id=run_id, log_dir=log_dir, timeouts=raylaunch.Timeouts(stop=600))

@@ -61,6 +61,7 @@ def test_all_reports_arrive_in_the_callers_thread_although_it_is_slow(one_node, 
     options = {"num_workers": 2, "spares": 0, "log_dir": tmp_path, "run_id": "counts", **WITHOUT_TORCH}
     result = raylaunch.run(count, args=(500,), on_report=on_report, **options)
     assert result.metrics == {"secret_loss": 249.5}
+    assert result.history == [{"step": step, "generation": 1, "secret_loss": step / 2} for step in range(500)]
     assert threads == {threading.current_thread()}
     for rank in (0, 1):
         expected = [raylaunch.Report({"secret_loss": step / 2}, rank, 1, step) for step in range(500)]
@@ -74,8 +75,10 @@ def test_all_reports_arrive_in_the_callers_thread_although_it_is_slow(one_node, 
 def test_the_last_reports_arrive_and_a_callback_can_stop_the_run(one_node, tmp_path):
     run = functools.partial(raylaunch.run, spares=0, log_dir=tmp_path, backend=None, **light_forks(__name__))
     reports = []
-    with pytest.raises(ValueError, match="diverged"):
+    with pytest.raises(ValueError, match="diverged") as raised:
         run(die_and_then_raise, no_retry=(ValueError,), on_report=reports.append)
+    *_, failing_line, _ = "\n".join(raised.value._render_traceback_()).splitlines()  # Jupyter shows these lines.
+    assert failing_line.strip() == 'raise ValueError("diverged")'
     assert [(report.generation, report.step) for report in reports] == [(1, 0), (1, 1), (2, 0), (2, 1)]
 
     with pytest.raises(SystemExit, match="enough"):  # Ray Tune ends a trial in this way
@@ -89,5 +92,9 @@ def test_the_status_shows_the_metrics_of_a_running_script(one_node, command):
     eventually(lambda: (now := status_of("reporting")) and now.metrics, "metrics in the status")
     status = json.loads(cli(one_node, "status", "reporting", "--json").communicate()[0])
     assert (status["metrics"], status["metrics_rank"]) == ({"loss": "Infinity", "epoch": 3}, 0)
+    cli(one_node, "report", "reporting", f"--output={line.out / 'page.html'}").communicate()
+    page = (line.out / "page.html").read_text()
+    assert "Active (" in page
+    assert "driver was killed" not in page
     (line.out / "enough").touch()
     assert line.exit_code() == 0
