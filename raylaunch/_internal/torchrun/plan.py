@@ -305,7 +305,7 @@ def _ignored_settings(args: argparse.Namespace, command: RankCommand, *, for_hea
     else:
         options = [*WITHOUT_EFFECT, *MEETING]
     names = [option.name for option in options if _differs_from_default(args, option.dest)]
-    if args.master_port and not command.master_port:
+    if args.master_port and not command.master_port and not for_head:  # A job's launchers may have met on that port.
         names.append("--master-port")
     rdzv_conf = rendezvous_options.parse_conf(args.rdzv_conf)
     if for_head:

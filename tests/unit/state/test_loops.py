@@ -10,6 +10,7 @@ import contextlib
 import gc
 import itertools
 import random
+import sys
 import threading
 
 import numpy as np
@@ -20,6 +21,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 import raylaunch
 from raylaunch import StateError, StateUsageError
+from raylaunch._internal.core.rank.function_rank import run_function
 from tests.unit.state.loops import LOOPS, Noisy, epochs_with_evaluation
 from tests.unit.state.test_entries import said
 
@@ -119,6 +121,19 @@ def saved_step(path) -> int:
 def test_a_loop_that_ends_by_itself_is_saved_without_close(tmp_path):
     assert list(raylaunch.State({}, path=tmp_path).steps(3)) == [0, 1, 2]
     assert saved_step(tmp_path) == 3
+
+
+def test_a_failed_function_gets_no_advice_about_break(tmp_path, caplog, monkeypatch):
+    def train():
+        state = raylaunch.State({"number": 0}, path=tmp_path)
+        for _ in state.steps(9):
+            raise InjectedError
+
+    monkeypatch.setattr(sys, "last_type", None, raising=False)  # This restores the name after the test.
+    del sys.last_type
+    run_function(train, no_retry=(), dumps=lambda _: b"")
+    gc.collect()
+    assert "close()" not in caplog.text
 
 
 def test_data_that_runs_out_is_saved_by_close_and_reported_without(tmp_path, caplog):

@@ -290,6 +290,11 @@ def test_torchrun_ignores_the_masters_port_then_too(line):
     assert "--master-port" in asked.notes[0]
 
 
+def test_the_port_on_which_a_jobs_launchers_have_met_causes_no_message():
+    args = parse("--nnodes=2 --rdzv-backend=c10d --master-addr=head --master-port=1234 train.py".split())
+    assert plan(args, {}, "/home/me", for_head=True).notes == ()
+
+
 @pytest.mark.parametrize(
     ("line", "message"),
     [

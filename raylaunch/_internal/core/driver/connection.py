@@ -29,6 +29,7 @@ import ray.exceptions
 
 from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver import discovery
+from raylaunch._internal.core.driver.console_logging import announcing_wait
 from raylaunch._internal.core.driver.discovery import Raylet, raylets
 from raylaunch._internal.core.system import auth_token, own_ray
 from raylaunch._internal.core.system.background import restart_thread_after_errors
@@ -184,7 +185,7 @@ def _check_without_cluster(*, min_nodes: int) -> None:
 def _join(address: str, init_options: Mapping[str, Any], *, origin: str, advice: str) -> None:
     """Connect to a running cluster. For the error's message, `origin` says where the address comes from."""
     try:
-        with check_cluster_access(address):
+        with check_cluster_access(address), announcing_wait(f"the connection to Ray at {address}"):
             ray.init(address=address, **init_options)
     except OSError as error:
         raise ConnectionError(f"{origin}: no Ray cluster answers there: {error}. {advice}") from error
@@ -340,7 +341,8 @@ def _start_private_ray(spec: RunSpec, init_options: Mapping[str, Any]) -> None:
             ray.init(address="local", num_cpus=cpus_to_declare(spec), **own_ray.HEAD_OPTIONS, **init_options)
 
     try:
-        _call_in_lasting_thread(start)
+        with announcing_wait("Ray to start on this machine"):
+            _call_in_lasting_thread(start)
     except ConnectionError:  # The message already has the reason.
         raise
     except OSError as error:  # Typical causes are permissions, a full disk, or a socket path that is too long.

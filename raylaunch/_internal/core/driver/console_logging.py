@@ -12,6 +12,7 @@ import queue
 import re
 import sys
 import threading
+from collections.abc import Iterator
 from typing import Any
 
 from raylaunch.errors import printable
@@ -23,6 +24,8 @@ ERASE = "\x1b[K"
 RECENT_OUTPUT_BYTES = 32_000
 #: A line break at the end of the output. Escape sequences, which may reset the color, can follow.
 _FINAL_LINE_BREAK = re.compile(rb"\n(\x1b\[[0-9;?]*[mhl])*\Z")
+#: A stage of the driver's start may take this many seconds without a message.
+QUIET_SECONDS = 15.0
 
 _SETUP_LOCK = threading.Lock()
 
@@ -144,3 +147,15 @@ def announce(run_id: str) -> None:
     show_messages()
     logging.getLogger("raylaunch").info("run %s: starting", run_id)
     flush_messages()  # The message must appear before any output that bypasses logging.
+
+
+@contextlib.contextmanager
+def announcing_wait(subject: str) -> Iterator[None]:
+    """If the block is slow, log that the run is waiting for `subject`."""
+    timer = threading.Timer(QUIET_SECONDS, logging.getLogger("raylaunch").info, args=("waiting for %s", subject))
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()

@@ -44,6 +44,7 @@ from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.driver import connection, placement
 from raylaunch._internal.core.driver.caller import Caller
 from raylaunch._internal.core.driver.console import Console
+from raylaunch._internal.core.driver.console_logging import announcing_wait
 from raylaunch._internal.core.driver.coordinator_link import CoordinatorLink
 from raylaunch._internal.core.driver.executor import Executor
 from raylaunch._internal.core.driver.hooks import Driver, driver_functions
@@ -364,7 +365,8 @@ class DriverLoop:
 
         # `RunRequested` must be the first event. Wait for it before starting the tasks that post other events.
         await self._wakeup.wait()
-        await self._link.decide([])  # This call returns when the coordinator has started.
+        with announcing_wait("Ray to start the run's coordinator"):
+            await self._link.decide([])
         # The coordinator may have been slow to start. That time must not count towards the run's timeouts.
         self._inbox = [replace(event, at=time.monotonic()) for event in self._inbox]
 

@@ -427,6 +427,9 @@ def run_function(call: Callable[[], Any], *, no_retry: NoRetry = (), dumps: Dump
             error = raised.__context__
             skip_frames = 0
 
+        # Python sets this name for an uncaught exception. `sys.last_value` would keep the function's files unflushed.
+        if not isinstance(error, SystemExit) or isinstance(error, Terminated):
+            sys.last_type = type(error)
         collateral = is_collateral(error)
         # gloo reports a lost peer as a RuntimeError. That must not be fatal even if `no_retry` lists RuntimeError.
         fatal = isinstance(error, no_retry) and not collateral

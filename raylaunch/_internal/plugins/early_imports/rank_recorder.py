@@ -44,9 +44,10 @@ from raylaunch._internal.plugins.early_imports.rank_record import (
     Record,
     RecordedImport,
     modified_at,
+    read_record,
     record_path,
 )
-from raylaunch._internal.plugins.early_imports.rank_timing import ImportTimer, preload_advice
+from raylaunch._internal.plugins.early_imports.rank_timing import ImportTimer, explain_missing_spare, preload_advice
 
 #: The reasons why a record ends, each with its remedy. They continue "spares stop importing before MODULE, ...".
 _CHANGED_VARIABLE = "which reads {name}, a variable that has changed. If it keeps its value, later restarts are fast"
@@ -85,6 +86,9 @@ class ImportRecorder:
         rank = os.environ.get("RANK", "")
         self._path = record_path(directory, rank, os.environ.get("RAYLAUNCH_GENERATION", ""))
         with contextlib.suppress(OSError):
+            if not replayed.rank_variables:
+                earlier_paths = Path(directory).glob(record_path("", rank, "*").name)
+                explanation = explain_missing_spare([read_record(path) for path in earlier_paths])
             for old_file in Path(directory).glob(f"{record_path('', rank, '*').name}*"):  # records and their markers
                 old_file.unlink()
         self._is_cut_off = False

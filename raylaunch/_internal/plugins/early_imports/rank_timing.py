@@ -9,17 +9,29 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from raylaunch._internal.core.protocol.agent_socket import show_message
+from raylaunch._internal.plugins.early_imports.rank_record import Record
 
 #: The user is told if a restarted rank spends more than this many seconds on imports, although its spare was ready.
 SLOW_SECONDS = 2.0
 #: The same limit for other ranks. It is higher, so that a mistake in the first step rarely adds this message.
 SLOW_SECONDS_WITHOUT_SPARE = 5.0
-_NO_SPARE = (
-    "no spare had imported it, which is normal after an early failure or a change of rank. Spares import after the"
-    " first step on their node, unless spares=0 or --no-preload is set. If the program has no torch optimizer, call"
-    " raylaunch.get_context().progress(step) in its loop"
+_NEW_RANK = "this rank is new on its node, so no spare could know its imports"
+_NO_STEP = (
+    "the previous generation ended before its first step, which spares wait for. If it did train, but without a torch"
+    " optimizer, call raylaunch.get_context().progress(step) in its loop"
+)
+_SPARE_NOT_READY = (
+    'no spare was ready. Restarts are fast after the message "the spares are ready", unless spares=0 or --no-preload is'
+    " set"
 )
 _NOT_RECORDED = "the previous generation didn't import it before its first step. Import it at the top of the program"
+
+
+def explain_missing_spare(earlier_records: list[Record]) -> str:
+    """Say why no spare has imported for a rank, given the records that its predecessors have left on the node."""
+    if not earlier_records:
+        return _NEW_RANK
+    return _SPARE_NOT_READY if any(record.first_step for record in earlier_records) else _NO_STEP
 
 
 def preload_advice(package: str) -> str:
@@ -38,7 +50,7 @@ class ImportTimer:
         #: Whether a message may still be shown.
         self.is_active = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
         #: Why this rank has to import known libraries, with a remedy.
-        self.explanation = explanation or (_NOT_RECORDED if has_replayed else _NO_SPARE)
+        self.explanation = explanation or _NOT_RECORDED
         #: The seconds by name, and by whether the name belongs to a known library.
         self._seconds: dict[tuple[str, bool], float] = defaultdict(float)
         self._total = 0.0

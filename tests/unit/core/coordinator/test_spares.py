@@ -42,6 +42,19 @@ def test_a_busy_node_delays_only_its_own_spares():
     assert [scenario.starts[spare].node for spare in scenario.due()] == ["busy", "busy"]
 
 
+def test_one_message_says_when_all_spares_have_imported_the_libraries():
+    def count_messages() -> int:
+        return sum("spares are ready" in log.text for log in scenario.all(c.Log))
+
+    scenario = Scenario(2, cpus=8).run("a", "a")
+    scenario.start()
+    make_first_step(scenario)
+    for command in scenario.all(c.ImportEarly):
+        assert count_messages() == 0
+        scenario.send(e.WorkerReady, command.worker, 1234)
+    assert count_messages() == 1
+
+
 def test_on_a_busy_node_spares_start_when_the_ranks_have_trained_for_a_while():
     scenario = Scenario(2, cpus=4).run("a", "a")
     scenario.wait(SECONDS_WITHOUT_STEPS - 1)

@@ -31,9 +31,9 @@ def fail_starts(scenario: Scenario, nodes: str, seconds: float, ending: Ending =
 def test_only_a_slow_start_is_reported():
     scenario = Scenario(2, spares=0)
     scenario.place(1, "a", "b")
-    scenario.wait(59)
+    scenario.wait(14)
     assert not scenario.all(c.Log)
-    scenario.wait(12)
+    scenario.wait(2)
     (told,) = scenario.all(c.Log)
     assert told.text.startswith("waiting for workers: 0/2 ready on 2 nodes")
 

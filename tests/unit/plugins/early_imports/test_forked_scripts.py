@@ -112,11 +112,13 @@ class Project:
         done = subprocess.run(line, cwd=self.folder, env=env, capture_output=True, text=True, check=True)
         return done.stdout + done.stderr
 
-    def fork(self, rank: int, generation: int, before_promotion=lambda: None) -> tuple[str | None, object]:
+    def fork(
+        self, rank: int, generation: int, before_promotion=lambda: None, has_spare=True
+    ) -> tuple[str | None, object]:
         """Run a rank. Returns its output, and the reply of its spare."""
-        return asyncio.run(self._fork(rank, generation, before_promotion))
+        return asyncio.run(self._fork(rank, generation, before_promotion, has_spare))
 
-    async def _fork(self, rank, generation, before_promotion):
+    async def _fork(self, rank, generation, before_promotion, has_spare):
         directory = self.config.directory
         client, pinned = ForkserverClient(directory, SCRIPT_FORKSERVER), ()
         try:
@@ -124,7 +126,7 @@ class Project:
                 process = await client.fork(PreloadMode.PRELOAD)
             except WorkerGoneError:  # an import has crashed; the coordinator starts another worker
                 process = await client.fork(PreloadMode.PRELOAD)
-            if generation > 1:
+            if generation > 1 and has_spare:
                 client.send(ImportRequest(record_path(directory, rank, generation - 1), self.env))
                 if isinstance(pinned := await client.next_reply(), Ending):
                     return None, pinned
@@ -637,6 +639,16 @@ def test_a_slow_package_is_named_and_preload_imports_it_in_the_programs_order(pr
     assert [made.fork(0, generation)[0] for generation in (1, 2)] == ["scratch\n"] * 2
     assert made.early() == list(preload)
     assert ["--preload=lib_slow" in message for message in made.advice()] == ([] if preload else [True])
+
+
+@pytest.mark.parametrize("has_stepped", [True, False])
+def test_only_a_program_without_steps_is_advised_to_report_them(project, has_stepped):
+    steps = "import raylaunch\nfor step in (0, 1): raylaunch.get_context().progress(step)" if has_stepped else ""
+    made = project({"train": f"print()\nimport lib\n{steps}", "lib": SLOW})
+    made.fork(0, 1)
+    made.fork(0, 2, has_spare=False)
+    (advice,) = made.advice()
+    assert ("progress(step)" in advice) != has_stepped
 
 
 def test_the_head_takes_torch_from_a_library_that_reads_the_rank(project, tmp_path):

@@ -70,7 +70,7 @@ MAX_RENEWAL_PAUSE_SECONDS = 2.5
 #: The maximum number of nodes that a message lists.
 MAX_LISTED_NODES = 8
 #: The first workers may take this many seconds to start and join without a message, because imports are slow.
-QUIET_LAUNCH_SECONDS = 60.0
+QUIET_LAUNCH_SECONDS = 15.0
 
 
 class CapacityTimeoutError(Exception):
@@ -405,9 +405,14 @@ def _log_waiting(state: CoordinatorState, *, seconds_left: float) -> None:
 
 def _log_if_due(state: CoordinatorState, reminder: Reminder, message: str, *, shortage: bool = False) -> None:
     is_launching = state.generation.number == 0 or (state.generation.number == 1 and state.phase is Phase.FORMING)
-    is_ordinary_wait = is_launching and not shortage and state.now - state.rendezvous.began_at < QUIET_LAUNCH_SECONDS
-    if reminder.fire(state.now) and not is_ordinary_wait:
-        state.log(message, Level.WARNING, shortage=shortage and not _lacks_healthy_nodes(state))
+    is_ordinary_wait = is_launching and not shortage
+    quiet_until = state.rendezvous.began_at + QUIET_LAUNCH_SECONDS
+    if is_ordinary_wait and state.now < quiet_until:
+        state.output.wake_at(quiet_until)
+        return
+    level = Level.INFO if is_ordinary_wait and reminder.count == 0 else Level.WARNING
+    if reminder.fire(state.now):
+        state.log(message, level, shortage=shortage and not _lacks_healthy_nodes(state))
     state.output.wake_at(reminder.due_at)
 
 
@@ -421,6 +426,8 @@ def _describe_starting_workers(state: CoordinatorState, *, with_hint: bool) -> s
     text = f"{ready_count}/{len(workers)} ready on {plural(node_count, 'node')}"
     if any(worker.imported_as and worker.state is WorkerState.WARMING for worker in workers):
         text += "; spares are still importing the program's libraries"
+    elif late_workers and not with_hint:
+        text += "; the others are starting Python and importing libraries"
     if not with_hint:
         return text
     if late_workers and late_workers[0].process:

@@ -254,6 +254,8 @@ def worker_ready(state: CoordinatorState, event: events.WorkerReady) -> None:
 
     if spares.import_is_due(state, worker):
         spares.begin_import(state, worker)
+    else:
+        spares.log_if_all_ready(state)
 
 
 def worker_joined(state: CoordinatorState, event: events.WorkerJoined) -> None:

@@ -22,7 +22,7 @@ from collections.abc import Iterable
 
 from raylaunch._internal.core.coordinator.cluster_state import PREPARING_STATES, Node, Slot, Worker, WorkerState
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
-from raylaunch._internal.core.protocol.commands import Assignment, ImportEarly, Level, Promote
+from raylaunch._internal.core.protocol.commands import Assignment, ImportEarly, Level, Log, Promote
 from raylaunch.errors import Ending, EndKind
 
 #: On a node with too few idle CPUs, spares are prepared this many seconds after a generation's first step.
@@ -162,6 +162,18 @@ def begin_import(state: CoordinatorState, spare: Worker) -> None:
     state.cluster.set_state(spare, WorkerState.WARMING)
     state.cluster.set_due(spare.slot, state.now + import_timeout(state))
     state.output.add(ImportEarly(worker=spare.id, rank=spare.imported_as.rank, generation=state.generation.number))
+
+
+def log_if_all_ready(state: CoordinatorState) -> None:
+    """Tell the user when the last spare of a generation has imported the program's libraries."""
+    if state.phase is not Phase.RUNNING or state.generation.spares_due_at is not None:
+        return
+    # The newest workers come first, because they are usually the last to be ready.
+    spares = (worker for worker in reversed(state.cluster.workers.values()) if worker.slot.spare is worker)
+    are_ready = all(spare.state is WorkerState.READY and spare.imported_as is not None for spare in spares)
+    if are_ready and state.generation.first_warning("spares are ready"):
+        # The status keeps only the latest messages, which this line mustn't displace.
+        state.output.add(Log(text="the spares are ready, so a restart needn't wait for imports", level=Level.INFO))
 
 
 def log_failed_import(state: CoordinatorState, spare: Worker, ending: Ending) -> None:
