@@ -6,12 +6,16 @@ unexport PYTHONDONTWRITEBYTECODE
 
 VENV := .venv
 BIN := $(VENV)/bin
+DEMO_READY := $(VENV)/.ready-demo
 READY := $(VENV)/.ready
 BENCH_READY := $(VENV)/.ready-bench
 FRAMEWORKS_READY := $(VENV)/.ready-frameworks
 DOCS_READY := $(VENV)/.ready-docs
 CUDA_VENV := .venv-cuda
 CUDA_READY := $(CUDA_VENV)/.ready
+
+# A newcomer sees pip's progress. Compiling the modules that nothing imports would take minutes.
+SHOWN_INSTALLATION := $(BIN)/pip install --disable-pip-version-check --no-compile -c constraints.txt
 
 # Two test files run at a time, in the order of tests/conftest.py, which lets them share clusters.
 # After the crash of a test process, pytest-xdist 3.8 would start another process, and then wait forever.
@@ -26,9 +30,15 @@ help:
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 18
 
 # Updated when one of these files has changed, or after a failed installation.
-$(READY): pyproject.toml constraints.txt
+$(DEMO_READY): pyproject.toml constraints.txt
+	@echo "Installing torch, Ray and raylaunch into $(VENV). This takes a few minutes, and only happens once."
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/pip install -q --disable-pip-version-check -c constraints.txt -e ".[test,dev,examples,report]"
+	$(SHOWN_INSTALLATION) -e ".[examples,report]"
+	@touch $@
+
+$(READY): $(DEMO_READY)
+	@echo "Installing the tools for the tests into $(VENV)."
+	$(SHOWN_INSTALLATION) -e ".[test,dev,examples,report]"
 	@touch $@
 
 # Ray Train, which the benchmarks compare with, and the libraries of their LoRA project.
@@ -53,7 +63,7 @@ $(CUDA_READY): pyproject.toml constraints.txt
 	$(CUDA_VENV)/bin/pip install -q --disable-pip-version-check -c $(CUDA_VENV)/constraints.txt -e ".[test,test-cuda]"
 	@touch $@
 
-demo: $(READY)  ## a training run on a local cluster loses a rank, loses a node and gains a node
+demo: $(DEMO_READY)  ## a training run on a local cluster loses a rank, loses a node and gains a node
 	$(BIN)/python examples/demo.py
 
 # A part of test-all.
