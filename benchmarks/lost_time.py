@@ -1,7 +1,7 @@
 """Simulates the time that a training run loses to saves and failures: `python -m benchmarks.lost_time`.
 
 The simulation compares fixed intervals with the real functions of `raylaunch.state.pacing`. All durations are
-assumptions, in seconds. docs/explanation/performance.md explains the assumptions, and shows the results.
+assumptions, in seconds. docs/explanation/performance.md explains the assumptions, and README.md has the results.
 """
 
 from __future__ import annotations

@@ -50,9 +50,9 @@ def record() -> list[Line]:
                     victim = victim or int(processes[1].split(",")[2])
                 if victim:  # what comes before it depends on how fast this machine starts Ray
                     lines.append((time.monotonic(), "launcher" if text.startswith("raylaunch") else "rank", text))
-                if text.startswith("step 150:") and killed != victim:
+                if "the spares are ready" in text and killed != victim:
                     killed = victim
-                    time.sleep(1)
+                    time.sleep(3)
                     lines.append((time.monotonic(), "typed", f"$ kill -9 {victim}  # in another terminal"))
                     os.kill(victim, signal.SIGKILL)
         os.close(ours)

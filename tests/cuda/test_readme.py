@@ -1,4 +1,4 @@
-"""The README's program trains on GPUs as printed, from a driver whose node has no GPU."""
+"""The README's program trains on two GPUs, from a driver whose node has no GPU."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import sys
 
 from raylaunch.testing import LocalCluster
 from tests.cuda.simulated_gpus import add_gpu_node
-from tests.helpers.documentation import readme_files
+from tests.helpers.documentation import readme_program
 
 
 def test_the_program_trains_on_the_gpus_of_two_nodes(libraries, tmp_path):
-    (tmp_path / "train.py").write_text(readme_files()["train.py"])
+    (tmp_path / "train.py").write_text(readme_program("num_workers=2, use_gpu=True"))
     with LocalCluster(nodes=1, cpus=0, fast_health_checks=False) as cluster:
         add_gpu_node(cluster, libraries, "first", (0,))
         add_gpu_node(cluster, libraries, "second", (1,))

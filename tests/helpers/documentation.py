@@ -29,3 +29,10 @@ def readme_files() -> dict[str, str]:
     """Return the README's Python files as printed, by the name in their first line."""
     blocks = re.findall(r"```python\n(# (\w+\.py)\n.*?)```", text_of(ROOT / "README.md"), flags=re.DOTALL)
     return {name: code for code, name in blocks}
+
+
+def readme_program(options: str, *, path: Path | str = "checkpoints") -> str:
+    """Return the README's program with other options of the run, and with another path for its checkpoints."""
+    program = readme_files()["train.py"]
+    assert "raylaunch.run(train_fn, num_workers=16, use_gpu=True)" in program
+    return program.replace("num_workers=16, use_gpu=True", options).replace('"checkpoints"', repr(str(path)))

@@ -1,4 +1,4 @@
-"""The README's program, its job and its test work as printed. tests/cuda runs the same program on simulated GPUs."""
+"""The README's program and its test work, also in the guide's job. tests/cuda runs the program on simulated GPUs."""
 
 from __future__ import annotations
 
@@ -13,22 +13,23 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.dependencies import link, with_dependencies
-from tests.helpers.documentation import ROOT, readme_files, text_of
+from tests.helpers.documentation import DOCS, ROOT, readme_files, readme_program, text_of
 from tests.helpers.jobs import JobCluster
 
 KILLING_STEP = """optimizer.step()
-        context = raylaunch.get_context()
-        if (context.generation, context.rank, _step) == (1, 1, 50):
-            import signal
-            signal.raise_signal(signal.SIGKILL)"""
+            context = raylaunch.get_context()
+            if (context.generation, context.rank, _step) == (1, 1, 50):
+                import signal
+                signal.raise_signal(signal.SIGKILL)"""
 
 
 @pytest.mark.matrix
 def test_the_program_trains_on_cpus_without_a_cluster(empty_machine, tmp_path):
-    (tmp_path / "train.py").write_text(readme_files()["train.py"])
-    environment = {**os.environ, "RAY_ADDRESS": "local"}
-    output = subprocess.check_output([sys.executable, "train.py", "--cpu"], cwd=tmp_path, env=environment, text=True)
-    assert ": 1.00" in output
+    (tmp_path / "train.py").write_text(readme_program("num_workers=2"))
+    environment = {**os.environ, "RAY_ADDRESS": "local", "LOGLEVEL": "WARNING"}
+    done = subprocess.run([sys.executable, "train.py"], cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert ": 1.00" in done.stdout, done.stderr
+    assert "raylaunch:" not in done.stderr
 
 
 @pytest.fixture
@@ -43,21 +44,22 @@ def python_without_raylaunch(tmp_path) -> str:
 
 @pytest.mark.parametrize("token", [True, pytest.param(False, marks=pytest.mark.nightly)])
 def test_the_job_brings_raylaunch_along_and_recovers(python_without_raylaunch, tmp_path, monkeypatch, token):
-    """`ray start` requires a token if the user has one, for example from the local run that the README shows first."""
+    """`ray start` requires a token if the user has one, for example from a local run."""
     project = tmp_path / "project"
     project.mkdir()
     monkeypatch.chdir(project)
     monkeypatch.delenv("PYTHONPATH", raising=False)
     assert subprocess.run([python_without_raylaunch, "-c", "import raylaunch"], capture_output=True).returncode == 1
-    Path("train.py").write_text(readme_files()["train.py"].replace("optimizer.step()", KILLING_STEP))
-    (commands,) = re.findall(r"```bash\n([^`]*ray job submit[^`]*)\n```", text_of(ROOT / "README.md"))
+    program = readme_program("num_workers=2", path=tmp_path / "checkpoints")
+    Path("train.py").write_text(program.replace("optimizer.step()", KILLING_STEP))
+    (commands,) = re.findall(r"```bash\n(pip wheel[^`]*)\n```", text_of(DOCS / "how-to/clusters.md"))
 
     cluster = JobCluster(token=token, python=python_without_raylaunch)
     try:
         commands = commands.replace("http://HEAD:8265", cluster.http).replace("/path/to/raylaunch", str(ROOT))
         environment = {**cluster.environment, "PATH": f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"}
         del environment["RAY_AUTH_MODE"]
-        job = subprocess.run(["bash", "-ec", f"{commands} --cpu"], env=environment, capture_output=True, text=True)
+        job = subprocess.run(["bash", "-ec", commands], env=environment, capture_output=True, text=True)
     finally:
         cluster.end()
     assert job.returncode == 0, job.stdout + job.stderr

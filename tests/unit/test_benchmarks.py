@@ -32,11 +32,9 @@ def cells(samples: list[Sample]) -> list[str]:
 
 
 def test_the_documentation_shows_the_simulation_of_the_current_pace() -> None:
-    performance = Path(ROOT, "docs/explanation/performance.md").read_text()
-    comparison = "\n".join(lost_time.comparison())
-    assert "\n".join(lost_time.table()) in performance
-    assert comparison in performance
-    assert comparison in Path(ROOT, "benchmarks/README.md").read_text()
+    page = Path(ROOT, "benchmarks/README.md").read_text()
+    assert "\n".join(lost_time.table()) in page
+    assert "\n".join(lost_time.comparison()) in page
 
 
 def test_failures_are_counted_but_are_not_part_of_the_median() -> None:

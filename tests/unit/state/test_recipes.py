@@ -12,6 +12,7 @@ import itertools
 import os
 import random
 import re
+import sys
 from pathlib import Path
 from unittest import mock
 
@@ -143,19 +144,39 @@ def test_the_first_program(cluster, tmp_path):
     assert cluster.run("aa", on_ranks, agents=False) == [torch.load(tmp_path / "model.pt")["weight"].tolist()] * 2
 
 
-def test_stop_early_and_keep_the_best_weights(tmp_path, monkeypatch):
-    def program(training):
-        names = run_recipe(
-            recipe("Stop early and keep the best weights").replace("num_workers=8", "num_workers=0"),
-            training,
-            dist=mock.Mock(get_rank=lambda: 0),
-            accuracy_on_all_ranks=lambda _: 0.5,
-        )
-        return names["epoch"], values_of(torch.load("best.pt"))
+def test_stop_early_and_keep_the_best_weights(tmp_path):
+    """The validation loss is lowest in epoch 2. Each interruption is in the middle of an epoch."""
+    bars = []
 
-    monkeypatch.chdir(tmp_path)
-    last_epoch, _ = assert_resumes_exactly(program, tmp_path, epochs=90)
-    assert last_epoch == 10
+    def tqdm(loader, *, initial, disable):
+        bars.append(initial)
+        for item in loader:
+            bars[-1] += 1
+            yield item
+
+    def program(training):
+        weights = {}
+
+        def validate(model):
+            epoch = sys._getframe(1).f_locals["epoch"]
+            weights[epoch] = values_of(model.module.state_dict())
+            return abs(epoch - 2.0)
+
+        names = {"dist": mock.Mock(get_rank=lambda: 0), "tqdm": tqdm, "validation_loss_on_all_ranks": validate}
+        run_recipe(recipe("Stop early and keep the best weights"), training, **names)
+        return weights
+
+    weights = attempt(program, tmp_path / "undisturbed", epochs=90)[0]
+    for step in (4, 20):
+        assert attempt(program, tmp_path, fails_at=step, epochs=90) is None
+    bars.clear()
+    attempt(program, tmp_path, epochs=90)
+    assert set(bars) == {3}
+
+    code = recipe("Load the results in the driver").replace("s3://bucket", str(tmp_path))
+    results = run_recipe(code, Training(), build_model=lambda: Training().model.module)["results"]
+    assert values_of(results["best_model"].state_dict()) == weights[2]
+    assert results["history"] == [{"epoch": epoch, "val_loss": abs(epoch - 2)} for epoch in range(13)]
 
 
 #: The further names that a recipe uses, by its heading.
