@@ -32,6 +32,7 @@ OVERVIEW = {
             *[("lora", figure) for figure in ("launch", "kill", "memory")],
             *[("unshared", figure) for figure in ("launch", "memory")],
             ("compiled", "kill"),
+            ("script", "launch"),
             ("vanished", "replacement"),
         ],
     ),

@@ -213,7 +213,7 @@ SCENARIOS = {
         peer=TORCHRUN,
         run=train_script,
         figures={
-            "launch": "Launch with 2 ranks, s",
+            "launch": "Toy script: launch with 2 ranks, s",
             "memory": "Memory of all processes, GB",
             "kill": "Recovery of a toy script (the launcher's own share), s",
             "exit": "From the last step to the prompt with 2 ranks, s",
