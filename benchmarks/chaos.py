@@ -372,7 +372,8 @@ def processes_of_runs() -> list[str]:
         with contextlib.suppress(psutil.Error):
             is_in_cluster = process.environ().get(MARKER_VARIABLE) == os.environ[MARKER_VARIABLE]
             is_part_of_ray = process.ppid() == os.getpid() or command(process).startswith(IDLE_COMMANDS)
-            if is_in_cluster and not is_part_of_ray:
+            is_clusters_keeper = command(process).startswith("local-cluster-")
+            if is_in_cluster and not is_part_of_ray and not is_clusters_keeper:
                 found.append(f"{process.pid} ({command(process)[:80]})")
     return found
 
