@@ -167,9 +167,9 @@ def count_with_checkpoints(path, total, *, before_copy=lambda: None):
         deferred_shares.append(sum(target.nbytes for target, _ in deferred) / sum(c.tensor.nbytes for c in chunks))
         return new_chunks, deferred
 
-    def delayed_write(*arguments):
+    def delayed_write(*arguments, **keywords):
         before_copy()
-        write(*arguments)
+        write(*arguments, **keywords)
 
     saver._copy_to_host, saver.Saver._write = observe_copy, delayed_write
     captured.BYTES_PER_WRITER = 1

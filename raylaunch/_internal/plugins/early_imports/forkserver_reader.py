@@ -34,6 +34,8 @@ _HARMLESS_FUNCTIONS = frozenset(
     {"logging.getLogger", "typing.TypeVar", "collections.namedtuple", "re.compile", "os.getenv", "os.environ.get"}
 )
 _IMPORT_ERRORS = ("ModuleNotFoundError", "ImportError", "Exception")
+#: These errors only end the head, because the rank reports them when it runs the file.
+_ERRORS_OF_BAD_FILES = (OSError, ImportError, SyntaxError, ValueError, RecursionError)
 
 
 @dataclass(frozen=True)
@@ -104,8 +106,7 @@ class HeadReader:
         """Yield the head's actions. If the caller performs an import at once, its dependencies become known too."""
         if self._is_module:
             return
-        # The rank reports any error in the program's files when it runs them.
-        with contextlib.suppress(_EndOfHeadError, OSError, ImportError, SyntaxError, ValueError, RecursionError):
+        with contextlib.suppress(_EndOfHeadError, *_ERRORS_OF_BAD_FILES):
             yield from self._read_module(_Module(path=self._script))
 
     def has_changed_files(self) -> bool:
