@@ -347,10 +347,15 @@ def get_context() -> Context:
     return Context()
 
 
-def enter_context(context: Context) -> None:
-    """Set the context that `get_context` returns in this process."""
+def enter_context(context: Context | None) -> Context | None:
+    """Set the context that `get_context` returns in this process, and return the previous context.
+
+    None stands for a process that isn't a rank.
+    """
     global _context  # noqa: PLW0603 - one context per process
+    previous_context = _context
     _context = context
+    return previous_context
 
 
 def _build_context() -> None:

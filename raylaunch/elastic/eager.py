@@ -13,7 +13,7 @@ from raylaunch._internal.core.rank import process_group
 from raylaunch._internal.core.system.env import rank_env
 from raylaunch._internal.core.system.linux import usable_cpus
 from raylaunch._internal.core.system.temporary_env import environment
-from raylaunch.context import Context, enter_context, get_context
+from raylaunch.context import Context, enter_context
 from raylaunch.elastic.call import activate_launcher
 from raylaunch.elastic.device_strings import DeviceRequest, NodeDevices, resolve
 from raylaunch.elastic.rank_info import RankInfo
@@ -59,8 +59,7 @@ def run_eagerly(
     """
     store, port = process_group.open_store(HOST)
     context = Context(run_id=RUN_ID, master_addr=HOST, master_port=port, _device_name=device)
-    previous_context = get_context()
-    enter_context(context)
+    previous_context = enter_context(context)
     try:
         with environment(_rank_environment(context, launcher)), activate_launcher(launcher):
             owns_process_group = not process_group.is_joined()

@@ -136,7 +136,24 @@ def test_a_failed_function_gets_no_advice_about_break(tmp_path, caplog, monkeypa
     assert "close()" not in caplog.text
 
 
-def test_data_that_runs_out_is_saved_by_close_and_reported_without(tmp_path, caplog):
+def test_a_failed_script_gets_no_advice_about_break(tmp_path, python):
+    script = """
+import sys, raylaunch
+
+def main():
+    state = raylaunch.State({"number": 0}, path=sys.argv[1])
+    for _ in state.steps(9):
+        raise KeyError
+
+main()
+"""
+    _, errors = python(script, str(tmp_path)).communicate()
+    assert "KeyError" in errors
+    assert "close()" not in errors
+
+
+def test_data_that_runs_out_is_saved_by_close_and_reported_without(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("raylaunch.context._context", raylaunch.Context())  # A rank's context outlives its States.
     state = raylaunch.State({}, path=tmp_path)
     assert len(list(zip(state.steps(9), range(5), strict=False))) == 5
     del state
