@@ -196,3 +196,29 @@ assert int(subprocess.check_output([sys.executable, "-m", "raylaunch", "run", *s
 
 def test_ranks_on_a_plain_cluster_have_the_launchers_priority_unless_another_is_chosen(machine):
     subprocess.run([sys.executable, "-c", PRIORITIES], check=True, timeout=2 * LONGEST)
+
+
+SLOW_START = """
+import raylaunch
+from raylaunch._internal.core.driver import console_logging
+
+console_logging.QUIET_SECONDS = 0.0  # Every stage of the start now counts as slow.
+raylaunch.run(print, spares=0)
+"""
+
+
+def waits_of_a_slow_start(**env: str) -> str:
+    line = [sys.executable, "-c", SLOW_START]
+    ended = subprocess.run(line, capture_output=True, text=True, timeout=LONGEST, env={**os.environ, **env})
+    assert ended.returncode == 0, ended.stderr
+    return "\n".join(message for message in ended.stderr.splitlines() if "waiting for" in message)
+
+
+def test_a_slow_start_says_that_it_waits_for_ray_and_for_the_coordinator(machine):
+    waits = waits_of_a_slow_start()
+    assert "this machine" in waits
+    assert "coordinator" in waits
+
+
+def test_a_slow_connection_names_the_clusters_address(one_node):
+    assert one_node.address in waits_of_a_slow_start(RAY_ADDRESS=one_node.address)

@@ -14,7 +14,6 @@ import io
 import logging
 import os
 import sys
-import threading
 import time
 import uuid
 from collections import defaultdict
@@ -38,6 +37,7 @@ from raylaunch._internal.core.driver.discovery import describe_other_users_clust
 from raylaunch._internal.core.driver.placement import node_names
 from raylaunch._internal.core.system import cuda_driver
 from raylaunch._internal.core.system.paths import ray_session_directory
+from raylaunch._internal.core.system.timer import calling_if_slow
 from raylaunch._internal.options import Options, Timeouts
 from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.driver import forget
@@ -104,8 +104,7 @@ class Check:
         return f"{state:8}{self.name:16}{self.found}{f' -> {self.remedy}' if self.remedy else ''}"
 
 
-@contextlib.contextmanager
-def time_limit(seconds: float) -> Iterator[None]:
+def time_limit(seconds: float) -> contextlib.AbstractContextManager[None]:
     """Exit this process if the block takes more than `seconds`. Ray then frees this process's cluster resources."""
 
     def abort() -> None:
@@ -116,13 +115,7 @@ def time_limit(seconds: float) -> Iterator[None]:
         print(text, file=sys.__stderr__, flush=True)  # A test run redirects sys.stderr.
         os._exit(1)
 
-    timer = threading.Timer(seconds, abort)
-    timer.daemon = True
-    timer.start()
-    try:
-        yield
-    finally:
-        timer.cancel()
+    return calling_if_slow(abort, seconds=seconds)
 
 
 def run_checks() -> Iterator[Check]:

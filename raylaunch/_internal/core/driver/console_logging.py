@@ -12,9 +12,9 @@ import queue
 import re
 import sys
 import threading
-from collections.abc import Iterator
 from typing import Any
 
+from raylaunch._internal.core.system.timer import calling_if_slow
 from raylaunch.errors import printable
 
 #: The escape sequence that erases the rest of a terminal line. It removes the console's status line before a message.
@@ -149,13 +149,7 @@ def announce(run_id: str) -> None:
     flush_messages()  # The message must appear before any output that bypasses logging.
 
 
-@contextlib.contextmanager
-def announcing_wait(subject: str) -> Iterator[None]:
+def announcing_wait(subject: str) -> contextlib.AbstractContextManager[None]:
     """If the block is slow, log that the run is waiting for `subject`."""
-    timer = threading.Timer(QUIET_SECONDS, logging.getLogger("raylaunch").info, args=("waiting for %s", subject))
-    timer.daemon = True
-    timer.start()
-    try:
-        yield
-    finally:
-        timer.cancel()
+    logger = logging.getLogger("raylaunch")
+    return calling_if_slow(lambda: logger.info("waiting for %s", subject), seconds=QUIET_SECONDS)

@@ -36,7 +36,7 @@ import socket
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import FrameType, ModuleType
 from typing import IO, TYPE_CHECKING, Any, NamedTuple, NoReturn
@@ -73,6 +73,7 @@ from raylaunch._internal.core.rank.progress import after_each_step
 from raylaunch._internal.core.rank.torch_settings import apply_settings
 from raylaunch._internal.core.rank.worker_process import WorkerProcess
 from raylaunch._internal.core.system.paths import describe_log_error
+from raylaunch._internal.core.system.timer import calling_if_slow
 from raylaunch._internal.exception_pickling import pickle_exception
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
 
@@ -359,13 +360,8 @@ def _rank_label() -> str:
     return f"rank {os.environ.get('RANK')} on {socket.gethostname()}"
 
 
-@contextlib.contextmanager
-def _announced_if_slow(config: WorkerConfig) -> Iterator[None]:
-    timer = threading.Timer(SLOW_EXIT_SECONDS, _announce_slow_exit, (config,))
-    timer.daemon = True
-    timer.start()
-    yield
-    timer.cancel()
+def _announced_if_slow(config: WorkerConfig) -> contextlib.AbstractContextManager[None]:
+    return calling_if_slow(lambda: _announce_slow_exit(config), seconds=SLOW_EXIT_SECONDS)
 
 
 def _announce_slow_exit(config: WorkerConfig) -> None:
