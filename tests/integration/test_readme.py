@@ -28,8 +28,11 @@ def test_the_program_trains_on_cpus_without_a_cluster(empty_machine, tmp_path):
     (tmp_path / "train.py").write_text(readme_program("num_workers=2"))
     environment = {**os.environ, "RAY_ADDRESS": "local", "LOGLEVEL": "WARNING"}
     done = subprocess.run([sys.executable, "train.py"], cwd=tmp_path, env=environment, capture_output=True, text=True)
-    assert ": 1.00" in done.stdout, done.stderr
-    assert "raylaunch:" not in done.stderr
+    assert done.returncode == 0, done.stderr
+    assert ": 1.00" in done.stdout
+    warnings = [line for line in done.stderr.splitlines() if "raylaunch:" in line]
+    # On a busy machine, it is right to warn of a slow start.
+    assert [line for line in warnings if not re.search("waiting for workers|forming generation 1", line)] == []
 
 
 @pytest.fixture

@@ -166,11 +166,11 @@ def test_stop_early_and_keep_the_best_weights(tmp_path):
         run_recipe(recipe("Stop early and keep the best weights"), training, **names)
         return weights
 
-    weights = attempt(program, tmp_path / "undisturbed", epochs=90)[0]
+    weights, last_step, last_weights = attempt(program, tmp_path / "undisturbed", epochs=90)
     for step in (4, 20):
         assert attempt(program, tmp_path, fails_at=step, epochs=90) is None
     bars.clear()
-    attempt(program, tmp_path, epochs=90)
+    assert attempt(program, tmp_path, epochs=90)[1:] == (last_step, last_weights)
     assert set(bars) == {3}
 
     code = recipe("Load the results in the driver").replace("s3://bucket", str(tmp_path))
