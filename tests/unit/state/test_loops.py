@@ -123,15 +123,22 @@ def test_a_loop_that_ends_by_itself_is_saved_without_close(tmp_path):
     assert saved_step(tmp_path) == 3
 
 
-def test_a_failed_function_gets_no_advice_about_break(tmp_path, caplog, monkeypatch):
+@pytest.mark.parametrize("has_handler", [False, True], ids=["uncaught", "handled with an exit"])
+def test_a_failed_function_gets_no_advice_about_break(tmp_path, caplog, monkeypatch, has_handler):
     def train():
         state = raylaunch.State({"number": 0}, path=tmp_path)
         for _ in state.steps(9):
             raise InjectedError
 
+    def train_and_exit():
+        try:
+            train()
+        except InjectedError:
+            sys.exit(1)
+
     monkeypatch.setattr(sys, "last_type", None, raising=False)  # This restores the name after the test.
     del sys.last_type
-    run_function(train, no_retry=(), dumps=lambda _: b"")
+    run_function(train_and_exit if has_handler else train, no_retry=(), dumps=lambda _: b"")
     gc.collect()
     assert "close()" not in caplog.text
 

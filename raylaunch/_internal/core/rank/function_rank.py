@@ -423,8 +423,9 @@ def run_function(call: Callable[[], Any], *, no_retry: NoRetry = (), dumps: Dump
             error = raised.__context__
             skip_frames = 0
 
-        # Python sets this name for an uncaught exception. `sys.last_value` would keep the function's files unflushed.
-        if not isinstance(error, SystemExit) or isinstance(error, Terminated):
+        is_requested_exit = isinstance(error, SystemExit) and not isinstance(error, Terminated)
+        if not is_requested_exit or isinstance(error.__context__, Exception):
+            # Python sets this name for an uncaught exception. `sys.last_value` would keep the open files unflushed.
             sys.last_type = type(error)
         collateral = is_collateral(error)
         # gloo reports a lost peer as a RuntimeError. That must not be fatal even if `no_retry` lists RuntimeError.

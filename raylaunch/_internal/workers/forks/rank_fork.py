@@ -172,8 +172,11 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
         early_imports.start_program(os.path.dirname(request.exit_record), script)
         _RUNNERS[request.entry](request.target, main)
     except SystemExit as system_exit:
-        if error_file and system_exit.code and isinstance(system_exit.__context__, Exception):
-            write_error_file(system_exit.__context__, error_file + HANDLED_SUFFIX, skip_frames=0)
+        handled_error = system_exit.__context__
+        if system_exit.code and isinstance(handled_error, Exception):
+            sys.last_type = type(handled_error)  # State reads this name, which Python sets only for an uncaught error.
+            if error_file:
+                write_error_file(handled_error, error_file + HANDLED_SUFFIX, skip_frames=0)
         raise
     except BaseException as error:
         if error_file:

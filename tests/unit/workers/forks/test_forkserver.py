@@ -371,6 +371,21 @@ def test_an_exception_explains_the_exit_of_a_handler_that_prints_it(shared, tmp_
     assert (ending.message, ending.exit_code) == (message, 3)
 
 
+@pytest.mark.parametrize(("ending", "is_advised"), [("break", True), ("raise KeyError", False)])
+def test_states_advice_about_break_does_not_follow_a_handled_exception(shared, tmp_path, ending, is_advised):
+    text = f"""
+        import sys, raylaunch
+        state = raylaunch.State({{}}, path={str(tmp_path)!r})
+        try:
+            for _ in state.steps(9):
+                {ending}
+        except KeyError:
+            sys.exit(1)
+        """
+    _, _, errors = shared.run(text)
+    assert ("close()" in errors) == is_advised
+
+
 @pytest.mark.parametrize("setup", ["", "faulthandler.enable()"])
 def test_an_abort_like_gloos_shows_the_line_of_the_main_thread(shared, tmp_path, setup):
     text = f"""
