@@ -32,7 +32,6 @@ from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system.linux import become_subreaper
 from raylaunch._internal.core.system.paths import AGENT_DIRECTORY_PREFIX
-from raylaunch._internal.workers.forks.agent_forkserver import early_forkserver
 
 #: How long killed processes may take to exit, in seconds. Freeing the memory of a GPU takes several seconds.
 KILL_TIMEOUT = 30.0
@@ -84,7 +83,7 @@ def main() -> None:
         signal.signal(number, lambda *_: None)
     announce_start()
 
-    with ProcessHandle(settings.owner) as owner, early_forkserver(settings.forkserver_config):
+    with ProcessHandle(settings.owner) as owner, _forkserver_if_needed(settings.forkserver_config):
         try:
             if settings.command:
                 _run_ray(settings, owner)
@@ -92,6 +91,15 @@ def main() -> None:
                 _wait_for_owner(owner, timeout=None)
         finally:
             _kill_processes(settings, parent=psutil.Process())
+
+
+def _forkserver_if_needed(config: WorkerConfig | None) -> contextlib.AbstractContextManager[None]:
+    if config is None:
+        return contextlib.nullcontext()
+    # This module imports a plugin. `LocalCluster` also has a keeper, and works without plugins.
+    from raylaunch._internal.workers.forks.agent_forkserver import early_forkserver
+
+    return early_forkserver(config)
 
 
 def _run_ray(settings: KeeperSettings, owner: ProcessHandle) -> None:
