@@ -202,6 +202,8 @@ def test_no_further_schedule_breaks_the_coordinator():
         (1798843678049660, draw(1798843678049660).faults),
         # the simulator expected growth while all ranks were cut off
         (1798846116025999, draw(1798846116025999).faults),
+        # the witness expected a charge for a failure whose node began to drain before the root cause was final
+        (1798883464006112, draw(1798883464006112).faults),
     ],
 )
 def test_schedules_that_once_broke_it(seed: int, faults: tuple[Fault, ...]):
