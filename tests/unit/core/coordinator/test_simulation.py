@@ -202,7 +202,7 @@ def test_no_further_schedule_breaks_the_coordinator():
         (1798843678049660, draw(1798843678049660).faults),
         # the simulator expected growth while all ranks were cut off
         (1798846116025999, draw(1798846116025999).faults),
-        # the witness expected a charge for a failure whose node began to drain before the root cause was final
+        # the witness expected a charge after a failed growth, although the node began to drain (and another was lost)
         (1798883464006112, draw(1798883464006112).faults),
     ],
 )
