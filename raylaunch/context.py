@@ -350,7 +350,7 @@ def get_context() -> Context:
 def enter_context(context: Context | None) -> Context | None:
     """Set the context that `get_context` returns in this process, and return the previous context.
 
-    None stands for a process that isn't a rank.
+    Both the argument and the result are None for a process that isn't a rank.
     """
     global _context  # noqa: PLW0603 - one context per process
     previous_context = _context

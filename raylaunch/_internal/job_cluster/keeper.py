@@ -96,7 +96,7 @@ def main() -> None:
 def _forkserver_if_needed(config: WorkerConfig | None) -> contextlib.AbstractContextManager[None]:
     if config is None:
         return contextlib.nullcontext()
-    # This module imports a plugin. `LocalCluster` also has a keeper, and works without plugins.
+    # `agent_forkserver` imports a plugin, and the keeper of a `LocalCluster` must work without plugins.
     from raylaunch._internal.workers.forks.agent_forkserver import early_forkserver
 
     return early_forkserver(config)

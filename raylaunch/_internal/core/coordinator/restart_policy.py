@@ -12,7 +12,7 @@ the run begins doesn't count. If the program has never reported a step, a genera
 `decisions/failures.py` calls `RestartPolicy.charge` once for each incident. Five kinds of failure never reach the
 policy:
 
-- The loss of a draining node was announced, so the run restarts without counting it.
+- A failure on a draining node isn't counted, because the node's loss was announced.
 - A fatal error ends the run regardless of the limits. The exception is a node that turns out to be unable to run a
   rank after the first generation. That node is excluded, and the incident is counted as usual.
 - A grown generation that fails before its first step makes the run return to the size that has worked.
