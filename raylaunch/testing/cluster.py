@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import contextlib
 import glob
+import itertools
+import logging
 import os
 import signal
 import tempfile
@@ -37,13 +39,17 @@ from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.exit_record import exit_record_path
 from raylaunch._internal.core.rank.progress import wait_until
 from raylaunch._internal.core.system import own_ray
-from raylaunch._internal.core.system.env import FAKE_GPUS
+from raylaunch._internal.core.system.cuda_driver import gpu_uuids
+from raylaunch._internal.core.system.env import CUDA, FAKE_GPUS, NO_GPU_MASKS, device_order
 from raylaunch._internal.core.system.linux import open_files, own_process
 from raylaunch._internal.core.system.paths import log_root
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
 from raylaunch._internal.job_cluster.keeper import Keeper, KeeperSettings, marked_processes
+from raylaunch._internal.job_cluster.slurm import GPU_DEVICE_FILES
 from raylaunch.errors import ConfigError, check_integer
 from raylaunch.testing.background_run import BackgroundRun, T
+
+logger = logging.getLogger("raylaunch")
 
 #: With these settings, Ray detects a dead node in about 2 s instead of 15 s. Ray's defaults are an initial delay
 #: of 5 s, a period of 3 s, a timeout of 10 s and a threshold of 5 failures.
@@ -72,8 +78,9 @@ class LocalCluster:
     Args:
         nodes: The number of nodes.
         cpus: The number of CPUs that each node advertises. It may exceed the machine's CPU count.
-        gpus: The number of GPUs that each node advertises. If the machine has fewer GPUs, they are fake: Ray schedules
-            them, but CUDA can't use them, so runs need `backend="gloo"`.
+        gpus: The number of GPUs of each node. Each node gets its own GPUs, from those in CUDA_VISIBLE_DEVICES. If the
+            machine has too few GPUs for all nodes, the GPUs are fake: Ray schedules them, but CUDA can't use them, so
+            runs need `backend="gloo"`.
         fast_health_checks: Whether Ray should detect a dead node in about 2 seconds instead of 15.
 
     Attributes:
@@ -108,6 +115,11 @@ class LocalCluster:
         #: Every process of the cluster inherits this environment variable.
         self._marker = ("RAYLAUNCH_LOCAL_CLUSTER", uuid.uuid4().hex)
         self._cluster = Cluster()
+        #: The real GPUs that the nodes may take, and those that each node has taken, by the node's id.
+        self._real_gpus = _visible_gpus()
+        self._gpus_by_node: dict[str, tuple[str, ...]] = {}
+        if len(self._real_gpus) < nodes * gpus:  # The first nodes should be alike, so all their GPUs are fake.
+            self._real_gpus = []
 
         keeper_settings = KeeperSettings(owner=own_process(), marker=self._marker)
         with tempfile.TemporaryDirectory(prefix="local-cluster-") as directory:  # Only a failed start needs the log.
@@ -242,7 +254,8 @@ class LocalCluster:
 
         Args:
             cpus: The node's number of CPUs. The default is the cluster's `cpus`.
-            gpus: The node's number of GPUs. The default is the cluster's `gpus`.
+            gpus: The node's number of GPUs. The default is the cluster's `gpus`. The node may take the GPUs of a dead
+                node. If too few GPUs are free, the node's GPUs are fake.
             options: Further node options for Ray, such as `labels={"zone": "a"}` or `resources={"disk": 1}`.
 
         Raises:
@@ -256,19 +269,19 @@ class LocalCluster:
         cpus = self.cpus if cpus is None else check_integer("cpus", cpus, minimum=0)
         gpus = self.gpus if gpus is None else check_integer("gpus", gpus, minimum=0)
 
-        real_gpu_count = len(glob.glob("/dev/nvidia[0-9]*"))
-        hides_real_gpus = gpus == 0 and real_gpu_count > 0
-        if gpus > real_gpu_count or hides_real_gpus:
-            options["env_vars"] = {FAKE_GPUS: "1", **options.get("env_vars", {})}
+        given_variables = options.pop("env_vars", None) or {}
+        variables = {**self._gpu_variables(gpus, mask=given_variables.get(CUDA)), **given_variables}
         with (
             own_ray.starting(),
             ray_private.supervise_raylet_start(),
             ray_private.preserve_address_file(),
             sigterm_untouched(),
             environment(dict([self._marker])),
-            environment({RAY_ADDRESS: None}),
+            # Ray 2.60 compares the node's number of GPUs with the mask of this process.
+            environment({RAY_ADDRESS: None, CUDA: variables.get(CUDA)}),
         ):
-            node = self._cluster.add_node(num_cpus=cpus, num_gpus=gpus, **options)
+            node = self._cluster.add_node(num_cpus=cpus, num_gpus=gpus, env_vars=variables, **options)
+        self._gpus_by_node[node.node_id] = () if variables.get(FAKE_GPUS) else device_order(variables)[:gpus]
         self.nodes.append(node)
         self._nodes_changed = True
         return node
@@ -357,6 +370,29 @@ class LocalCluster:
 
     # -- internals ---------------------------------------------------------------------------------------------------
 
+    def _gpu_variables(self, count: int, *, mask: str | None) -> dict[str, str]:
+        """Return the variables that give a new node `count` GPUs. `mask` is the caller's own choice, if any."""
+        if count == 0:
+            return {CUDA: "", FAKE_GPUS: "1"} if _installed_gpus() else {}
+
+        live_nodes = [node for node in self.nodes if not _has_raylet_exited(node)]
+        taken_gpus = {gpu for node in live_nodes for gpu in self._gpus_by_node[node.node_id]}
+        free_gpus = [gpu for gpu in self._real_gpus if gpu not in taken_gpus]
+        if mask is not None and self._real_gpus:
+            return {}
+        if count <= len(free_gpus):
+            return {CUDA: ",".join(free_gpus[:count])}
+
+        if _visible_gpus():
+            logger.warning(
+                "LocalCluster: a node gets fake GPUs, because this machine has too few GPUs to give each node its own."
+                " NCCL can't use fake GPUs, so request fewer GPUs, or use backend='gloo'"
+            )
+        exported_gpus = device_order(os.environ)
+        if count <= len(exported_gpus) and os.environ.get(CUDA) not in NO_GPU_MASKS:
+            return {CUDA: ",".join(exported_gpus), FAKE_GPUS: "1"}
+        return {FAKE_GPUS: "1"}
+
     def _is_in_use(self) -> bool:
         """Return whether a run has left processes, actors, placement groups or reserved resources behind.
 
@@ -389,6 +425,25 @@ class LocalCluster:
             raise ConfigError(
                 f"node={_describe_node(node)}: must be one of the cluster's `nodes`, which are {node_ids}"
             )
+
+
+def _installed_gpus() -> list[str]:
+    """Return the indices of this machine's GPUs. WSL has no device files for them, and a container may lack NVML."""
+    count = len(gpu_uuids()) or len(glob.glob(GPU_DEVICE_FILES))
+    return [str(index) for index in range(count)]
+
+
+def _visible_gpus() -> list[str]:
+    """Return the real GPUs that this process may use, with the names that they have in CUDA_VISIBLE_DEVICES."""
+    installed_gpus = _installed_gpus()
+    if CUDA not in os.environ or not installed_gpus:
+        return installed_gpus
+
+    def exists(name: str) -> bool:
+        return name in installed_gpus or name.startswith(("GPU-", "MIG-"))
+
+    # For CUDA, the first invalid entry ends the mask.
+    return list(itertools.takewhile(exists, os.environ[CUDA].split(",")))
 
 
 def _check_main_thread() -> None:

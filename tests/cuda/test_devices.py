@@ -77,7 +77,7 @@ def test_a_script_is_refused_if_ray_hides_the_gpus_of_its_node(nodes, tmp_path):
 
 def test_the_uuids_of_gpus_are_found(nodes):
     code = (
-        "from raylaunch._internal.plugins.gpu_mask_warning.driver import gpu_uuids\n"
+        "from raylaunch._internal.core.system.cuda_driver import gpu_uuids\n"
         "assert gpu_uuids()['1'].startswith('GPU-aaaa00fe')"
     )
     subprocess.run([sys.executable, "-c", code], env=nodes["two"].env, check=True)

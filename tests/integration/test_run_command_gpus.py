@@ -24,7 +24,8 @@ def gpu_node(clusters):
     """A cluster of one node with two fake GPUs, for the module. The node's mask names the GPUs by UUID."""
     # The keeper doesn't know about the mask, so this cluster must not be shared with other modules.
     clusters.close()
-    with environment({"CUDA_VISIBLE_DEVICES": MASK}):
+    # On a machine with GPUs, LocalCluster would take these UUIDs for real.
+    with environment({"CUDA_VISIBLE_DEVICES": MASK, "RAYLAUNCH_FAKE_GPUS": "1"}):
         cluster = clusters.take({"nodes": 1, "cpus": 4, "gpus": 2})
     yield cluster
     clusters.close()

@@ -96,6 +96,18 @@ def device_count() -> int:
     return count.value if error == CUDA_SUCCESS else 0
 
 
+def gpu_uuids() -> dict[str, str]:
+    """Return the UUIDs of this host's NVIDIA GPUs by index, without initializing CUDA."""
+    import pynvml  # Few runs need it, so it shouldn't delay the launch.
+
+    try:
+        pynvml.nvmlInit()
+        indices = range(pynvml.nvmlDeviceGetCount())
+        return {str(index): pynvml.nvmlDeviceGetUUID(pynvml.nvmlDeviceGetHandleByIndex(index)) for index in indices}
+    except pynvml.NVMLError:  # For example, the host has no NVIDIA driver.
+        return {}
+
+
 def describe_old_driver(torch_cuda: str | None) -> str:
     """Name both versions if the driver is too old for `torch.version.cuda`, and otherwise return "".
 

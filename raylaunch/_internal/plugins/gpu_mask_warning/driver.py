@@ -8,6 +8,7 @@ from collections.abc import Mapping
 
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.events import WorkerStarted
+from raylaunch._internal.core.system.cuda_driver import gpu_uuids
 from raylaunch._internal.core.system.env import CUDA, HIP, ROCR, device_order, violated_mask
 
 logger = logging.getLogger("raylaunch")
@@ -50,18 +51,6 @@ class MaskChecker:
         uuids = gpu_uuids() if worker.node == self._driver_node else {}
         allowed_prefixes = tuple(uuids.get(device, device) for device in device_order(self._environ) if device)
         return bool(uuids) and all(uuids.get(device, device).startswith(allowed_prefixes) for device in worker.devices)
-
-
-def gpu_uuids() -> dict[str, str]:
-    """Return the UUIDs of this host's NVIDIA GPUs by index, without initializing CUDA."""
-    import pynvml  # Few runs need it, so it shouldn't delay the launch.
-
-    try:
-        pynvml.nvmlInit()
-        indices = range(pynvml.nvmlDeviceGetCount())
-        return {str(index): pynvml.nvmlDeviceGetUUID(pynvml.nvmlDeviceGetHandleByIndex(index)) for index in indices}
-    except pynvml.NVMLError:  # For example, the host has no NVIDIA driver.
-        return {}
 
 
 def hooks(driver: Driver) -> RunHooks:
