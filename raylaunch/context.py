@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylaunch._internal.core.protocol.agent_socket import IS_CURRENT, ask_agent
 from raylaunch._internal.core.rank import current
-from raylaunch._internal.core.system.env import decode_world_sizes
+from raylaunch._internal.core.system.env import CUDA, NO_GPU_MASKS, USES_GPU, decode_world_sizes
 from raylaunch.errors import ConfigError, check_integer
 
 if TYPE_CHECKING:
@@ -393,10 +393,10 @@ def context_from_environment(environ: Mapping[str, str]) -> Context:
     generation = int(environ["RAYLAUNCH_GENERATION"])
     lease = float(environ["RAYLAUNCH_LEASE"])
     agent_directory = environ["RAYLAUNCH_AGENT"]
+    has_gpu = environ[CUDA] not in NO_GPU_MASKS if CUDA in environ else USES_GPU in environ
     return Context(
         **torchrun_fields,
-        # Unlike the variables above, CUDA_VISIBLE_DEVICES may be missing, because some scripts remove it.
-        _device_name=f"cuda:{local_rank}" if environ.get("CUDA_VISIBLE_DEVICES") else "cpu",
+        _device_name=f"cuda:{local_rank}" if has_gpu else "cpu",
         run_id=environ["RAYLAUNCH_RUN_ID"],
         generation=generation,
         world_sizes=decode_world_sizes(environ.get("RAYLAUNCH_WORLD_SIZES", "")),

@@ -102,9 +102,8 @@ def launch(
     with raise_on_signals(plan.signals, exception_for), connection:
         nodes = list(total_resources().values())
         size = size_for(plan.size_request, nodes)
-        if plan.size_request.use_gpu is None:
-            owns_cluster = JOB_DIRECTORY in os.environ or ray_private.has_private_ray()
-            plan = with_unreserved_gpus(plan, size, node_gpus=most_gpus(nodes), owns_cluster=owns_cluster, log=log)
+        owns_cluster = JOB_DIRECTORY in os.environ or ray_private.has_private_ray()
+        plan = with_unreserved_gpus(plan, size, node_gpus=most_gpus(nodes), owns_cluster=owns_cluster, log=log)
         options = plan.options_for(size)
 
         def run() -> RunResult:
@@ -128,13 +127,16 @@ def launch(
 def with_unreserved_gpus(
     plan: Plan, size: Size, *, node_gpus: int, owns_cluster: bool, log: Callable[[str], None]
 ) -> Plan:
-    """Decide about the GPUs that no worker reserves, for a user who has given no option about GPUs.
+    """Decide about the GPUs that no worker reserves.
 
     Under torchrun, a rank sees all GPUs of its node, and may use several, as with `device_map="auto"`. The same holds
     in a cluster that exists only for this job. In a shared cluster, those GPUs belong to other runs.
     """
-    if size.use_gpu and owns_cluster:
+    has_one_gpu_per_worker = size.use_gpu and plan.size_request.resources.get("GPU", 1) == 1
+    if has_one_gpu_per_worker and owns_cluster:
         return replace(plan, command=replace(plan.command, visible_gpus=node_gpus))
+    if plan.size_request.use_gpu is not None:  # The user has decided, and needs no message.
+        return plan
 
     present_gpus = max(node_gpus, slurm.count_gpus(os.environ))
     reserved_gpus = size.per_node if size.use_gpu else 0

@@ -517,9 +517,13 @@ class NodeAgent:
 
         # The unreserved GPUs come last, so that LOCAL_RANK remains the index of the rank's own GPU.
         gpu_count = self._config.command.visible_gpus
-        node_devices = device_order(self._initial_env)[:gpu_count] or map(str, range(gpu_count))
+        node_mask = device_order(self._initial_env)
+        node_devices = node_mask[:gpu_count] or tuple(map(str, range(gpu_count)))
         devices = tuple(dict.fromkeys([*command.first.devices, *node_devices]))
-        command = replace(command, first=replace(command.first, devices=devices))
+        # A needless mask would defeat a script's `setdefault` or `load_dotenv`. A function can't choose its GPUs.
+        sees_all_gpus = gpu_count > 0 and not node_mask and devices == node_devices
+        needs_mask = not sees_all_gpus or self._config.calls_function
+        command = replace(command, first=replace(command.first, devices=devices, needs_mask=needs_mask))
 
         self._worker_kind.begin_generation(generation)
         for worker_id, assignment in command.assignments():

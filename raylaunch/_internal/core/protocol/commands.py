@@ -115,6 +115,8 @@ class Assignment:
     devices: tuple[str, ...] = ()
     #: Positions in `devices` that belong to this rank.
     own_devices: tuple[int, ...] = ()
+    #: Whether the rank needs CUDA_VISIBLE_DEVICES to see exactly `devices`. The node's agent decides this.
+    needs_mask: bool = True
     #: Earlier processes of this slot that may still exist. They must exit before the rank allocates GPU memory.
     predecessors: tuple[Process, ...] = ()
     #: Whether the program has raised an exception, and no later generation has made progress. `State` then writes the

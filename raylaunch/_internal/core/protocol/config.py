@@ -10,7 +10,7 @@ from typing import Any
 
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.rank_command import Entry, Logs, RankCommand, TerminalStreams
-from raylaunch._internal.core.system.env import THREADS, encode_world_sizes, import_env, process_env
+from raylaunch._internal.core.system.env import THREADS, USES_GPU, encode_world_sizes, import_env, process_env
 from raylaunch._internal.core.system.inheritance import Inheritance
 from raylaunch._internal.core.system.paths import can_enter, working_directory
 from raylaunch._internal.options import RunSpec
@@ -146,6 +146,8 @@ class WorkerConfig:
         if self.spec.job_stop_seconds is not None:
             environ["RAYLAUNCH_JOB_STOP_SECONDS"] = str(self.spec.job_stop_seconds)
         environ["RAYLAUNCH_WORLD_SIZES"] = encode_world_sizes(self.spec.bounds.sizes)
+        if self.use_gpu:
+            environ[USES_GPU] = "1"
         if self.calls_function:
             environ.update(import_env(use_gpu=self.use_gpu))
         return environ

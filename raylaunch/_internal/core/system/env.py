@@ -19,6 +19,8 @@ if TYPE_CHECKING:  # keeps `import raylaunch` fast
 
 #: `raylaunch.testing` sets this variable on nodes with fake GPUs. Ranks on such nodes don't use CUDA.
 FAKE_GPUS = "RAYLAUNCH_FAKE_GPUS"
+#: A worker has this variable if its run uses GPUs. CUDA_VISIBLE_DEVICES can't tell, because a rank may have no mask.
+USES_GPU = "RAYLAUNCH_USES_GPU"
 #: The launcher of a job's cluster sets this variable to its node's directory, for Ray and for the job's program.
 JOB_DIRECTORY = "RAYLAUNCH_JOB_DIRECTORY"
 #: The head of a job's cluster sets this variable for the job's program. See `RunSpec.default_save_seconds`.
@@ -169,7 +171,7 @@ def rank_env(
 ) -> dict[str, str]:
     """Return the variables that identify a rank: torchrun's variables (torch 2.13), the run id and the generation.
 
-    LOCAL_RANK is always an index into CUDA_VISIBLE_DEVICES (see `visible_devices`). Set `agent_store` if the TCPStore
+    LOCAL_RANK is always an index into the visible GPUs (see `visible_devices`). Set `agent_store` if the TCPStore
     at MASTER_ADDR is hosted by a process other than rank 0.
     """
     local_rank, devices = visible_devices(assignment, virtual_local_rank=virtual_local_rank)
@@ -194,11 +196,12 @@ def rank_env(
         # "True" makes every rank a client, even of tcp:// endpoints. It must be "False" if rank 0 hosts the store.
         "TORCHELASTIC_USE_AGENT_STORE": str(agent_store),
         "TORCHELASTIC_ERROR_FILE": error_file,
-        # CPU ranks need an empty value. Without the variable they would see all GPUs, including those of other runs.
-        "CUDA_VISIBLE_DEVICES": ",".join(devices) if use_gpu else "",
         "RAYLAUNCH_RUN_ID": run_id,
         "RAYLAUNCH_GENERATION": str(assignment.generation),
     }
+    if assignment.needs_mask or virtual_local_rank:
+        # CPU ranks need an empty value. Without the variable they would see all GPUs, including those of other runs.
+        variables[CUDA] = ",".join(devices) if use_gpu else ""
     if assignment.follows_exception:
         variables[FOLLOWS_EXCEPTION] = "1"
     if assignment.last_suspect_step is not None:

@@ -263,7 +263,7 @@ class ImportRecorder:
         If a spare can repeat the import, append it to the record. Otherwise, end the record.
         """
         # Capture the conditions that the program has set up for this import.
-        native_changes = effects.diff_environ(self._native_variables, effects.native_variables())
+        native_changes = dict(effects.native_variables().items() - self._native_variables.items())
         state_before = effects.process_state()
         environ_before = effects.copy_environ()
         logging_configured = logging.root.hasHandlers()

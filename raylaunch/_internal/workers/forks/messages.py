@@ -43,6 +43,8 @@ class ForkRequest:
     plugins: tuple[str, ...] = ()
     #: See `RankCommand.client_setup`.
     client_setup: str = ""
+    #: The default of GLOO_SOCKET_IFNAME for a script or a module, unless `env` contains that variable.
+    gloo_interface: str = ""
 
 
 @dataclass(frozen=True)

@@ -151,6 +151,10 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
             os.dup2(crash_dump.fileno(), _enable_faulthandler(), inheritable=False)
     if os.environ.get("PYTHONFAULTHANDLER"):  # Python reads this variable only at startup
         faulthandler.enable()
+    if request.gloo_interface:
+        # torch 2.13 reads this variable in C++. It is absent from `os.environ`, as under torchrun, so that the script's
+        # `setdefault` or `load_dotenv` can choose another interface.
+        os.putenv("GLOO_SOCKET_IFNAME", request.gloo_interface)
     main = _reset_main_module()
     sys.argv = [request.target, *request.args]
     python_flags = ["-u", "-m"] if request.entry is Entry.MODULE else ["-u"]

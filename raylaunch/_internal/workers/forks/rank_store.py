@@ -12,6 +12,7 @@ import string
 import time
 
 from raylaunch._internal.core.protocol.events import Match
+from raylaunch._internal.core.protocol.rank_command import Entry
 from raylaunch._internal.core.protocol.worker_calls import RankSettings, unhealthy_node_ending
 from raylaunch._internal.core.rank.rank_setup import enter_driver_directory
 from raylaunch._internal.core.rank.worker_process import WorkerProcess
@@ -57,6 +58,7 @@ class StoreProcess(WorkerProcess):
                 advice = "leave --master-port out to use a free port, or choose another port if launchers meet there"
                 return unhealthy_node_ending(config.host, f"{problem}; {advice}")
 
+        has_users_interface = "GLOO_SOCKET_IFNAME" in os.environ
         try:
             files = self._set_up(rank)
         except OSError as error:
@@ -65,6 +67,9 @@ class StoreProcess(WorkerProcess):
 
         master_port = command.master_port or rank.assignment.master_port
         env = {**os.environ, "MASTER_PORT": str(master_port)}
+        gloo_interface = ""
+        if not has_users_interface and command.entry is not Entry.PROGRAM:
+            gloo_interface = env.pop("GLOO_SOCKET_IFNAME")
         return ForkRequest(
             entry=command.entry,
             target=command.target,
@@ -79,6 +84,7 @@ class StoreProcess(WorkerProcess):
             title=rank_title(os.path.basename(command.target), env),
             plugins=config.spec.plugins,
             client_setup=command.client_setup,
+            gloo_interface=gloo_interface,
         )
 
     def find_latest(self, cwd: str) -> tuple[tuple[Match, ...], ...] | Ending:
