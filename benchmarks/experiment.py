@@ -69,6 +69,7 @@ class Experiment:
         own = {"PYTHONPATH": path, MARK: self._mark, "RAY_TMPDIR": self._ray_files}
         # Read when ray is imported. A late call, after the cluster's end, must not connect to another cluster.
         own["RAY_ENABLE_AUTO_CONNECT"] = "0"
+        own["CUDA_VISIBLE_DEVICES"] = ""  # The programs train on CPUs, and every launcher should see the same machine.
         with open(os.path.join(self.folder, "output.txt"), "wb") as output:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", module, self.folder],

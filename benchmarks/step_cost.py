@@ -99,6 +99,7 @@ def measure() -> dict[tuple[str, str], list[Turn]]:
 
 
 def main() -> None:
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""  # The ranks of both launchers train on CPUs.
     turns = measure()
     step_seconds = statistics.median(turn.step for turn in turns[TORCHRUN, PLAIN])
     pairs = zip(turns[OURS, PLAIN], turns[TORCHRUN, PLAIN], strict=True)

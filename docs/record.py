@@ -25,7 +25,7 @@ from raylaunch._internal.core.driver.console_logging import ERASE
 
 PICTURE = Path(__file__).with_name("killed-rank.svg")
 SCRIPT = Path(__file__).parent.parent / "examples" / "resume_script.py"
-COMMAND = ("raylaunch", "run", "--standalone", "--nproc-per-node=4", "--max-restarts=3", SCRIPT.name)
+COMMAND = ("raylaunch", "run", "--standalone", "--nproc-per-node=4", "--no-use-gpu", "--max-restarts=3", SCRIPT.name)
 #: The terminal's width in characters, and the size of a character in the picture.
 COLUMNS, WIDTH, HEIGHT = 96, 8.43, 20
 #: The longest pause between two lines in the picture, in seconds.

@@ -3,6 +3,8 @@ r"""Fine-tune a language model with LoRA and Transformers' Trainer. One changed 
     pip install ".[frameworks]"
     raylaunch run --standalone --nproc-per-node=2 --max-restarts=3 examples/finetune_lora.py --output_dir lora-run
 
+Each rank takes a GPU if the machine has GPUs. So with a single GPU, write --nproc-per-node=1.
+
 On a cluster, the run can shrink and grow. `output_dir` must then be a directory that all nodes share:
 
     raylaunch run --nnodes=1:4 --nproc-per-node=2 --world-sizes=2,4,8 --max-restarts=3 \

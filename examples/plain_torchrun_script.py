@@ -2,6 +2,8 @@
 
 torchrun      --standalone --nproc-per-node=2 --max-restarts=3 examples/plain_torchrun_script.py digits.pt
 raylaunch run --standalone --nproc-per-node=2 --max-restarts=3 examples/plain_torchrun_script.py digits.pt
+
+Each rank takes a GPU if the machine has GPUs. So with a single GPU, write --nproc-per-node=1.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """A script for `raylaunch run` that continues after a failure. The tutorial shows this by killing one of its ranks.
 
-raylaunch run --standalone --nproc-per-node=3 --max-restarts=3 examples/resume_script.py
+raylaunch run --standalone --nproc-per-node=3 --no-use-gpu --max-restarts=3 examples/resume_script.py
 """
 
 import os

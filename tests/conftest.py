@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
+from raylaunch._internal.core.system.cuda_driver import gpu_uuids
+from raylaunch._internal.core.system.temporary_env import environment
 from tests.helpers.harness import LONGEST, CommandRun, Run, cli, eventually, nothing_is_left, saves_spares
 from tests.helpers.other_runs import hiding_other_runs
 from tests.helpers.pytest_sessions import Session
@@ -59,6 +61,16 @@ def _cluster_order(item: pytest.Item) -> int:
 def _without_other_runs(request: pytest.FixtureRequest) -> Iterator[None]:
     """Hide all runs and clusters that this test process hasn't started."""
     with pytest.MonkeyPatch.context() as patch, hiding_other_runs(request.session, patch):
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _without_gpus() -> Iterator[None]:
+    """Hide the machine's GPUs, which may be in use. tests/gpu overrides this fixture.
+
+    A machine without GPUs gets no mask, because most users have none.
+    """
+    with environment({"CUDA_VISIBLE_DEVICES": "" if gpu_uuids() else None}):
         yield
 
 

@@ -9,7 +9,6 @@ import os
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 import torch
@@ -224,28 +223,3 @@ def test_the_device_is_assigned_or_guessed(no_launcher, caplog):
     no_launcher.setenv("CURRRENT_DEVICE", "tpu:0")
     with pytest.raises(ValueError, match=r"'tpu:0'.*cuda:N"):
         distutils.get_device_for_local_rank()
-
-
-def on_a_gpu() -> None:
-    """Test CUDA and a group with NCCL, in a separate process."""
-    import torch
-
-    distutils.setup({"submit": False, "world_size": 1, "cpu": False, "distributed_backend": "nccl"})
-    assert distutils.get_device_for_local_rank() == "cuda:0"
-    data = torch.arange(3)
-    averaged = distutils.all_reduce(data, average=True, device="cuda:0")
-    assert (averaged.device.type, averaged.dtype, data.tolist()) == ("cuda", torch.float32, [0, 1, 2])
-    moved = distutils.all_reduce(data.float(), device="cuda:0")
-    assert moved.device.type == "cuda"
-    assert [one.device.type for one in distutils.all_gather(data, device="cuda:0")] == ["cuda"]
-    distutils.cleanup()
-    assert "CURRRENT_DEVICE" not in os.environ
-
-
-def test_on_a_gpu():
-    import torch
-
-    if not torch.cuda.is_available():
-        pytest.skip("needs a GPU")
-    program = f"from {__name__} import on_a_gpu; on_a_gpu()"
-    subprocess.run([sys.executable, "-c", program], check=True, cwd=Path(__file__).parents[2])

@@ -95,6 +95,10 @@ def test_a_rank_with_wrong_gpus_fails_without_a_restart(on_gpus, monkeypatch):
 
 
 def test_a_torch_without_cuda_is_sent_to_cpus(gpu_nodes):
+    import torch
+
+    if torch.backends.cuda.is_built():
+        pytest.skip("needs torch's CPU build")
     real = {"runtime_env": {"env_vars": {"RAYLAUNCH_FAKE_GPUS": ""}}, **NO_SPARES}
     with pytest.raises(RaylaunchError) as raised:
         ElasticLauncher("cuda", None, run_options=real)(int)

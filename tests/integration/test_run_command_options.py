@@ -52,7 +52,8 @@ wait_for("enough")
 """
 
 
-def test_changing_nodes_re_form_the_group_and_late_gpus_are_mentioned(two_nodes, command):
+def test_changing_nodes_re_form_the_group_and_late_gpus_are_mentioned(two_nodes, command, monkeypatch):
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)  # An empty mask would confirm the CPUs.
     waits_for_both_nodes = "--rdzv-conf=last_call_timeout=60"
     run = command(f"LOGS --nnodes=1:2 --nproc-per-node=2 --max-restarts=3 {waits_for_both_nodes} train.py", ELASTIC)
     assert json.loads(run.wait_for("1-3-of-4")) == "2"

@@ -208,7 +208,7 @@ def test_there_is_always_a_current_launcher():
     current = raylaunch.get_current_launcher()
     assert isinstance(current, ElasticLauncher)
     assert (current.rank, current.world_size, current.eager_mode) == (0, 1, True)
-    assert current.assigned_device == torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
+    assert current.assigned_device == torch.device("cpu")
     assert current.between_steps(1, 2) is True
     with pytest.raises(dataclasses.FrozenInstanceError):
         current.devices = "cpu"
@@ -223,9 +223,5 @@ def test_there_is_always_a_current_launcher():
     ],
 )
 def test_impossible_devices_are_refused_before_the_start(launcher, words):
-    import torch
-
-    if torch.cuda.is_available():
-        pytest.skip("here is a GPU")
     with pytest.raises(ConfigError, match=re.escape(words)):
         launcher(print)

@@ -348,7 +348,7 @@ def returns_models(gang: Gang) -> dict[str, Any]:
     gang.form()
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
     pickled = cpu_pickler.dumps(cloudpickle, {"model": model, "weight": model.module.weight})
-    sharded_model = fully_shard(torch.nn.Linear(2, 1))
+    sharded_model = fully_shard(torch.nn.Linear(2, 1), mesh=dist.init_device_mesh("cpu", (dist.get_world_size(),)))
     return {"ddp": pickled.hex(), "fsdp": join_outcome(lambda: cpu_pickler.dumps(cloudpickle, [sharded_model]))}
 
 

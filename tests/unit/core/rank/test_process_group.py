@@ -86,7 +86,8 @@ def test_a_hanging_gpu_is_named_in_time(play):
 
 def test_own_errors_are_raised_unchanged(play):
     (result,) = play("own_faults")
-    assert re.search("use_gpu=True.*no GPU", result["no_gpu"]["text"])
+    # If the machine has NVIDIA's driver, the driver reports the missing GPU before torch can.
+    assert re.search("use_gpu=True.*no GPU|CUDA can't start", result["no_gpu"]["text"])
     assert result["no_cuda"]["type"] == result["no_mpi"]["type"] == "JoinSetupError"
     assert not result["no_gpu"]["collateral"]
     assert result["left_alone"]
