@@ -13,6 +13,8 @@ FRAMEWORKS_READY := $(VENV)/.ready-frameworks
 DOCS_READY := $(VENV)/.ready-docs
 CUDA_VENV := .venv-cuda
 CUDA_READY := $(CUDA_VENV)/.ready
+# Runs a command as on a machine with the given number of GPUs, which are simulated.
+WORKSTATION := $(CUDA_VENV)/bin/python -m tests.cuda.workstation
 
 # A newcomer sees pip's progress. Compiling the modules that nothing imports would take minutes.
 SHOWN_INSTALLATION := $(BIN)/pip install --disable-pip-version-check --no-compile -c constraints.txt
@@ -24,7 +26,7 @@ PYTEST := $(BIN)/pytest $(PARALLEL)
 # Each target runs its tests of the first tier. With NIGHTLY=1, the target also runs its tests with the mark `nightly`.
 TIER := $(if $(NIGHTLY),(nightly or not nightly),not nightly)
 
-.PHONY: help demo examples test test-integration test-all test-hosts test-slurm slurm-packages test-cuda soak test-frameworks matrix bench lint types docs test-dist clean
+.PHONY: help demo examples test test-integration test-all test-hosts test-slurm slurm-packages test-cuda test-gpu test-beside-gpus soak test-frameworks matrix bench lint types docs test-dist clean
 
 help:
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 18
@@ -58,6 +60,7 @@ $(DOCS_READY): $(READY)
 
 # torch's CUDA build, about 6 GB, in an environment of its own. The extra pins its release, instead of constraints.txt.
 $(CUDA_READY): pyproject.toml constraints.txt
+	@echo "Installing torch's CUDA build into $(CUDA_VENV). This takes 6 GB and a few minutes, and only happens once."
 	$(PYTHON) -m venv $(CUDA_VENV)
 	grep -v '^torch==' constraints.txt > $(CUDA_VENV)/constraints.txt
 	$(CUDA_VENV)/bin/pip install -q --disable-pip-version-check -c $(CUDA_VENV)/constraints.txt -e ".[test,test-cuda]"
@@ -72,9 +75,9 @@ examples: $(READY)
 	$(BIN)/python examples/resume_function.py
 	$(BIN)/python examples/distutils_helpers.py
 	$(BIN)/python examples/health_check.py
-	folder=$$(mktemp -d) && $(BIN)/raylaunch run --standalone --nproc-per-node=2 --max-restarts=3 \
+	folder=$$(mktemp -d) && $(BIN)/raylaunch run --standalone --nproc-per-node=2 --no-use-gpu --max-restarts=3 \
 		examples/plain_torchrun_script.py $$folder/digits.pt && rm -r $$folder
-	folder=$$(mktemp -d) && cd $$folder && $(CURDIR)/$(BIN)/raylaunch run --standalone --nproc-per-node=2 \
+	folder=$$(mktemp -d) && cd $$folder && $(CURDIR)/$(BIN)/raylaunch run --standalone --nproc-per-node=2 --no-use-gpu \
 		$(CURDIR)/examples/resume_script.py && rm -r $$folder
 	$(BIN)/python examples/elastic_launcher.py
 	$(BIN)/python examples/elastic_launcher.py --eager
@@ -87,7 +90,7 @@ test-integration: $(READY)  ## the other tests on a local cluster: each kind of 
 	$(PYTEST) -m "integration and not spec and not frameworks and $(TIER)"
 
 test-all:  ## both tiers of all tests, and the examples: needs root and gcc, about two hours on 2 cores
-	$(MAKE) --keep-going NIGHTLY=1 test test-integration test-dist test-hosts test-slurm test-cuda demo examples test-frameworks
+	$(MAKE) --keep-going NIGHTLY=1 test test-integration test-dist test-hosts test-slurm test-cuda test-beside-gpus demo examples test-frameworks
 	$(BIN)/python -m benchmarks.scale --nodes 10 --json
 
 # One of these tests measures how long a recovery takes, so nothing else may run beside them.
@@ -106,6 +109,20 @@ slurm-packages:
 
 test-cuda: $(CUDA_READY)  ## torch's CUDA build on simulated GPUs: needs gcc and 6 GB of disk
 	$(CUDA_VENV)/bin/pytest $(PARALLEL) -m "$(TIER)" tests/cuda
+	env -u CUDA_VISIBLE_DEVICES $(WORKSTATION) 2 $(CUDA_VENV)/bin/pytest $(PARALLEL) --dist load tests/gpu
+
+# The GPUs are counted first, so that a machine without them needn't install 6 GB.
+test-gpu:  ## train, kill and resume on two real GPUs, and print a table for a bug report
+	@$(PYTHON) tests/gpu/devices.py
+	@$(MAKE) --no-print-directory --silent $(CUDA_READY)
+	$(CUDA_VENV)/bin/pytest tests/gpu
+
+# A part of test-all. These targets run in the CUDA environment instead of their own.
+WITH_CUDA_BUILD := BIN=$(CUDA_VENV)/bin NIGHTLY= --old-file=$(READY) --old-file=$(DEMO_READY)
+test-beside-gpus: $(CUDA_READY)
+	env -u CUDA_VISIBLE_DEVICES $(WORKSTATION) 1 $(MAKE) $(WITH_CUDA_BUILD) examples
+	env -u CUDA_VISIBLE_DEVICES $(WORKSTATION) 2 $(MAKE) $(WITH_CUDA_BUILD) test
+	CUDA_VISIBLE_DEVICES=5,3 $(WORKSTATION) 8 $(MAKE) $(WITH_CUDA_BUILD) demo
 
 SCHEDULES ?= 1000000
 soak: $(READY)  ## a million new schedules for the coordinator; SCHEDULES=100000 takes about 10 minutes on 2 cores

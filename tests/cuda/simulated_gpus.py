@@ -88,6 +88,13 @@ def gpu_environment(libraries: Path, name: str, gpus: tuple[int, ...]) -> dict[s
     }
 
 
+def workstation_environment(libraries: Path, gpu_count: int) -> dict[str, str]:
+    """Return the variables of a machine that has this many GPUs, and no mask."""
+    variables = gpu_environment(libraries, "workstation", gpus=())
+    del variables["CUDA_VISIBLE_DEVICES"], variables[FAKE_GPUS]
+    return {**variables, "SIMULATED_GPU_COUNT": str(gpu_count)}
+
+
 def add_gpu_node(cluster: LocalCluster, libraries: Path, name: str, gpus: tuple[int, ...]) -> GpuNode:
     """Add a node with these GPUs, and the label `name`."""
     env = gpu_environment(libraries, name, gpus)

@@ -52,8 +52,9 @@ def train_fn(folder: Path) -> dict:
 
 
 @pytest.mark.timeout(2 * PATIENCE_SECONDS)
-@pytest.mark.parametrize("num_workers", [4, pytest.param(16, marks=pytest.mark.nightly)])
-def test_actors_on_two_nodes_lose_a_rank_and_continue_in_their_spares(libraries, tmp_path, num_workers):
+@pytest.mark.nightly
+def test_actors_on_two_nodes_lose_a_rank_and_continue_in_their_spares(libraries, tmp_path):
+    num_workers = 16
     gpus = tuple(range(num_workers))
     with LocalCluster(nodes=1, cpus=0, fast_health_checks=False) as cluster:
         add_gpu_node(cluster, libraries, "first", gpus[: num_workers // 2])

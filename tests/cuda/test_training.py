@@ -140,14 +140,8 @@ def train(path):
 """
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        pytest.param(DDP, id="ddp"),
-        pytest.param(TRAINER, id="trainer", marks=pytest.mark.nightly),
-        pytest.param(LIGHTNING, id="lightning", marks=pytest.mark.nightly),
-    ],
-)
+@pytest.mark.nightly
+@pytest.mark.parametrize("text", [DDP, TRAINER, LIGHTNING], ids=["blocking ddp", "trainer", "lightning"])
 def test_a_killed_rank_changes_no_weight(script, nodes, text):
     options = f"--nproc-per-node=2 --max-restarts=1 --shutdown-timeout={SHUTDOWN_TIMEOUT}"
     run = script(options, text + MAIN, on=["two"])

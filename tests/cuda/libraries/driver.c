@@ -35,7 +35,7 @@ static int find_gpu(const char *entry) {
 static void read_visible_devices(void) {
     const char *mask = getenv("CUDA_VISIBLE_DEVICES");
     if (mask == NULL) {
-        for (; device_count < GPU_COUNT; device_count++) physical_gpus[device_count] = device_count;
+        for (; device_count < installed_gpus(); device_count++) physical_gpus[device_count] = device_count;
         return;
     }
     char *entries = strdup(mask), *rest = entries, *entry;

@@ -15,8 +15,7 @@ int nvmlShutdown(void) { return NVML_SUCCESS; }
 const char *nvmlErrorString(int error) { return "simulated error"; }
 
 int nvmlDeviceGetCount_v2(unsigned *count) {
-    const char *chosen = getenv("SIMULATED_GPU_COUNT");
-    *count = chosen ? atoi(chosen) : GPU_COUNT;
+    *count = installed_gpus();
     return NVML_SUCCESS;
 }
 

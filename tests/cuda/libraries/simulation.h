@@ -24,6 +24,12 @@
 #define CUDA_DRIVER_VERSION 13000
 #define UUID_SIZE 41
 
+// Returns how many GPUs a process without CUDA_VISIBLE_DEVICES sees.
+static inline int installed_gpus(void) {
+    const char *count = getenv("SIMULATED_GPU_COUNT");
+    return count ? atoi(count) : GPU_COUNT;
+}
+
 // Writes a GPU's UUID. As on a real machine, the UUIDs don't sort in the order of the GPUs.
 static inline void format_uuid(int gpu, char uuid[UUID_SIZE]) {
     snprintf(uuid, UUID_SIZE, "GPU-%08x-0000-0000-0000-%012x", 0xaaaa00ffu - gpu, (unsigned)gpu);
