@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from raylaunch.state.pacing import SAVE_INTERVAL_SECONDS, fallback_interval, snapshot_interval
+from raylaunch.state.pacing import SAVE_INTERVAL_SECONDS, fallback_interval, pause_after_mirror, snapshot_interval
 
 #: The default of State's `overhead`.
 OVERHEAD = 0.03
@@ -44,13 +44,18 @@ class Workload:
     save_seconds: float
     #: How much later the save is complete. The next save can't begin earlier.
     background_seconds: float = 0
+    #: The part of the background work that uses the network. A pause follows, unless the interval is fixed.
+    mirror_seconds: float = 0
     #: Whether State's checkpoints are written too. Each blocks training for a snapshot, which may then come early.
+    #: During the pause after a mirror, that snapshot has no mirror, and the simulation counts only its cost.
     has_checkpoints: bool = False
     #: The time for the set-up and for loading, after a failure.
     restart_seconds: float
 
 
-def ways_to_save(model: str, *, copy: float, mirror: float, restore: float, storage: float) -> tuple[Workload, ...]:
+def ways_to_save(
+    model: str, *, copy: float, check: float, mirror: float, restore: float, storage: float
+) -> tuple[Workload, ...]:
     """Return a model's workloads with snapshots, with only background checkpoints, and with blocking checkpoints.
 
     A background checkpoint blocks for the same copy as a snapshot, and has the same pace. The time `storage` applies to
@@ -61,7 +66,8 @@ def ways_to_save(model: str, *, copy: float, mirror: float, restore: float, stor
         takes_snapshots=True,
         has_checkpoints=True,
         save_seconds=copy,
-        background_seconds=mirror,
+        background_seconds=check + mirror,
+        mirror_seconds=mirror,
         restart_seconds=SET_UP_SECONDS + restore,
     )
     background = replace(
@@ -69,6 +75,7 @@ def ways_to_save(model: str, *, copy: float, mirror: float, restore: float, stor
         title=f"{model}, background checkpoints",
         has_checkpoints=False,
         background_seconds=storage,
+        mirror_seconds=0,
         restart_seconds=SET_UP_SECONDS + storage,
     )
     blocking = Workload(
@@ -81,9 +88,10 @@ def ways_to_save(model: str, *, copy: float, mirror: float, restore: float, stor
 
 
 MODELS = {
-    "8B": ways_to_save("8B", copy=0.42, mirror=19, restore=19, storage=48),
-    "8B, slow storage": ways_to_save("8B", copy=0.42, mirror=19, restore=19, storage=480),
-    "70B": ways_to_save("70B", copy=0.37, mirror=5.2, restore=6, storage=84),
+    "8B": ways_to_save("8B", copy=0.42, check=3, mirror=16, restore=19, storage=48),
+    "8B, slow storage": ways_to_save("8B", copy=0.42, check=3, mirror=16, restore=19, storage=480),
+    "8B, slow network": ways_to_save("8B", copy=0.42, check=3, mirror=38, restore=41, storage=48),
+    "70B": ways_to_save("70B", copy=0.37, check=0.8, mirror=4.4, restore=6, storage=84),
 }
 #: The workloads whose pace is compared with fixed intervals.
 WORKLOADS = (MODELS["8B"][0], MODELS["8B"][-1], MODELS["70B"][-1])
@@ -94,6 +102,9 @@ def plan_saves(workload: Workload, fixed_interval: float | None) -> tuple[list[f
     ages = [0.0]
     trained = [0.0]
     checkpoint_at: float = SAVE_INTERVAL_SECONDS
+    shortest_interval = workload.background_seconds
+    if fixed_interval is None:
+        shortest_interval += pause_after_mirror(workload.mirror_seconds)
     while trained[-1] < TRAINING_SECONDS:
         age = ages[-1]
         if fixed_interval is not None:
@@ -102,11 +113,17 @@ def plan_saves(workload: Workload, fixed_interval: float | None) -> tuple[list[f
             interval = snapshot_interval(workload.save_seconds, age=age, overhead=OVERHEAD)
         else:
             interval = fallback_interval(workload.save_seconds if age else None, age=age)
-        if workload.has_checkpoints and age + interval >= checkpoint_at:
-            interval = checkpoint_at - age
-            checkpoint_at += SAVE_INTERVAL_SECONDS
-        steps = math.ceil(max(interval, workload.background_seconds) / STEP_SECONDS)
-        ages.append(age + steps * STEP_SECONDS + workload.save_seconds)
+        blocked_seconds = workload.save_seconds
+        if workload.has_checkpoints and age + max(interval, shortest_interval) >= checkpoint_at:
+            until_checkpoint = max(checkpoint_at - age, workload.background_seconds)
+            checkpoint_at = age + until_checkpoint + SAVE_INTERVAL_SECONDS
+            if until_checkpoint < shortest_interval:
+                blocked_seconds += workload.save_seconds
+                interval = min(until_checkpoint + interval, checkpoint_at - age)
+            else:
+                interval = until_checkpoint
+        steps = math.ceil(max(interval, shortest_interval) / STEP_SECONDS)
+        ages.append(age + steps * STEP_SECONDS + blocked_seconds)
         trained.append(trained[-1] + steps * STEP_SECONDS)
     return ages, trained
 
@@ -122,7 +139,7 @@ def lost_share(workload: Workload, time_between_failures: float, fixed_interval:
         remaining: float = TRAINING_SECONDS
         while True:
             saves = bisect.bisect_left(trained, remaining) - 1
-            age_at_end = remaining + saves * workload.save_seconds
+            age_at_end = remaining + ages[saves] - trained[saves]
             age_at_failure = generator.expovariate(1 / time_between_failures)
             if age_at_failure >= age_at_end:
                 elapsed += age_at_end

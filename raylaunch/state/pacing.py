@@ -4,6 +4,9 @@ Frequent saves waste time on saving, and rare saves waste time on the steps that
 (1974) gives the interval with the smallest sum, but it needs the time between failures. That time is estimated from the
 generation's age, because a run that fails often has only young generations.
 
+A mirror doesn't block training, but it shares the network with the program's collectives. A pause therefore follows
+each mirror.
+
 Each rank has its own clock and measurements, so the callers must make the ranks agree. All durations are in seconds.
 """
 
@@ -20,6 +23,10 @@ from collections.abc import Iterator
 SAVE_INTERVAL_SECONDS = 600
 #: The time between failures that a fallback assumes in a new generation.
 FALLBACK_TIME_BETWEEN_FAILURES = 3600
+#: The largest fraction of the time during which regular snapshots are being sent to other nodes.
+MIRROR_SHARE = 0.2
+#: How long a regular checkpoint may be postponed because the previous snapshot is still being mirrored.
+CHECKPOINT_DELAY_SECONDS = 120
 
 
 def paced_interval(duration: float, *, age: float, initial_time_between_failures: float = 0) -> float:
@@ -37,6 +44,11 @@ def snapshot_interval(duration: float, *, age: float, overhead: float | str) -> 
     if overhead == "every_step":
         return 0.0
     return max(duration / float(overhead), paced_interval(duration, age=age))
+
+
+def pause_after_mirror(duration: float) -> float:
+    """Return the time from the end of a mirror to the next mirrored snapshot, if the transfer takes `duration`."""
+    return duration / MIRROR_SHARE - duration
 
 
 def fallback_interval(duration: float | None, *, age: float) -> float:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 import torch
 
 from raylaunch.client import Client
+from raylaunch.state.pacing import CHECKPOINT_DELAY_SECONDS
 from raylaunch.state.peers import PeerGroup
 
 #: The next step is expected to take as long as the shortest of this many recent steps. The shortest step is
@@ -27,7 +28,10 @@ class Poll(NamedTuple):
     """One rank's answers, or the result. In the result, a field is true if it is true on any rank."""
 
     snapshot_is_too_early: bool = False
+    mirror_is_too_early: bool = False
     checkpoint_is_due: bool = False
+    #: Whether the checkpoint is too late to wait any longer for a mirror.
+    checkpoint_is_overdue: bool = False
     is_writing: bool = False
     #: Whether a snapshot was still being checked or mirrored when the step began.
     is_mirroring: bool = False
@@ -40,12 +44,14 @@ class Schedule:
 
     Attributes:
         snapshot_at: The earliest time for the next snapshot, on this rank's monotonic clock.
+        mirror_at: The earliest time for the next snapshot with a mirror. The snapshots' thread sets this attribute.
         checkpoint_at: The time of the next checkpoint, on the same clock.
     """
 
     def __init__(self, peers: PeerGroup) -> None:
         self._peers = peers
         self.snapshot_at = 0.0
+        self.mirror_at = 0.0
         self.checkpoint_at = 0.0
         self._client = Client()
         self._wait_for_poll: Callable[[], list[int]] | None = None
@@ -62,7 +68,9 @@ class Schedule:
         step_ends_at = self._step_started_at + min(self._recent_steps, default=0.0)
         answers = Poll(
             snapshot_is_too_early=step_ends_at < self.snapshot_at,
+            mirror_is_too_early=step_ends_at < self.mirror_at,
             checkpoint_is_due=step_ends_at >= self.checkpoint_at,
+            checkpoint_is_overdue=step_ends_at >= self.checkpoint_at + CHECKPOINT_DELAY_SECONDS,
             is_writing=is_writing,
             is_mirroring=is_mirroring,
             lacks_request=not is_requested,

@@ -118,6 +118,8 @@ class SnapshotStore:
         self._serials = itertools.count(ordinal << 40)
         #: The chunks in the write buffer, from `copy` until the snapshot is committed or abandoned.
         self.copies: list[Chunk] = []
+        #: How long the transfers of the last mirror have taken. The value stays 0 on a single node.
+        self.mirror_seconds = 0.0
 
         #: The parts that earlier generations have left on this node, by name.
         self._earlier_parts = dict(self._open_earlier_parts())
@@ -239,6 +241,7 @@ class SnapshotStore:
         size_transfer.wait()
         mirrors = self._allocate_mirrors(sizes)
 
+        started_at = time.monotonic()
         # The header arrives last, so that an interrupted transfer leaves the mirror unsealed.
         transfers = [
             peers.send(rank_part.bytes[HEADER_BYTES : rank_part.size], self._mirror_target, _BODY_TAG),
@@ -250,6 +253,7 @@ class SnapshotStore:
             peers.receive(mirror.bytes[:HEADER_BYTES], rank, _HEADER_TAG)
         for transfer in transfers:
             transfer.wait()
+        self.mirror_seconds = time.monotonic() - started_at
 
     def _allocate_mirrors(self, sizes: dict[int, int]) -> dict[int, SnapshotPart]:
         """Return a part for each sending rank. If allocation fails on any rank, raise `NoMemoryError` on all ranks."""

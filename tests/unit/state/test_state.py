@@ -295,6 +295,7 @@ def saves_with_durations(path, durations):
     )
     saver.time = schedule.time = clock
     saver.snapshot_interval = lambda *_, **__: 10.0
+    saver.pause_after_mirror = lambda _: 0.0  # A mirror takes no time on these clocks.
     snapshots = []
     seal = memory.SnapshotStore.seal
     memory.SnapshotStore.seal = lambda self, step: (snapshots.append(step), seal(self, step))
