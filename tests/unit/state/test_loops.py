@@ -315,6 +315,24 @@ def test_pending_gradients_are_reported_once(tmp_path, caplog, has_scaler):
     assert ["batches_per_step" in message for message in said(caplog)] == ([] if has_scaler else [True])
 
 
+def test_without_an_optimizer_hook_the_gradients_are_read_only_in_the_first_steps_that_have_them(monkeypatch):
+    """A CUDA graph updates the weights and zeroes the gradients without calling Python."""
+    model = nn.Linear(1, 1, bias=False)
+    state = raylaunch.State({"model": model, "optimizer": torch.optim.SGD(model.parameters())})
+    reading_steps = []
+
+    def observe_any(tensor):
+        if tensor.data_ptr() == model.weight.grad.data_ptr():
+            reading_steps.append(state.step)
+        return torch.any(tensor)
+
+    for step in state.steps(30):
+        if step == 10:
+            model.weight.grad = torch.zeros(1, 1)
+            monkeypatch.setattr(torch.Tensor, "any", observe_any)
+    assert reading_steps == [10, 11, 12]
+
+
 @pytest.mark.parametrize(("batches_per_step", "levels"), [(1, []), (4, ["INFO"])])
 def test_accumulation_shows_the_samples_per_step(tmp_path, caplog, batches_per_step, levels):
     caplog.set_level("INFO", logger="raylaunch")
