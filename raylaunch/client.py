@@ -181,9 +181,12 @@ class NodeMemory:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
-    def create_file(self) -> BinaryIO:
-        """Return a new, empty file in memory. The file ends with this process unless it is passed to `keep`."""
-        return open(open_memory_file("raylaunch-snapshot"), "r+b")
+    def create_file(self, label: str = "raylaunch-file") -> BinaryIO:
+        """Return a new, empty file in memory. The file ends with this process unless it is passed to `keep`.
+
+        Linux shows the label in /proc, for each process that has the file open or mapped.
+        """
+        return open(open_memory_file(label), "r+b")
 
     def keep(self, name: str, descriptor: int) -> bool:
         """Keep an open file under a name, and return whether that has succeeded.

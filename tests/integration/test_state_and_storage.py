@@ -75,7 +75,7 @@ def snapshots_of(pid: int) -> set[int]:
 
 
 def kill_driver_and_wait_for_free_memory(run: CommandLine) -> None:
-    """Kill the driver while a loader's forked worker holds the rank's snapshots, too."""
+    """Kill the driver while a loader's forked worker is stuck."""
     (run.out / "hang").touch()
     rank, worker = json.loads(run.wait_for("hanging"))
     (run.out / "hang").unlink()
@@ -84,7 +84,8 @@ def kill_driver_and_wait_for_free_memory(run: CommandLine) -> None:
     def holders() -> set[int]:
         return {pid for pid in psutil.pids() if snapshots_of(pid) & inodes}
 
-    assert holders() > {rank, worker}, "the agent has them too"
+    assert holders() > {rank}, "the agent has them too"
+    assert worker not in holders()
     run.signal(signal.SIGKILL)
     eventually(lambda: not holders(), "the memory is free")
 

@@ -7,4 +7,5 @@ outlives the ranks (`plugins/snapshots/agent.py`). Begin with `memory.py`:
     reader.py   loads a snapshot
     parts.py    the format of the in-memory files that make up a snapshot
     gpus.py     copies tensors from a GPU into those files
+    forks.py    keeps forked children from holding those files, or the tensors of a checkpoint
 """

@@ -54,6 +54,7 @@ from raylaunch.state.candidates import (
 from raylaunch.state.entries.captured import CapturedState
 from raylaunch.state.format import Sharding
 from raylaunch.state.peers import PeerGroup
+from raylaunch.state.snapshots.forks import PART_LABEL, release_parts_in_forks
 from raylaunch.state.snapshots.parts import HEADER_BYTES, PartLayout, SnapshotPart
 from raylaunch.state.snapshots.reader import PartLocation, SnapshotReader
 from raylaunch.state.tensors import Chunk, first_non_finite, shard_coordinates, text_digest
@@ -89,6 +90,7 @@ class SnapshotStore:
     """
 
     def __init__(self, memory: NodeMemory, name: str, ordinal: int, context: Context, peers: PeerGroup) -> None:
+        release_parts_in_forks()
         self._memory = memory
         self._name = name
         self._ordinal = ordinal
@@ -303,7 +305,7 @@ class SnapshotStore:
                 set_up_exceeds=self._memory.set_up_exceeds,
             )
             try:
-                with self._memory.create_file() as file:
+                with self._memory.create_file(PART_LABEL) as file:
                     file.truncate(size + SLACK_BYTES)
                     self._keep_part(key, SnapshotPart(file.fileno()), file.fileno())
             except OSError as error:
@@ -390,7 +392,7 @@ class SnapshotStore:
             name for name, label in labels.items() if label is not None and label.snapshot in kept_snapshots
         ]
         self._labels = []
-        # Unmap the parts. Otherwise, forked DataLoader workers would keep them allocated for the whole generation.
+        # Unmap the parts, which would otherwise stay allocated for the whole generation.
         self._earlier_parts.clear()
         self._peers.barrier()  # A part can be reused only when the node's other ranks have unmapped it too.
 

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import psutil
 import pytest
 import torch
 import torch.distributed as dist
+from torch.utils.data import DataLoader
 
 import raylaunch
+from raylaunch.client import Client
 from raylaunch.state.checkpoints import storage
 from raylaunch.state.saver import Saver
 from raylaunch.state.snapshots import parts
@@ -98,3 +103,50 @@ def test_a_stateful_data_loader_continues_from_memory_and_from_storage(cluster, 
     cluster.run("ab", read, 4, tmp_path / "run", agents=False)
     cluster.run("ab", read, 14, tmp_path / "run", 10)
     assert cluster.run("ab", read, 14, tmp_path / "run") == expected
+
+
+def in_a_loader_worker(function):
+    (result,) = DataLoader([0], num_workers=1, collate_fn=lambda _: function(), multiprocessing_context="fork")
+    return result
+
+
+def held_inodes():
+    """Return the inodes of the memfds that this process has open or mapped."""
+    lines = Path("/proc/self/maps").read_text().splitlines()
+    links = [link for link in Path("/proc/self/fd").iterdir() if link.exists() and "memfd:" in os.readlink(link)]
+    return {int(line.split()[4]) for line in lines if "memfd:" in line} | {link.stat().st_ino for link in links}
+
+
+def test_a_loader_worker_holds_no_snapshot_but_keeps_the_files_of_other_libraries(cluster):
+    def run():
+        state = raylaunch.State({}, per_rank={"weight": torch.ones(10**5)}, overhead="every_step")
+
+        def look_and_drop_the_state():
+            inodes = held_inodes()
+            state._loop._saver._snapshot_store._parts.clear()
+            gc.collect()
+            return inodes
+
+        with Client().memory.create_file() as other_file:
+            for _ in state.steps(3):
+                assert in_a_loader_worker(look_and_drop_the_state) == {os.fstat(other_file.fileno()).st_ino}
+        return state.step
+
+    assert cluster.run("ab", run) == [3, 3]
+
+
+def test_a_loader_worker_that_starts_during_a_checkpoint_does_not_hold_its_tensors(cluster, tmp_path):
+    def run():
+        write = storage.CheckpointStore.write
+        is_measured = threading.Event()
+        storage.CheckpointStore.write = lambda *arguments: is_measured.wait(60) and write(*arguments)
+        weight = torch.ones(20 * 10**6)
+        sizes = []
+        for step in raylaunch.State({"weight": weight}, path=tmp_path / "run", save_interval_s=0).steps(2):
+            sizes.append(in_a_loader_worker(lambda: psutil.Process().memory_info().rss))
+            if step == 1:
+                is_measured.set()
+        return (sizes[1] - sizes[0]) / weight.nbytes
+
+    (inherited_copies,) = cluster.run("a", run, agents=False)
+    assert inherited_copies < 0.5
