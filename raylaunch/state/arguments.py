@@ -28,6 +28,7 @@ def check_arguments(
     save_interval_s: Any,
     overhead: Any,
     hyperparameters: Any,
+    check_replicas: Any,
 ) -> None:
     check_entry_names("entries", entries)
     check_entry_names("per_rank", per_rank)
@@ -52,6 +53,8 @@ def check_arguments(
         )
     if hyperparameters not in (None, "saved", "program"):
         raise StateUsageError(f"hyperparameters={hyperparameters!r}: must be 'saved', 'program' or None")
+    if not isinstance(check_replicas, bool):
+        raise StateUsageError(f"check_replicas={check_replicas!r}: must be True or False")
 
 
 def check_ignore_warnings(names: Any) -> None:

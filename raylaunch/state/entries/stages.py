@@ -53,12 +53,13 @@ class Stages:
                 " different samples, pass group=dist.group.WORLD"
             )
 
-    def find_mismatch(self, chunks: list[Chunk]) -> str | None:
+    def find_mismatch(self, chunks: list[Chunk], *, replicas_may_differ: bool) -> str | None:
         """Return the key of a rank-local tensor whose copies are missing or differ. All ranks must call this method.
 
         A checkpoint has only one copy of the chunks with the same key and offsets. Such copies exist in a pipeline with
         data parallelism. They also exist if FSDP2 is combined with tensor parallelism, where a parameter that the
-        tensor-parallel plan doesn't cover is sharded separately on each data-parallel mesh.
+        tensor-parallel plan doesn't cover is sharded separately on each data-parallel mesh. With
+        `replicas_may_differ`, only the copies of different stages must have equal values.
 
         Raises:
             StateError: A DTensor is distributed over several stages.
@@ -72,13 +73,15 @@ class Stages:
         digests = {(chunk.leaf.key, chunk.offsets): digest(chunk.tensor) for chunk in chunks if chunk.tensor.numel()}
 
         keys_by_stage: dict[str, set[str]] = {}
-        first_digests: dict[tuple[str, tuple[int, ...]], int] = {}
+        first_copies: dict[tuple[str, tuple[int, ...]], tuple[str, int]] = {}
         mismatches = set()
         reports = self._peers.gather((sharded_keys, digests))
         for stage, (rank_keys, rank_digests) in zip(self._stages_by_rank, reports, strict=True):
             mismatches |= rank_keys ^ keys_by_stage.setdefault(stage, rank_keys)
             for (key, offsets), checksum in rank_digests.items():
-                if first_digests.setdefault((key, offsets), checksum) != checksum:
+                first_stage, first_checksum = first_copies.setdefault((key, offsets), (stage, checksum))
+                may_differ = replicas_may_differ and stage == first_stage
+                if checksum != first_checksum and not may_differ:
                     mismatches.add(key)
         return min(mismatches, default=None)
 

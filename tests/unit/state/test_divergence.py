@@ -15,6 +15,7 @@ from raylaunch._internal.core.coordinator.repeated_errors import ErrorHistory
 from raylaunch.errors import Failure, NotFiniteError, ending_of
 from raylaunch.state.tensors import local_shard
 from tests.helpers.trainings import AppState, train
+from tests.unit.state.test_state import error_of
 
 
 def diverges_at(bad_step):
@@ -159,3 +160,29 @@ def test_skipped_steps_and_deliberate_infinities_are_not_failures(tmp_path):
     assert [train_masked(total) for total in (2, 2, 3)] == [2, 2, 3]
     with pytest.raises(NotFiniteError, match="transitions"):
         train_masked(4, mask_value=math.nan)
+
+
+@pytest.mark.parametrize(
+    ("bad_step", "ranks"),
+    [
+        pytest.param(0, "ab", id="full check"),
+        pytest.param(2, "aa", id="spot check"),
+        pytest.param(2, "aabb", id="pipeline", marks=pytest.mark.nightly),
+    ],
+)
+def test_the_error_about_one_differing_bit_names_a_way_to_accept_it(cluster, tmp_path, bad_step, ranks):
+    def train_replicas(**options):
+        weight = nn.Parameter(torch.ones(1))
+        options |= {"path": tmp_path / "run", "overhead": "every_step", "pipeline_stage": dist.get_rank() // 2}
+        for step in raylaunch.State({"weight": weight}, **options).steps(5):
+            weight.data *= 2
+            if (step, dist.get_rank()) == (bad_step, 1):
+                weight.data.view(torch.int32).add_(1)
+        return weight.item()
+
+    assert "check_replicas=False" in error_of(cluster.run(ranks, train_replicas))
+    cluster.lose("".join(set(ranks)))
+    trained = cluster.run(ranks, train_replicas, check_replicas=False)
+    assert trained[0] != trained[1]
+    loaded = cluster.run(ranks, train_replicas, check_replicas=False)
+    assert loaded[0] == loaded[1] == pytest.approx(32)
