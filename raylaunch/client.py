@@ -88,6 +88,8 @@ class Client:
         earlier_paths: The paths that earlier generations have passed to `announce`.
         interrupted_path: The path of a loop that an earlier generation began and didn't complete, or an empty string.
         follows_exception: Whether an exception in the program has ended the previous generation.
+        may_save_in_background: Whether that exception was transient, and the run would restart with its nodes' memory
+            if the exception returned. Otherwise, write what exists only in memory to storage before training continues.
         last_suspect_step: The last step that may have caused a divergence in an earlier generation, or None.
     """
 
@@ -99,6 +101,7 @@ class Client:
         self.earlier_paths = os.environ.get(env.STATE_PATHS, "").splitlines()
         self.interrupted_path = os.environ.get(env.INTERRUPTED_PATH, "")
         self.follows_exception = env.FOLLOWS_EXCEPTION in os.environ
+        self.may_save_in_background = os.environ.get(env.FOLLOWS_EXCEPTION) == env.SAVE_IN_BACKGROUND
         suspect_step = os.environ.get(env.LAST_SUSPECT_STEP)
         self.last_suspect_step = None if suspect_step is None else int(suspect_step)
 

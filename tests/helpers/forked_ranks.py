@@ -103,6 +103,7 @@ class Cluster:
         self.fenced = False
         self.elastic = False
         self.follows_exception = False
+        self.may_save_in_background = False
         self.last_suspect_step: int | None = None
         #: If a test sets this, the generations belong to one run, which chooses their seeds and remembers their paths.
         self.coordinated_run: Run | None = None
@@ -133,6 +134,7 @@ class Cluster:
                 1,
                 0,
                 follows_exception=self.follows_exception,
+                may_save_in_background=self.may_save_in_background,
                 last_suspect_step=self.last_suspect_step,
             )
             assignment = replace(assignment, **inherited_fields)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import shutil
+import threading
 import time
 
 import pytest
@@ -13,9 +15,10 @@ from torch import nn
 import raylaunch
 from raylaunch._internal.core.coordinator.repeated_errors import ErrorHistory
 from raylaunch.errors import Failure, NotFiniteError, ending_of
+from raylaunch.state.checkpoints.storage import CheckpointStore
 from raylaunch.state.tensors import local_shard
 from tests.helpers.trainings import AppState, train
-from tests.unit.state.test_state import error_of
+from tests.unit.state.test_state import error_of, steps_in
 
 
 def diverges_at(bad_step):
@@ -86,6 +89,36 @@ def test_a_restart_writes_no_checkpoint_twice_and_none_without_an_exception(clus
         cluster.run("a", train, "plain", during=has_typo, path=tmp_path / "run")
         counts.append(len(list(tmp_path.glob("run/step-*"))))
     assert counts == [0, 0, 1, 1]
+
+
+def test_after_a_transient_error_training_goes_on_while_the_loaded_step_is_written(cluster, tmp_path):
+    path = tmp_path / "run"
+
+    def loses_a_file(step, _model):
+        if step == 3:
+            raise OSError
+
+    def train_with_slow_storage():
+        has_trained = threading.Event()
+        write = CheckpointStore.write
+
+        def slow_write(*arguments):
+            assert has_trained.wait(60)
+            write(*arguments)
+
+        CheckpointStore.write = slow_write
+        return train("fsdp", during=lambda step, _: step == 6 and has_trained.set(), path=path)
+
+    cluster.run("ab", train, "fsdp", during=loses_a_file, path=path)
+    cluster.follows_exception = True
+    cluster.may_save_in_background = True
+    restarted, _ = cluster.run("ab", train_with_slow_storage)
+    assert steps_in(path) == [3, 8]
+
+    shutil.rmtree(max(path.glob("step-*")))
+    resumed, _ = cluster.run("ab", train, "fsdp", path=path, agents=False)
+    assert min(resumed.samples) == 3
+    assert resumed.weights == restarted.weights
 
 
 def test_the_checkpoint_is_written_even_if_the_restart_never_reaches_its_loop(cluster, tmp_path):

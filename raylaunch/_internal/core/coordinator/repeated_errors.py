@@ -14,6 +14,8 @@ Two kinds of error end a run when they return:
 
 A generation that follows an exception first writes a checkpoint (`Assignment.follows_exception`). An error counts as
 repeated only in a generation that was promoted after the first event, so the run ends only after that checkpoint.
+The return of a transient exception doesn't end the run, so training may continue during that checkpoint. If any
+exception follows without progress, the next generation waits for the checkpoint.
 """
 
 from __future__ import annotations
@@ -51,6 +53,8 @@ class ErrorHistory:
         self._retry_repeated_exceptions = retry_repeated_exceptions
         #: The first generation after the latest exception, or None if the run has made progress since then.
         self._generation_after_exception: int | None = None
+        #: The generation that has raised all exceptions since the last progress, provided that they were transient.
+        self._transient_generation: int | None = None
         #: The bugs since the last progress, by their identities.
         self._bugs: dict[tuple[str, ...], _Bug] = {}
         self._divergence: _Divergence | None = None
@@ -60,6 +64,11 @@ class ErrorHistory:
     def has_unresolved_exception(self) -> bool:
         """Whether the program has raised an exception, and no later generation has made progress."""
         return self._generation_after_exception is not None
+
+    @property
+    def is_first_transient_exception(self) -> bool:
+        """Whether the unresolved exception is transient, and no other generation has an unresolved exception."""
+        return self.has_unresolved_exception and self._transient_generation is not None
 
     @property
     def last_suspect_step(self) -> int | None:
@@ -79,10 +88,16 @@ class ErrorHistory:
         is_mismatch = ending.error_type == COLLECTIVE_MISMATCH
         if not (is_exception or is_mismatch) or ending._collateral:
             return None
+
+        is_divergence = ending.error_type.endswith("NotFiniteError")  # torch's `@record` omits the class's module.
+        is_transient = ending._is_transient and not is_divergence
+        if is_transient and failure.generation == self._transient_generation:
+            return None  # Another rank has reported the same incident, perhaps before the next generation began.
+        is_first = not self.has_unresolved_exception
+        self._transient_generation = failure.generation if is_first and is_transient else None
         self._generation_after_exception = next_generation
 
         event = self._divergence_event
-        is_divergence = ending.error_type.endswith("NotFiniteError")  # torch's `@record` omits the class's module.
         if is_divergence and event is not None and event.generation == failure.generation:
             divergence = _Divergence(
                 first_step=event.first_suspect_step,

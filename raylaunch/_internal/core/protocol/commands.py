@@ -122,6 +122,8 @@ class Assignment:
     #: Whether the program has raised an exception, and no later generation has made progress. `State` then writes the
     #: state that it loads as a checkpoint.
     follows_exception: bool = False
+    #: Whether training may continue during that checkpoint, because the snapshots would survive the exception's return.
+    may_save_in_background: bool = False
     #: After a NaN, `State` checks its tensors after every step, up to this step.
     last_suspect_step: int | None = None
     #: Together with the rank, this number determines the initial state of the global random generators.

@@ -31,6 +31,8 @@ UV_UPLOAD = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
 NODE_RANK_REQUEST = "RAYLAUNCH_NODE_RANK"
 #: A rank has this variable if `Assignment.follows_exception` is True.
 FOLLOWS_EXCEPTION = "RAYLAUNCH_FOLLOWS_EXCEPTION"
+#: The value of that variable if `Assignment.may_save_in_background` is True too.
+SAVE_IN_BACKGROUND = "background"
 #: The value of `Assignment.last_suspect_step`, unless that is None.
 LAST_SUSPECT_STEP = "RAYLAUNCH_LAST_SUSPECT_STEP"
 #: These variables contain the fields of `Assignment` with the same names, unless the fields are empty.
@@ -203,7 +205,7 @@ def rank_env(
         # CPU ranks need an empty value. Without the variable they would see all GPUs, including those of other runs.
         variables[CUDA] = ",".join(devices) if use_gpu else ""
     if assignment.follows_exception:
-        variables[FOLLOWS_EXCEPTION] = "1"
+        variables[FOLLOWS_EXCEPTION] = SAVE_IN_BACKGROUND if assignment.may_save_in_background else "1"
     if assignment.last_suspect_step is not None:
         variables[LAST_SUSPECT_STEP] = str(assignment.last_suspect_step)
     if assignment.seed is not None:

@@ -52,6 +52,7 @@ def write_error_file(error: BaseException, path: str, *, skip_frames: int) -> No
             "error_type": ending.error_type,
             "_collateral": ending._collateral,
             "_is_permanent": ending._is_permanent,
+            "_is_transient": ending._is_transient,
         },
     }
     entry = {"message": f"{ending.error_type}: {ending.message}", "extraInfo": extra}

@@ -104,6 +104,38 @@ def test_ranks_are_told_to_save_only_between_an_exception_and_the_next_progress(
     assert told == [False, False, True, False]
 
 
+CUDA_ERROR = replace(typo(error_type="torch.AcceleratorError"), _is_transient=True)
+
+
+@pytest.mark.parametrize(
+    ("failures", "max_restarts", "is_in_background"),
+    [
+        pytest.param([(CUDA_ERROR, 10)], 2, True, id="a transient error"),
+        pytest.param([(CUDA_ERROR, 10)], 1, False, id="the last restart"),
+        pytest.param([(CUDA_ERROR, 10), (SIGKILL, 10)], 2, False, id="a kill uses the last restart"),
+        pytest.param([(CUDA_ERROR, 10), (CUDA_ERROR, 10)], -1, False, id="the error returns"),
+        pytest.param([(CUDA_ERROR, 10), (CUDA_ERROR, 11)], 2, True, id="the error returns after progress"),
+        pytest.param([(typo(), 10)], -1, False, id="a bug"),
+        pytest.param([(typo(), 10), (CUDA_ERROR, 10)], -1, False, id="an earlier bug"),
+        pytest.param([(nan(4, 8), 10)], -1, False, id="a NaN"),
+    ],
+)
+def test_training_goes_on_during_the_save_only_if_the_error_may_return(failures, max_restarts, is_in_background):
+    scenario = start(max_restarts=max_restarts)
+    for ending, step in failures:
+        assert fail(scenario, ending, step=step)
+    assert scenario.assignment(1).follows_exception
+    assert scenario.assignment(1).may_save_in_background == is_in_background
+
+
+@pytest.mark.parametrize(("nodes", "is_in_background"), [("aa", False), ("ab", True)])
+def test_training_waits_for_the_save_if_the_run_could_leave_its_only_node(nodes, is_in_background):
+    scenario = start(nodes)
+    scenario.send(e.ClusterMeasured, nodes=3, enough=True, growth=e.Growth.BY_HAND)
+    assert fail(scenario, CUDA_ERROR, step=10)
+    assert scenario.assignment(1).may_save_in_background == is_in_background
+
+
 def test_the_run_does_not_end_before_a_generation_was_told_to_save():
     scenario = start()
     late_worker = scenario.rank(1)

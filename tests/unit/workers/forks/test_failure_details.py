@@ -43,6 +43,12 @@ def test_what_torch_records_comes_first(told):
     assert not ending._collateral
 
 
+@pytest.mark.parametrize(("error", "is_transient"), [(OSError(), True), (NameError(), False)])
+def test_a_script_records_whether_its_exception_is_transient(told, tmp_path, error, is_transient):
+    failure_details.write_error_file(error, str(tmp_path / "error.json"), skip_frames=0)
+    assert told()._is_transient == is_transient
+
+
 def test_a_fork_records_its_exception(told, tmp_path):
     try:
         try:

@@ -196,14 +196,25 @@ def available_bundle_count(state: CoordinatorState) -> int:
     return state.cluster.bundle_states[BundleState.USABLE] + state.cluster.bundle_states[BundleState.STARTING]
 
 
+def _may_save_in_background(state: CoordinatorState, *, node_count: int) -> bool:
+    """Return whether the snapshots would survive if the latest exception returned in the next generation."""
+    restarts = state.run.restarts
+    has_restart_left = restarts.refusal() is None
+    # A second failure excludes its node, and the snapshots of a single node have no mirrors.
+    may_leave_only_node = node_count == 1 and exclusion.can_replace_nodes(state)
+    return restarts.errors.is_first_transient_exception and has_restart_left and not may_leave_only_node
+
+
 def _form_generation(state: CoordinatorState) -> None:
     """Assign ranks to the ready spares and promote them, unless some of the spares must be replaced first."""
     usable_bundles = list(state.cluster.usable_bundles.values())
+    bundles_by_node = _order_ranks(state, usable_bundles)
     promotions = build_promotions(
-        _order_ranks(state, usable_bundles),
+        bundles_by_node,
         generation=state.generation.number + 1,
         restart_count=state.run.restarts.total,
         follows_exception=state.run.restarts.errors.has_unresolved_exception,
+        may_save_in_background=_may_save_in_background(state, node_count=len(bundles_by_node)),
         last_suspect_step=state.run.restarts.errors.last_suspect_step,
         seed=state.run.seed_of(state.generation.number + 1),
         state_paths=state.run.state_history.paths,
