@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import gc
 import json
 import subprocess
 import sys
@@ -109,7 +108,6 @@ def test_an_optimizer_hook_is_invisible_to_the_compiler_and_still_runs():
 def test_a_copy_of_a_loader_starts_its_own_persistent_workers():
     from torch.utils.data import DataLoader
 
-    gc.collect()  # The fork must not finalize the Ray objects of earlier tests, because it lacks Ray's threads.
     loader = DataLoader(range(4), num_workers=1, persistent_workers=True, multiprocessing_context="fork")
     iterator = iter(loader)
     duplicate = copy.copy(loader)

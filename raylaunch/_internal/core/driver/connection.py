@@ -36,6 +36,7 @@ from raylaunch._internal.core.system.background import restart_thread_after_erro
 from raylaunch._internal.core.system.linux import usable_cpus
 from raylaunch._internal.core.system.paths import make_as_rays_user
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
+from raylaunch._internal.core.system.user_forks import restore_in_forks
 from raylaunch._internal.options import Options, RunSpec
 from raylaunch.errors import ConfigError
 
@@ -130,6 +131,7 @@ def connect(
     set_environment({"PYTHONBREAKPOINT": original_breakpoint})
     if callable(original_handler) and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, original_handler)
+    restore_in_forks(signal.SIGTERM, original_handler)
 
 
 def _connection_id() -> tuple[str, str]:

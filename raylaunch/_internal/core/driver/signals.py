@@ -16,6 +16,8 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
 
+from raylaunch._internal.core.system.user_forks import restore_in_forks
+
 #: After a signal has been handled, further signals are ignored for this many seconds.
 DEBOUNCE_SECONDS = 1.0
 
@@ -68,6 +70,8 @@ def replace_handlers(handlers: Mapping[signal.Signals, Handler | signal.Handlers
             if is_main_thread and not is_under_nohup:
                 undo.callback(signal.signal, number, signal.SIG_DFL if previous_handler is None else previous_handler)
                 signal.signal(number, handler)
+                if callable(handler):  # A signal that is ignored is meant to stay ignored in children.
+                    undo.callback(restore_in_forks(number, previous_handler))
         yield
 
 

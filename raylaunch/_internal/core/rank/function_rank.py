@@ -74,6 +74,7 @@ from raylaunch._internal.core.rank.torch_settings import apply_settings
 from raylaunch._internal.core.rank.worker_process import WorkerProcess
 from raylaunch._internal.core.system.paths import describe_log_error
 from raylaunch._internal.core.system.timer import calling_if_slow
+from raylaunch._internal.core.system.user_forks import restore_in_forks
 from raylaunch._internal.exception_pickling import pickle_exception
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
 
@@ -409,6 +410,7 @@ def run_function(call: Callable[[], Any], *, no_retry: NoRetry = (), dumps: Dump
         raise Terminated(128 + signal_number)
 
     previous_handler = signal.signal(signal.SIGTERM, terminate)
+    restore_in_forks(signal.SIGTERM, previous_handler)
     try:
         return FunctionOutcome(Ending(EndKind.RETURNED), value=call())
     except BaseException as raised:  # This includes SystemExit and KeyboardInterrupt.

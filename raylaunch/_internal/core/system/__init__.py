@@ -1,7 +1,7 @@
 """Low-level access to the host: environment variables, directories, Linux system calls and the CUDA driver.
 
 The driver, the agents and the workers all use these modules. None of the modules imports torch, or loads Ray at import
-time, so they are cheap to use in any process. They cover four independent topics:
+time, so they are cheap to use in any process. They cover five independent topics:
 
 - Environment variables. `_internal/user_env.py` decides which variables are copied or may be set by the user.
   `env.py` builds on it to compute the environment of a worker and a rank. `temporary_env.py` changes `os.environ`.
@@ -9,6 +9,7 @@ time, so they are cheap to use in any process. They cover four independent topic
 - Files. `paths.py` defines where a run stores its files on a node. Other users can often write to these locations, so
   the files are opened through `shared_folders.py`.
 - Starting Ray. `own_ray.py` has the settings of a Ray that raylaunch starts, and `auth_token.py` provides its token.
+- Forks. `user_forks.py` keeps signal handlers and Ray's objects from harming the processes that a program forks.
 - Thin wrappers. `linux.py` wraps system calls and /proc, `cuda_driver.py` wraps libcuda, and `background.py` wraps
   background tasks and threads.
 """
