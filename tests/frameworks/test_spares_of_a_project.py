@@ -19,6 +19,9 @@ import json, os, pathlib, sys
 pathlib.Path(FOLDER, "modules.json").write_text(json.dumps(list(sys.modules)))
 os.environ["ATTEMPT"] = str(os.getpid())  # No library reads this variable, although tqdm and fsspec search for others.
 from benchmarks.programs.lora.finetune import train
+import datasets
+pathlib.Path(FOLDER, "rows.txt").write_text("row")
+datasets.Dataset.from_text(f"{FOLDER}/rows.txt", cache_dir=FOLDER)  # The library patches its own modules here.
 train(FOLDER)
 """
 LIBRARIES = {"torch._dynamo", "transformers.trainer", "transformers.models.llama.modeling_llama", "peft", "datasets"}

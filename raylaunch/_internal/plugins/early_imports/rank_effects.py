@@ -5,7 +5,7 @@ such captures:
 
 - `copy_environ` and `diff_environ` cover environment variables.
 - `process_state` and `changed_parts` cover random generators and CUDA.
-- `bindings` and `find_patch` cover monkey patches.
+- `bindings` and `find_patches` cover monkey patches.
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ import random
 import re
 import sys
 import sysconfig
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from importlib.machinery import ModuleSpec
 from pathlib import Path
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 #: The new values of environment variables, by name. The value None means that the variable is removed.
@@ -37,13 +38,19 @@ Bindings = dict[str, dict[str, object]]
 
 #: The keys of `process_state` that belong to random generators.
 GENERATORS = frozenset({"random", "numpy.random", "torch.random"})
-#: The packages that may be imported early, together with the packages that they import. Any other installed package may
-#: be the user's training code, which must run again in each generation.
-FRAMEWORKS = frozenset(
+#: The frameworks whose submodules are searched for patches. Each further module costs time and unshares memory.
+_TRAINING_LIBRARIES = frozenset(
     {
         *("torch", "torchaudio", "torchdata", "torchmetrics", "torchvision", "timm", "deepspeed"),
         *("transformers", "accelerate", "datasets", "diffusers", "huggingface_hub", "peft", "safetensors", "trl"),
         *("lightning", "lightning_fabric", "pytorch_lightning"),
+    }
+)
+#: The packages that may be imported early, together with the packages that they import. Any other installed package may
+#: be the user's training code, which must run again in each generation.
+FRAMEWORKS = frozenset(
+    {
+        *_TRAINING_LIBRARIES,
         *("evaluate", "tokenizers", "sentencepiece", "tiktoken", "einops", "functorch", "triton", "torchao"),
         *("numpy", "pandas", "pyarrow", "scipy", "sklearn", "PIL", "cv2", "av", "librosa", "nltk", "h5py"),
         *("hydra", "omegaconf", "dotenv", "rootutils", "fire", "tyro", "jsonargparse", "pydantic", "yaml"),
@@ -58,6 +65,9 @@ _HARMLESS_SEARCHERS = frozenset({"tqdm", "fsspec", "numba", "networkx"})
 _named_prefixes: set[str] = set()
 #: torch 2.9 writes this module to a temporary directory and imports it, during the import of `torch._dynamo`.
 _GENERATED_BY_TORCH = "_remote_module_non_scriptable"
+#: Progress bars and `from_pretrained` (Transformers 5) replace these objects for a while. The submodules that a library
+#: loads meanwhile must not end the early imports.
+_OFTEN_REPLACED = frozenset({"sys.stdout", "sys.stderr", "torch.default_dtype"})
 _RAYLAUNCH_PREFIX = f"{Path(__file__).parents[3]}{os.sep}"
 #: Captures the top-level package of an installed file.
 _INSTALLED_PACKAGE = re.compile(r".*/(?:site|dist)-packages/(\w*)")
@@ -151,25 +161,49 @@ def changed_parts(before: Mapping[str, Any], after: Mapping[str, Any]) -> set[st
     return {name for name, value in before.items() if after.get(name) != value}
 
 
-def bindings() -> Bindings:
+@dataclass(frozen=True, kw_only=True)
+class Patch:
+    """An object of `bindings` that has been replaced."""
+
+    name: str
+    #: Whether the object is a variable of a submodule, such as `datasets.config.HF_DATASETS_CACHE`, and not code.
+    is_setting: bool = False
+
+    def may_affect(self, specs: Sequence[ModuleSpec], *, has_new_package: bool) -> bool:
+        """Return whether the import of these modules may have another result without the patch."""
+        if self.name in _OFTEN_REPLACED:
+            return has_new_package
+        if self.is_setting:  # Programs and libraries change many settings, on which hardly any import depends.
+            attribute = self.name.rpartition(".")[2].encode()
+            sources = [Path(spec.origin) for spec in specs if spec.origin and spec.origin.endswith(".py")]
+            return any(attribute in source.read_bytes() for source in sources)
+        return True
+
+
+def bindings(*, submodules: Iterable[str]) -> Bindings:
     """Return the objects that a program might monkey-patch before it imports a library.
 
-    This covers the public attributes of top-level packages, the built-ins, the standard streams, `os.environ`, torch's
-    default dtype, and entries that were put into `sys.modules` by hand (which have no module spec).
+    This covers the attributes of top-level packages, the built-ins, the standard streams, `os.environ`, torch's default
+    dtype, and packages that were put into `sys.modules` by hand (which have no module spec). It also covers those of
+    `submodules` that are public, and belong to a training library or to a package in `preload`.
     """
     objects: Bindings = {"sys": {"stdout": sys.stdout, "stderr": sys.stderr}, "os": {"environ": os.environ}}
     objects["sys.modules"] = {}
     packages = {name for name in list(sys.modules) if "." not in name and name[:1] != "_"} - sys.stdlib_module_names
     # `wandb.init` replaces the functions of its own package.
-    for package in ("builtins", *packages - {"wandb"}):
-        module = sys.modules.get(package)
+    packages.discard("wandb")
+    frameworks = packages & {*_TRAINING_LIBRARIES, *(prefix.partition(".")[0] for prefix in _named_prefixes)}
+    public_modules = [name for name in list(submodules) if "._" not in name and name.partition(".")[0] in frameworks]
+    for name in packages.union(public_modules, ["builtins"]):
+        module = sys.modules.get(name)
         # `vars(module)` would trigger the loading of a lazy module.
         namespace = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
         spec = namespace.get("__spec__")
         if not isinstance(spec, ModuleSpec):
-            objects["sys.modules"][package] = module
+            if name in packages:  # Libraries create many submodules without a spec.
+                objects["sys.modules"][name] = module
         elif owner_of(spec) is not Owner.USER:
-            objects[package] = namespace.copy()
+            objects[name] = namespace.copy()
 
     del objects["builtins"]["print"]  # Many programs silence all ranks but rank 0, which changes no result.
     with contextlib.suppress(KeyError, AttributeError):
@@ -177,19 +211,55 @@ def bindings() -> Bindings:
     return objects
 
 
-def find_patch(before: Bindings, after: Bindings) -> str | None:
-    """Return a name that was patched between two calls of `bindings`, or None. New attributes don't count."""
-    if inserted_modules := after["sys.modules"].keys() - before["sys.modules"].keys():
-        return f"sys.modules[{min(inserted_modules)!r}]"
-    for package in before.keys() & after.keys():
-        old = before[package]
-        new = after[package]
-        if all(map(operator.is_, old.values(), new.values())):  # This test is much faster than the loop.
+def is_model_configuration(module: str) -> bool:
+    """Return whether an import adds only the configuration of one of Transformers' models.
+
+    `MODEL_MAPPING.keys()` makes hundreds of these imports, so a search of all submodules around each would be too slow.
+    """
+    has_base_class = "transformers.configuration_utils" in sys.modules
+    return has_base_class and bool(re.fullmatch(r"transformers\.models\.\w+(\.configuration_\w+)?", module))
+
+
+def find_patches(before: Bindings, after: Bindings) -> Iterator[Patch]:
+    """Yield the patches that were made between two calls of `bindings`."""
+    for module in after["sys.modules"].keys() - before["sys.modules"].keys():
+        yield Patch(name=f"sys.modules[{module!r}]")
+    for module in before.keys() & after.keys():
+        old = before[module]
+        new = after[module]
+        # This test is much faster than the loop.
+        if len(old) == len(new) and all(map(operator.is_, old.values(), new.values())):
             continue
-        for name, value in old.items():
-            if new.get(name, value) is not value and name[:1] != "_" and not _is_lazy_import(value):
-                return f"{package}.{name}"
-    return None
+        for name, value in new.items():
+            if _is_patch(value, name=name, module=module, old=old):
+                is_setting = "." in module and not _is_code(old.get(name, value))
+                yield Patch(name=f"{module}.{name}", is_setting=is_setting)
+
+
+def _is_patch(value: object, *, name: str, module: str, old: Mapping[str, object]) -> bool:
+    """Return whether the value of a module's attribute is a patch, given the module's earlier attributes."""
+    if name not in old:  # A lazy module, such as `transformers`, lacks an attribute until its first use.
+        return callable(value) and _is_foreign(value, module=module)
+    is_private_state = name.startswith("_") and not _is_code(old[name])
+    if value is old[name] or is_private_state or _is_lazy_import(old[name]):
+        return False
+
+    # Libraries patch their own submodules, as in `torch.compile` (torch 2.13) and `load_dataset` (datasets 5.2).
+    is_alias = any(value is other for other in old.values())  # as after `nn.BatchNorm2d = nn.SyncBatchNorm`
+    return "." not in module or is_alias or _is_foreign(value, module=module)
+
+
+def _is_code(value: object) -> bool:
+    return callable(value) or issubclass(type(value), ModuleType)
+
+
+def _is_foreign(value: Any, *, module: str) -> bool:
+    """Return whether a function, a class or an object's class was defined outside a module's package."""
+    definition = value if issubclass(type(value), (type, FunctionType)) else type(value)
+    origins = [definition.__module__]
+    if type(value) is FunctionType:  # `functools.wraps` copies `__module__` from the original.
+        origins.append(value.__globals__.get("__name__"))
+    return any(str(origin).partition(".")[0] != module.partition(".")[0] for origin in origins)
 
 
 def _is_lazy_import(value: object) -> bool:

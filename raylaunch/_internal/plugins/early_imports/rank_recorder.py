@@ -26,7 +26,7 @@ import os
 import pickle
 import sys
 import threading
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from dataclasses import replace
 from importlib.machinery import ModuleSpec
 from pathlib import Path
@@ -101,13 +101,11 @@ class ImportRecorder:
         #: The environment as it would be without the program's own changes.
         self._baseline_environ = dict(self._initial_environ)
         self._native_variables = effects.native_variables()
-        self._bindings = effects.bindings()
-        #: The description of a monkey patch, if any. Libraries that are imported later may see the patch.
-        self._patch: str | None = None
+        self._bindings = effects.bindings(submodules=sys.modules)
         #: The unknown installed package whose import is running, or an empty string for the rest of the program.
         self._running_package = ""
-        #: The value of `_running_package` when each patch was first seen, by the patched name.
-        self._patch_authors: dict[str, str] = {}
+        #: The monkey patches so far, each with the value of `_running_package` when the patch was first seen.
+        self._patch_authors: dict[effects.Patch, str] = {}
         self._state = effects.process_state()
         #: The random generators that the program has neither seeded nor used. An import may use them, as Lightning 2.6
         #: does.
@@ -212,17 +210,23 @@ class ImportRecorder:
         """Note that the code of another package runs from now on, so that each patch is attributed to its author."""
         if package != self._running_package and self._is_active() and not self._is_cut_off:
             with contextlib.suppress(Exception):  # an error in the recorder must not disturb the program
-                self._find_patch()
+                self._note_patches(submodules=())  # A search of the submodules would slow each restart.
         self._running_package = package
 
-    def _find_patch(self) -> str | None:
-        """Return the description of a monkey patch since the last import of a library, with a remedy, or None."""
-        name = effects.find_patch(self._bindings, effects.bindings())
-        if name is None:
-            return None
-        if author := self._patch_authors.setdefault(name, self._running_package):
-            return f"{author} has replaced {name}. {preload_advice(author)}"
-        return f"the program has replaced {name}. Import the libraries above that replacement"
+    def _note_patches(self, *, submodules: Iterable[str]) -> None:
+        """Note the monkey patches since the last import of a library."""
+        for patch in effects.find_patches(self._bindings, effects.bindings(submodules=submodules)):
+            self._patch_authors.setdefault(patch, self._running_package)
+
+    def _describe_patch(self, patch: effects.Patch) -> str:
+        if patch.name.count(".") > 1:  # `_switch_to` doesn't see the patches of submodules.
+            return (
+                f"{patch.name} was replaced. Import the libraries above that replacement, unless they need it. If an"
+                " installed package makes the replacement, add that package to preload"
+            )
+        if author := self._patch_authors[patch]:
+            return f"{author} has replaced {patch.name}. {preload_advice(author)}"
+        return f"the program has replaced {patch.name}. Import the libraries above that line, unless they need it"
 
     @contextlib.contextmanager
     def _observe_import(self, spec: ModuleSpec) -> Iterator[None]:
@@ -253,7 +257,11 @@ class ImportRecorder:
         if self._is_cut_off:
             return
         try:
-            next(recording, None)
+            # If a compiled function causes the import, torch 2.13 would spend minutes on tracing the recorder.
+            if hasattr(sys.modules.get("torch._dynamo"), "disable"):
+                sys.modules["torch"].compiler.disable(next)(recording, None)
+            else:
+                next(recording, None)
         except Exception:  # an error in the recorder must not disturb the program
             self._is_cut_off = True
 
@@ -272,7 +280,8 @@ class ImportRecorder:
         path = tuple(sys.path)
         argv = tuple(sys.argv)
         self._unused_generators -= effects.changed_parts(self._state, state_before)
-        self._patch = self._patch or self._find_patch()
+        is_configuration = effects.is_model_configuration(spec.name)
+        self._note_patches(submodules=() if is_configuration else sys.modules)
 
         with watch_environ() as reads:
             yield
@@ -291,7 +300,11 @@ class ImportRecorder:
             _OVERWRITTEN_VARIABLE: library_changes.keys() & program_changes.keys(),
             _CHANGED_STATE: effects.changed_parts(state_before, self._state) - self._unused_generators,
             _USER_CODE: user_modules & loaded_modules,
-            _PATCH: [self._patch] if self._patch and new_packages else [],
+            _PATCH: [
+                self._describe_patch(patch)
+                for patch in self._patch_authors
+                if patch.may_affect(nested_specs, has_new_package=bool(new_packages))
+            ],
         }
         for obstacle, culprits in culprits_by_obstacle.items():
             if culprits:
@@ -309,7 +322,7 @@ class ImportRecorder:
         # Update the baseline, so that the library's changes are not attributed to the program later.
         set_environment(library_changes, self._baseline_environ)
         self._native_variables = effects.native_variables()
-        self._bindings = effects.bindings()
+        self._bindings |= effects.bindings(submodules=loaded_modules if is_configuration else sys.modules)
 
         new_sources = list(self._sources.items())[self._recorded_source_count :]
         self._recorded_source_count = len(self._sources)

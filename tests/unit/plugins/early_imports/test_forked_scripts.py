@@ -353,6 +353,46 @@ CASES = {
         modules={"lib_b": "VALUE = 1"},
         is_early=False,
     ),
+    **{
+        f"the program patches a submodule with {kind}": Case(
+            train=f"""
+                import functools, lib_b.nn
+                lib_b.nn.{name} = {value}
+                import lib_b.models
+            """,
+            modules={
+                "lib_b/__init__": "",
+                "lib_b/nn": "SIZE = 1\ndef loss(size=1): return size\ndef other(): return 2\n_loss = loss",
+                "lib_b/models": "from lib_b import nn\nprint(nn.SIZE, nn.loss(), nn._loss(), hasattr(nn, 'Lazy'))",
+            },
+            is_early=False,
+        )
+        for kind, name, value in [
+            ("a wrapper", "loss", "functools.wraps(lib_b.nn.loss)(lambda: 2)"),
+            ("a private partial", "_loss", "functools.partial(lib_b.nn.loss, 2)"),
+            ("another of its functions", "loss", "lib_b.nn.other"),
+            ("a new class", "Lazy", "type('Own', (), {})"),
+            ("a setting", "SIZE", "2"),
+        ]
+    },
+    "an unrelated setting and a library's patch of itself are no cutoff": Case(
+        train="""
+            import lib_b.images
+            lib_b.images.MAX_PIXELS = None
+            lib_b.images.load()
+            import lib
+        """,
+        modules={
+            "lib_b/__init__": "",
+            "lib_b/images": """
+                MAX_PIXELS = 1
+
+                def load():
+                    global load
+                    load = lambda: None
+            """,
+        },
+    ),
     "the program replaces a stream": Case(
         train="""
             import io, sys
@@ -430,7 +470,8 @@ def test_a_script_prints_what_it_prints_in_a_new_interpreter(project, name):
     in_spare = made.early()
     assert output == made.python(1, 2)
     libraries = {"lib", "lib_b", "lib_dependency", *case.preload}
-    assert not {*in_head, *in_spare} - libraries, "the user's code has run early"
+    packages = {module.partition("/")[0] for module in in_head + in_spare}
+    assert not packages - libraries, "the user's code has run early"
     assert "lib" in in_head + in_spare if case.is_early else "lib" not in in_spare
     assert tuple(pinned) == case.pinned
 
@@ -664,6 +705,29 @@ def test_a_module_that_torch_generates_does_not_count_as_the_users_code(project)
     """torch 2.9 generates a module in a temporary directory, as soon as a program imports torchvision or Trainer."""
     made = project({"train": "import torch.distributed.nn\nimport lib", "lib": ""})
     made.fork(0, 1)
+    assert made.early() == ["lib"]
+
+
+@pytest.mark.nightly
+def test_a_compiled_program_keeps_its_early_imports(project):
+    """The compiler patches torch, and DDP imports a module within the compiled call, where torch traces all code."""
+    train = """
+        import torch
+        torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+        graphs = []
+
+        class Model(torch.nn.Linear):
+            def forward(self, batch):
+                return batch @ self.weight
+
+        model = torch.nn.parallel.DistributedDataParallel(Model(2, 2))
+        torch.compile(model, backend=lambda graph, _: graphs.append(graph) or graph)(torch.ones(2))
+        import lib
+        print("graphs:", len(graphs))
+    """
+    made = project({"train": train, "lib": ""})
+    for generation in (1, 2):
+        assert "graphs: 1\n" in made.fork(0, generation)[0]
     assert made.early() == ["lib"]
 
 
