@@ -11,7 +11,7 @@ from typing import Any
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.rank_command import Entry, Logs, RankCommand, TerminalStreams
 from raylaunch._internal.core.system.env import THREADS, USES_GPU, encode_world_sizes, import_env, process_env
-from raylaunch._internal.core.system.inheritance import Inheritance
+from raylaunch._internal.core.system.inheritance import Inheritance, pythonpath_entries
 from raylaunch._internal.core.system.paths import can_enter, working_directory
 from raylaunch._internal.options import RunSpec
 
@@ -121,13 +121,14 @@ class WorkerConfig:
     def import_path(self) -> list[str]:
         """Return the `sys.path` of a function's rank on this node."""
         inherited = self.inherited
-        entries = list(filter(None, self.process_env().get("PYTHONPATH", "").split(os.pathsep)))
+        entries = pythonpath_entries(self.process_env())
         if "PYTHONPATH" in self.env or "PYTHONPATH" in inherited.passed_names:
             return inherited.import_path(sys.path, passed_path=entries)
 
         # Another node on the driver's machine may have been started with a PYTHONPATH of its own.
         has_nodes_value = inherited.is_local and "PYTHONPATH" not in inherited.changes
-        drivers_entries = {*inherited.path, *inherited.defaults.get("PYTHONPATH", "").split(os.pathsep)}
+        shared_entries = [os.path.join(self.cwd, entry) for entry in pythonpath_entries(inherited.defaults)]
+        drivers_entries = {*inherited.path, *map(os.path.normpath, shared_entries)}
         nodes_entries = [
             entry for entry in entries if has_nodes_value and os.path.normpath(entry) not in drivers_entries
         ]

@@ -11,7 +11,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from raylaunch._internal.core.system.inheritance import Inheritance, is_upload
+from raylaunch._internal.core.system.inheritance import Inheritance, is_upload, pythonpath_entries
 from raylaunch._internal.user_env import NEVER_COPIED, SET_BY_RAYLAUNCH, is_rays_debugger, matches
 
 if TYPE_CHECKING:  # keeps `import raylaunch` fast
@@ -127,11 +127,11 @@ def process_env(
 
     # Ray adds the directories of the runtime_env to PYTHONPATH. A node also keeps the entries that the driver's node
     # lacks, because these entries belong to the node's own installation.
-    node_paths = node.get("PYTHONPATH", "").split(os.pathsep)
+    node_paths = pythonpath_entries(node)
     uploads = [path for path in node_paths if is_upload(path)]
     own_paths = [path for path in node_paths if path not in inherited.replaceable_path]
-    paths = [*uploads, *environ.get("PYTHONPATH", "").split(os.pathsep), *own_paths]
-    absolute_paths = [os.path.join(cwd, path) for path in paths if path]
+    paths = [*uploads, *pythonpath_entries(environ), *own_paths]
+    absolute_paths = [os.path.join(cwd, path) if path else cwd for path in paths]
     if absolute_paths:
         unique_paths = dict.fromkeys(absolute_paths)
         environ["PYTHONPATH"] = os.pathsep.join(unique_paths)

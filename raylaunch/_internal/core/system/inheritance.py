@@ -141,9 +141,15 @@ class DriverVariables:
             changes=changes,
             defaults=defaults,
             passed_names=frozenset(self.passed_names),
-            replaceable_path=frozenset(self.node.get("PYTHONPATH", "").split(os.pathsep)),
+            replaceable_path=frozenset(pythonpath_entries(self.node)),
             is_local=is_local,
         )
+
+
+def pythonpath_entries(environ: Mapping[str, str]) -> list[str]:
+    """Return the entries of PYTHONPATH. An empty entry means the working directory, but an empty variable has none."""
+    value = environ.get("PYTHONPATH")
+    return value.split(os.pathsep) if value else []
 
 
 def is_upload(path: str) -> bool:

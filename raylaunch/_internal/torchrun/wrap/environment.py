@@ -67,8 +67,8 @@ def register_run() -> int | None:
         os.environ["BASH_ENV"] = user_bash_env
     for name in os.environ.keys() & {"PATH", "PYTHONPATH", "BASH_ENV"}:
         paths = [path for path in os.environ.pop(name).split(os.pathsep) if path not in (directory, _STARTUP_DIRECTORY)]
-        if any(paths):
-            os.environ[name] = os.pathsep.join(paths)
+        if value := os.pathsep.join(paths):
+            os.environ[name] = value
 
     if not os.path.isdir(directory):  # The command has started this run on another node, for example with srun.
         return None

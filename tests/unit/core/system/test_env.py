@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from dataclasses import replace
 
 import pytest
@@ -20,6 +22,7 @@ from raylaunch._internal.core.system.inheritance import DriverEnvironment, Drive
 from raylaunch._internal.options import Options
 from raylaunch._internal.user_env import check_env
 from raylaunch.errors import ConfigError
+from tests.helpers.forkservers import config_for
 
 ASSIGNMENT = Assignment(
     generation=4,
@@ -330,6 +333,23 @@ def test_what_runtime_env_ships_stays_importable():
 def test_relative_folders_in_pythonpath_become_absolute():
     """They are relative to the rank's directory."""
     assert command({}, {"PYTHONPATH": "src:/mine"}, copy=("PYTHONPATH",))["PYTHONPATH"] == "/work/src:/mine"
+
+
+@pytest.mark.parametrize("value", ["", ":", ":more", "more:", "/a::/b", ".:../b:~/c:"])
+def test_each_entry_of_pythonpath_has_pythons_meaning(tmp_path, value):
+    def import_path(variables, *, cwd):
+        return subprocess.check_output([sys.executable, "-c", "import sys; print(sys.path)"], env=variables, cwd=cwd)
+
+    shell = {**os.environ, "PYTHONPATH": value}
+    rank = process_env({}, run_id="abc", inherited=Inheritance(changes=shell), env={}, use_gpu=False, cwd=str(tmp_path))
+    assert import_path(rank, cwd="/") == import_path(shell, cwd=tmp_path)
+
+
+def test_relative_entries_do_not_follow_a_driver_that_has_changed_its_directory(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", ":src")
+    inherited = Inheritance(defaults={"PYTHONPATH": ":src"}, path=("/first", "/first/src"), is_local=True)
+    config = replace(config_for(tmp_path, os.getpid()), inherited=inherited)
+    assert config.import_path() == ["/first", "/first/src"]
 
 
 def test_nothing_here_changes_the_environment():
