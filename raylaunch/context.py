@@ -341,9 +341,7 @@ def get_context() -> Context:
     if _context is not None:
         return _context
 
-    caller = sys._getframe(1)  # noqa: SLF001 - Python documents this function
-    if caller.f_code.co_name == "<module>" and caller.f_globals.get("__name__") == "__main__":
-        current.top_level_call = f"{caller.f_code.co_filename}:{caller.f_lineno}"
+    current.note_driver_call(sys._getframe(1))  # noqa: SLF001 - Python documents this function
     return Context()
 
 

@@ -197,13 +197,14 @@ def execute_run(
 
 def warn_of_top_level_context() -> None:
     """Warn if the script has read its rank in the driver. The pickler can refuse a `Context`, but not a number."""
-    if current.top_level_call:
+    if lines := sorted(set(current.driver_calls.values())):
         logger.warning(
-            "%s has called get_context() in the driver, which is rank 0 of 1 on the CPU. The ranks don't run that line,"
-            " so they all get the driver's values. If train_fn uses such a value, call get_context() inside train_fn",
-            current.top_level_call,
+            "the code at %s has called get_context() in the driver, which is rank 0 of 1 on the CPU. The ranks don't"
+            " run that code, so they all get the driver's values. If train_fn uses such a value, call get_context()"
+            " inside train_fn",
+            " and ".join(lines),
         )
-        current.top_level_call = ""
+        current.driver_calls.clear()
 
 
 def _request_run(loop: DriverLoop, pickled_call: PickledCall | None) -> None:

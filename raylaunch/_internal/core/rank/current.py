@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from pathlib import Path
+    from types import CodeType, FrameType
 
     from raylaunch._internal.core.rank.step_loop import StepLoop
 
@@ -20,8 +21,34 @@ build_context: Callable[[], None]
 #: The function behind `Context.get_dataset_shard`, in an actor whose run has datasets. It holds Ray's references, which
 #: must not be pickled along with the context.
 shards: Callable[[str, int], Any] | None = None
-#: The file and the line at which the top level of the main script has last obtained a context outside a rank, or "".
-top_level_call = ""
+#: The main script's calls that have obtained a context outside a rank. Each key has the functions that were running,
+#: and its value is the script's file and line.
+driver_calls: dict[tuple[CodeType, ...], str] = {}
+#: A call through these packages is raylaunch's own, or belongs to a task or a test rather than to the main script.
+_OTHER_CALLERS = frozenset({"raylaunch", "ray", "_pytest"})
+
+
+def note_driver_call(frame: FrameType | None) -> None:
+    """Remember a call of `get_context` outside a rank, if the main script has made it, directly or through helpers."""
+    functions: list[CodeType] = []
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__"))
+        is_top_level = frame.f_code.co_name == "<module>"
+        if is_top_level and module == "__main__":
+            driver_calls[tuple(functions)] = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+        # The top level of any other module runs again in each rank.
+        if is_top_level or module.partition(".")[0] in _OTHER_CALLERS:
+            return
+        functions.append(frame.f_code)
+        frame = frame.f_back
+
+
+def forget_calls_within(train_fn: Callable[..., Any]) -> None:
+    """Forget the calls from a trial of `train_fn` in the driver, because each rank makes these calls again."""
+    function = train_fn.func if isinstance(train_fn, functools.partial) else train_fn
+    for functions in list(driver_calls):
+        if getattr(function, "__code__", None) in functions:
+            driver_calls.pop(functions, None)
 
 
 @functools.cache
