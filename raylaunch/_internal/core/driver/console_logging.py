@@ -138,8 +138,9 @@ def show_messages() -> None:
         handler.addFilter(lambda _: not logging.getLogger().handlers)
         logger.addHandler(handler)
 
-        level = logging.getLevelName(os.environ.get("LOGLEVEL", "INFO").upper())
-        logger.setLevel(level if isinstance(level, int) else logging.INFO)
+        if logger.level == logging.NOTSET:  # The program's own level takes precedence.
+            level = logging.getLevelName(os.environ.get("LOGLEVEL", "INFO").upper())
+            logger.setLevel(level if isinstance(level, int) else logging.INFO)
 
 
 def announce(run_id: str) -> None:

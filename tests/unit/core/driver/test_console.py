@@ -234,3 +234,18 @@ def test_a_message_does_not_continue_a_progress_bar(monkeypatch, tmp_path, strea
     console_logging.flush_messages()
     console.close()
     assert screen.getvalue() == "\r 10%\nraylaunch: one\nraylaunch: two\n"
+
+
+@pytest.mark.parametrize(("level", "shown"), [("NOTSET", ["INFO", "ERROR"]), ("ERROR", ["ERROR"])])
+def test_the_programs_level_for_messages_is_kept(monkeypatch, caplog, level, shown):
+    own = logging.getLogger("raylaunch")
+    caplog.set_level(level, logger="raylaunch")
+    monkeypatch.delenv("LOGLEVEL", raising=False)
+    monkeypatch.setattr(logging.getLogger(), "handlers", [])  # pytest's
+    monkeypatch.setattr(own, "handlers", [])
+    monkeypatch.setattr(sys, "stderr", screen := io.StringIO())
+    console_logging.show_messages()
+    own.info("INFO")
+    own.error("ERROR")
+    console_logging.flush_messages()
+    assert screen.getvalue().replace("raylaunch:", "").split() == shown
