@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -175,6 +176,30 @@ def step_with_children(enough: Path, pids: Path) -> tuple[int, int, int]:
     for pid in (os.getpid(), program.pid, fork):
         (pids / f"{context.generation}-{context.rank}-{pid}").touch()
     return step_until(enough)
+
+
+@pytest.mark.nightly
+def test_under_uv_a_killed_raylet_leaves_nothing(two_nodes, start, gate):
+    """For a driver under `uv run`, Ray sets `py_executable`, so that uv is between the raylet and each actor."""
+    node = two_nodes.add_node(resources={"doomed": 1})
+    uv_run = f"{Path(sys.executable).with_name('uv')} run --offline --no-project {sys.executable}"
+    run = start(
+        step_until,
+        args=(gate("never"),),
+        resources_per_worker={"doomed": 1},
+        runtime_env={"py_executable": uv_run},
+        max_restarts=0,
+    )
+    rank = run.running().members[0].pid
+    agent = agent_pid(two_nodes, node.node_id)
+    assert psutil.Process(agent).parent().name() == "uv"
+
+    two_nodes.pause_worker(run.id, 0)
+    raylet_of(node).kill()
+    eventually(lambda: not runs(agent) and not runs(rank), "nothing is left on the node")
+    two_nodes.forget_node(node)
+    with pytest.raises(raylaunch.RunFailedError):
+        run.result()
 
 
 @pytest.mark.nightly

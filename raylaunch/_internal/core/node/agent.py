@@ -41,6 +41,7 @@ these steps through the hooks in `hooks.py`.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import pickle
 import shutil
@@ -54,6 +55,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import psutil
 import ray
 
 from raylaunch._internal.core.coordinator.root_cause import LONGEST_WINDOW
@@ -774,8 +776,19 @@ def _make_node_config(config: WorkerConfig, *, token: str) -> WorkerConfig:
         log_dir=config.log_dir or log_root(),
         directory=make_agent_directory(config.spec.run_id, token),
         host=ray.util.get_node_ip_address(),
-        raylet=Process(os.getppid(), start_time(os.getppid()) or 0),
+        raylet=_find_raylet(),
     )
+
+
+def _find_raylet() -> Process:
+    """Return the raylet that has started this agent, or the agent's parent if a container hides the raylet.
+
+    Under `uv run`, Ray 2.60 starts each actor through uv, which remains the actor's parent, and outlives the raylet.
+    """
+    pid = os.getppid()
+    with contextlib.suppress(psutil.Error):  # Other users' processes may be hidden.
+        pid = next((ancestor.pid for ancestor in psutil.Process().parents() if ancestor.name() == "raylet"), pid)
+    return Process(pid, start_time(pid) or 0)
 
 
 @restart_thread_after_errors
