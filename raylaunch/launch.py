@@ -3,8 +3,8 @@
 It differs from `raylaunch run` in two ways. A Python script receives --local-rank=N as its first argument, unless
 --use-env is given. A file that isn't a Python script is executed directly.
 
---node_rank and --master_addr are accepted but have no effect, because the coordinator assigns the ranks and chooses the
-master address.
+If the launchers of several nodes form their own cluster, they meet at --master_addr, and --node_rank orders the nodes.
+On an existing cluster, the coordinator orders the nodes. MASTER_ADDR is always the address of rank 0's node.
 """
 
 from __future__ import annotations
