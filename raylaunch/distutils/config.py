@@ -1,6 +1,7 @@
 """Parses and validates the `config` argument of `distutils.setup`.
 
-The argument is a mapping or an arbitrary object. Its keys or attributes must be fields of `Config`.
+The argument is a mapping or an arbitrary object. fairchem passes the whole configuration of a training run, so only the
+keys or attributes that are fields of `Config` are read.
 """
 
 from __future__ import annotations
@@ -11,11 +12,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import MISSING, dataclass, fields
 from typing import Any
 
-from raylaunch._internal.text import spelling_hint
 from raylaunch.errors import ConfigError
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
     """The validated configuration of `setup`. An optional field takes its default if it is missing or None.
 
@@ -23,21 +23,24 @@ class Config:
         submit: True if Slurm started this process. False if a launcher started it, or if it runs alone.
         world_size: The number of ranks, or None to use the number that the launcher or Slurm has set.
         cpu: Whether the ranks compute on the CPU. If False, each rank uses the GPU whose index is its local rank.
+            If None, the ranks use GPUs if CUDA is available.
         distributed_backend: The name of a torch backend, such as "gloo" or "nccl".
         init_method: How the ranks find each other. "tcp" uses the network, and "file" uses a file on shared storage.
         shared_file_dir: The directory for the shared file. It is required if `init_method` is "file".
         array_job_num: A part of the shared file's name, so that the jobs of a Slurm job array use different files.
         timeout: The timeout for collectives, in minutes.
+        summit: Whether the launcher of the supercomputer Summit started this process. True isn't supported.
     """
 
     submit: bool
     world_size: int | None
-    cpu: bool
+    cpu: bool | None = None
     distributed_backend: str
     init_method: str = "tcp"
     shared_file_dir: str | os.PathLike[str] | None = None
     array_job_num: int | str = 0
     timeout: float = 30.0
+    summit: bool = False
 
 
 _FIELD_NAMES = tuple(field.name for field in fields(Config))
@@ -57,12 +60,13 @@ def _is_world_size(value: Any) -> bool:
 _CHECKS: dict[str, tuple[Callable[[Any], bool], str]] = {
     "submit": (lambda value: isinstance(value, bool), "True or False"),
     "world_size": (_is_world_size, "a number of ranks, at least 1, or None"),
-    "cpu": (lambda value: isinstance(value, bool), "True or False"),
+    "cpu": (lambda value: value is None or isinstance(value, bool), "True or False"),
     "distributed_backend": (lambda value: isinstance(value, str) and value != "", "a backend's name, such as 'gloo'"),
     "init_method": (lambda value: value in ("tcp", "file"), "'tcp' or 'file'"),
     "shared_file_dir": (lambda value: value is None or isinstance(value, (str, os.PathLike)), "a directory path"),
     "array_job_num": (lambda value: isinstance(value, (int, str)), "a number"),
     "timeout": (_is_positive_number, "a number of minutes above 0"),
+    "summit": (lambda value: not value, "False, because Summit's launcher isn't supported; use raylaunch or srun"),
 }
 
 
@@ -70,10 +74,10 @@ def parse_config(user_config: Any) -> Config:
     """Convert a mapping or an object to a validated `Config`.
 
     Raises:
-        ConfigError: A field is missing, unknown or invalid.
+        ConfigError: A field is missing or invalid.
     """
-    values = _as_dict(user_config)
-    _check_field_names(values)
+    values = _read_fields(user_config)
+    _check_required_fields(values)
 
     explicit_values = {name: value for name, value in values.items() if value is not None or name in _REQUIRED_FIELDS}
     config = Config(**explicit_values)
@@ -81,12 +85,7 @@ def parse_config(user_config: Any) -> Config:
     return config
 
 
-def _check_field_names(values: Mapping[str, Any]) -> None:
-    for name in values:
-        if name not in _FIELD_NAMES:
-            hint = spelling_hint(name, _FIELD_NAMES, plural_noun="fields", cutoff=0.6)
-            raise ConfigError(f"config field {name!r}: there is no such field; {hint}")
-
+def _check_required_fields(values: Mapping[str, Any]) -> None:
     missing_names = [name for name in _REQUIRED_FIELDS if name not in values]
     if missing_names:
         noun = "field" if len(missing_names) == 1 else "fields"
@@ -107,10 +106,7 @@ def _check_values(config: Config) -> None:
         raise ConfigError("config fields cpu=True and distributed_backend='nccl': NCCL needs GPUs; use 'gloo'")
 
 
-def _as_dict(config: Any) -> dict[str, Any]:
-    """Return the items of a mapping, or the public attributes of an object, including fields defined by its class."""
+def _read_fields(config: Any) -> dict[str, Any]:
     if isinstance(config, Mapping):
-        return dict(config)
-    instance_attributes = {name for name in getattr(config, "__dict__", {}) if not name.startswith("_")}
-    known_fields = {name for name in _FIELD_NAMES if hasattr(config, name)}
-    return {name: getattr(config, name) for name in instance_attributes | known_fields}
+        return {name: config[name] for name in _FIELD_NAMES if name in config}
+    return {name: getattr(config, name) for name in _FIELD_NAMES if hasattr(config, name)}

@@ -7,15 +7,23 @@ from __future__ import annotations
 
 import os
 import subprocess
+from collections.abc import MutableMapping
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from raylaunch._internal.core.rank.process_group import bind_device
 from raylaunch.distutils.config import Config, parse_config
-from raylaunch.distutils.group import CURRENT_DEVICE_STR, assign_device_for_local_rank, get_world_size, initialized
+from raylaunch.distutils.group import (
+    CURRENT_DEVICE_STR,
+    assign_device_for_local_rank,
+    get_rank,
+    get_world_size,
+    initialized,
+)
 from raylaunch.errors import ConfigError
 
 #: The port on the first node of a Slurm job at which the ranks meet, unless MASTER_PORT is set. Two jobs that share
@@ -39,33 +47,40 @@ def setup(config: Any) -> None:
 
     Args:
         config: A mapping or an object with the fields of `raylaunch.distutils.config.Config`. The required fields are
-            `submit` (whether Slurm started the process), `world_size`, `cpu` and `distributed_backend`. The optional
-            fields are `init_method`, `shared_file_dir`, `array_job_num` and `timeout` (in minutes, 30 by default). The
-            argument isn't modified.
+            `submit` (whether Slurm started the process), `world_size` and `distributed_backend`. The optional fields
+            are `cpu`, `init_method`, `shared_file_dir`, `array_job_num` and `timeout` (in minutes, 30 by default).
+            `summit` must not be true, and other fields are ignored. A mutable mapping receives the key `local_rank`,
+            and also `rank` if `submit` is true.
 
     Raises:
-        ConfigError: A field is missing, unknown or invalid, or the existing process group doesn't match `config`.
+        ConfigError: A field is missing or invalid, or the existing process group doesn't match `config`.
         RuntimeError: The rendezvous address is unknown, the rank's GPU doesn't exist, or `submit` is true outside a
             Slurm job.
         torch.distributed.DistError: The other ranks didn't join the process group.
     """
     settings = parse_config(config)
+    uses_cpu = not torch.cuda.is_available() if settings.cpu is None else settings.cpu
     if initialized():
         _check_existing_group(settings)
-        local_rank = 0 if settings.cpu else int(os_environ_get_or_throw("LOCAL_RANK"))
-        assign_device_for_local_rank(settings.cpu, local_rank)
-        return
+        local_rank = _local_rank_in_existing_group(settings, uses_cpu=uses_cpu)
+        assign_device_for_local_rank(uses_cpu, local_rank)
+    else:
+        rendezvous = _rendezvous_from_slurm(settings) if settings.submit else _rendezvous_from_launcher(settings)
+        local_rank = rendezvous.local_rank
+        assign_device_for_local_rank(uses_cpu, local_rank)
+        dist.init_process_group(
+            settings.distributed_backend,
+            init_method=rendezvous.init_method,
+            rank=rendezvous.rank,
+            world_size=rendezvous.world_size,
+            timeout=timedelta(minutes=settings.timeout),
+        )
+        bind_device(os.environ[CURRENT_DEVICE_STR])
 
-    rendezvous = _rendezvous_from_slurm(settings) if settings.submit else _rendezvous_from_launcher(settings)
-    assign_device_for_local_rank(settings.cpu, rendezvous.local_rank)
-    dist.init_process_group(
-        settings.distributed_backend,
-        init_method=rendezvous.init_method,
-        rank=rendezvous.rank,
-        world_size=rendezvous.world_size,
-        timeout=timedelta(minutes=settings.timeout),
-    )
-    bind_device(os.environ[CURRENT_DEVICE_STR])
+    if isinstance(config, MutableMapping):  # Programs for fairchem 1.10 read these keys afterwards.
+        config["local_rank"] = local_rank
+        if settings.submit:
+            config["rank"] = get_rank()
 
 
 def cleanup() -> None:
@@ -87,6 +102,12 @@ def _check_existing_group(config: Config) -> None:
             f"config field distributed_backend={config.distributed_backend!r}: this process is already"
             f" in a group with backend {dist.get_backend()!r}"
         )
+
+
+def _local_rank_in_existing_group(config: Config, *, uses_cpu: bool) -> int:
+    """Return the local rank from the environment. Ranks on the CPU may have formed their group without a launcher."""
+    name = "SLURM_LOCALID" if config.submit and "LOCAL_RANK" not in os.environ else "LOCAL_RANK"
+    return int(os.environ.get(name, "0") if uses_cpu else os_environ_get_or_throw(name))
 
 
 # -- this process's rank, and the address of the process group ---------------------------------------------------------
@@ -121,11 +142,13 @@ def _rendezvous_from_launcher(config: Config) -> RendezvousInfo:
             f"world_size={world_size}, but the ranks have no common address (MASTER_ADDR is not set): start"
             " the processes with a launcher, such as raylaunch or torchrun"
         )
+    # As in fairchem, a launcher's address takes precedence. A file would still contain the addresses of killed ranks.
+    uses_file = config.init_method == "file" and not has_launcher
     return RendezvousInfo(
         rank=int(os_environ_get_or_throw("RANK")),
         local_rank=int(os_environ_get_or_throw("LOCAL_RANK")),
         world_size=world_size,
-        init_method=_shared_file_url(config) if config.init_method == "file" else "env://",
+        init_method=_shared_file_url(config) if uses_file else "env://",
     )
 
 
@@ -145,8 +168,8 @@ def _rendezvous_from_slurm(config: Config) -> RendezvousInfo:
     world_size = _resolve_world_size(config, os_environ_get_or_throw("SLURM_NTASKS"))
     if config.init_method == "file":
         job_id = os_environ_get_or_throw("SLURM_JOB_ID")
-        restart_count = os.environ.get("SLURM_RESTART_COUNT", "0")
-        init_method = _shared_file_url(config, job_id, restart_count)
+        counters = ("SLURM_RESTART_COUNT", "SLURM_STEP_ID", "RAYLAUNCH_GENERATION")
+        init_method = _shared_file_url(config, job_id, *(os.environ.get(name, "0") for name in counters))
     else:
         port = os.environ.get("MASTER_PORT", DISTRIBUTED_PORT)
         init_method = f"tcp://{_first_host(node_list)}:{port}"
@@ -183,7 +206,7 @@ def _first_host(node_list: str) -> str:
 
 
 def _shared_file_url(config: Config, *job_identifiers: str) -> str:
-    """Return the URL of the rendezvous file. `job_identifiers` make the name unique to a job and its restart."""
+    """Return the URL of the rendezvous file. `job_identifiers` make the name unique to one start of the ranks."""
     directory = os.path.abspath(config.shared_file_dir or "")
     if not os.path.isdir(directory):
         raise ConfigError(f"config field shared_file_dir={config.shared_file_dir!r}: there is no such directory")

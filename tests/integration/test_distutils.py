@@ -44,6 +44,32 @@ def test_every_check_holds_with_the_variables_of_torchrun():
     distutils.cleanup()
 
 
+@pytest.mark.ranks(2, backend=None)
+def test_fairchems_whole_config_receives_the_local_rank():
+    fields = {"submit": False, "summit": False, "world_size": 2, "distributed_backend": "gloo", "optim": {"lr": 0.1}}
+    for _ in ("a new group", "the existing group"):
+        config = dict(fields)
+        distutils.setup(config)
+        assert config == {**fields, "local_rank": distutils.get_rank()}
+        assert distutils.get_device_for_local_rank() == "cpu"
+
+
+def sum_after_a_killed_generation(directory: str) -> int:
+    context = raylaunch.get_context()
+    distutils.setup({**CONFIG, "init_method": "file", "shared_file_dir": directory, "timeout": 0.5})
+    total = distutils.all_reduce(1)
+    if context.restart_count == 0:
+        os._exit(1)
+    return total
+
+
+@pytest.mark.nightly
+def test_a_restart_does_not_meet_in_the_file_of_a_killed_generation(one_node, start, tmp_path):
+    options = {"num_workers": 3, "resources_per_worker": {"CPU": 0.5}, "backend": None, "max_restarts": 1}
+    run = start(sum_after_a_killed_generation, args=(str(tmp_path),), **options, **light_forks(__name__))
+    assert list(run.result()) == [3, 3, 3]
+
+
 @pytest.mark.nightly
 def test_every_check_holds_in_a_script(one_node, tmp_path):
     (tmp_path / "train.py").write_text(
@@ -70,7 +96,8 @@ def test_every_check_holds_in_a_run(one_node, start):
 
 
 @pytest.mark.ranks(1, 2, 4, backend=None)
-def test_setup_forms_another_group_after_cleanup(tmp_path):
+def test_setup_forms_another_group_after_cleanup(tmp_path, monkeypatch):
+    monkeypatch.delenv("MASTER_ADDR")  # With a launcher's address, the ranks wouldn't meet in a file.
     rank = int(os.environ["RANK"])
     size = int(os.environ["WORLD_SIZE"])
     config = {**CONFIG, "world_size": size, "init_method": "file", "shared_file_dir": str(tmp_path)}
@@ -105,20 +132,22 @@ def test_slurm_gives_timeout_and_file_name(tmp_path, tmp_path_factory, monkeypat
     for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR"):
         monkeypatch.delenv(name)
     os.environ.update(SLURM_PROCID=rank, SLURM_LOCALID="0", SLURM_NTASKS="2", SLURM_JOB_ID="slurm-7")
-    os.environ.update(SLURM_STEP_NODELIST="n[1-2]", SLURM_JOB_NODELIST="n[1-9]")
+    os.environ.update(SLURM_STEP_NODELIST="n[1-2]", SLURM_JOB_NODELIST="n[1-9]", SLURM_STEP_ID="3")
     scontrol = tmp_path_factory.mktemp("bin") / "scontrol"
     scontrol.write_text('#!/bin/sh\n[ "$*" = "show hostnames n[1-2]" ] && printf "127.0.0.1\\n127.0.0.2\\n"\n')
     scontrol.chmod(0o755)
     monkeypatch.setenv("PATH", str(scontrol.parent), prepend=":")
 
-    distutils.setup({**CONFIG, "submit": True, "world_size": 2, "timeout": 0.5})
+    config = {**CONFIG, "submit": True, "world_size": 2, "timeout": 0.5}
+    distutils.setup(config)
+    assert (config["rank"], config["local_rank"]) == (int(rank), 0)
     run_checks(int(rank), 2)
     assert timeout_of_the_group() == 30
     distutils.cleanup()
 
     distutils.setup({**CONFIG, "submit": True, "init_method": "file", "shared_file_dir": str(tmp_path)})
     assert distutils.all_reduce(1) == 2
-    assert [path.name for path in tmp_path.iterdir()] == [".distributed-shared-file-0-slurm-7-0"]
+    assert [path.name for path in tmp_path.iterdir()] == [".distributed-shared-file-0-slurm-7-0-3-0"]
 
 
 @pytest.fixture

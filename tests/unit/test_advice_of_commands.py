@@ -104,7 +104,6 @@ def test_the_advised_parameter_is_accepted(wrong, pattern, corrected, monkeypatc
         ({"distributed_backend": ""}, r"such as ('\w+')", "{{'distributed_backend': {}}}"),
         ({"world_size": 2}, r"use (\w+) to", "{{'world_size': {}}}"),
         ({"submit": True}, r"set submit=(\w+)", "{{'submit': {}}}"),
-        ({"timout": 1}, r"did you mean ('\w+')", "{{{}: 1}}"),
         ({"init_method": "file"}, r"needs (\w+)", "{{'init_method': 'file', '{}': '.'}}"),
     ],
 )
