@@ -47,13 +47,14 @@ class ElasticLauncher(RankInfo):
             otherwise. If None, no process group is initialized.
         nnodes: The number of nodes, as 'N' or 'MIN:MAX'.
         rdzv_id: The run's ID. The default, 'none', generates a random ID.
-        rdzv_endpoint: Ignored, because raylaunch performs the rendezvous through Ray.
-        rdzv_backend: Ignored, but an unknown backend is an error.
+        rdzv_endpoint: The rendezvous happens in Ray instead. If `nnodes` allows several nodes, an endpoint other than
+            localhost requires RAY_ADDRESS or an open connection to Ray, because each node would otherwise train alone.
+        rdzv_backend: As in torch, `node_rank` and `master_addr` are read only if the backend is 'static'.
         rdzv_configs: Rendezvous settings in torchrun's format, 'key=value,...'. Only the timeouts have an effect.
         standalone: If True, `nnodes` must be 1. The parameter has no other effect.
         role: The name of the workers' role, which the ranks see as ROLE_NAME.
-        node_rank: Ignored, because raylaunch assigns the ranks.
-        master_addr: Ignored. The address of rank 0's node is used.
+        node_rank: Must be 0 if `nnodes` allows several nodes, because one launcher starts the ranks of all nodes.
+        master_addr: The default host of `rdzv_endpoint`. The ranks always use the address of rank 0's node.
         master_port: Ignored. Rank 0 binds a free port.
         max_restarts: The number of restarts allowed without progress, or -1 for no limit. The count is reset whenever
             `State` or `Context.progress` reports a new highest step.
@@ -304,7 +305,7 @@ class ElasticLauncher(RankInfo):
             return eager.resolve_local_device(devices)
         min_nodes, _ = self._params.node_range
         needs_nodes = devices.needs_nodes or devices.kind == "cuda"
-        nodes = rank_launch.fetch_node_resources() if needs_nodes else []
+        nodes = rank_launch.fetch_node_resources(self._params) if needs_nodes else []
         return resolve(devices, nodes, min_nodes)
 
     @property

@@ -221,7 +221,7 @@ def launch_agent(
         raise RendezvousTimeoutError(str(error)) from error
     except RunFailedError as error:
         recorder.record_failure(error)
-        _put_metrics(plan, outcome="failed", restarts=0)
+        _put_metrics(plan, outcome="failed", restarts=error.restarts)
         torch_error = child_failed_error(plan.command.target, error)
         if torch_error is None:
             raise
@@ -373,21 +373,9 @@ def _process_failure(error: RunFailedError, failure: Failure) -> ProcessFailure:
 @contextlib.contextmanager
 def _ray_connection(config: torch_api.LaunchConfig, options: Options) -> Iterator[None]:
     """Connect to Ray in the same way as `raylaunch.run`. The connection stays open after the block."""
-    from raylaunch._internal.core.driver.connection import connect
+    from raylaunch._internal.core.driver.connection import connect_launcher
 
-    host = config.rdzv_endpoint.rpartition(":")[0] or config.rdzv_endpoint
-    expects_other_hosts = config.max_nodes > 1 and host not in ("", "localhost", "127.0.0.1", "[::1]")
-
-    def refuse_to_train_alone() -> None:
-        if expects_other_hosts:
-            raise ConfigError(
-                f"rdzv_endpoint={config.rdzv_endpoint!r}: no Ray cluster is named, so each node would train alone."
-                " Set RAY_ADDRESS=auto if the nodes share a cluster, or start this program on each node with"
-                f" `raylaunch cluster --rdzv-endpoint={config.rdzv_endpoint} -- python PROGRAM`"
-            )
-
-    # A cluster that is merely found on this host may be a platform's own Ray.
-    connect(options, may_search=not expects_other_hosts, before_start=refuse_to_train_alone)
+    connect_launcher(options, endpoint=config.rdzv_endpoint, max_nodes=config.max_nodes)
     yield
 
 

@@ -131,12 +131,15 @@ def test_a_script_restarts_without_its_directory_and_has_its_own_exit_code(confi
     link.symlink_to(project)
     monkeypatch.chdir(link)
     monkeypatch.setenv("PWD", str(link))
+    metrics = {}
+    monkeypatch.setattr("torch.distributed.elastic.metrics.put_metric", metrics.__setitem__)
 
     with pytest.raises(ChildFailedError) as raised:
         elastic_launch(config(nproc_per_node=1, max_restarts=1), sys.executable)(str(script), str(tmp_path))
 
     rank, first = raised.value.get_first_failure()
     assert (rank, first.exitcode) == (0, 7)
+    assert metrics["workers.default_role.run_failed_with_retries"] == 1
     assert json.loads((tmp_path / "seen-1").read_text()) == [str(project), str(link)]
     directory, pwd = json.loads((tmp_path / "seen-2").read_text())
     assert pwd == directory

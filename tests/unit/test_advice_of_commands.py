@@ -92,7 +92,7 @@ def backend_of(parameters: str) -> str | None:
     ],
 )
 def test_the_advised_parameter_is_accepted(wrong, pattern, corrected, monkeypatch):
-    monkeypatch.setattr(rank_launch, "fetch_node_resources", lambda: [{"CPU": 8, "GPU": 4}])
+    monkeypatch.setattr(rank_launch, "fetch_node_resources", lambda params: [{"CPU": 8, "GPU": 4}])
     for one in advice(pattern, backend_of, wrong):
         backend_of(corrected.format(one))
 

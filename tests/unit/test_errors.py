@@ -231,6 +231,11 @@ def test_a_placement_timeout_is_a_timeout_error():
         raise PlacementTimeout("no room")
 
 
+def test_the_number_of_restarts_survives_a_cause_and_pickling():
+    error = combine_with_cause(RunFailedError("it failed", restarts=2), ValueError())
+    assert pickle.loads(pickle.dumps(error)).restarts == 2
+
+
 def test_an_unpicklable_cause_is_left_out():
     cause = ValueError(threading.Lock())
     again = pickle.loads(pickle.dumps(failed(cause)))

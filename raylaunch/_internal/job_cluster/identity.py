@@ -31,12 +31,18 @@ class LaunchIdentity:
     args: tuple[str, ...]
     #: The submission id of the launcher's Ray job. It is None outside a Ray job, and while launchers form a cluster.
     ray_job: str | None = None
+    #: The value of --role.
+    role: str = "default"
 
     @classmethod
-    def of(cls, *, program: str, args: Sequence[str], cwd: str, ray_job: str | None = None) -> LaunchIdentity:
+    def of(
+        cls, *, program: str, args: Sequence[str], cwd: str, ray_job: str | None = None, role: str = "default"
+    ) -> LaunchIdentity:
         cwd = os.path.realpath(cwd)
         path = os.path.realpath(os.path.join(cwd, program))
-        return cls(host=socket.gethostname(), cwd=cwd, program=program, path=path, args=tuple(args), ray_job=ray_job)
+        return cls(
+            host=socket.gethostname(), cwd=cwd, program=program, path=path, args=tuple(args), ray_job=ray_job, role=role
+        )
 
     def to_json(self) -> bytes:
         return json.dumps(asdict(self)).encode()
@@ -66,6 +72,12 @@ class LaunchIdentity:
                 f"the run id is in use by another job, so this command didn't run:{commands}Give each job its own"
                 " --rdzv-id (run_id in a LaunchConfig), or wait until the other job has ended. A run on several nodes"
                 " needs only one Ray job, because one launcher starts the ranks of all nodes."
+            )
+        if self.role != active.role:  # torchrun counts ROLE_RANK and ROLE_WORLD_SIZE separately for each role.
+            raise ConfigError(
+                f"the run has the role {active.role!r}, and this launcher has the role {self.role!r}, but raylaunch"
+                " supports only one role in a run. Give all launchers of a job the same --role (role in a"
+                " LaunchConfig), and let the program choose each node's task from GROUP_RANK."
             )
         if runs_own_command and parse_placeholders(self.args) != parse_placeholders(active.args):
             raise ConfigError(

@@ -175,7 +175,9 @@ def with_identity(command: RankCommand, function_args: Sequence[Any] = ()) -> Ra
     """Add this launcher's `LaunchIdentity` to a command. The arguments of a function aren't part of `command`."""
     args = [_describe_argument(arg) for arg in function_args] if command.entry is Entry.FUNCTION else command.args
     cwd = command.cwd or working_directory() or os.sep  # The working directory may have been deleted.
-    identity = LaunchIdentity.of(program=command.target, args=args, cwd=cwd, ray_job=ray_job_id(os.environ))
+    identity = LaunchIdentity.of(
+        program=command.target, args=args, cwd=cwd, ray_job=ray_job_id(os.environ), role=command.role
+    )
     return replace(command, launch_identity=identity.to_json())
 
 

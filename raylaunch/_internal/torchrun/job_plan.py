@@ -37,8 +37,6 @@ from raylaunch._internal.torchrun.plan import (
 )
 from raylaunch.errors import ConfigError
 
-#: torchrun's default for --master-port.
-DEFAULT_MASTER_PORT = 29500
 #: How long launchers wait for each other by default, in seconds. The first value is torch's `join_timeout`. The second
 #: value applies if Slurm has started all launchers at once, so that a longer wait would only waste the allocation.
 JOIN_SECONDS = 600.0
@@ -103,7 +101,9 @@ def job_for_run(args: argparse.Namespace, plan: Plan, environ: Mapping[str, str]
         args,
         environ,
         command=driver,
-        identity=LaunchIdentity.of(program=args.training_script, args=args.training_script_args, cwd=plan.command.cwd),
+        identity=LaunchIdentity.of(
+            program=args.training_script, args=args.training_script_args, cwd=plan.command.cwd, role=args.role
+        ),
         min_nodes=minimum if counts_nodes else 1,
         max_nodes=1 if plan.standalone else maximum,
     )
@@ -270,7 +270,9 @@ def _named_endpoint(args: argparse.Namespace, *, in_step: bool) -> Endpoint | No
         return Endpoint.parse(args.rdzv_endpoint)
     has_master_addr = not isinstance(args.master_addr, DefaultText)
     if has_master_addr or (_static_node_rank(args) is not None and not in_step):
-        return Endpoint(host=str(args.master_addr).strip("[]"), port=args.master_port or DEFAULT_MASTER_PORT)
+        return Endpoint(
+            host=str(args.master_addr).strip("[]"), port=args.master_port or rendezvous_options.DEFAULT_MASTER_PORT
+        )
     return None
 
 

@@ -1,7 +1,8 @@
 """Interprets torchrun's rendezvous options for `raylaunch run`, `elastic_launch` and `ElasticLauncher`.
 
-raylaunch's coordinator replaces torch's rendezvous backends, so only the rendezvous id and a few timeouts have an
-effect. The other settings are accepted so that existing command lines keep working.
+raylaunch's coordinator replaces torch's rendezvous backends, so a run uses only the rendezvous id and a few timeouts.
+Launchers that form their own cluster also use the endpoint, the node's rank and `is_host` (see `job_plan.py`). The
+other settings are accepted so that existing command lines keep working.
 """
 
 from __future__ import annotations
@@ -16,12 +17,15 @@ from raylaunch._internal.text import spelling_hint
 from raylaunch._internal.torchrun import values
 from raylaunch.errors import ConfigError
 
-#: The accepted values of --rdzv-backend. They are equivalent, because the coordinator always performs the rendezvous.
+#: torchrun's default for --master-port.
+DEFAULT_MASTER_PORT = 29500
+#: The accepted values of --rdzv-backend. The coordinator always performs the rendezvous. As under torchrun, only the
+#: static backend, which is the default, uses --node-rank.
 BACKENDS = ("", "static", "c10d", "ray")
 #: Maps the keys of --rdzv-conf in torch 2.13 to fields of `Timeouts`. If two keys set the same field, the key that is
 #: listed later takes precedence.
 TIMEOUT_FIELDS = {"timeout": "placement", "join_timeout": "placement", "last_call_timeout": "last_call"}
-#: The keys of --rdzv-conf that are accepted but have no effect.
+#: The keys of --rdzv-conf that are accepted but have no effect on a run. `is_host` chooses the head of a job.
 IGNORED_KEYS = (
     "close_timeout",
     "heartbeat_timeout",

@@ -7,6 +7,8 @@ import inspect
 import os
 import pickle
 import re
+import subprocess
+import sys
 
 import pytest
 
@@ -225,3 +227,22 @@ def test_there_is_always_a_current_launcher():
 def test_impossible_devices_are_refused_before_the_start(launcher, words):
     with pytest.raises(ConfigError, match=re.escape(words)):
         launcher(print)
+
+
+LAUNCHES_ON_ONE_OF_SEVERAL_NODES = """
+import pytest
+from raylaunch import ConfigError, ElasticLauncher
+
+for devices in ("cpu", "auto"):  # With "auto", the launcher connects earlier, to look for GPUs.
+    for parameters, advice in (
+        ({"rdzv_endpoint": "192.0.2.1:29400", "rdzv_backend": "c10d"}, "cluster --rdzv-endpoint=192.0.2.1:29400"),
+        ({"master_addr": "192.0.2.1", "master_port": 1234}, "cluster --rdzv-endpoint=192.0.2.1:1234"),
+        ({"node_rank": 1}, "node_rank=1.*raylaunch cluster"),
+    ):
+        with pytest.raises(ConfigError, match=advice):
+            ElasticLauncher(devices, nnodes="1:4", **parameters)(print)
+"""
+
+
+def test_a_launcher_that_expects_other_launchers_does_not_train_alone(empty_machine):
+    subprocess.run([sys.executable, "-c", LAUNCHES_ON_ONE_OF_SEVERAL_NODES], check=True)

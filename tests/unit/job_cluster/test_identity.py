@@ -7,6 +7,8 @@ from dataclasses import replace
 import pytest
 
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
+from raylaunch._internal.torchrun.parser import parse
+from raylaunch._internal.torchrun.plan import plan
 from raylaunch.errors import ConfigError
 
 
@@ -78,3 +80,13 @@ def test_only_a_launcher_of_the_same_ray_job_follows(tmp_path, other_job):
 def test_an_identity_survives_json(tmp_path):
     original = identity("train.py --name=größe", tmp_path / "not-utf8-\udcff")
     assert LaunchIdentity.from_json(original.to_json()) == original
+
+
+def test_a_launcher_with_another_role_is_refused_on_an_existing_cluster():
+    def with_role(role):
+        args = parse(["--nnodes=2", "--rdzv-id=job", f"--role={role}", "train.py"])
+        return LaunchIdentity.from_json(plan(args, {}, "/").command.launch_identity)
+
+    assert with_role("trainer").check_may_follow(with_role("trainer")) == ""
+    with pytest.raises(ConfigError, match=r"trainer.*reader.*--role"):
+        with_role("reader").check_may_follow(with_role("trainer"))

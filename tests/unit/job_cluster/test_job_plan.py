@@ -207,6 +207,8 @@ def test_an_address_that_other_hosts_cannot_use_is_not_the_nodes_address(host):
         ("--nnodes=4:8 --rdzv-id=a", "--nnodes=4:8 --rdzv-id=a", "42", False),
         ("--nnodes=4 --rdzv-id=a", "--nnodes=4 --rdzv-id=b", "41", True),
         ("--nnodes=4 --nproc-per-node=1", "--nnodes=4 --nproc-per-node=2", "41", True),
+        ("--nnodes=4 --role=trainer", "--nnodes=4 --role=trainer --node-rank=1", "41", False),
+        ("--nnodes=4 --role=trainer", "--nnodes=4 --role=reader --node-rank=1", "41", True),
     ],
 )
 def test_a_follower_joins_only_its_own_job(head_options, own_options, own_slurm_job, is_refused):

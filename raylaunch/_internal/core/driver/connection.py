@@ -134,6 +134,27 @@ def connect(
     restore_in_forks(signal.SIGTERM, original_handler)
 
 
+def connect_launcher(options: Options, *, endpoint: str, max_nodes: int) -> None:
+    """Connect like `connect`, for a program that may expect to meet its copies on other hosts at torch's `endpoint`.
+
+    Raises:
+        ConfigError: The program expects other hosts, but the user has named no cluster.
+    """
+    host = endpoint.rpartition(":")[0] or endpoint
+    expects_other_hosts = max_nodes > 1 and host not in ("", "localhost", "127.0.0.1", "[::1]")
+
+    def refuse_to_train_alone() -> None:
+        if expects_other_hosts:
+            raise ConfigError(
+                f"the nodes are meant to meet at {endpoint}, but no Ray cluster is named, so each node would train"
+                " alone. If the nodes share a cluster, start this program once, with RAY_ADDRESS=auto. Otherwise,"
+                f" start it on each node with `raylaunch cluster --rdzv-endpoint={endpoint} -- python PROGRAM`"
+            )
+
+    # A cluster that is merely found on this host may be a platform's own Ray.
+    connect(options, may_search=not expects_other_hosts, before_start=refuse_to_train_alone)
+
+
 def _connection_id() -> tuple[str, str]:
     context = ray.get_runtime_context()
     return context.get_session_name(), context.get_job_id()

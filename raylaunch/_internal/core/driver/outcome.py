@@ -48,7 +48,7 @@ def build_error(
     failures = {failure.rank: failure for failure in finish.failures if failure.rank is not None}
     message = f"{finish.reason}\n{shortage}" if shortage else finish.reason
     error_class = PlacementTimeout if finish.outcome is Outcome.NO_ROOM else RunFailedError
-    error = error_class(message, finish.root_cause, failures, run_id, journal)
+    error = error_class(message, finish.root_cause, failures, run_id, journal, restarts=finish.restarts)
     return combine_with_cause(error, _load_exception(exception))
 
 
