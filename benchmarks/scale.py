@@ -25,6 +25,7 @@ from unittest.mock import patch
 import psutil
 import ray
 
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.driver import executor, nodes, placement
 from raylaunch._internal.core.driver.loop import DriverLoop
 from raylaunch._internal.core.driver.runner import execute_run
@@ -51,7 +52,7 @@ PROCESS_SECONDS = 5.0
 #: The time for which the idle run is measured, in seconds.
 IDLE_SECONDS = 20.0
 CONNECTION_CLOSED = Ending(
-    EndKind.RAISED, error_type="RuntimeError", message="Connection closed by peer", _collateral=True
+    EndKind.RAISED, error_type="RuntimeError", message="Connection closed by peer", _cause=Cause.LOST_PEER
 )
 
 

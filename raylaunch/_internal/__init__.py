@@ -8,5 +8,7 @@
     cli/           the other subcommands
     ranks_marker/  `pytest.mark.ranks`, which needs no Ray
 
+`causes.py` has the table that says what each failure means, and `classification.py` finds an exception's row.
+
 ARCHITECTURE.md suggests an order in which to read the files.
 """

@@ -91,7 +91,7 @@ def failure_to_report(error: RunFailedError) -> Failure | None:
         return error.root_cause
     skip_types = [f"{cls.__module__}.{cls.__name__}" for cls in (Skipped, XFailed)]
     for failure in error.failures.values():
-        if failure.ending.error_type not in ("", *skip_types) and not failure.ending._collateral:
+        if failure.ending.error_type not in ("", *skip_types) and not failure.ending._cause.is_collateral:
             return failure
     return None
 
@@ -101,7 +101,7 @@ def describe_failure(
 ) -> None:
     """Make a report show the test's own frames, the traceback of the failed rank, and the output of that rank."""
     summary = error.message
-    if failure.ending._fatal and failure.ending.error_type:
+    if failure.ending._cause.is_fatal and failure.ending.error_type:
         summary = f"rank {failure.rank} {failure.ending.describe()}"
     rank_traceback = _PYTEST_FRAME.sub("", failure.ending.traceback)
 

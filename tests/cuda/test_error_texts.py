@@ -9,24 +9,25 @@ from pathlib import Path
 import pytest
 import torch
 
+from raylaunch._internal import classification
 from raylaunch._internal.core.coordinator import root_cause
-from raylaunch._internal.core.rank import collateral, process_group
+from raylaunch._internal.core.rank import process_group
 from tests.helpers.harness import light_forks
 
 #: The texts that raylaunch knows for each kind of error. Each release of torch must have one of them.
 KINDS = {
-    "NCCL's watchdog": tuple(collateral._WATCHDOG_MESSAGES),
+    "NCCL's watchdog": tuple(classification._WATCHDOG_MESSAGES),
     "NCCL's timeout": root_cause._NCCL_TIMED_OUT,
     "the store's timeout": (root_cause._STORE_TIMED_OUT,),
     "gloo's source files": ("/gloo/",),
-    "gloo's lost peer": collateral._GLOO_COLLATERAL,
+    "gloo's lost peer": classification._GLOO_COLLATERAL,
     "gloo's interface": (process_group._NO_ADDRESS,),
-    **collateral._LOCAL_FAULTS,
+    **classification._LOCAL_FAULTS,
 }
 LIB = Path(torch.__file__).with_name("lib")
 LIBRARIES = [LIB / "libc10_cuda.so", LIB / "libtorch_cpu.so", LIB / "libtorch_cuda.so"]
 if torch.__version__ >= "2.16":  # its NCCL backend passes on NCCL's own texts
-    KINDS["NCCL's RuntimeErrors"] = collateral._NCCL_RUNTIME_ERROR
+    KINDS["NCCL's RuntimeErrors"] = classification._NCCL_RUNTIME_ERROR
     LIBRARIES.append(LIB.parents[1] / "nvidia/nccl/lib/libnccl.so.2")
 
 
@@ -51,7 +52,7 @@ def test_the_watchdogs_reason_is_reported(start, nodes, code, name, is_collatera
 
     ending = start(train, **light_forks()).error().root_cause.ending
     assert name in ending.message
-    assert ending._collateral is is_collateral
+    assert ending._cause.is_collateral is is_collateral
 
 
 @pytest.mark.nightly

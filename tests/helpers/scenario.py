@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator.decisions.spares import SECONDS_AFTER_FIRST_STEP, SECONDS_WITHOUT_STEPS
 from raylaunch._internal.core.coordinator.machine import Coordinator, Decision
 from raylaunch._internal.core.coordinator.state import Phase
@@ -27,9 +28,9 @@ SIGABRT = Ending(EndKind.SIGNALED, signal=6)
 KILLED = Ending(EndKind.KILLED)
 OUT_OF_MEMORY = Ending(EndKind.NODE_OUT_OF_MEMORY)
 NODE_LOST = Ending(EndKind.NODE_LOST)
-CLOSED = Ending(EndKind.RAISED, error_type="RuntimeError", message="Connection closed by peer", _collateral=True)
+CLOSED = Ending(EndKind.RAISED, error_type="RuntimeError", message="Connection closed by peer", _cause=Cause.LOST_PEER)
 RAISED = Ending(EndKind.RAISED, error_type="ValueError", message="no such column")
-FATAL = Ending(EndKind.RAISED, error_type="KeyError", message="'model'", _fatal=True)
+FATAL = Ending(EndKind.RAISED, error_type="KeyError", message="'model'", _cause=Cause.NO_RETRY)
 
 
 class Scenario:

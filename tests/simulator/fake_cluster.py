@@ -14,10 +14,11 @@ import random
 from collections.abc import Callable
 from typing import Any
 
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.plugins.hangs.commands import KeepStacks
-from raylaunch.errors import UNHEALTHY, Ending, EndKind
+from raylaunch.errors import Ending, EndKind
 from tests.simulator.fake_memory import FakeMemory
 from tests.simulator.fake_parts import (
     CONNECTION_CLOSED,
@@ -177,11 +178,15 @@ class FakeCluster:
     def _ready(self, worker: FakeWorker) -> None:
         if self.cannot_work > 0:
             self.cannot_work -= 1
-            self.fail(worker, Ending(EndKind.CANNOT_WORK, message="torch is 2.12 here, 2.13 there", _fatal=True))
+            self.fail(
+                worker, Ending(EndKind.CANNOT_WORK, message="torch is 2.12 here, 2.13 there", _cause=Cause.WRONG_SETUP)
+            )
         elif worker.checked and self.bad_nodes.get(worker.node, 0) > 4:  # the check doesn't find everything
-            self.fail(worker, Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="GPU 3 computes wrong results"))
+            self.fail(
+                worker, Ending(EndKind.CANNOT_WORK, message="GPU 3 computes wrong results", _cause=Cause.UNHEALTHY_NODE)
+            )
         elif self.clock.now < self.no_script_until:
-            self.fail(worker, Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="no script", _fatal=True))
+            self.fail(worker, Ending(EndKind.CANNOT_WORK, message="no script", _cause=Cause.UNFIT_NODE))
         elif self.start_fails > 0:
             self.start_fails -= 1
             if self.clock.rng.random() < 0.5:
@@ -362,7 +367,7 @@ class FakeCluster:
             return
         generation.broken = True
         audible = by is not None and not (by.cut or by.frozen or by.killed)
-        if ending is not None and audible and not ending._collateral and ending.kind in KNOWABLE:
+        if ending is not None and audible and not ending._cause.is_collateral and ending.kind in KNOWABLE:
             generation.cause = ending
         for worker in generation.members:
             if worker.alive and worker.state in ("joining", "running"):

@@ -8,16 +8,17 @@ import random
 from collections.abc import Callable
 from typing import Any
 
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.protocol.events import Event
 from raylaunch.errors import Ending, EndKind
 
 #: What a worker reports when a peer has gone.
 CONNECTION_CLOSED = Ending(
-    EndKind.RAISED, error_type="RuntimeError", message="Connection closed by peer", _collateral=True
+    EndKind.RAISED, error_type="RuntimeError", message="Connection closed by peer", _cause=Cause.LOST_PEER
 )
 #: What a worker reports when it has waited for its peers in vain.
 GROUP_TIMEOUT = Ending(
-    EndKind.RAISED, error_type="DistBackendError", message="timed out waiting for peers", _collateral=True
+    EndKind.RAISED, error_type="DistBackendError", message="timed out waiting for peers", _cause=Cause.LOST_PEER
 )
 
 #: Endings that can't be taken for a consequence of another's.

@@ -13,6 +13,8 @@ import urllib.error
 
 import pytest
 
+from raylaunch._internal.causes import Cause
+from raylaunch._internal.classification import ending_of
 from raylaunch.errors import (
     MESSAGE_LIMIT,
     TRACEBACK_LIMIT,
@@ -24,7 +26,6 @@ from raylaunch.errors import (
     RunPausedError,
     RunStoppedError,
     combine_with_cause,
-    ending_of,
 )
 from tests.helpers.messages import message_pattern
 
@@ -218,12 +219,13 @@ def test_every_kind_of_failed_run_pickles(kind):
 def test_only_errors_of_the_system_the_devices_and_the_network_are_transient():
     import torch
 
-    transient = [ConnectionResetError, torch.OutOfMemoryError, torch.AcceleratorError, torch.distributed.DistStoreError]
+    transient = [ConnectionResetError, torch.OutOfMemoryError, torch.AcceleratorError]
     for kind in [*transient, KeyError, RuntimeError]:
-        assert ending_of(kind("text"))._is_transient == (kind in transient)
+        assert (ending_of(kind("text"))._cause is Cause.SYSTEM_ERROR) == (kind in transient)
+    assert ending_of(torch.distributed.DistStoreError("failed to listen"))._cause is Cause.SYSTEM_ERROR
     wrapper = RuntimeError("no connection")
     wrapper.__cause__ = ConnectionRefusedError()
-    assert ending_of(wrapper)._is_transient
+    assert ending_of(wrapper)._cause is Cause.SYSTEM_ERROR
 
 
 def test_a_placement_timeout_is_a_timeout_error():
@@ -282,7 +284,7 @@ def test_an_exit_code_is_a_plain_number():
         (Ending(EndKind.EXITED, exit_code=3), "code 3"),
         (Ending(EndKind.RAISED, error_type="ValueError", message="no\nmore"), "ValueError: no"),
         (
-            Ending(EndKind.RAISED, error_type="RuntimeError", message="[a/b.cc:5] gone", _collateral=True),
+            Ending(EndKind.RAISED, error_type="RuntimeError", message="[a/b.cc:5] gone", _cause=Cause.LOST_PEER),
             "peer ... RuntimeError: gone",
         ),
     ],

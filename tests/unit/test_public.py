@@ -17,6 +17,7 @@ import pytest
 
 import raylaunch
 from raylaunch._internal import cli
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator import journal
 from raylaunch._internal.core.coordinator.machine import Coordinator
 from raylaunch._internal.core.protocol.events import BundlesPlaced, RunRequested, Tick
@@ -59,8 +60,8 @@ def test_users_can_import_the_types_that_they_receive() -> None:
         assert (received_types(value) & own_classes) - set(exported) == set(), name
 
 
-def test_the_flags_of_an_ending_reach_the_journal_but_not_the_user() -> None:
-    ending = raylaunch.Ending(raylaunch.EndKind.RAISED, _collateral=True, _is_permanent=True, _is_transient=True)
+def test_the_cause_of_an_ending_reaches_the_journal_but_not_the_user() -> None:
+    ending = raylaunch.Ending(raylaunch.EndKind.RAISED, _cause=Cause.LOST_PEER)
     public_names = {name for name in dir(ending) if not name.startswith("_")}
     assert public_names == {"kind", "exit_code", "signal", "error_type", "message", "traceback", "pid", "describe"}
     assert repr(ending) == repr(raylaunch.Ending(raylaunch.EndKind.RAISED))

@@ -18,8 +18,8 @@ from typing import Any
 import pytest
 
 from raylaunch._internal import pytest_private, torch_private
+from raylaunch._internal.classification import is_collateral
 from raylaunch._internal.core.protocol.commands import Assignment
-from raylaunch._internal.core.rank.collateral import is_collateral
 from raylaunch._internal.core.system.env import CUDA, THREADS, rank_env
 from raylaunch._internal.rank_coverage import RankCoverage
 

@@ -18,7 +18,6 @@ from typing import Any
 from raylaunch._internal.core.driver.console_logging import recent_output
 from raylaunch._internal.core.system import shared_folders
 from raylaunch.errors import (
-    UNHEALTHY,
     ConfigError,
     EndKind,
     Failure,
@@ -90,7 +89,7 @@ def exit_code(error: BaseException) -> int:
 def process_exit_code(failure: Failure) -> int:
     """Return the exit code of a failed process. As in `multiprocessing` and torch, -N means signal N."""
     ending = failure.ending
-    if ending.kind is EndKind.SIGNALED and ending.signal:
+    if ending.signal:
         return -ending.signal
     if ending.kind is EndKind.NODE_OUT_OF_MEMORY:  # Ray's memory monitor sends SIGKILL.
         return -signal.SIGKILL
@@ -135,7 +134,7 @@ def _is_logged_exception(error: RunFailedError) -> bool:
     if error.root_cause is None or isinstance(error, PlacementTimeout) or not logger.isEnabledFor(logging.WARNING):
         return False
     ending = error.root_cause.ending
-    return ending.kind is EndKind.EXITED and bool(ending.error_type and ending.traceback)
+    return ending.kind is EndKind.RAISED and bool(ending.traceback)
 
 
 def failure_table(program: str, error: RunFailedError) -> str:
@@ -161,7 +160,7 @@ def _other_failure_lines(failures: list[Failure], root_cause: Failure) -> list[s
     lines = []
     for failure in failures[:MAX_OTHER_FAILURES]:
         timestamp = f"{_format_time(failure.monotonic_time)} " if failure.monotonic_time else ""
-        remark = "  <- caused by the root cause" if failure.ending._collateral else ""
+        remark = "  <- caused by the root cause" if failure.ending._cause.is_collateral else ""
         is_same_error = failure.ending.traceback and failure.ending.traceback == root_cause.ending.traceback
         description = f"rank {failure.rank} failed in the same way" if is_same_error else failure.describe()
         lines.append(f"  {timestamp}{description}, exit code {process_exit_code(failure)}{remark}")
@@ -222,12 +221,7 @@ def error_data(error: RunFailedError, failure: Failure) -> dict[str, Any]:
                 return data
 
     ending = failure.ending
-    raised_exception = ending.error_type not in ("", UNHEALTHY)
-    if raised_exception:
-        type_prefix = f"{ending.error_type}: "
-        message = type_prefix + ending.message.removeprefix(type_prefix)
-    else:
-        message = failure.describe()
+    message = f"{ending.error_type}: {ending.message}" if ending.error_type else failure.describe()
     timestamp = int(to_epoch_seconds(failure.monotonic_time))
     extra_info = {"py_callstack": ending.traceback or message, "timestamp": str(timestamp)}
     return {"message": {"message": message, "extraInfo": extra_info}}

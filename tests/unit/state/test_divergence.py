@@ -13,8 +13,9 @@ import torch.distributed as dist
 from torch import nn
 
 import raylaunch
+from raylaunch._internal.classification import ending_of
 from raylaunch._internal.core.coordinator.repeated_errors import ErrorHistory
-from raylaunch.errors import Failure, NotFiniteError, ending_of
+from raylaunch.errors import Failure, NotFiniteError
 from raylaunch.state.checkpoints.storage import CheckpointStore
 from raylaunch.state.tensors import local_shard
 from tests.helpers.trainings import AppState, train

@@ -8,6 +8,7 @@ import time
 
 import pytest
 
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.driver.console_logging import recent_output
 from raylaunch._internal.torchrun.execution import SignalExit
 from raylaunch._internal.torchrun.failure import exit_code, failure_table, needs_table, propagate_error_file
@@ -64,7 +65,7 @@ def test_the_table_begins_with_the_root_cause():
     cause = failure(
         EndKind.EXITED, 1, exit_code=3, traceback="Traceback (most recent call last):\n  boom\nValueError: x"
     )
-    other = failure(EndKind.EXITED, 0, exit_code=1, _collateral=True)
+    other = failure(EndKind.EXITED, 0, exit_code=1, _cause=Cause.LOST_PEER)
     table = failure_table("train.py", failed(cause, other, journal="/logs/job/journal.jsonl"))
     for wanted in (
         "train.py FAILED",
@@ -87,8 +88,8 @@ def test_the_table_begins_with_the_root_cause():
 def test_the_table_has_the_traceback_only_if_the_console_lacks_it(caplog):
     caplog.set_level("INFO", "raylaunch")
     lines = ["Traceback (most recent call last):\n", '  File "a.py", line 1\n', "ValueError: odd shape\n"]
-    ending = {"exit_code": 1, "error_type": "ValueError", "message": lines[-1], "traceback": "".join(lines)}
-    error = failed(*(failure(EndKind.EXITED, rank, **ending) for rank in range(4)))
+    ending = {"exit_code": 1, "error_type": "ValueError", "message": "odd shape", "traceback": "".join(lines)}
+    error = failed(*(failure(EndKind.RAISED, rank, **ending) for rank in range(4)))
     assert needs_table(error)
     assert failure_table("train.py", error).count("odd shape") == 1
     for line in lines:
@@ -103,7 +104,9 @@ def test_the_table_names_signals_and_last_lines():
 
 
 def test_the_table_of_a_thousand_ranks_is_short():
-    others = [failure(EndKind.RAISED, rank, error_type="RuntimeError", _collateral=True) for rank in range(2, 1000)]
+    others = [
+        failure(EndKind.RAISED, rank, error_type="RuntimeError", _cause=Cause.LOST_PEER) for rank in range(2, 1000)
+    ]
     table = failure_table("train.py", failed(failure(EndKind.SIGNALED, signal=9), *others))
     assert len(table.splitlines()) < 60
     assert "and 982 more" in table
@@ -115,10 +118,9 @@ def test_a_run_without_room_has_its_message():
     assert "Root cause" not in table
 
 
-@pytest.mark.parametrize("message", ["x", "ValueError: x"])  # a function's, and a command's
-def test_an_outer_launcher_gets_the_root_cause(tmp_path, monkeypatch, message):
+def test_an_outer_launcher_gets_the_root_cause(tmp_path, monkeypatch):
     monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(tmp_path / "mine.json"))
-    propagate_error_file(failed(failure(EndKind.RAISED, error_type="ValueError", message=message, traceback="Trace")))
+    propagate_error_file(failed(failure(EndKind.RAISED, error_type="ValueError", message="x", traceback="Trace")))
     found = json.loads((tmp_path / "mine.json").read_text())["message"]
     assert found["message"] == "ValueError: x"
     assert found["extraInfo"]["py_callstack"] == "Trace"

@@ -2,7 +2,7 @@
 
 Two kinds of error end a run when they return:
 
-- A *bug* is an exception that a training function raises, unless it is `Ending._is_transient`. The bug has returned if
+- A *bug* is an exception that a training function raises, unless the system has caused it. The bug has returned if
   the same exception comes from the same lines, and the run has made no progress in between. gloo's abort after
   mismatched collectives is a bug too. An exception that only one node has raised may be a fault of that node, so it
   is left to `decisions/exclusion.py` if the run could replace the node. `retry_repeated_exceptions` disables this
@@ -23,8 +23,9 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from raylaunch._internal.causes import Cause, Origin, Remedy
 from raylaunch._internal.core.protocol.events import StateUsed
-from raylaunch.errors import COLLECTIVE_MISMATCH, Ending, EndKind, Failure
+from raylaunch.errors import Ending, EndKind, Failure
 
 _FRAME = re.compile(r'^  File ".*", line \d+', re.MULTILINE)
 #: Matches the address in the `repr` of an object, which differs between processes.
@@ -83,14 +84,13 @@ class ErrorHistory:
     def record(self, failure: Failure, *, next_generation: int, can_replace_node: bool = False) -> str | None:
         """Record a rank's failure. If the failure repeats an earlier error, return why the run must end."""
         ending = failure.ending
-        # The exception of a script is reported as an exit.
-        is_exception = ending.kind in (EndKind.RAISED, EndKind.EXITED) and bool(ending.error_type)
-        is_mismatch = ending.error_type == COLLECTIVE_MISMATCH
-        if not (is_exception or is_mismatch) or ending._collateral:
+        cause = ending._cause
+        is_mismatch = cause is Cause.MISMATCH
+        if not (ending.kind is EndKind.RAISED or is_mismatch) or cause.is_collateral:
             return None
 
-        is_divergence = ending.error_type.endswith("NotFiniteError")  # torch's `@record` omits the class's module.
-        is_transient = ending._is_transient and not is_divergence
+        is_divergence = cause is Cause.DIVERGENCE
+        is_transient = cause.remedy is Remedy.RESTART
         if is_transient and failure.generation == self._transient_generation:
             return None  # Another rank has reported the same incident, perhaps before the next generation began.
         is_first = not self.has_unresolved_exception
@@ -106,19 +106,19 @@ class ErrorHistory:
             )
             return self._record_divergence(divergence, generation=failure.generation)
 
-        is_bug = is_mismatch or (ending.kind is EndKind.RAISED and not ending._is_transient)
+        is_bug = cause.remedy is Remedy.RESTART_UNTIL_REPEATED and not is_divergence
         if not is_bug or self._retry_repeated_exceptions:
             return None
 
         # gloo aborts in the background, so the rank and its line may vary for the same mismatch.
-        identity = (COLLECTIVE_MISMATCH,) if is_mismatch else _identity(ending)
+        identity = (cause,) if is_mismatch else _identity(ending)
         bug = self._bugs.setdefault(identity, _Bug(next_generation=next_generation, nodes=set()))
         bug.nodes.add(failure.node)
-        may_be_bad_node = can_replace_node and len(bug.nodes) == 1 and not is_mismatch
+        may_be_bad_node = can_replace_node and len(bug.nodes) == 1 and cause.origin is not Origin.PROGRAM
         if failure.generation < bug.next_generation or may_be_bad_node:
             return None
-        cause = "gloo has aborted in this way" if is_mismatch else "the same line has raised this exception"
-        return f"{cause} twice without progress (to retry it, pass retry_repeated_exceptions=True)"
+        event_text = "gloo has aborted in this way" if is_mismatch else "the same line has raised this exception"
+        return f"{event_text} twice without progress (to retry it, pass retry_repeated_exceptions=True)"
 
     def _record_divergence(self, divergence: _Divergence, *, generation: int) -> str | None:
         earlier = self._divergence

@@ -6,7 +6,7 @@ code, a segmentation fault or a lost node. The order of the events doesn't ident
 node more than a second after the other ranks have noticed that their connections are broken.
 
 So the first failure opens an `Incident`, which collects further failures for a short time window. Each failure has a
-`_Priority`, which depends on how the worker terminated. The *root cause* is the failure with the best priority, and
+`Priority`, which the table in `causes.py` defines. The *root cause* is the failure with the best priority, and
 the order of arrival only breaks ties. The window lasts up to `LONGEST_WINDOW` while all known failures could be
 collateral, and closes soon after a primary failure has arrived. The incident is then *settled*.
 
@@ -24,21 +24,17 @@ which `run.py` computes what the failures have cost.
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from typing import NamedTuple
 
+from raylaunch._internal.causes import Cause, Origin, Priority
 from raylaunch._internal.core.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.errors import (
-    COLLECTIVE_MISMATCH,
     SHARED_MEMORY_FULL,
     SHARED_MEMORY_REMEDY,
     SIGABRT,
-    SIGKILL,
-    SIGTERM,
-    UNHEALTHY,
     Ending,
     EndKind,
     Failure,
@@ -57,73 +53,17 @@ _NCCL_TIMED_OUT = ("Watchdog caught collective operation timeout", "operation ti
 _TIMED_OUT = ("Timed out waiting", *_NCCL_TIMED_OUT)
 #: In NCCL's first collective, the ranks wait for rank 0 in torch's store, which reports the same timeout in this way.
 _STORE_TIMED_OUT = "wait timeout after"
-#: These errors involve all ranks, so the first rank to report such an error needn't have caused it.
-_COLLECTIVE_ERRORS = ("raylaunch.errors.CheckpointError", "raylaunch.errors.NotFiniteError", COLLECTIVE_MISMATCH)
-
-
-class _Priority(enum.IntEnum):
-    """How well a failure explains an incident. Lower values are better, and the first three are primary failures."""
-
-    SETUP_ERROR = 0
-    RESOURCE_LOSS = 1
-    RANK_ERROR = 2
-    #: The process is gone, but that may be the consequence of another failure.
-    TERMINATED = 3
-    #: A communication error that may have originated on this rank. See `Ending._ambiguous`.
-    AMBIGUOUS = 4
-    COLLATERAL = 5
-    NO_ERROR = 6
-
-    @property
-    def is_primary(self) -> bool:
-        return self <= _Priority.RANK_ERROR
-
-
-_PRIORITY_BY_KIND = {
-    EndKind.CANNOT_WORK: _Priority.SETUP_ERROR,
-    EndKind.NODE_LOST: _Priority.RESOURCE_LOSS,
-    EndKind.NODE_OUT_OF_MEMORY: _Priority.RESOURCE_LOSS,
-    EndKind.SIGNALED: _Priority.RANK_ERROR,
-    EndKind.RAISED: _Priority.RANK_ERROR,
-    EndKind.EXITED: _Priority.RANK_ERROR,
-    EndKind.UNRESPONSIVE: _Priority.RANK_ERROR,
-    EndKind.HUNG: _Priority.RANK_ERROR,
-    EndKind.KILLED: _Priority.TERMINATED,
-    EndKind.LEFT: _Priority.TERMINATED,
-    EndKind.TIMED_OUT: _Priority.COLLATERAL,
-    EndKind.RETURNED: _Priority.NO_ERROR,
-}
-
-
-def _priority(ending: Ending) -> _Priority:
-    if ending._collateral:
-        return _Priority.AMBIGUOUS if ending._ambiguous else _Priority.COLLATERAL
-    if ending.signal == SIGABRT:
-        # SIGABRT may be a primary failure, but torch's NCCL watchdog (2.13) also aborts ranks that have lost a peer.
-        return _Priority.TERMINATED
-    return _PRIORITY_BY_KIND[ending.kind]
 
 
 def is_primary(ending: Ending) -> bool:
     """Return whether a worker terminated in a way that can't be the consequence of another worker's failure."""
-    return _priority(ending).is_primary
-
-
-def is_external(ending: Ending) -> bool:
-    """Return whether a rank was killed from outside, or has failed because of its node."""
-    is_node_fault = ending.kind in (EndKind.NODE_LOST, EndKind.UNRESPONSIVE) or ending.error_type == UNHEALTHY
-    return is_node_fault or ending.signal in (SIGKILL, SIGTERM)
-
-
-def is_program_error(ending: Ending) -> bool:
-    """Return whether a root cause lies in the program. An abort does, if no primary failure has explained it."""
-    return (is_primary(ending) or ending.signal == SIGABRT) and not is_external(ending)
+    return ending._cause.priority.is_primary
 
 
 def may_be_lost_node(ending: Ending) -> bool:
     """Return whether the loss of a node could explain the way in which a worker terminated."""
-    stopped_answering = ending.kind in (EndKind.NODE_LOST, EndKind.UNRESPONSIVE)
-    may_have_lost_peer = ending._collateral or ending.signal == SIGABRT
+    stopped_answering = ending._cause in (Cause.LOST_NODE, Cause.FREEZE)
+    may_have_lost_peer = ending._cause.is_collateral or ending.signal == SIGABRT
     return stopped_answering or may_have_lost_peer or _is_unexplained_kill(ending)
 
 
@@ -189,7 +129,7 @@ class Incident:
         """Add a worker's failure. If the worker has already failed, keep the more informative of the two events."""
         earlier_failure = self.failures.get(worker_id)
         if earlier_failure is not None:
-            has_better_priority = _priority(failure.ending) < _priority(earlier_failure.ending)
+            has_better_priority = failure.ending._cause.priority < earlier_failure.ending._cause.priority
             if not has_better_priority and not _is_unexplained_kill(earlier_failure.ending):
                 return
             failure = replace(earlier_failure, ending=failure.ending, pid=failure.pid)
@@ -258,7 +198,7 @@ class Incident:
 
     def _explain_by_node_loss(self, failure: Failure) -> Failure:
         """Turn a failure on a lost node into a NODE_LOST failure, unless it has an explanation of its own."""
-        if failure.node not in self.lost_nodes or failure.ending._fatal or is_primary(failure.ending):
+        if failure.node not in self.lost_nodes or failure.ending._cause.is_fatal or is_primary(failure.ending):
             return failure
         return replace(failure, ending=Ending(EndKind.NODE_LOST))
 
@@ -266,28 +206,29 @@ class Incident:
         messages = (failure.ending.message for failure in self.failures.values())
         return any(fragment in message for message in messages for fragment in _TIMED_OUT)
 
-    def _effective_priority(self, failure: Failure) -> _Priority:
+    def _effective_priority(self, failure: Failure) -> Priority:
         """Return a failure's priority within this incident, where most failures of later generations are collateral."""
-        priority = _priority(failure.ending)
+        priority = failure.ending._cause.priority
         is_from_later_generation = 0 < self.generation < failure.generation
-        if is_from_later_generation and failure.ending.kind is not EndKind.NODE_LOST and not failure.ending._fatal:
-            return max(priority, _Priority.COLLATERAL)
+        cause = failure.ending._cause
+        if is_from_later_generation and cause is not Cause.LOST_NODE and not cause.is_fatal:
+            return max(priority, Priority.COLLATERAL)
         return priority
 
     def blamed_node(self) -> str | None:
         """Return the id of the node that caused the incident, or None if the failures don't point to a single node."""
         worker_id, cause = self.cause()
-        if cause.ending.error_type in _COLLECTIVE_ERRORS:
+        if cause.ending._cause.origin is Origin.PROGRAM:
             return None
         if self.compares_nodes:
             return None if self._is_raised_on_most_nodes(cause.ending.error_type) else cause.node
         nodes = {cause.node}
-        if cause.ending._ambiguous:
+        if cause.ending._cause.origin is Origin.PEER_OR_NODE:
             if self.returned_ranks:  # A rank that has left the process group explains the error just as well.
                 return None
-            nodes.update(failure.node for failure in self.failures.values() if failure.ending._ambiguous)
+            nodes.update(other.node for other in self.failures.values() if other.ending._cause is cause.ending._cause)
         else:
-            if _priority(cause.ending) >= _Priority.COLLATERAL:
+            if cause.ending._cause.priority >= Priority.COLLATERAL:
                 return None
             nodes.update(failure.node for failure in self.failures.values() if is_primary(failure.ending))
             if cause is self.absences.get(worker_id):
@@ -311,7 +252,7 @@ class Incident:
             ranks = [failure.rank for failure in node_failures if failure.rank is not None]
             if ranks:
                 text = text.replace(" lost", f" lost with {format_ranks(ranks)}", 1)
-        elif _priority(cause.ending) >= _Priority.AMBIGUOUS:
+        elif cause.ending._cause.priority >= Priority.AMBIGUOUS:
             # The failure explains little by itself, so mention the ranks that were missing from the process group.
             if self.joining_ranks:
                 text += f"; {format_ranks(self.joining_ranks)} had not joined by then"
@@ -319,7 +260,7 @@ class Incident:
                 text += f"; {format_ranks(self.returned_ranks)} had already returned and left the group"
 
         has_timed_out = any(fragment in cause.ending.message for fragment in (*_TIMED_OUT, _STORE_TIMED_OUT))
-        has_waited_too_long = has_timed_out and cause.ending._collateral and not self.joining_ranks
+        has_waited_too_long = has_timed_out and cause.ending._cause.is_collateral and not self.joining_ranks
         if has_waited_too_long or cause in self.absences.values():
             text += f"; {self.timeout_advice}"
         if SHARED_MEMORY_FULL.search(cause.ending.message):

@@ -386,7 +386,7 @@ class CoordinatorState:
             return
         worker_ids = tuple(worker.id for worker in live_workers)
         self.cluster.set_states(live_workers, WorkerState.DYING)
-        root_cause_is_unknown = cause is not None and cause._collateral
+        root_cause_is_unknown = cause is not None and cause._cause.is_collateral
         self.output.add(
             KillWorkers(
                 workers=worker_ids, collect_errors=root_cause_is_unknown, after_failure=cause is not None, delay=delay

@@ -18,11 +18,12 @@ from collections.abc import Callable
 from concurrent import futures
 from typing import IO
 
+from raylaunch._internal.causes import Origin
+from raylaunch._internal.classification import collateral_cause, is_collateral_text
 from raylaunch._internal.core.driver.console_logging import ERASE, is_terminal, recent_output
 from raylaunch._internal.core.node.rank_output import CHUNK, Filter, Merger, Output, Source
 from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.protocol.rank_command import Logs
-from raylaunch._internal.core.rank.collateral import is_collateral_text
 from raylaunch._internal.core.system.background import log_failure
 from raylaunch._internal.core.system.shared_folders import opener
 from raylaunch._internal.ray_private import PROGRESS_BAR_UPDATE
@@ -165,12 +166,12 @@ class Console:
 
 def _log_collateral_failure(source: Source, error: str) -> None:
     error_type, _, message = error.partition(": ")
-    ending = Ending(EndKind.RAISED, error_type=error_type, message=message, _collateral=True)
+    ending = Ending(EndKind.RAISED, error_type=error_type, message=message, _cause=collateral_cause(message))
     logger.info(
         "rank %d %s (traceback hidden: %s caused by another rank's failure)",
         source.rank,
         ending.describe(),
-        "possibly" if ending._ambiguous else "probably",
+        "possibly" if ending._cause.origin is Origin.PEER_OR_NODE else "probably",
     )
 
 

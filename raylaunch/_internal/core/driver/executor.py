@@ -21,6 +21,7 @@ import ray.exceptions
 from ray.util.placement_group import PlacementGroup, remove_placement_group
 
 from raylaunch._internal import ray_private
+from raylaunch._internal.causes import Cause, Remedy
 from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.driver.caller import BorrowedBundles, Caller
 from raylaunch._internal.core.driver.console import Console
@@ -44,7 +45,7 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.messages import AgentEvent, UserMessage
 from raylaunch._internal.core.system.background import Background
 from raylaunch._internal.core.system.masking import without_values
-from raylaunch.errors import UNHEALTHY, Ending, EndKind
+from raylaunch.errors import Ending, EndKind
 
 logger = logging.getLogger("raylaunch")
 
@@ -442,7 +443,7 @@ class Executor:
         self._post(event)
 
     def _record_unhealthy(self, node: str, ending: Ending) -> None:
-        if ending.error_type == UNHEALTHY and not ending._fatal:
+        if ending._cause.remedy is Remedy.EXCLUDE_NODE:
             self.unhealthy_nodes |= {node}
 
     def _on_agent_lost(self, node: str, ending: Ending) -> None:
@@ -485,7 +486,9 @@ class Executor:
                     # The driver can't unpickle the value, so a retry wouldn't help.
                     reason = getattr(error, "client_exc", None) or error
                     message = f"its return value can't be sent to the driver: {reason!r}"
-                    result = Ending(EndKind.CANNOT_WORK, message=message, traceback=str(error), _fatal=True)
+                    result = Ending(
+                        EndKind.CANNOT_WORK, message=message, traceback=str(error), _cause=Cause.WRONG_SETUP
+                    )
 
             if isinstance(result, Ending):
                 self._post(events.WorkerFailed(worker=worker, generation=generation, ending=result))

@@ -12,10 +12,11 @@ import traceback
 from dataclasses import replace
 from pathlib import Path
 
+from raylaunch._internal.causes import Cause
+from raylaunch._internal.classification import watchdog_ending
 from raylaunch._internal.core.protocol.exit_record import crash_stack
-from raylaunch._internal.core.rank.collateral import watchdog_ending
 from raylaunch._internal.core.system import shared_folders
-from raylaunch.errors import COLLECTIVE_MISMATCH, SIGABRT, Ending
+from raylaunch.errors import SIGABRT, Ending
 
 #: The size of the tail of stderr that is searched. It is large because stack dumps follow the reason.
 _SEARCH_BYTES = 200_000
@@ -52,7 +53,7 @@ def explain_abort(ending: Ending, stderr_path: str, crash_dump: str) -> Ending |
         f' the same order, with matching sizes. gloo says: "{mismatch[1].strip()}"'
     )
     stack = "".join(["Traceback (most recent call last):\n", *traceback.format_list(frames)]) if frames else ""
-    return replace(ending, error_type=COLLECTIVE_MISMATCH, message=message, traceback=stack)
+    return replace(ending, message=message, traceback=stack, _cause=Cause.MISMATCH)
 
 
 def _program_frames(stack: str) -> list[traceback.FrameSummary]:

@@ -58,6 +58,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 import ray
 
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator.root_cause import LONGEST_WINDOW
 from raylaunch._internal.core.node.borrowed_directories import clean_directory
 from raylaunch._internal.core.node.deaths import DeathMonitor
@@ -120,7 +121,7 @@ from raylaunch._internal.core.system.paths import (
     remove_old_logs,
 )
 from raylaunch._internal.options import matching_exclusion
-from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
+from raylaunch.errors import Ending, EndKind, short_id
 from raylaunch.version import versions
 
 if TYPE_CHECKING:
@@ -452,11 +453,11 @@ class NodeAgent:
         )
         if excluded_name:
             message = f"{node_label} is in exclude_nodes, as {excluded_name}"
-            return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message)
+            return Ending(EndKind.CANNOT_WORK, message=message, _cause=Cause.UNHEALTHY_NODE)
 
         conflict = rocm_conflict(self._initial_env, devices)
         if conflict:
-            return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=f"{node_label} {conflict}", _fatal=True)
+            return Ending(EndKind.CANNOT_WORK, message=f"{node_label} {conflict}", _cause=Cause.UNFIT_NODE)
 
         if self._config.command.refuses_gpu_nodes and await self._has_gpus():
             message = (
@@ -465,12 +466,12 @@ class NodeAgent:
                 " or request GPUs from Slurm with --gpus-per-node. To train on CPUs, use --no-use-gpu"
                 " (use_gpu=False in a LaunchConfig)"
             )
-            return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message, _fatal=True)
+            return Ending(EndKind.CANNOT_WORK, message=message, _cause=Cause.UNFIT_NODE)
 
         error_code = await self._cuda_error(devices)
         if error_code:
             message = f"on {node_label}, {cuda_driver.describe(error_code)}; {cuda_driver.remedy(error_code)}"
-            return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message)
+            return Ending(EndKind.CANNOT_WORK, message=message, _cause=Cause.UNHEALTHY_NODE)
 
         for plugin in self._plugins:
             if plugin.check_node is not None and (ending := await plugin.check_node(command, process, devices)):

@@ -14,8 +14,10 @@ from dataclasses import replace
 
 import ray.exceptions
 
+from raylaunch._internal.causes import Cause
+from raylaunch._internal.classification import ending_of
 from raylaunch._internal.core.node.worker import WorkerGoneError
-from raylaunch.errors import Ending, EndKind, ending_of
+from raylaunch.errors import Ending, EndKind
 
 #: Only this many characters at the start of an error message are searched for the cause.
 _SEARCH_LENGTH = 2000
@@ -47,10 +49,10 @@ def ending_from(error: BaseException) -> Ending:
     text = str(error)[:_SEARCH_LENGTH]
     is_actor_error = isinstance(error, ray.exceptions.RayActorError)
     if isinstance(error, RefusedError):
-        return Ending(EndKind.CANNOT_WORK, message=text, _fatal=True)
+        return Ending(EndKind.CANNOT_WORK, message=text, _cause=Cause.WRONG_SETUP)
     if isinstance(error, ray.exceptions.RuntimeEnvSetupError):
         message = f"the runtime_env can't be set up there: {_last_line(str(error))}"
-        return Ending(EndKind.CANNOT_WORK, message=message, traceback=str(error), _fatal=True)
+        return Ending(EndKind.CANNOT_WORK, message=message, traceback=str(error), _cause=Cause.WRONG_SETUP)
     if isinstance(error, ray.exceptions.OutOfMemoryError) or (is_actor_error and _OUT_OF_MEMORY.search(text)):
         return Ending(EndKind.NODE_OUT_OF_MEMORY, message="Ray's memory monitor killed it")
     if isinstance(error, ray.exceptions.ActorDiedError) and "creation task" in text:
@@ -87,7 +89,11 @@ def _ending_from_constructor_error(text: str) -> Ending:
         name = missing_module.group(1)
         message = f"the module {name!r} can't be imported there: install it on every node"
         return Ending(
-            EndKind.CANNOT_WORK, error_type="ModuleNotFoundError", message=message, traceback=text, _fatal=True
+            EndKind.CANNOT_WORK,
+            error_type="ModuleNotFoundError",
+            message=message,
+            traceback=text,
+            _cause=Cause.WRONG_SETUP,
         )
     return Ending(EndKind.CANNOT_WORK, message=f"it can't start there: {_last_line(text)}", traceback=text)
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import socket
 from dataclasses import dataclass
 
+from raylaunch._internal.causes import Cause
+from raylaunch._internal.classification import ending_of
 from raylaunch._internal.core.protocol.commands import Assignment
-from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
+from raylaunch.errors import Ending, EndKind
 
 
 @dataclass(frozen=True)
@@ -25,13 +27,13 @@ class RankSettings:
 def unhealthy_node_ending(host: str, reason: str) -> Ending:
     """Return the `Ending` of a worker whose node can't run a rank. `host` is the address of the node."""
     message = f"on {socket.gethostname()} ({host}): {reason}"
-    return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message, _fatal=True)
+    return Ending(EndKind.CANNOT_WORK, message=message, _cause=Cause.UNFIT_NODE)
 
 
 def unsendable_result_ending(error: BaseException) -> Ending:
     message = f"its return value can't be sent to the driver: {error!r}"
     trace = ending_of(error).traceback
-    return Ending(EndKind.CANNOT_WORK, message=message, traceback=trace, _fatal=True)
+    return Ending(EndKind.CANNOT_WORK, message=message, traceback=trace, _cause=Cause.WRONG_SETUP)
 
 
 def describe_exit_timeout(rank_label: str, *, unfinished: str, timeout: float) -> str:

@@ -15,7 +15,6 @@ Read these modules first:
 
 The other modules can be read in any order:
 
-- `collateral.py` recognizes errors that are merely the consequence of a peer's failure.
 - `current.py` has what the core shares with `raylaunch.context`.
 - `cpu_pickler.py` pickles return values, and `log_settings.py` copies the driver's logging configuration.
 - `spawn_settings.py` copies the driver's settings of `multiprocessing`.

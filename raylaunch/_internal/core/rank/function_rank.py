@@ -41,6 +41,8 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import IO, TYPE_CHECKING, Any, NamedTuple, NoReturn
 
+from raylaunch._internal.causes import Cause
+from raylaunch._internal.classification import ending_of, is_collateral
 from raylaunch._internal.core.pickling.pickled_call import Dumps, NoRetry, PayloadError, load
 from raylaunch._internal.core.protocol.agent_socket import show_message
 from raylaunch._internal.core.protocol.config import WorkerConfig
@@ -59,7 +61,6 @@ from raylaunch._internal.core.rank import (
     seeds,
     spawn_settings,
 )
-from raylaunch._internal.core.rank.collateral import is_collateral
 from raylaunch._internal.core.rank.hooks import load_rank_hooks
 from raylaunch._internal.core.rank.preload import (
     describe_import_error,
@@ -76,7 +77,7 @@ from raylaunch._internal.core.system.paths import describe_log_error
 from raylaunch._internal.core.system.timer import calling_if_slow
 from raylaunch._internal.core.system.user_forks import restore_in_forks
 from raylaunch._internal.exception_pickling import pickle_exception
-from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
+from raylaunch.errors import Ending, EndKind
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -138,7 +139,9 @@ class FunctionRank(WorkerProcess):
                 rank_dependencies = self._import_preload_modules()
         except BaseException as error:  # A module may raise anything, including SystemExit.
             message = describe_import_error(self._config.preload, error)
-            return Ending(EndKind.CANNOT_WORK, message=message, traceback=traceback.format_exc(), _fatal=True)
+            return Ending(
+                EndKind.CANNOT_WORK, message=message, traceback=traceback.format_exc(), _cause=Cause.WRONG_SETUP
+            )
         if rank_dependencies:
             details = ", ".join(f"{module} reads {variable}" for module, variable in rank_dependencies.items())
             message = f"preload: {details}, so each rank imports it itself. Remove it from preload"
@@ -272,7 +275,7 @@ class FunctionRank(WorkerProcess):
             "the program calls init_process_group, but raylaunch has already created the process group. Remove that"
             " call, or pass backend=None to keep it"
         )
-        return Ending(EndKind.CANNOT_WORK, message=message, traceback=ending.traceback, _fatal=True)
+        return Ending(EndKind.CANNOT_WORK, message=message, traceback=ending.traceback, _cause=Cause.WRONG_SETUP)
 
     def _dump_value(self, file: IO[bytes]) -> Ending | None:
         """Wait for train_fn's non-daemon threads, which may complete its return value, and pickle that value.
@@ -335,7 +338,7 @@ class FunctionRank(WorkerProcess):
             return Ending(EndKind.LEFT)
         if is_collateral(error):
             return None
-        return ending_of(error, fatal=isinstance(error, self._no_retry))
+        return ending_of(error, no_retry=self._no_retry)
 
 
 def _print_to_log(text: str) -> None:
@@ -429,15 +432,14 @@ def run_function(call: Callable[[], Any], *, no_retry: NoRetry = (), dumps: Dump
         if not is_requested_exit or isinstance(error.__context__, Exception):
             # Python sets this name for an uncaught exception. `sys.last_value` would keep the open files unflushed.
             sys.last_type = type(error)
-        collateral = is_collateral(error)
-        # gloo reports a lost peer as a RuntimeError. That must not be fatal even if `no_retry` lists RuntimeError.
-        fatal = isinstance(error, no_retry) and not collateral
-        ending = ending_of(error, collateral=collateral, fatal=fatal, skip_frames=skip_frames)
+        ending = ending_of(error, no_retry=no_retry, skip_frames=skip_frames)
         if received_sigterm and ending.kind is EndKind.EXITED:
             ending = Ending(EndKind.SIGNALED, signal=signal.SIGTERM)
 
         if _is_debugger_exit(error):
-            ending = Ending(EndKind.CANNOT_WORK, message=_DEBUGGER_ADVICE, traceback=ending.traceback, _fatal=True)
+            ending = Ending(
+                EndKind.CANNOT_WORK, message=_DEBUGGER_ADVICE, traceback=ending.traceback, _cause=Cause.WRONG_SETUP
+            )
 
         if ending.kind is EndKind.RETURNED:  # train_fn called sys.exit(0).
             return FunctionOutcome(ending)
@@ -454,12 +456,10 @@ def _is_debugger_exit(error: BaseException) -> bool:
 
 def ending_from_setup_error(error: BaseException) -> Ending:
     """Return the `Ending` of a rank that could not load its function or join the process group."""
-    ending = ending_of(error, collateral=is_collateral(error))
+    ending = ending_of(error)
     if not isinstance(error, (PayloadError, JoinSetupError, DeviceError)):
         return ending
 
     # A broken GPU affects only this node. The other errors would recur after a restart.
-    fatal = not isinstance(error, DeviceError)
-    return Ending(
-        EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=ending.message, traceback=ending.traceback, _fatal=fatal
-    )
+    cause = Cause.UNHEALTHY_NODE if isinstance(error, DeviceError) else Cause.UNFIT_NODE
+    return Ending(EndKind.CANNOT_WORK, message=ending.message, traceback=ending.traceback, _cause=cause)

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from raylaunch._internal.classification import ending_of
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.rank.hooks import RankHooks
 from raylaunch._internal.core.rank.import_hooks import when_imported
@@ -35,7 +36,7 @@ from raylaunch._internal.plugins.early_imports.rank_record import (
     read_record,
 )
 from raylaunch._internal.plugins.early_imports.rank_recorder import ImportRecorder
-from raylaunch.errors import Ending, EndKind, ending_of
+from raylaunch.errors import Ending, EndKind
 
 
 def hooks() -> RankHooks:

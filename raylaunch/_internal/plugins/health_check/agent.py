@@ -24,13 +24,14 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import IO
 
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices
 from raylaunch._internal.core.node.worker import WorkerFailedError
 from raylaunch._internal.core.protocol.commands import Process, StartWorker
 from raylaunch._internal.core.protocol.exit_record import worker_token
 from raylaunch._internal.core.protocol.messages import UserMessage
 from raylaunch._internal.core.system.paths import can_enter
-from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id, signal_name
+from raylaunch.errors import Ending, EndKind, short_id, signal_name
 
 #: How long a health check may take, in seconds.
 CHECK_SECONDS = 60.0
@@ -100,7 +101,7 @@ async def check_node(
         await asyncio.get_running_loop().run_in_executor(None, call)
     except HealthCheckFailedError as error:
         message = f"{node_name} has failed its health check: {error}"
-        return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message)
+        return Ending(EndKind.CANNOT_WORK, message=message, _cause=Cause.UNHEALTHY_NODE)
     except OSError as error:
         agent.emit(UserMessage(f"health check on {node_name} was inconclusive, so the node stays in use: {error}"))
     return None

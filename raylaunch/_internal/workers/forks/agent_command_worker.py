@@ -20,6 +20,7 @@ from typing import Any
 
 import ray
 
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.node.helper_process import read_log_tail
 from raylaunch._internal.core.node.processes import ProcessHandle, ending_from_status, kill_and_wait, wait_for_relays
 from raylaunch._internal.core.node.rank_output import Source
@@ -100,7 +101,9 @@ class CommandWorker(ForkWorker):
             forkserver = self._rank_client.forkserver if self._process.pid else self._client.forkserver
             raise WorkerFailedError(self._startup_failure(forkserver)) from None
         except ForkserverError as error:
-            raise WorkerFailedError(Ending(EndKind.CANNOT_WORK, message=str(error), _fatal=True)) from error
+            raise WorkerFailedError(
+                Ending(EndKind.CANNOT_WORK, message=str(error), _cause=Cause.WRONG_SETUP)
+            ) from error
         self._rank_client.exit_status.add_done_callback(self._kill_store_if_spare)
         return self._process
 

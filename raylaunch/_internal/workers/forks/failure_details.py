@@ -21,17 +21,19 @@ import signal
 import time
 from dataclasses import replace
 
+from raylaunch._internal.causes import Cause
+from raylaunch._internal.classification import (
+    cause_of_text,
+    ending_of,
+)
 from raylaunch._internal.core.node.aborts import explain_abort
-from raylaunch._internal.core.rank.collateral import is_collateral, is_collateral_text
 from raylaunch._internal.core.system import shared_folders
-from raylaunch.errors import TRACEBACK_LIMIT, Ending, EndKind, ending_of
+from raylaunch.errors import TRACEBACK_LIMIT, Ending, EndKind
 
 #: The suffix of the error file for the exception that a script was handling when it called `sys.exit`.
 HANDLED_SUFFIX = ".handled"
 #: The number of lines to show from the end of stderr.
 _TAIL_LINES = 40
-#: torch's `@record` stores only the name of an exception's class. An error with one of these names is permanent.
-_PERMANENT_ERRORS = ("raylaunch.errors.StateError", "raylaunch.errors.StateUsageError")
 
 
 def write_error_file(error: BaseException, path: str, *, skip_frames: int) -> None:
@@ -44,16 +46,11 @@ def write_error_file(error: BaseException, path: str, *, skip_frames: int) -> No
         path: the error file.
         skip_frames: how many frames at the beginning of the traceback belong to raylaunch.
     """
-    ending = ending_of(error, skip_frames=skip_frames, collateral=is_collateral(error))
+    ending = ending_of(error, skip_frames=skip_frames)
     extra = {
         "py_callstack": ending.traceback,
         "timestamp": str(int(time.time())),
-        "uncaught": {
-            "error_type": ending.error_type,
-            "_collateral": ending._collateral,
-            "_is_permanent": ending._is_permanent,
-            "_is_transient": ending._is_transient,
-        },
+        "uncaught": ending._cause.name,
     }
     entry = {"message": f"{ending.error_type}: {ending.message}", "extraInfo": extra}
     try:
@@ -101,25 +98,27 @@ def _explain_from_error_file(ending: Ending, error_file: str, *, is_script: bool
     if not isinstance(extra, dict):
         extra = {}
     traceback = str(extra.get("py_callstack", ""))
+    type_name, separator, message = text.partition(": ")
+    raised = replace(ending, kind=EndKind.RAISED, error_type=type_name, message=message, traceback=traceback)
     if "uncaught" in extra:
-        return replace(ending, message=text, traceback=traceback, **extra["uncaught"])
+        return replace(raised, _cause=Cause[extra["uncaught"]])
     if ending.kind is EndKind.SIGNALED:  # The program may have handled the recorded exception, and crashed later.
         return None
+    if not separator or not re.fullmatch(r"[\w.]+", type_name):
+        return replace(ending, message=text, traceback=traceback)
 
     # `@record` omits the module of the class from the message, but its traceback ends with the full name (torch 2.13).
     before_message = traceback.rpartition(text)[0]
     module_prefix = before_message.rpartition("\n")[2].rpartition(" ")[2]
-    type_match = re.match(r"([\w.]+): ", text)
-    error_type = module_prefix + type_match[1] if type_match else ""
-    collateral = is_collateral_text(text)
-    return replace(
-        ending,
-        error_type=error_type,
-        message=module_prefix + text,
-        traceback=traceback,
-        _collateral=collateral,
-        _is_permanent=error_type in _PERMANENT_ERRORS and not collateral and not is_script,
-    )
+    error_type = module_prefix + type_name
+    cause = cause_of_text(error_type, message, default=Cause.EXCEPTION)
+    recorded = replace(raised, error_type=error_type, _cause=cause)
+    return _as_handled(recorded) if is_script else recorded
+
+
+def _as_handled(ending: Ending) -> Ending:
+    """Allow a restart after an exception that the program has handled, because the exit may have another reason."""
+    return replace(ending, _cause=Cause.EXCEPTION) if ending._cause.is_fatal else ending
 
 
 def _quote_stderr(ending: Ending, stderr: str, *, handled: Ending | None) -> Ending:
@@ -129,7 +128,7 @@ def _quote_stderr(ending: Ending, stderr: str, *, handled: Ending | None) -> End
     text = shared_folders.read_tail(stderr, max_bytes=TRACEBACK_LIMIT)
     tail = "\n".join(text.splitlines()[-_TAIL_LINES:])
     if handled is not None and _is_printed(handled, text):
-        return replace(handled, traceback=tail, _is_permanent=False, _fatal=False)
+        return replace(_as_handled(handled), traceback=tail)
 
     # A full disk would explain why there is no error file. Some file systems report zero for all sizes.
     log_directory = os.path.dirname(stderr)
@@ -146,5 +145,5 @@ def _quote_stderr(ending: Ending, stderr: str, *, handled: Ending | None) -> End
 def _is_printed(exception: Ending, stderr_text: str) -> bool:
     """Return whether stderr has a line with an exception. Hydra omits the type of an error in the configuration."""
     first_line = exception.message.partition("\n")[0]
-    forms = {first_line.removesuffix(": "), first_line.partition(": ")[2]}
+    forms = {f"{exception.error_type}: {first_line}".removesuffix(": "), first_line}
     return any(line in forms for line in stderr_text.splitlines() if line)

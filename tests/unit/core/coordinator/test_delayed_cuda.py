@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator.decisions.exclusion import START_EXCLUSION_SECONDS
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
-from raylaunch.errors import UNHEALTHY, Ending, EndKind
+from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import Scenario
 
 PROBLEM = "cuInit returns 802"
@@ -57,7 +58,7 @@ def test_an_elastic_run_starts_elsewhere_and_adds_the_node_later():
 def test_a_lasting_error_is_the_first_thing_in_the_runs_error():
     scenario = with_late_node(num_workers=2)
     scenario.wait(150)
-    scenario.send(e.WorkerFailed, 2, 0, Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=PROBLEM))
+    scenario.send(e.WorkerFailed, 2, 0, Ending(EndKind.CANNOT_WORK, message=PROBLEM, _cause=Cause.UNHEALTHY_NODE))
     scenario.send(e.ClusterMeasured, 1, False, e.Growth.BY_HAND)
     scenario.wait(60)
 

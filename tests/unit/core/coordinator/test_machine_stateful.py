@@ -14,19 +14,20 @@ import hypothesis.strategies as st
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator.machine import Coordinator, Decision
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.options import RunSpec, Timeouts
 from raylaunch._internal.plugins import PLUGINS
-from raylaunch.errors import UNHEALTHY, Ending, EndKind
+from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import CLOSED, FATAL, KILLED, NODE_LOST, OUT_OF_MEMORY, RAISED, SIGKILL
 from tests.helpers.specs import make_event
 from tests.simulator.invariants import check
 from tests.simulator.witness import Witness
 
-BAD_NODE = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="GPU 3 computes wrong results")
+BAD_NODE = Ending(EndKind.CANNOT_WORK, message="GPU 3 computes wrong results", _cause=Cause.UNHEALTHY_NODE)
 FAILURES = st.sampled_from([RAISED, CLOSED, CLOSED, FATAL, BAD_NODE, Ending(EndKind.EXITED, exit_code=3)])
 LOSSES = st.sampled_from([SIGKILL, KILLED, KILLED, NODE_LOST, OUT_OF_MEMORY])
 NODES = ("a", "b", "c", "d", "e")
@@ -265,8 +266,8 @@ class AnyOrder(RuleBasedStateMachine):
     @rule(data=st.data(), ending=FAILURES)
     def a_worker_fails(self, data: st.DataObject, ending: Ending) -> None:
         worker = self.worker(data)
-        if not self.generation(worker):  # A spare has no peers whose loss it could notice.
-            ending = replace(ending, _collateral=False)
+        if ending is CLOSED and not self.generation(worker):  # A spare has no peers whose loss it could notice.
+            ending = replace(ending, _cause=Cause.EXCEPTION)
         self.send(e.WorkerFailed, worker, self.generation(worker), ending)
 
     @precondition(lambda self: self.workers)

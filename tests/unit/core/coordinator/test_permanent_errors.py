@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from raylaunch import errors
+from raylaunch._internal.classification import ending_of
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
-from raylaunch._internal.core.rank.collateral import is_collateral
 from raylaunch._internal.workers.forks.failure_details import explain_ending, write_error_file
-from raylaunch.errors import Ending, EndKind, ending_of
+from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import CLOSED, Scenario
 
 EXITED = Ending(EndKind.EXITED, exit_code=1)
@@ -29,7 +29,7 @@ def raised(error, cause=None):
 
 
 def from_a_function(error, folder):
-    return ending_of(error, collateral=is_collateral(error))
+    return ending_of(error)
 
 
 def from_our_error_file(error, folder):
@@ -76,7 +76,7 @@ def test_only_errors_that_would_recur_are_fatal(report, tmp_path):
     fatal = set()
     for name, error in {**permanent, **curable}.items():
         (tmp_path / name).mkdir()
-        if report(error, tmp_path / name)._fatal:
+        if report(error, tmp_path / name)._cause.is_fatal:
             fatal.add(name)
     assert fatal == set(permanent)
 
@@ -85,13 +85,13 @@ def test_only_errors_that_would_recur_are_fatal(report, tmp_path):
 def test_a_script_is_restarted_if_it_has_handled_the_recorded_error(tmp_path):
     from_torchs_error_file(raised(errors.StateError("there are no earlier weights")), tmp_path)
     ending = explain_ending(EXITED, str(tmp_path / "error.json"), str(tmp_path / "stderr.log"), is_script=True)
-    assert not ending._fatal
+    assert not ending._cause.is_fatal
 
 
 @pytest.mark.parametrize("report", [from_a_function, from_our_error_file])
 def test_a_subclass_is_as_permanent_as_its_base(report, tmp_path):
-    assert report(raised(type("Refused", (errors.StateError,), {})()), tmp_path)._fatal
-    assert not report(raised(type("Outage", (errors.CheckpointError,), {})()), tmp_path)._fatal
+    assert report(raised(type("Refused", (errors.StateError,), {})()), tmp_path)._cause.is_fatal
+    assert not report(raised(type("Outage", (errors.CheckpointError,), {})()), tmp_path)._cause.is_fatal
 
 
 @pytest.mark.parametrize("report", [from_a_function, from_our_error_file])

@@ -6,10 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
-from raylaunch.errors import COLLECTIVE_MISMATCH, Ending, EndKind
+from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import CLOSED, SIGKILL, Scenario
 
 
@@ -19,13 +20,13 @@ def typo(line=7, error_type="AttributeError", message="no attribute 'evl'"):
 
 
 def mismatch(line=7):
-    return replace(typo(line, COLLECTIVE_MISMATCH), kind=EndKind.SIGNALED, signal=6)
+    return replace(typo(line, ""), kind=EndKind.SIGNALED, signal=6, _cause=Cause.MISMATCH)
 
 
-def nan(finite_step, step, kind=EndKind.RAISED, error_type="raylaunch.errors.NotFiniteError"):
+def nan(finite_step, step, cause=Cause.DIVERGENCE):
     """Return the steps that State reports, and the rank's failure."""
     steps = {"first_suspect_step": finite_step, "last_suspect_step": max(0, step - 1)}
-    return steps, Ending(kind, error_type=error_type, _is_transient=True)
+    return steps, Ending(EndKind.RAISED, _cause=cause)
 
 
 def start(nodes="aa", *, retry_repeated_exceptions=False, **options):
@@ -62,13 +63,10 @@ def fail(scenario, ending, *, step):
         pytest.param(mismatch(), mismatch(), 11, True, id="gloo's abort after progress"),
         pytest.param(typo(), typo(), 11, True, id="progress"),
         pytest.param(typo(), typo(line=8), 10, True, id="another line"),
-        pytest.param(*[replace(typo(), _is_transient=True)] * 2, 10, True, id="not a bug"),
+        pytest.param(*[replace(typo(), _cause=Cause.SYSTEM_ERROR)] * 2, 10, True, id="not a bug"),
         pytest.param(*[typo(error_type="KeyError")] * 2, 10, False, id="any other type"),
-        pytest.param(*[replace(typo(), kind=EndKind.EXITED)] * 2, 10, True, id="a script's bug"),
         pytest.param(nan(4, 8), nan(6, 20), 30, False, id="the same NaN, found later"),
-        pytest.param(*[nan(4, 8, EndKind.EXITED)] * 2, 10, False, id="a script's NaN"),
-        pytest.param(*[nan(4, 8, EndKind.EXITED, "NotFiniteError")] * 2, 10, False, id="a NaN under @record"),
-        pytest.param(*[nan(4, 8, error_type="OSError")] * 2, 10, True, id="a caught NaN, and another error"),
+        pytest.param(*[nan(4, 8, Cause.SYSTEM_ERROR)] * 2, 10, True, id="a caught NaN, and another error"),
         pytest.param(nan(0, 0), nan(0, 0), 10, False, id="NaN from the start"),
         pytest.param(nan(4, 8), nan(8, 9), 10, True, id="a later NaN"),
         pytest.param(nan(4, 8), nan(1, 3), 10, True, id="a NaN in the next loop"),
@@ -104,7 +102,7 @@ def test_ranks_are_told_to_save_only_between_an_exception_and_the_next_progress(
     assert told == [False, False, True, False]
 
 
-CUDA_ERROR = replace(typo(error_type="torch.AcceleratorError"), _is_transient=True)
+CUDA_ERROR = replace(typo(error_type="torch.AcceleratorError"), _cause=Cause.SYSTEM_ERROR)
 
 
 @pytest.mark.parametrize(

@@ -6,11 +6,13 @@ from dataclasses import replace
 
 import pytest
 
+from raylaunch._internal.causes import Cause
+from raylaunch._internal.classification import collateral_cause
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
-from raylaunch.errors import UNHEALTHY, Ending, EndKind
+from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import CLOSED, KILLED, RAISED, SIGABRT, SIGKILL, Scenario
 
 HALF_AN_HOUR = 1800
@@ -239,11 +241,11 @@ def test_progress_does_not_clear_a_node():
     assert nodes(scenario) == ["a", "c"]
 
 
-@pytest.mark.parametrize("error_type", ["raylaunch.errors.CheckpointError", "raylaunch.errors.NotFiniteError"])
-def test_the_first_node_to_report_an_outage_or_a_nan_is_not_blamed(error_type: str):
+@pytest.mark.parametrize("cause", [Cause.STORAGE_ERROR, Cause.DIVERGENCE])
+def test_the_first_node_to_report_an_outage_or_a_nan_is_not_blamed(cause: Cause):
     scenario = on_three_nodes()
     for _ in range(3):
-        scenario.fail(0, Ending(EndKind.RAISED, error_type=error_type))
+        scenario.fail(0, Ending(EndKind.RAISED, _cause=cause))
         recover(scenario, after=2)
         scenario.warm()
     assert "excluded" not in scenario.logged()
@@ -350,7 +352,12 @@ def test_a_consequence_is_not_blamed():
 
 def nccl_error(kind: str, last_error: str) -> Ending:
     message = f"NCCL error in: NCCLUtils.cpp:77, NCCL version 2.27.5\n{kind}: ...\nLast error:\n{last_error}"
-    return Ending(EndKind.RAISED, error_type="torch.distributed.DistBackendError", message=message, _collateral=True)
+    return Ending(
+        EndKind.RAISED,
+        error_type="torch.distributed.DistBackendError",
+        message=message,
+        _cause=collateral_cause(message),
+    )
 
 
 BROKEN_INFINIBAND = nccl_error("ncclSystemError", "Call to ibv_create_qp failed with error No such device")
@@ -418,7 +425,7 @@ def test_a_node_that_the_minimum_needs_returns():
     assert "no longer excluded" in scenario.logged()
 
 
-NO_LOGS = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="the ranks' logs can't be written", _fatal=True)
+NO_LOGS = Ending(EndKind.CANNOT_WORK, message="the ranks' logs can't be written", _cause=Cause.UNFIT_NODE)
 
 
 def test_an_unhealthy_node_is_excluded():
@@ -484,7 +491,7 @@ def test_a_gpu_that_stays_taken_excludes_its_node():
 
 # -- health checks ---------------------------------------------------------------------------------------------------
 
-BAD = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="GPU 3 computes wrong results")
+BAD = Ending(EndKind.CANNOT_WORK, message="GPU 3 computes wrong results", _cause=Cause.UNHEALTHY_NODE)
 
 
 def fail_check(scenario: Scenario, node: str) -> None:

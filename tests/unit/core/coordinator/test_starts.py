@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import pytest
 
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
-from raylaunch.errors import UNHEALTHY, Ending, EndKind
+from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import KILLED, Scenario
 
 FULL = Ending(EndKind.CANNOT_WORK, message="OSError: No space left on device", traceback="in register_process")
-NO_MODULE = Ending(EndKind.CANNOT_WORK, error_type="ModuleNotFoundError", message="no module 'data'", _fatal=True)
-NO_SCRIPT = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="there is no script train.py", _fatal=True)
+NO_MODULE = Ending(
+    EndKind.CANNOT_WORK, error_type="ModuleNotFoundError", message="no module 'data'", _cause=Cause.WRONG_SETUP
+)
+NO_SCRIPT = Ending(EndKind.CANNOT_WORK, message="there is no script train.py", _cause=Cause.UNFIT_NODE)
 
 
 def fail_starts(scenario: Scenario, nodes: str, seconds: float, ending: Ending = FULL) -> None:

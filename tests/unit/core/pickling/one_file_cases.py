@@ -19,6 +19,8 @@ import cloudpickle
 SPAWN = multiprocessing.get_context("spawn")
 RANK = """
 import importlib, sys
+from raylaunch._internal.causes import Cause, Origin, Priority, Remedy
+from raylaunch._internal.classification import cause_of_text, collateral_cause, ending_of
 from raylaunch._internal.core.pickling import pickled_call
 from raylaunch._internal.core.rank import cpu_pickler
 from raylaunch._internal.core.rank import function_rank
@@ -26,7 +28,7 @@ call, no_retry = pickled_call.load(sys.stdin.buffer)
 dumps = lambda value: cpu_pickler.dumps(importlib.import_module(sys.argv[1]), value)
 ending, value, error = function_rank.run_function(call, no_retry=no_retry, dumps=dumps)
 print(ending.traceback, file=sys.stderr)
-sys.stdout.buffer.write(dumps("fatal") if ending._fatal else error or dumps(value))
+sys.stdout.buffer.write(dumps("fatal") if ending._cause.is_fatal else error or dumps(value))
 """
 
 

@@ -25,9 +25,9 @@ import cloudpickle
 import torch
 import torch.distributed as dist
 
+from raylaunch._internal.classification import JoinError, is_collateral
 from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.rank import cpu_pickler
-from raylaunch._internal.core.rank.collateral import JoinError, is_collateral
 from raylaunch._internal.core.rank.function_rank import run_function
 from raylaunch._internal.core.rank.process_group import join, leave, open_store
 from raylaunch._internal.core.system.env import rank_env
@@ -207,7 +207,7 @@ def killed(gang: Gang) -> dict[str, Any]:
 
     for name, call in (("handled", handled), ("buggy", buggy)):
         ending, _, _ = run_function(call, dumps=lambda error: b"")
-        result[name] = ending._collateral
+        result[name] = ending._cause.is_collateral
     result["new_group"] = join_outcome(lambda: dist.new_group([0, 1], timeout=timedelta(seconds=0.5)))
     return result
 

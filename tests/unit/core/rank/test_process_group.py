@@ -109,8 +109,10 @@ def test_a_returned_ddp_model_loads_without_a_process_group(play):
 def test_without_torch_nothing_is_collateral(python):
     program = """
 import socket, sys
+from raylaunch._internal.causes import Cause, Origin, Priority, Remedy
+from raylaunch._internal.classification import cause_of_text, collateral_cause, ending_of
 from raylaunch._internal.core.rank.process_group import leave
-from raylaunch._internal.core.rank.collateral import JoinError, is_collateral
+from raylaunch._internal.classification import JoinError, is_collateral
 leave()
 left, right = socket.socketpair()
 right.close()

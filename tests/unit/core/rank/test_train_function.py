@@ -212,8 +212,8 @@ def test_a_return_value_is_sent():
 def test_an_exception_arrives_with_the_users_frames_only():
     ending, value, sent = run(raising(ValueError("no such column")))
     assert (ending.kind, ending.error_type, ending.message) == (EndKind.RAISED, "ValueError", "no such column")
-    assert not ending._collateral
-    assert not ending._fatal
+    assert not ending._cause.is_collateral
+    assert not ending._cause.is_fatal
     assert value is None
     assert "train_fn" in ending.traceback
     assert "raylaunch/_internal/core/rank" not in ending.traceback
@@ -221,8 +221,8 @@ def test_an_exception_arrives_with_the_users_frames_only():
 
 
 def test_no_retry_includes_subclasses():
-    assert run(raising(FileNotFoundError("data")), no_retry=(KeyError, OSError))[0]._fatal
-    assert not run(raising(ValueError()), no_retry=(KeyError, OSError))[0]._fatal
+    assert run(raising(FileNotFoundError("data")), no_retry=(KeyError, OSError))[0]._cause.is_fatal
+    assert not run(raising(ValueError()), no_retry=(KeyError, OSError))[0]._cause.is_fatal
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.plugins.hangs.commands import KeepStacks
@@ -16,7 +17,9 @@ from tests.helpers.scenario import CLOSED, SIGKILL, Scenario
 
 LOAD = "load (data.py:12)"
 ASKED = {"hang": 60}
-TIMED_OUT = Ending(EndKind.RAISED, message="Timed out waiting 5000ms for recv operation to complete", _collateral=True)
+TIMED_OUT = Ending(
+    EndKind.RAISED, message="Timed out waiting 5000ms for recv operation to complete", _cause=Cause.LOST_PEER
+)
 
 
 def idle(scenario: Scenario, rank: int, seconds: float = 60.0, place: str = LOAD, **fields: Any) -> None:

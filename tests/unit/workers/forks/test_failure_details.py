@@ -8,7 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raylaunch._internal.core.rank.collateral import is_collateral
+from raylaunch._internal.causes import Cause, Origin
+from raylaunch._internal.classification import is_collateral
 from raylaunch._internal.workers.forks import failure_details
 from raylaunch._internal.workers.forks.failure_details import explain_ending
 from raylaunch.errors import Ending, EndKind
@@ -37,16 +38,16 @@ def record(message, trace="Traceback ..."):
 
 def test_what_torch_records_comes_first(told):
     ending = told(recorded=record("KeyError: 'loss'"), printed="something else\n")
-    assert (ending.kind, ending.exit_code, ending.error_type) == (EndKind.EXITED, 1, "KeyError")
-    assert ending.message == "KeyError: 'loss'"
+    assert (ending.kind, ending.exit_code, ending.error_type) == (EndKind.RAISED, 1, "KeyError")
+    assert ending.message == "'loss'"
     assert ending.traceback == "Traceback ..."
-    assert not ending._collateral
+    assert not ending._cause.is_collateral
 
 
 @pytest.mark.parametrize(("error", "is_transient"), [(OSError(), True), (NameError(), False)])
 def test_a_script_records_whether_its_exception_is_transient(told, tmp_path, error, is_transient):
     failure_details.write_error_file(error, str(tmp_path / "error.json"), skip_frames=0)
-    assert told()._is_transient == is_transient
+    assert (told()._cause is Cause.SYSTEM_ERROR) == is_transient
 
 
 def test_a_fork_records_its_exception(told, tmp_path):
@@ -58,9 +59,9 @@ def test_a_fork_records_its_exception(told, tmp_path):
     except ValueError as error:
         failure_details.write_error_file(error, str(tmp_path / "error.json"), skip_frames=0)
     ending = told(printed="Traceback (most recent call last):\nKeyError: later\n")
-    assert (ending.error_type, ending.message) == ("ValueError", "ValueError: no more training")
+    assert (ending.error_type, ending.message) == ("ValueError", "no more training")
     assert "Connection closed by peer" in ending.traceback
-    assert ending._collateral
+    assert ending._cause.is_collateral
 
 
 @pytest.mark.parametrize("ending", [EXITED, Ending(EndKind.SIGNALED, signal=11)])
@@ -69,7 +70,7 @@ def test_a_traceback_in_stderr_is_shown_and_decides_nothing(told, ending, error)
     trace = f'Traceback (most recent call last):\n  File "a.py", line 1, in <module>\n{error}'
     explained = told(ending, printed=trace)
     assert explained.traceback == trace
-    assert (explained.error_type, explained._fatal, explained._collateral) == ("", False, False)
+    assert (explained.error_type, explained._cause.is_fatal, explained._cause.is_collateral) == ("", False, False)
 
 
 def test_a_recorded_exception_explains_a_crash_only_if_it_was_uncaught(told, tmp_path):
@@ -103,7 +104,7 @@ def test_a_full_disk_explains_an_unexplained_end(told, monkeypatch, tmp_path, pr
     ],
 )
 def test_consequences_of_a_peers_end_are_collateral(told, text, collateral):
-    assert told(recorded=record(text))._collateral is collateral
+    assert told(recorded=record(text))._cause.is_collateral is collateral
 
 
 @pytest.mark.parametrize(
@@ -121,7 +122,7 @@ def test_the_reason_of_torchs_watchdog_is_found(told, reason, collateral):
     thrown = f"terminate called after throwing an instance of 'c10::DistBackendError'\n  what():  {said}{stack}"
     ending = told(Ending(EndKind.SIGNALED, signal=6), printed=f"[rank0]:[E1218 20:27:21 x.cpp:1] {said}{stack}{thrown}")
     assert ending.message == f"torch's watchdog: {reason}"
-    assert ending._collateral is collateral
+    assert ending._cause.is_collateral is collateral
 
 
 @pytest.mark.parametrize(
@@ -136,7 +137,7 @@ def test_the_reason_of_torchs_watchdog_is_found(told, reason, collateral):
 def test_the_reason_of_the_watchdog_of_torch_2_16_is_found(told, reason, collateral):
     said = f"[rank1]:[E1226 x.cpp:1] [TC][rank=1][name=0] Aborting process on rank 1 due to {reason}"
     ending = told(Ending(EndKind.SIGNALED, signal=6), printed=f"{said}\nFatal Python error: Aborted\n")
-    assert (ending.message, ending._collateral) == (f"torch's watchdog: {reason}", collateral)
+    assert (ending.message, ending._cause.is_collateral) == (f"torch's watchdog: {reason}", collateral)
 
 
 @pytest.mark.parametrize(
@@ -149,7 +150,7 @@ def test_the_reason_of_the_watchdog_of_torch_2_16_is_found(told, reason, collate
 )
 def test_torch_2_16_raises_runtime_errors_for_nccl(told, message, collateral):
     assert (
-        told(recorded=record(f"RuntimeError: {message}"))._collateral
+        told(recorded=record(f"RuntimeError: {message}"))._cause.is_collateral
         is is_collateral(RuntimeError(message))
         is collateral
     )
@@ -188,5 +189,5 @@ def test_only_the_end_of_stderr_is_read(told):
 )
 def test_the_last_error_of_nccl_decides_and_is_quoted(told, *, title, name, last_error, collateral, ambiguous):
     ending = told(recorded=record(f"DistBackendError: NCCL error\n{name}: failed.\n{title}{last_error}"))
-    assert (ending._collateral, ending._ambiguous) == (collateral, ambiguous)
+    assert (ending._cause.is_collateral, ending._cause.origin is Origin.PEER_OR_NODE) == (collateral, ambiguous)
     assert last_error in ending.describe()

@@ -368,7 +368,8 @@ def test_an_exception_explains_the_exit_of_a_handler_that_prints_it(shared, tmp_
             sys.exit(3)
         """
     ending = explained_ending(shared, text, tmp_path)
-    assert (ending.message, ending.exit_code) == (message, 3)
+    assert message in ending.describe()
+    assert ending.exit_code == 3
 
 
 @pytest.mark.parametrize(("ending", "is_advised"), [("break", True), ("raise KeyError", False)])

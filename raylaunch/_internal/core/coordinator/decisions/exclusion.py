@@ -58,11 +58,7 @@ def begin_comparison(state: CoordinatorState, incident: Incident, failure: Failu
     Ranks are normally killed within milliseconds of the first failure. An exception that awaits all ranks, as after a
     mistyped path, would therefore look like a fault of the fastest node.
     """
-    ending = failure.ending
-    # The exception of a script is reported as an exit.
-    is_exception = (
-        ending.kind in (EndKind.RAISED, EndKind.EXITED) and bool(ending.error_type) and not ending._collateral
-    )
+    is_exception = failure.ending.kind is EndKind.RAISED and not failure.ending._cause.is_collateral
     can_compare = is_exception and len(incident.member_nodes()) > 1 and incident.blamed_node() == failure.node
     if not can_compare or _reason_to_exclude(state, failure.node, incident) is None:
         return 0.0

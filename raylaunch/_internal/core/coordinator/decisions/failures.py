@@ -24,12 +24,13 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
+from raylaunch._internal.causes import Cause, Origin, Remedy
 from raylaunch._internal.core.coordinator import restart_policy, root_cause
 from raylaunch._internal.core.coordinator.cluster_state import MEMBER_STATES, Worker, WorkerState
 from raylaunch._internal.core.coordinator.decisions import exclusion, formation, graceful_exit
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import CollectResult, Finish, Level, Log, Outcome
-from raylaunch.errors import SIGTERM, UNHEALTHY, Ending, EndKind, Failure
+from raylaunch.errors import SIGTERM, Ending, EndKind, Failure
 
 
 def end_generation(state: CoordinatorState, *, cause: Ending | None = None, kill_delay: float = 0.0) -> None:
@@ -60,7 +61,7 @@ def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float 
     kill_delay = exclusion.begin_comparison(state, incident, failure)
     end_generation(state, cause=ending, kill_delay=kill_delay)
 
-    if _is_unproven_growth(state, incident) and not root_cause.is_external(ending):
+    if _is_unproven_growth(state, incident) and ending._cause.origin is not Origin.NODE:
         state.run.sizes.undecided = incident
     elif _handle_if_fatal(state, failure) or not charge_restart(state, incident, worker):
         return  # The run has failed.
@@ -91,7 +92,7 @@ def advice_on_unequal_nodes(state: CoordinatorState, incident: root_cause.Incide
     nodes = [member.node for member in incident.members.values() if member.worker.generation == cause.generation]
     rank_counts = set(Counter(nodes).values())
     has_stepped = state.generation.first_step_at is not None
-    if len(rank_counts) <= 1 or has_stepped or not root_cause.is_program_error(cause.ending):
+    if len(rank_counts) <= 1 or has_stepped or not cause.ending._cause.is_program_error:
         return ""
     return (
         f". The nodes had unequal numbers of ranks, from {min(rank_counts)} to {max(rank_counts)}. If the program needs"
@@ -125,7 +126,7 @@ def review_failed_growth(state: CoordinatorState) -> bool:
 
     worker_id, cause = incident.cause()
     has_stepped = state.generation.first_step_at is not None  # The event of the step may have been late.
-    if has_stepped or incident.lost_nodes or not root_cause.is_program_error(cause.ending):
+    if has_stepped or incident.lost_nodes or not cause.ending._cause.is_program_error:
         if _handle_if_fatal(state, cause) or not charge_restart(state, incident, incident.members[worker_id].worker):
             return False
         exclusion.blame(state, incident)
@@ -162,11 +163,13 @@ def _handle_if_fatal(state: CoordinatorState, failure: Failure) -> bool:
     If a rank can't initialize in the first generation, the run fails. In later generations, the rank's node is blamed.
     """
     ending = failure.ending
-    is_node_defect = ending.error_type == UNHEALTHY and failure.generation > 1
+    is_node_defect = (
+        ending._cause.remedy in (Remedy.EXCLUDE_NODE, Remedy.END_RUN_OR_EXCLUDE_NODE) and failure.generation > 1
+    )
     if is_node_defect:
         exclusion.exclude(state, state.cluster.node(failure.node), reason="can't run a rank")
         return False
-    if ending._fatal:
+    if ending._cause.is_fatal:
         fail_run(state, fatal_reason(ending))
         return True
 
@@ -180,7 +183,7 @@ def _handle_if_fatal(state: CoordinatorState, failure: Failure) -> bool:
 
 def _require_health_check(state: CoordinatorState, worker: Worker, ending: Ending) -> None:
     """Require a health check in a failed rank's slot, unless another rank has certainly caused the failure."""
-    if state.spec.health_check and (ending._ambiguous or not ending._collateral):
+    if state.spec.health_check and ending._cause.origin is not Origin.PEER:
         worker.slot.needs_health_check = True
 
 
@@ -298,6 +301,8 @@ def _summary(state: CoordinatorState, outcome: Outcome, cause: Failure | None) -
         return f"run {state.spec.run_id} failed: its workers could not be placed" if cause is None else ""
     if cause is None or cause.rank is None or cause.ending.kind is not EndKind.RAISED:
         return ""
+    if cause.ending.pid:  # The launcher of a script raises no error that would show the reason.
+        return ""
     return f"run {state.spec.run_id} failed: rank {cause.rank} raised {cause.ending.error_type}"
 
 
@@ -310,7 +315,7 @@ def settle(state: CoordinatorState, incident: root_cause.Incident) -> None:
 
     # The console hides collateral exceptions. If the incident ends the run, the run's error shows the traceback.
     cause = incident.cause().failure
-    is_hidden = cause.ending._collateral and cause.ending.kind is not EndKind.SIGNALED
+    is_hidden = cause.ending._cause.is_collateral and cause.ending.kind is not EndKind.SIGNALED
     if incident.logged_cause and is_hidden and cause.ending.traceback:
         title = f"no other failure explains the error of rank {cause.rank} in generation {cause.generation}"
         # This bypasses `state.log`, which would copy the traceback into the run's status.
@@ -343,7 +348,7 @@ def handle_rank_exit(state: CoordinatorState, worker: Worker, ending: Ending, *,
     if worker.state is WorkerState.COLLECTED:
         state.kill([worker])
     elif state.generation.exiting or state.phase is Phase.STOPPING:
-        is_own_error = ending.kind is EndKind.RAISED and not ending._collateral
+        is_own_error = ending.kind is EndKind.RAISED and not ending._cause.is_collateral
         is_interrupt = ending.error_type == "KeyboardInterrupt"  # A stop may forward SIGINT to the ranks.
         if is_own_error and not is_interrupt and state.generation.first_warning("failed save"):
             failure = make_failure(state, worker, ending)
@@ -376,7 +381,7 @@ def record_late_failure(state: CoordinatorState, worker_id: int, ending: Ending)
     incident.add(worker_id, failure, state.now)
 
     # Every rank may report a collateral failure, and these events change no decision.
-    state.output.skip_transitions(skip=ending._collateral and not ending._fatal)
+    state.output.skip_transitions(skip=ending._cause.is_collateral)
     if worker_id in state.cluster.workers:
         _require_health_check(state, state.cluster.workers[worker_id], ending)
 
@@ -387,9 +392,7 @@ def record_late_failure(state: CoordinatorState, worker_id: int, ending: Ending)
 
 
 def fatal_reason(ending: Ending) -> str:
-    if ending.kind is EndKind.CANNOT_WORK or ending._is_permanent:
-        return "a restart can't help"
-    return "no_retry names this exception"
+    return "no_retry names this exception" if ending._cause is Cause.NO_RETRY else "a restart can't help"
 
 
 def collect_early_results(state: CoordinatorState) -> None:

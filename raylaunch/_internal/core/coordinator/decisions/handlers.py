@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator.cluster_state import (
     MEMBER_STATES,
     PREPARING_STATES,
@@ -34,7 +35,7 @@ from raylaunch._internal.core.protocol import events
 from raylaunch._internal.core.protocol.commands import CollectResult, Level, Outcome, Process
 from raylaunch._internal.options import RunSpec, silent_worker_seconds
 from raylaunch._internal.text import plural
-from raylaunch.errors import UNHEALTHY, Ending, EndKind
+from raylaunch.errors import Ending, EndKind
 
 #: The delay before the minimum group is requested again, after Ray has rejected or removed it.
 PLACEMENT_RETRY_SECONDS = 1.0
@@ -213,7 +214,7 @@ def worker_started(state: CoordinatorState, event: events.WorkerStarted) -> None
     mismatch = version_mismatch(state.spec.versions, event.versions)
     if mismatch:
         message = f"node {state.cluster.name_of(event.node)} has {mismatch}"
-        ending = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message, _fatal=True)
+        ending = Ending(EndKind.CANNOT_WORK, message=message, _cause=Cause.UNFIT_NODE)
         startup_failures.handle_spare_failure(state, worker, ending)
     elif worker.deferred_ready is not None:
         worker_ready(state, worker.deferred_ready)

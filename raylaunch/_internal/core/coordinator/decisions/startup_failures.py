@@ -15,11 +15,12 @@ The handlers call this module when a spare fails, and `transitions.py` calls it 
 
 from __future__ import annotations
 
+from raylaunch._internal.causes import Remedy
 from raylaunch._internal.core.coordinator.cluster_state import MAX_FAILED_STARTS, BundleState, Node, Worker, WorkerState
 from raylaunch._internal.core.coordinator.decisions import exclusion, failures, spares
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Level
-from raylaunch.errors import UNHEALTHY, Ending, EndKind, Failure, short_id
+from raylaunch.errors import Ending, EndKind, Failure, short_id
 
 #: The backoff in seconds after 1, 2, 3, ... consecutive failed starts.
 RETRY_SECONDS = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0)
@@ -83,8 +84,8 @@ def handle_spare_failure(state: CoordinatorState, worker: Worker, ending: Ending
     spares.log_failed_import(state, worker, ending)
     state.kill([worker])
 
-    is_rejection = ending.error_type == UNHEALTHY and not ending._fatal
-    if ending._fatal and state.generation.number == 0:
+    is_rejection = ending._cause.remedy is Remedy.EXCLUDE_NODE
+    if ending._cause.is_fatal and state.generation.number == 0:
         _fail_before_first_generation(state, worker, failure, failures.fatal_reason(ending))
     elif is_rejection and failure.node:  # The node may be unknown if Ray has moved the bundle.
         node = state.cluster.node(failure.node)
