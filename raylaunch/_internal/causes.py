@@ -52,6 +52,8 @@ class Remedy(enum.Enum):
 
     RESTART = "restart"
     RESTART_UNTIL_REPEATED = "restart until it repeats"
+    #: Some libraries return None during an outage, so even an AttributeError is worth a restart after a long training.
+    END_RUN_OR_RESTART_ONCE = "end a new run, or else restart once"
     EXCLUDE_NODE = "exclude the node"
     #: In the first generation, the user has probably made a mistake. Later, the same setup has worked on other nodes.
     END_RUN_OR_EXCLUDE_NODE = "end a new run, or else exclude the node"
@@ -62,14 +64,15 @@ class Cause(str, enum.Enum):
     """The causes of a worker's termination. The first column is the name in the journal."""
 
     # fmt: off
-    WRONG_SETUP    = "wrong_setup",    Origin.PROGRAM_OR_NODE, Priority.SETUP_ERROR,   Remedy.END_RUN
+    WRONG_SETUP    = "wrong_setup",    Origin.PROGRAM,         Priority.SETUP_ERROR,   Remedy.END_RUN
     UNFIT_NODE     = "unfit_node",     Origin.NODE,            Priority.SETUP_ERROR,   Remedy.END_RUN_OR_EXCLUDE_NODE
     UNHEALTHY_NODE = "unhealthy_node", Origin.NODE,            Priority.SETUP_ERROR,   Remedy.EXCLUDE_NODE
     FAILED_START   = "failed_start",   Origin.PROGRAM_OR_NODE, Priority.SETUP_ERROR,   Remedy.RESTART
     LOST_NODE      = "lost_node",      Origin.NODE,            Priority.RESOURCE_LOSS, Remedy.RESTART
     OUT_OF_MEMORY  = "out_of_memory",  Origin.PROGRAM_OR_NODE, Priority.RESOURCE_LOSS, Remedy.RESTART
-    NO_RETRY       = "no_retry",       Origin.PROGRAM_OR_NODE, Priority.RANK_ERROR,    Remedy.END_RUN
-    WRONG_STATE    = "wrong_state",    Origin.PROGRAM_OR_NODE, Priority.RANK_ERROR,    Remedy.END_RUN
+    NO_RETRY       = "no_retry",       Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.END_RUN
+    WRONG_STATE    = "wrong_state",    Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.END_RUN
+    TYPO           = "typo",           Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.END_RUN_OR_RESTART_ONCE
     DIVERGENCE     = "divergence",     Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.RESTART_UNTIL_REPEATED
     STORAGE_ERROR  = "storage_error",  Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.RESTART
     SYSTEM_ERROR   = "system_error",   Origin.PROGRAM_OR_NODE, Priority.RANK_ERROR,    Remedy.RESTART
@@ -106,7 +109,7 @@ class Cause(str, enum.Enum):
 
     @property
     def is_fatal(self) -> bool:
-        """Whether the failure ends a new run at once."""
+        """Whether the failure ends a new run at once, even with `retry_repeated_exceptions`."""
         return self.remedy in (Remedy.END_RUN, Remedy.END_RUN_OR_EXCLUDE_NODE)
 
     @property

@@ -53,6 +53,8 @@ _LOCAL_FAULTS = {
 _AMBIGUOUS_NCCL_ERROR = re.compile("ncclSystemError|unhandled system error|ncclInternalError|internal error - please")
 #: Matches the details of an NCCL error that was caused by the termination of a peer.
 _PEER_DISCONNECTED = re.compile("Connection (refused|reset|closed)|connection abort|Broken pipe")
+#: A faulty node doesn't cause these exceptions. An ImportError isn't among them, because one node may lack a package.
+_TYPOS = (AttributeError, KeyError, NameError, NotImplementedError, SyntaxError, TypeError)
 #: The causes of State's errors. A subclass precedes its base class.
 _STATE_CAUSES = {
     CheckpointError: Cause.STORAGE_ERROR,
@@ -133,7 +135,7 @@ def _cause_of_exception(error: BaseException, message: str, *, no_retry: tuple[t
     # Libraries such as httpx and botocore wrap an `OSError` in their own types.
     if any(isinstance(exception, _system_error_types()) for exception in _chain(error)):
         return Cause.SYSTEM_ERROR
-    return Cause.EXCEPTION
+    return Cause.TYPO if isinstance(error, _TYPOS) else Cause.EXCEPTION
 
 
 def cause_of_text(error_type: str, message: str, *, default: Cause) -> Cause:

@@ -1,16 +1,21 @@
 """Recognizes errors that a restart hasn't repaired, so that the run ends instead of repeating the same steps.
 
-Two kinds of error end a run when they return:
+Three kinds of error end a run when they return:
 
-- A *bug* is an exception that a training function raises, unless the system has caused it. The bug has returned if
-  the same exception comes from the same lines, and the run has made no progress in between. gloo's abort after
-  mismatched collectives is a bug too. An exception that only one node has raised may be a fault of that node, so it
-  is left to `decisions/exclusion.py` if the run could replace the node. `retry_repeated_exceptions` disables this
-  rule. Scripts and the compatibility interfaces set that option, because their originals use all restarts.
+- A *bug* is a typo, an exception that doesn't point to the system, or gloo's abort after mismatched collectives. The
+  bug has returned if the same exception comes from the same lines, and the run has made no progress in between. An
+  exception that only one node has raised may be a fault of that node, so it is left to `decisions/exclusion.py` if the
+  run could do without the node.
+- A *wasted training* is a long training from step 0 that ends in an exception. It has returned if the same lines fail
+  after the same number of steps, as when the final `torch.save` has a wrong path. Neither a faulty node nor an outage
+  would hit the same step twice. After a typo, the number of steps doesn't matter.
 - A *divergence* is a NaN or an infinity that `State` has found. State checks only when it saves, so it finds the same
   NaN at different steps, which may look like progress. Before it raises the error, State therefore reports the range of
   steps in which the NaN has arisen. The divergence has returned if two ranges overlap. After the restart, State checks
   each step of the range, so the second error names the exact step.
+
+`retry_repeated_exceptions` disables the first two rules. Scripts and the compatibility interfaces set that option,
+because their originals use all restarts.
 
 A generation that follows an exception first writes a checkpoint (`Assignment.follows_exception`). An error counts as
 repeated only in a generation that was promoted after the first event, so the run ends only after that checkpoint.
@@ -26,6 +31,8 @@ from typing import NamedTuple
 from raylaunch._internal.causes import Cause, Origin, Remedy
 from raylaunch._internal.core.protocol.events import StateUsed
 from raylaunch.errors import Ending, EndKind, Failure
+
+RETRY_ADVICE = "to retry it, pass retry_repeated_exceptions=True"
 
 _FRAME = re.compile(r'^  File ".*", line \d+', re.MULTILINE)
 #: Matches the address in the `repr` of an object, which differs between processes.
@@ -58,6 +65,8 @@ class ErrorHistory:
         self._transient_generation: int | None = None
         #: The bugs since the last progress, by their identities.
         self._bugs: dict[tuple[str, ...], _Bug] = {}
+        #: The first generation after each wasted training, by the training's steps and its exception's place.
+        self._wasted_trainings: dict[tuple[int | str, ...], int] = {}
         self._divergence: _Divergence | None = None
         self._divergence_event: StateUsed | None = None
 
@@ -81,8 +90,17 @@ class ErrorHistory:
         if self._divergence_event is None or event.generation >= self._divergence_event.generation:
             self._divergence_event = event
 
-    def record(self, failure: Failure, *, next_generation: int, can_replace_node: bool = False) -> str | None:
-        """Record a rank's failure. If the failure repeats an earlier error, return why the run must end."""
+    def record(
+        self, failure: Failure, *, next_generation: int, can_replace_node: bool = False, wasted_steps: int | None = None
+    ) -> str | None:
+        """Record a rank's failure. If the failure repeats an earlier error, return why the run must end.
+
+        Args:
+            failure: The failure.
+            next_generation: The first generation that is promoted after this event.
+            can_replace_node: Whether the run could do without the failed rank's node.
+            wasted_steps: The number of steps if the failure has ended a long training from step 0, or else None.
+        """
         ending = failure.ending
         cause = ending._cause
         is_mismatch = cause is Cause.MISMATCH
@@ -106,8 +124,18 @@ class ErrorHistory:
             )
             return self._record_divergence(divergence, generation=failure.generation)
 
-        is_bug = cause.remedy is Remedy.RESTART_UNTIL_REPEATED and not is_divergence
-        if not is_bug or self._retry_repeated_exceptions:
+        if is_divergence or self._retry_repeated_exceptions:
+            return None
+
+        is_retried_once = cause.remedy is Remedy.END_RUN_OR_RESTART_ONCE
+        if wasted_steps is not None:
+            # The message is left out, because it may name a new directory in each generation.
+            key = (0 if is_retried_once else wasted_steps, ending.error_type, *_FRAME.findall(ending.traceback))
+            if failure.generation >= self._wasted_trainings.setdefault(key, next_generation):
+                return f"the function has trained twice, and has failed in the same way both times ({RETRY_ADVICE})"
+
+        is_bug = is_retried_once or cause.remedy is Remedy.RESTART_UNTIL_REPEATED
+        if not is_bug:
             return None
 
         # gloo aborts in the background, so the rank and its line may vary for the same mismatch.
@@ -118,7 +146,7 @@ class ErrorHistory:
         if failure.generation < bug.next_generation or may_be_bad_node:
             return None
         event_text = "gloo has aborted in this way" if is_mismatch else "the same line has raised this exception"
-        return f"{event_text} twice without progress (to retry it, pass retry_repeated_exceptions=True)"
+        return f"{event_text} twice without progress ({RETRY_ADVICE})"
 
     def _record_divergence(self, divergence: _Divergence, *, generation: int) -> str | None:
         earlier = self._divergence
@@ -129,7 +157,12 @@ class ErrorHistory:
         return None
 
     def record_progress(self, generation: int) -> None:
-        """Forget the exceptions that preceded a generation, because that generation has made progress."""
+        """Forget the exceptions that preceded a generation, because that generation has reported a new highest step."""
+        self._wasted_trainings = {key: first for key, first in self._wasted_trainings.items() if first > generation}
+        self.record_long_training(generation)
+
+    def record_long_training(self, generation: int) -> None:
+        """Forget the bugs that preceded a generation, which has probably got past them."""
         if self._generation_after_exception is not None and self._generation_after_exception <= generation:
             self._generation_after_exception = None
         self._bugs = {identity: bug for identity, bug in self._bugs.items() if bug.next_generation > generation}

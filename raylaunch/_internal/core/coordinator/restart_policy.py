@@ -16,7 +16,8 @@ policy:
 - A fatal error ends the run regardless of the limits. The exception is a node that turns out to be unable to run a
   rank after the first generation. That node is excluded, and the incident is counted as usual.
 - A grown generation that fails before its first step makes the run return to the size that has worked.
-- A bug or a NaN that returns after a restart can end the run before the limit. See `repeated_errors.py`.
+- An early typo ends the run at once, and an error that returns can end the run before the limit. See
+  `repeated_errors.py`.
 - A spare that fails interrupts no training. `decisions/startup_failures.py` limits how often the spare is replaced.
 """
 
@@ -47,6 +48,8 @@ class RestartPolicy:
         self.before_progress = 0
         #: The number of consecutive generations that have failed without progress.
         self.failures_without_progress = 0
+        #: The time from the first step to the end, summed over the generations that have ended.
+        self.trained_seconds = 0.0
         #: The time of the last progress.
         self.progress_at = -math.inf
         #: The event of the highest step, or None if the program hasn't reported a step.
@@ -82,12 +85,14 @@ class RestartPolicy:
         self._record_progress(event.at)
         return True
 
-    def record_running_time(self, *, formed_at: float, now: float, has_stepped: bool) -> None:
+    def record_running_time(self, *, formed_at: float, now: float, trained_seconds: float) -> None:
         """Record the end of a generation that has run since `formed_at`, which may count as progress."""
+        self.trained_seconds += trained_seconds
         if self._highest_event is None and now >= formed_at + PROGRESS_SECONDS:
             self._record_progress(now)
-            if has_stepped:  # A program may load its model for minutes, and then meet the same bug in its first step.
-                self.errors.record_progress(max(self._total_at_start, default=0))
+            # A program may load its model for minutes, and then meet the same bug in its first steps.
+            if trained_seconds >= PROGRESS_SECONDS:
+                self.errors.record_long_training(max(self._total_at_start, default=0))
 
     def refusal(self) -> str | None:
         """Return why a failure would end the run now, or None if a restart would follow. This changes nothing."""

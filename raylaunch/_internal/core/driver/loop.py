@@ -555,6 +555,7 @@ class DriverLoop:
                     growth=survey.growth,
                     blocked=blocked,
                     has_gpus=survey.has_gpus,
+                    essential_nodes=survey.essential_nodes,
                 )
             )
 

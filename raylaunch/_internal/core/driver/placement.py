@@ -251,10 +251,12 @@ class Survey:
     is_blocked: bool = False
     #: Whether any live node has a GPU.
     has_gpus: bool = True
+    #: See `ClusterMeasured.essential_nodes`.
+    essential_nodes: tuple[str, ...] = ()
 
     def has_same_capacity(self, previous: Survey) -> bool:
         has_same_size = self.nodes == previous.nodes and self.enough == previous.enough
-        has_same_block = self.is_blocked == previous.is_blocked
+        has_same_block = self.is_blocked == previous.is_blocked and self.essential_nodes == previous.essential_nodes
         return has_same_size and has_same_block and self.growth == previous.growth
 
 
@@ -279,7 +281,9 @@ def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset(), used_groups: 
     # For PACK and SPREAD, Ray's feasibility check only requires that each single bundle fits on some node. The total
     # capacity must therefore be checked too.
     is_infeasible = any(info["stats"]["scheduling_state"] == "INFEASIBLE" for info in minimum_groups)
-    capacity = sum(_capacity_by_node(spec, usable_nodes).values())
+    capacities = _capacity_by_node(spec, usable_nodes)
+    capacity = sum(capacities.values())
+    surplus = capacity - spec.bounds.min_units
 
     drain_deadlines = ask_ray(ray_private.draining_nodes)
     staying_nodes = [node for node in usable_nodes if node["NodeID"] not in drain_deadlines]
@@ -291,6 +295,7 @@ def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset(), used_groups: 
             spec, groups, [node for node in live_nodes if node["NodeID"] not in drain_deadlines], used_groups
         ),
         nodes=len(usable_nodes),
+        essential_nodes=tuple(sorted(node for node in capacities if capacities[node] > surplus >= 0)),
         enough=capacity >= spec.bounds.min_units and not is_infeasible,
         growth=_cluster_growth(usable_nodes),
         needed=needed_nodes(spec, staying_nodes),

@@ -277,6 +277,8 @@ class ClusterMeasured(Event):
     blocked: bool = False
     #: Whether any live node has a GPU.
     has_gpus: bool = True
+    #: The ids of the nodes without which the minimum size wouldn't fit.
+    essential_nodes: tuple[str, ...] = ()
 
 
 @dataclass(kw_only=True)

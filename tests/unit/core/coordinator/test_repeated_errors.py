@@ -14,13 +14,13 @@ from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import CLOSED, SIGKILL, Scenario
 
 
-def typo(line=7, error_type="AttributeError", message="no attribute 'evl'"):
+def bug(line=7, error_type="ValueError", message="no such column"):
     frames = f'  File "train.py", line {line}, in train\n  File "module.py", line 1962, in __getattr__\n'
     return Ending(EndKind.RAISED, error_type=error_type, message=message, traceback=frames)
 
 
 def mismatch(line=7):
-    return replace(typo(line, ""), kind=EndKind.SIGNALED, signal=6, _cause=Cause.MISMATCH)
+    return replace(bug(line, ""), kind=EndKind.SIGNALED, signal=6, _cause=Cause.MISMATCH)
 
 
 def nan(finite_step, step, cause=Cause.DIVERGENCE):
@@ -57,14 +57,14 @@ def fail(scenario, ending, *, step):
 @pytest.mark.parametrize(
     ("first", "second", "second_step", "restarts"),
     [
-        pytest.param(typo(), typo(), 10, False, id="the same bug"),
-        pytest.param(typo(message="<A at 0x7f01>"), typo(message="<A at 0x7fa2>"), 10, False, id="another address"),
+        pytest.param(bug(), bug(), 10, False, id="the same bug"),
+        pytest.param(bug(message="<A at 0x7f01>"), bug(message="<A at 0x7fa2>"), 10, False, id="another address"),
         pytest.param(mismatch(), mismatch(line=8), 10, False, id="gloo's abort"),
         pytest.param(mismatch(), mismatch(), 11, True, id="gloo's abort after progress"),
-        pytest.param(typo(), typo(), 11, True, id="progress"),
-        pytest.param(typo(), typo(line=8), 10, True, id="another line"),
-        pytest.param(*[replace(typo(), _cause=Cause.SYSTEM_ERROR)] * 2, 10, True, id="not a bug"),
-        pytest.param(*[typo(error_type="KeyError")] * 2, 10, False, id="any other type"),
+        pytest.param(bug(), bug(), 11, True, id="progress"),
+        pytest.param(bug(), bug(line=8), 10, True, id="another line"),
+        pytest.param(*[replace(bug(), _cause=Cause.SYSTEM_ERROR)] * 2, 10, True, id="not a bug"),
+        pytest.param(*[bug(error_type="KeyError")] * 2, 10, False, id="any other type"),
         pytest.param(nan(4, 8), nan(6, 20), 30, False, id="the same NaN, found later"),
         pytest.param(*[nan(4, 8, Cause.SYSTEM_ERROR)] * 2, 10, True, id="a caught NaN, and another error"),
         pytest.param(nan(0, 0), nan(0, 0), 10, False, id="NaN from the start"),
@@ -78,7 +78,7 @@ def test_only_an_error_that_returns_ends_the_run(first, second, second_step, res
     assert fail(scenario, second, step=second_step) == restarts
 
 
-@pytest.mark.parametrize("ending", [typo(), nan(4, 8)])
+@pytest.mark.parametrize("ending", [bug(), nan(4, 8)])
 def test_neither_a_late_step_nor_another_failure_hides_the_repetition(ending):
     scenario = start()
     assert fail(scenario, ending, step=10)
@@ -91,7 +91,7 @@ def test_neither_a_late_step_nor_another_failure_hides_the_repetition(ending):
 def test_ranks_are_told_to_save_only_between_an_exception_and_the_next_progress():
     scenario = start()
     told = []
-    for step, ending in enumerate([SIGKILL, CLOSED, typo(), SIGKILL]):
+    for step, ending in enumerate([SIGKILL, CLOSED, bug(), SIGKILL]):
         scenario.send(e.StepReached, step, scenario.generation)
         scenario.fail(0, ending)
         scenario.wait(60)
@@ -102,7 +102,7 @@ def test_ranks_are_told_to_save_only_between_an_exception_and_the_next_progress(
     assert told == [False, False, True, False]
 
 
-CUDA_ERROR = replace(typo(error_type="torch.AcceleratorError"), _cause=Cause.SYSTEM_ERROR)
+CUDA_ERROR = replace(bug(error_type="torch.AcceleratorError"), _cause=Cause.SYSTEM_ERROR)
 
 
 @pytest.mark.parametrize(
@@ -113,8 +113,8 @@ CUDA_ERROR = replace(typo(error_type="torch.AcceleratorError"), _cause=Cause.SYS
         pytest.param([(CUDA_ERROR, 10), (SIGKILL, 10)], 2, False, id="a kill uses the last restart"),
         pytest.param([(CUDA_ERROR, 10), (CUDA_ERROR, 10)], -1, False, id="the error returns"),
         pytest.param([(CUDA_ERROR, 10), (CUDA_ERROR, 11)], 2, True, id="the error returns after progress"),
-        pytest.param([(typo(), 10)], -1, False, id="a bug"),
-        pytest.param([(typo(), 10), (CUDA_ERROR, 10)], -1, False, id="an earlier bug"),
+        pytest.param([(bug(), 10)], -1, False, id="a bug"),
+        pytest.param([(bug(), 10), (CUDA_ERROR, 10)], -1, False, id="an earlier bug"),
         pytest.param([(nan(4, 8), 10)], -1, False, id="a NaN"),
     ],
 )
@@ -138,13 +138,13 @@ def test_the_run_does_not_end_before_a_generation_was_told_to_save():
     scenario = start()
     late_worker = scenario.rank(1)
     scenario.fail(0, SIGKILL)
-    scenario.send(e.WorkerFailed, late_worker, 1, typo())
+    scenario.send(e.WorkerFailed, late_worker, 1, bug())
     scenario.join()
     scenario.warm()
     assert not scenario.assignment(0).follows_exception
-    assert fail(scenario, typo(), step=0)
+    assert fail(scenario, bug(), step=0)
     assert scenario.assignment(0).follows_exception
-    assert not fail(scenario, typo(), step=0)
+    assert not fail(scenario, bug(), step=0)
 
 
 def test_the_generation_after_a_nan_checks_the_suspect_steps():
@@ -161,7 +161,7 @@ def test_a_nan_at_the_same_steps_of_a_later_loop_is_a_new_nan():
         assert fail(scenario, nan(4, 8), step=8) == restarts
 
 
-@pytest.mark.parametrize(("ending", "restarts"), [(typo(), 3), (nan(4, 8), 1)])
+@pytest.mark.parametrize(("ending", "restarts"), [(bug(), 3), (nan(4, 8), 1)])
 def test_torchruns_policy_uses_all_restarts_except_for_a_nan(ending, restarts):
     scenario = start(retry_repeated_exceptions=True)
     for _ in range(restarts):
@@ -172,13 +172,13 @@ def test_torchruns_policy_uses_all_restarts_except_for_a_nan(ending, restarts):
 @pytest.mark.parametrize("has_stepped", [False, True])
 def test_a_long_generation_is_progress_only_if_it_has_made_a_step(has_stepped):
     scenario = start()
-    scenario.fail(0, typo())
+    scenario.fail(0, bug())
     scenario.join()
     scenario.warm()
     if has_stepped:
         scenario.send(e.FirstStep, scenario.generation)
     scenario.wait(60)
-    scenario.fail(0, typo())
+    scenario.fail(0, bug())
     scenario.wait(5)
     assert (scenario.phase is not Phase.DONE) == has_stepped
 
@@ -187,16 +187,16 @@ def test_a_long_generation_is_progress_only_if_it_has_made_a_step(has_stepped):
 @pytest.mark.parametrize("nodes", ["aa", "ab"])
 def test_a_bug_on_all_nodes_is_tried_twice_whatever_the_limit(nodes, max_restarts):
     scenario = start(nodes, max_restarts=max_restarts)
-    assert fail(scenario, typo(), step=10)
-    assert not fail(scenario, typo(), step=10)
+    assert fail(scenario, bug(), step=10)
+    assert not fail(scenario, bug(), step=10)
 
 
 def fail_twice_on_one_node():
     scenario = start("ab", max_restarts=-1)
-    scenario.fail(1, typo(error_type="RuntimeError"))
+    scenario.fail(1, bug(error_type="RuntimeError"))
     scenario.join()
     scenario.warm()
-    scenario.fail(1, typo(error_type="RuntimeError"))
+    scenario.fail(1, bug(error_type="RuntimeError"))
     return scenario
 
 
@@ -209,7 +209,7 @@ def test_an_exception_that_only_one_node_repeats_excludes_that_node():
 
 def test_the_exception_is_a_bug_once_a_slower_node_has_raised_it_too():
     scenario = fail_twice_on_one_node()
-    scenario.fail(0, typo(error_type="RuntimeError"), after=1.0)
+    scenario.fail(0, bug(error_type="RuntimeError"), after=1.0)
     scenario.wait(5)
     assert scenario.finish.outcome is Outcome.FAILED
     assert "excluded" not in scenario.logged()

@@ -5,7 +5,7 @@ A node with a faulty GPU would otherwise break every generation, until the run h
 
 A node is *blamed* for each incident that it causes. Blame expires with time, and not with progress, because a faulty
 GPU often works for a few steps after each start. A bug of the program can look the same, but it follows its rank to the
-next node. So blame excludes only a few nodes at a time.
+next node. So blame excludes only a few nodes at a time, and only nodes that the run could do without.
 
 An excluded node is marked as unhealthy: no rank starts there, and growth avoids the node. The first exclusion lasts 30
 minutes, or 2 minutes if no worker could start, and each further exclusion lasts twice as long. Bundles of the minimum
@@ -102,7 +102,7 @@ def _reason_to_exclude(state: CoordinatorState, node_id: str, incident: Incident
         return None
 
     max_excluded = max(MAX_EXCLUDED_NODES, int(MAX_EXCLUDED_FRACTION * len(incident.member_nodes())))
-    may_exclude = can_replace_nodes(state) and len(excluded_nodes(state)) < max_excluded
+    may_exclude = can_do_without(state, node_id) and len(excluded_nodes(state)) < max_excluded
     return reason if may_exclude else None
 
 
@@ -164,6 +164,12 @@ def can_replace_nodes(state: CoordinatorState) -> bool:
     capacity = state.placement.capacity
     is_single_node_cluster = capacity is not None and capacity.nodes == 1
     return state.spec.placement_strategy != "STRICT_PACK" and not is_single_node_cluster
+
+
+def can_do_without(state: CoordinatorState, node_id: str) -> bool:
+    """Return whether the other nodes suffice for the minimum size. An exclusion doesn't wait for an autoscaler."""
+    capacity = state.placement.capacity
+    return can_replace_nodes(state) and (capacity is None or node_id not in capacity.essential_nodes)
 
 
 def excluded_nodes(state: CoordinatorState) -> list[Node]:

@@ -25,7 +25,7 @@ from collections import Counter
 from dataclasses import replace
 
 from raylaunch._internal.causes import Cause, Origin, Remedy
-from raylaunch._internal.core.coordinator import restart_policy, root_cause
+from raylaunch._internal.core.coordinator import repeated_errors, restart_policy, root_cause
 from raylaunch._internal.core.coordinator.cluster_state import MEMBER_STATES, Worker, WorkerState
 from raylaunch._internal.core.coordinator.decisions import exclusion, formation, graceful_exit
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
@@ -37,8 +37,8 @@ def end_generation(state: CoordinatorState, *, cause: Ending | None = None, kill
     """Fence the live generation and kill its ranks. If a failure ends the generation, `cause` is that failure."""
     formed_at = state.generation.formed_at
     if state.phase is Phase.RUNNING and formed_at is not None:
-        has_stepped = state.generation.first_step_at is not None
-        state.run.restarts.record_running_time(formed_at=formed_at, now=state.now, has_stepped=has_stepped)
+        trained_seconds = _trained_seconds(state)
+        state.run.restarts.record_running_time(formed_at=formed_at, now=state.now, trained_seconds=trained_seconds)
     if state.generation.members and _has_trained(state):
         sizes = state.run.sizes
         sizes.working.add(state.generation.world_size)
@@ -73,6 +73,11 @@ def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float 
     formation.begin_rendezvous(state)
     if root_cause.may_be_lost_node(ending):
         state.rendezvous.require_probe(state.now)
+
+
+def _trained_seconds(state: CoordinatorState) -> float:
+    first_step_at = state.generation.first_step_at
+    return 0.0 if first_step_at is None else state.now - first_step_at
 
 
 def _has_trained(state: CoordinatorState) -> bool:
@@ -158,27 +163,46 @@ def _failure_time(state: CoordinatorState, ago: float) -> float:
 
 
 def _handle_if_fatal(state: CoordinatorState, failure: Failure) -> bool:
-    """Fail the run or exclude a node if a restart can't repair a failure. Return whether the run has failed.
-
-    If a rank can't initialize in the first generation, the run fails. In later generations, the rank's node is blamed.
-    """
-    ending = failure.ending
-    is_node_defect = (
-        ending._cause.remedy in (Remedy.EXCLUDE_NODE, Remedy.END_RUN_OR_EXCLUDE_NODE) and failure.generation > 1
-    )
-    if is_node_defect:
+    """Apply the remedy of a failure's cause, unless that is a plain restart. Return whether the run has failed."""
+    remedy = failure.ending._cause.remedy
+    if remedy is Remedy.END_RUN_OR_EXCLUDE_NODE:
+        remedy = Remedy.EXCLUDE_NODE if failure.generation > 1 else Remedy.END_RUN
+    if remedy is Remedy.EXCLUDE_NODE:
         exclusion.exclude(state, state.cluster.node(failure.node), reason="can't run a rank")
-        return False
-    if ending._cause.is_fatal:
-        fail_run(state, fatal_reason(ending))
-        return True
 
-    repetition = state.run.restarts.errors.record(
-        failure, next_generation=state.generation.number + 1, can_replace_node=exclusion.can_replace_nodes(state)
-    )
-    if repetition is not None:
-        fail_run(state, repetition)
-    return repetition is not None
+    reason: str | None
+    if remedy is Remedy.END_RUN:
+        reason = fatal_reason(failure.ending)
+    elif remedy is Remedy.END_RUN_OR_RESTART_ONCE and not _is_worth_a_restart(state):
+        reason = f"a restart wouldn't repair this error in the code ({repeated_errors.RETRY_ADVICE})"
+    else:
+        reason = state.run.restarts.errors.record(
+            failure,
+            next_generation=state.generation.number + 1,
+            can_replace_node=exclusion.can_do_without(state, failure.node),
+            wasted_steps=_wasted_steps(state, failure),
+        )
+    if reason is not None:
+        fail_run(state, reason)
+    return reason is not None
+
+
+def _is_worth_a_restart(state: CoordinatorState) -> bool:
+    """Return whether a typo gets a restart. The restarted State writes the steps in its snapshot as a checkpoint."""
+    saved = state.run.progress.steps.saved()
+    has_unwritten_steps = saved is not None and saved.steps_since_checkpoint > 0
+    has_steps_to_rescue = has_unwritten_steps and bool(state.run.state_history.paths)
+    has_trained_long = state.run.restarts.trained_seconds >= restart_policy.PROGRESS_SECONDS
+    return state.spec.retry_repeated_exceptions or has_steps_to_rescue or has_trained_long
+
+
+def _wasted_steps(state: CoordinatorState, failure: Failure) -> int | None:
+    """Return the last step of a failed generation, if that generation has trained for long without resuming."""
+    last_step = state.run.progress.steps.latest
+    if last_step is None or not last_step.generation == failure.generation == state.generation.number:
+        return None
+    is_wasted = not last_step.loaded and _trained_seconds(state) >= restart_policy.PROGRESS_SECONDS
+    return last_step.step if is_wasted else None
 
 
 def _require_health_check(state: CoordinatorState, worker: Worker, ending: Ending) -> None:
