@@ -68,6 +68,7 @@ class Cause(str, enum.Enum):
     UNFIT_NODE     = "unfit_node",     Origin.NODE,            Priority.SETUP_ERROR,   Remedy.END_RUN_OR_EXCLUDE_NODE
     UNHEALTHY_NODE = "unhealthy_node", Origin.NODE,            Priority.SETUP_ERROR,   Remedy.EXCLUDE_NODE
     FAILED_START   = "failed_start",   Origin.PROGRAM_OR_NODE, Priority.SETUP_ERROR,   Remedy.RESTART
+    ECC_ERROR      = "ecc_error",      Origin.NODE,            Priority.RESOURCE_LOSS, Remedy.EXCLUDE_NODE
     LOST_NODE      = "lost_node",      Origin.NODE,            Priority.RESOURCE_LOSS, Remedy.RESTART
     OUT_OF_MEMORY  = "out_of_memory",  Origin.PROGRAM_OR_NODE, Priority.RESOURCE_LOSS, Remedy.RESTART
     NO_RETRY       = "no_retry",       Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.END_RUN

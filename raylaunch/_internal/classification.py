@@ -53,6 +53,8 @@ _LOCAL_FAULTS = {
 _AMBIGUOUS_NCCL_ERROR = re.compile("ncclSystemError|unhandled system error|ncclInternalError|internal error - please")
 #: Matches the details of an NCCL error that was caused by the termination of a peer.
 _PEER_DISCONNECTED = re.compile("Connection (refused|reset|closed)|connection abort|Broken pipe")
+#: CUDA's description of the error 214, which torch, Triton and NCCL quote.
+_ECC_ERROR = "uncorrectable ECC error encountered"
 #: A faulty node doesn't cause these exceptions. An ImportError isn't among them, because one node may lack a package.
 _TYPOS = (AttributeError, KeyError, NameError, NotImplementedError, SyntaxError, TypeError)
 #: The causes of State's errors. A subclass precedes its base class.
@@ -127,6 +129,8 @@ def _cause_of_exception(error: BaseException, message: str, *, no_retry: tuple[t
     # cause a StateError, by interrupting a collective in `load_state_dict`.
     if is_collateral(error):
         return collateral_cause(message)
+    if _ECC_ERROR in message and not isinstance(error, no_retry):
+        return Cause.ECC_ERROR
     state_cause = next((cause for kind, cause in _STATE_CAUSES.items() if isinstance(error, kind)), None)
     if isinstance(error, no_retry) and state_cause is not Cause.WRONG_STATE:
         return Cause.NO_RETRY
@@ -142,6 +146,8 @@ def cause_of_text(error_type: str, message: str, *, default: Cause) -> Cause:
     """Return the cause of an exception of which only the full name of the class and the message are known."""
     if is_collateral_text(f"{error_type}: {message}"):
         return collateral_cause(message)
+    if _ECC_ERROR in message:
+        return Cause.ECC_ERROR
     causes_by_name = {f"{kind.__module__}.{kind.__name__}": cause for kind, cause in _STATE_CAUSES.items()}
     return causes_by_name.get(error_type, default)
 

@@ -7,14 +7,14 @@ import re
 import pytest
 
 from raylaunch._internal.causes import Cause
-from raylaunch._internal.classification import ending_of
+from raylaunch._internal.classification import ending_of, watchdog_ending
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import ImportEarly
 from raylaunch._internal.workers.forks.failure_details import explain_ending, write_error_file
 from raylaunch.errors import Ending, EndKind
 from tests.helpers.documentation import ROOT
-from tests.helpers.scenario import Scenario
+from tests.helpers.scenario import SIGABRT, Scenario
 
 
 def start(*, essential_nodes=(), retry_repeated_exceptions=False):
@@ -116,3 +116,18 @@ def test_the_failed_save_of_a_script_causes_a_warning(tmp_path):
     scenario.send(e.StopRequested, reason="Ctrl-C")
     scenario.fail(0, script_ending(OSError("the disk is full"), tmp_path))
     assert re.search("the disk is full.*no checkpoint", scenario.logged())
+
+
+@pytest.mark.parametrize("observer", ["function", "script", "watchdog"])
+def test_an_uncorrectable_ecc_error_excludes_the_node_at_once(tmp_path, observer):
+    error = RuntimeError("CUDA error: uncorrectable ECC error encountered")
+    endings = {
+        "function": ending_of(error),
+        "script": script_ending(error, tmp_path),
+        "watchdog": watchdog_ending(SIGABRT, f"watchdog thread terminated with exception: {error}"),
+    }
+    scenario = start()
+    scenario.fail(1, endings[observer])
+    scenario.wait(5)
+    assert scenario.generation == 2
+    assert [node for node, *_ in scenario.ranks()] == ["a"]
