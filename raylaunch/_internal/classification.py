@@ -26,6 +26,7 @@ from raylaunch.errors import (
     RaylaunchError,
     StateError,
     StateUsageError,
+    UnsharedPathError,
 )
 
 #: Phrases with which gloo reports a lost peer (torch 2.13). gloo raises RuntimeErrors that name its source file.
@@ -59,6 +60,7 @@ _ECC_ERROR = "uncorrectable ECC error encountered"
 _TYPOS = (AttributeError, KeyError, NameError, NotImplementedError, SyntaxError, TypeError)
 #: The causes of State's errors. A subclass precedes its base class.
 _STATE_CAUSES = {
+    UnsharedPathError: Cause.WRONG_STATE,
     CheckpointError: Cause.STORAGE_ERROR,
     NotFiniteError: Cause.DIVERGENCE,
     StateUsageError: Cause.WRONG_STATE,

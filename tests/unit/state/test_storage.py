@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import pickle
+import re
 import shutil
 import subprocess
 import traceback
@@ -25,6 +26,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import raylaunch
+from raylaunch._internal.classification import ending_of
 from raylaunch.errors import CheckpointError, StateError
 from raylaunch.state.checkpoints import checksums, files, storage
 
@@ -298,11 +300,13 @@ def test_ranks_that_see_different_folders_are_an_error(cluster, tmp_path, writab
         storage.VISIBLE_SECONDS = 0.1
         if not writable:
             files.StorageRoot.write = refuse
-        with pytest.raises(CheckpointError, match="shared storage"):
+        with pytest.raises(CheckpointError) as raised:
             new_state(tmp_path / f"of-rank-{dist.get_rank()}")
-        return True
+        return ending_of(raised.value)
 
-    assert cluster.run("ab", start, agents=False) == [True, True]
+    for ending in cluster.run("ab", start, agents=False):
+        assert ending._cause.is_fatal
+        assert re.search("shared storage.*s3://", ending.describe())
 
 
 @pytest.mark.parametrize("newest", ["original", "copy"])
