@@ -35,6 +35,7 @@ from raylaunch._internal.core.coordinator.actor import NAMESPACE, Member, Status
 from raylaunch._internal.core.driver.connection import close_own_connection
 from raylaunch._internal.core.driver.loop import abandon_all_runs
 from raylaunch._internal.core.driver.signals import replace_handlers
+from raylaunch._internal.core.node.processes import environ_of, find_marked, find_tree, kill_tree
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.exit_record import exit_record_path
 from raylaunch._internal.core.rank.progress import wait_until
@@ -44,7 +45,7 @@ from raylaunch._internal.core.system.env import CUDA, FAKE_GPUS, NO_GPU_MASKS, d
 from raylaunch._internal.core.system.linux import open_files, own_process
 from raylaunch._internal.core.system.paths import log_root
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
-from raylaunch._internal.job_cluster.keeper import Keeper, KeeperSettings, marked_processes
+from raylaunch._internal.job_cluster.keeper import Keeper, KeeperSettings
 from raylaunch._internal.job_cluster.slurm import GPU_DEVICE_FILES
 from raylaunch.errors import ConfigError, check_integer
 from raylaunch.testing.background_run import BackgroundRun, T
@@ -309,11 +310,8 @@ class LocalCluster:
         victim_processes = []
         for node in victims:
             for raylet in ray_private.raylets_of(node):
-                raylet_process = psutil.Process(raylet.pid)
-                victim_processes += [raylet_process, *raylet_process.children(recursive=True)]
-        for process in victim_processes:
-            with contextlib.suppress(psutil.NoSuchProcess):
-                process.kill()
+                victim_processes += find_tree(psutil.Process(raylet.pid))
+        kill_tree(lambda: victim_processes, seconds=0.0)
 
         for node in victims:
             self.forget_node(node)
@@ -398,7 +396,7 @@ class LocalCluster:
 
         While this process is disconnected from Ray, only the processes can be checked.
         """
-        if any("RAYLAUNCH_RUN_ID" in environment for _, environment in marked_processes(self._marker)):
+        if any("RAYLAUNCH_RUN_ID" in environ_of(process.pid) for process in find_marked(self._marker)):
             return True
         if not self._is_connected:
             return False

@@ -23,6 +23,8 @@ from dataclasses import replace
 import psutil
 
 from raylaunch._internal.core.driver.placement import NODE_GROUP_LABEL
+from raylaunch._internal.core.node.processes import find_tree, signal_all, still_alive
+from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.system import auth_token, own_ray
 from raylaunch._internal.core.system.env import JOB_DIRECTORY, JOB_SAVE_SECONDS, UV_UPLOAD
 from raylaunch._internal.job_cluster.board import Board, FollowerRecord, JobRecord, use_job_token
@@ -205,10 +207,10 @@ def _run_program(
         signal.signal(signal.SIGUSR1, lambda number, _frame: _signal_tree(program, number))
 
     stop_signal = None
-    stopping_processes: list[psutil.Process] = []
+    stopping_processes: list[Process] = []
     stopped_at = 0.0
     # A shell that has started the driver exits on a signal at once, but the driver needs time to stop its run.
-    while program.poll() is None or (_any_running(stopping_processes) and _may_be_saving(job, board, stopped_at)):
+    while program.poll() is None or (still_alive(stopping_processes) and _may_be_saving(job, board, stopped_at)):
         time.sleep(POLL_INTERVAL)
         if signals:
             stop_signal = signals.popleft()
@@ -238,23 +240,11 @@ def _may_be_saving(job: Job, board: Board, stopped_at: float) -> bool:
         return True
 
 
-def _signal_tree(program: psutil.Process, signal_number: int) -> list[psutil.Process]:
+def _signal_tree(program: psutil.Process, signal_number: int) -> list[Process]:
     """Send a signal to the program and its descendants, and return these processes. The ranks aren't among them."""
-    processes = []
-    with contextlib.suppress(psutil.Error):
-        processes = [program, *program.children(recursive=True)]
-    for process in processes:
-        with contextlib.suppress(psutil.Error):
-            process.send_signal(signal_number)
+    processes = find_tree(program)
+    signal_all(processes, signal_number)
     return processes
-
-
-def _any_running(processes: Sequence[psutil.Process]) -> bool:
-    for process in processes:
-        with contextlib.suppress(psutil.Error):
-            if process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
-                return True
-    return False
 
 
 def _announce_end(board: Board, record: JobRecord) -> None:

@@ -14,29 +14,30 @@ otherwise linger for a minute (Ray 2.60), and processes in new Unix sessions wou
 from __future__ import annotations
 
 import contextlib
-import os
 import select
 import shutil
 import signal
 import subprocess
-import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 import psutil
 
 from raylaunch._internal.core.node.helper_process import announce_start, detach, start_helper
-from raylaunch._internal.core.node.processes import ProcessHandle, is_shared_memory_cleaner
+from raylaunch._internal.core.node.processes import (
+    ProcessHandle,
+    find_marked,
+    find_tree,
+    kill_tree,
+)
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.config import WorkerConfig
-from raylaunch._internal.core.system.linux import become_subreaper
+from raylaunch._internal.core.system.linux import become_subreaper, reap_children
 from raylaunch._internal.core.system.paths import AGENT_DIRECTORY_PREFIX
 
 #: How long killed processes may take to exit, in seconds. Freeing the memory of a GPU takes several seconds.
 KILL_TIMEOUT = 30.0
-#: How long the processes that remove the ranks' files from /dev/shm may take, in seconds.
-CLEANER_SECONDS = 3.0
 POLL_INTERVAL = 0.2
 LOG_NAME = "keeper"
 
@@ -91,6 +92,7 @@ def main() -> None:
                 _wait_for_owner(owner, timeout=None)
         finally:
             _kill_processes(settings, parent=psutil.Process())
+            reap_children()
 
 
 def _forkserver_if_needed(config: WorkerConfig | None) -> contextlib.AbstractContextManager[None]:
@@ -113,7 +115,7 @@ def _run_ray(settings: KeeperSettings, owner: ProcessHandle) -> None:
 
     raylets = {child.pid for child in psutil.Process().children() if child.name() == "raylet"}
     while raylets and not _wait_for_owner(owner, timeout=POLL_INTERVAL):
-        raylets -= _reap_children()
+        raylets -= reap_children()
 
 
 def _wait_for_owner(owner: ProcessHandle, *, timeout: float | None) -> bool:
@@ -124,43 +126,15 @@ def _wait_for_owner(owner: ProcessHandle, *, timeout: float | None) -> bool:
     return bool(readable)
 
 
-def _reap_children() -> set[int]:
-    """Reap the children that have exited, and return their pids."""
-    pids = set()
-    with contextlib.suppress(ChildProcessError):
-        while pid := os.waitpid(-1, os.WNOHANG)[0]:
-            pids.add(pid)
-    return pids
-
-
 def _kill_processes(settings: KeeperSettings, *, parent: psutil.Process | None = None) -> None:
     """Kill the descendants of `parent` and the marked processes, and remove the directories of a job's agents."""
-    started_at = time.monotonic()
-    # The search is repeated, because a process may fork just before it is killed.
-    while (elapsed := time.monotonic() - started_at) < KILL_TIMEOUT:
-        processes = [process for process, _ in marked_processes(settings.marker)]
-        if parent is not None:
-            _reap_children()
-            processes += parent.children(recursive=True)
-        if not processes:
-            break
-        for process in processes:
-            if elapsed < CLEANER_SECONDS and is_shared_memory_cleaner(process.pid):
-                continue
-            with contextlib.suppress(psutil.Error):
-                process.kill()
-        time.sleep(0.02)
+    kill_tree(
+        lambda: [*find_marked(settings.marker), *(find_tree(parent) if parent else ())],
+        KILL_TIMEOUT,
+        ends_cleaners=True,
+    )
 
     # The agents' reapers have been killed too. An agent's directory has the import records, which may contain secrets.
     if settings.job_directory is not None:
         for agent_directory in Path(settings.job_directory).glob(f"{AGENT_DIRECTORY_PREFIX}*"):
             shutil.rmtree(agent_directory, ignore_errors=True)
-
-
-def marked_processes(marker: tuple[str, str]) -> Iterator[tuple[psutil.Process, dict[str, str]]]:
-    """Yield each other process that was started with a variable's name and value, together with its environment."""
-    for process in psutil.process_iter():
-        with contextlib.suppress(psutil.Error, OSError):  # The process has exited, or belongs to another user.
-            environ = process.environ()
-            if process.pid != os.getpid() and marker in environ.items():
-                yield process, environ

@@ -23,9 +23,10 @@ from typing import Any
 import psutil
 import pytest
 
+from raylaunch._internal.core.node.processes import find_tree, kill_tree
 from raylaunch._internal.core.rank import seeds
 from raylaunch._internal.core.system import cuda_driver
-from raylaunch._internal.core.system.linux import become_subreaper
+from raylaunch._internal.core.system.linux import become_subreaper, reap_children
 from raylaunch._internal.ranks_marker.rank import DEFAULT_TIMEOUT, GRACE_SECONDS, STACK_SIGNAL, Rank, Task
 
 #: How often the template checks the ranks, and how often an idle template checks pytest's process, in seconds.
@@ -86,7 +87,9 @@ class Template:
                 try:
                     exit_codes = self._run_ranks(task)
                 finally:
-                    _kill_descendants()
+                    # The next test may reuse the names of this test's shared memory.
+                    kill_tree(lambda: find_tree(psutil.Process()), DEFAULT_TIMEOUT, ends_cleaners=True)
+                    reap_children()
                 self._templates_end.send(exit_codes)
 
     def _run_ranks(self, task: Task) -> dict[int, int]:
@@ -158,12 +161,3 @@ def _stop_openmp_threads() -> None:
     for path in {line.split(maxsplit=5)[-1] for line in mappings if "/libgomp" in line}:
         with contextlib.suppress(OSError, AttributeError):  # GCC has added the function in version 9.
             ctypes.CDLL(path).omp_pause_resource_all(_OMP_PAUSE_SOFT)
-
-
-def _kill_descendants() -> None:
-    """Kill all descendants. This process is a subreaper, so it inherits the children of each killed process."""
-    while children := psutil.Process().children():
-        for child in children:
-            child.kill()
-        for child in children:
-            os.waitpid(child.pid, 0)

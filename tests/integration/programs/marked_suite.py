@@ -7,6 +7,7 @@ import signal
 import time
 import unittest
 import warnings
+from multiprocessing.shared_memory import SharedMemory
 
 import numpy as np
 import pytest
@@ -292,3 +293,9 @@ class Unreadable:
 
 def test_fails_with_an_unreadable_report(record_property):
     record_property("value", Unreadable())
+
+
+@pytest.mark.ranks(1)
+@pytest.mark.parametrize("repetition", range(2))
+def test_passes_although_an_earlier_test_has_left_its_shared_memory(repetition):
+    SharedMemory(name=f"marked-suite-{os.getppid()}", create=True, size=1)

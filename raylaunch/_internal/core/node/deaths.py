@@ -35,10 +35,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import signal
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -48,7 +49,8 @@ from raylaunch._internal.core.node.processes import (
     ProcessHandle,
     ending_from_status,
     find_descendants,
-    kill_and_wait,
+    kill_all,
+    kill_tree,
     wait_for_relays,
 )
 from raylaunch._internal.core.node.worker import WorkerKind
@@ -72,8 +74,6 @@ LOG_READ_TIMEOUT = 1.0
 #: How long a worker may take to report its error before it is killed, in seconds.
 #: The thread that records the error must first acquire the GIL.
 OWN_ERROR_TIMEOUT = 0.1
-#: Timeout for a dead worker's children to exit after SIGKILL, in seconds.
-KILL_TIMEOUT = 3.0
 #: The delay before /proc is scanned for a dead worker's descendants, in seconds. It lets one scan cover several deaths.
 SCAN_DELAY = 0.05
 
@@ -174,14 +174,15 @@ class DeathMonitor:
 
     async def kill_workers_and_wait(self, seconds: float) -> list[int]:
         """Kill all workers, and return the pids that are still alive after `seconds`."""
-        return await self._kill_and_wait([handle.process for handle in self._handles.values()], seconds)
+        workers = [handle.process for handle in self._handles.values()]
+        return [process.pid for process in await asyncio.to_thread(kill_all, workers, seconds)]
 
     async def kill_descendants_and_wait(self, seconds: float) -> list[int]:
         """Kill all processes that the workers have started, and return the pids that are alive after `seconds`."""
-        descendants = await asyncio.get_running_loop().run_in_executor(
-            None, find_descendants, self._token, self._directory
+        survivors = await asyncio.to_thread(
+            kill_tree, lambda: [process for process, _ in find_descendants(self._token, self._directory)], seconds
         )
-        return await self._kill_and_wait([process for process, _ in descendants], seconds)
+        return [process.pid for process in survivors]
 
     async def remaining_orphans(self, *, deadline: float) -> list[Process]:
         """Wait until the descendants of all dead workers have been killed, and return those that may still be alive.
@@ -196,11 +197,12 @@ class DeathMonitor:
         # The process of another user, as under sudo, hasn't received SIGKILL, and may never exit.
         return [process for process in self._slow_orphans if may_signal(process.pid)]
 
-    async def _kill_and_wait(self, processes: list[Process], seconds: float) -> list[int]:
-        loop = asyncio.get_running_loop()
-        kills = [loop.run_in_executor(None, kill_and_wait, process, seconds) for process in processes]
-        outcomes = await asyncio.gather(*kills)
-        return [process.pid for process, has_exited in zip(processes, outcomes, strict=True) if not has_exited]
+    def _find_orphans(self, dead_workers: Collection[Process]) -> list[Process]:
+        return [
+            process
+            for process, worker in find_descendants(self._token, self._directory)
+            if worker in dead_workers and not self._worker_kind.owns(process)
+        ]
 
     async def _request_exits(self, workers: Sequence[int]) -> None:
         """Ask each running worker to record its pending exception and exit, and wait briefly for the exits."""
@@ -287,18 +289,11 @@ class DeathMonitor:
     @restart_after_errors
     async def _clean_up(self) -> None:
         """Kill the descendants of dead workers and remove the workers' files, until no dead worker remains."""
-        loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(SCAN_DELAY)
             dead_workers = dict(self._awaiting_cleanup)
-            descendants = await loop.run_in_executor(None, find_descendants, self._token, self._directory)
-            orphans = [
-                process
-                for process, worker in descendants
-                if worker in dead_workers and not self._worker_kind.owns(process)
-            ]
-            surviving_pids = await self._kill_and_wait(orphans, KILL_TIMEOUT)
-            self._slow_orphans += [process for process in orphans if process.pid in surviving_pids]
+            find_orphans = functools.partial(self._find_orphans, dead_workers)
+            self._slow_orphans += await asyncio.to_thread(kill_tree, find_orphans)
 
             # The tasks that report the deaths still need the files.
             await asyncio.wait(dead_workers.values())

@@ -1,8 +1,8 @@
-"""Finds, watches and kills processes that aren't children of the caller. The agent and its reaper use this module.
+"""Finds, watches and kills processes that needn't be children of the caller.
 
 Linux reuses pids, so a process is always identified by a `Process`, which combines the pid with the start time.
 `ProcessHandle` is a handle for one such process. `find_descendants` finds the processes that workers have started, even
-after the workers have died.
+after the workers have died. `kill_tree` kills the processes that such a search finds.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import os
 import re
 import signal as _signal
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from types import TracebackType
 
@@ -34,6 +34,7 @@ from raylaunch._internal.core.system.linux import (
     STATE,
     close_pidfd,
     is_dead,
+    may_signal,
     open_files,
     open_pidfd,
     own_process,
@@ -58,6 +59,10 @@ _EXIT_RECORD = re.compile(r"(\d+)-(\d+)\.txt")
 _SHM_MANAGER = "torch_shm_manager"
 #: The code with which multiprocessing starts its resource tracker. joblib has a copy of the tracker in another package.
 _RESOURCE_TRACKER = re.compile(r"from [\w.]+\.resource_tracker import main")
+#: How long a process may take to exit after SIGKILL, in seconds.
+KILL_TIMEOUT = 3.0
+#: How long the processes that remove files from /dev/shm may take, in seconds.
+CLEANER_SECONDS = 3.0
 #: If a killed process is still alive after this many seconds, SIGKILL is repeated at each poll.
 KILL_AGAIN_SECONDS = 0.3
 #: Poll interval while waiting for a process to exit, in seconds.
@@ -164,11 +169,54 @@ def ending_from_status(status: int) -> Ending:
     return Ending(EndKind.EXITED, exit_code=code) if code else Ending(EndKind.RETURNED)
 
 
+def signal_all(processes: Iterable[Process], signal: int) -> None:
+    for process in processes:
+        with ProcessHandle(process) as handle:
+            handle.kill(signal)
+
+
+def still_alive(processes: Iterable[Process], *, after: float = 0.0) -> list[Process]:
+    """Wait up to `after` seconds for all processes to exit, and return those that are still alive."""
+    deadline = time.monotonic() + after
+    survivors = []
+    for process in processes:
+        with ProcessHandle(process) as handle:
+            if not handle.wait(deadline - time.monotonic()):
+                survivors.append(process)
+    return survivors
+
+
+def kill_all(processes: Collection[Process], seconds: float) -> list[Process]:
+    """Send SIGKILL to processes, and return those that are still alive after `seconds`."""
+    signal_all(processes, _signal.SIGKILL)
+    return still_alive(processes, after=seconds)
+
+
 def kill_and_wait(process: Process, seconds: float) -> bool:
     """Send SIGKILL to a process, and return whether it exits within `seconds`."""
-    with ProcessHandle(process) as handle:
-        handle.kill()
-        return handle.wait(seconds)
+    return not kill_all([process], seconds)
+
+
+def kill_tree(
+    find: Callable[[], Iterable[Process]], seconds: float = KILL_TIMEOUT, *, ends_cleaners: bool = False
+) -> list[Process]:
+    """Kill a tree of processes, and return those that are still alive after `seconds`.
+
+    Args:
+        find: Returns the tree's processes. The search is repeated, because a process may fork just before it is killed.
+        seconds: How long all processes together may take to exit.
+        ends_cleaners: The cleaners of shared memory (`is_shared_memory_cleaner`) are normally left to exit by
+            themselves. With this option, the function waits for them, and kills them after `CLEANER_SECONDS`.
+    """
+    deadline = time.monotonic() + seconds
+    survivors = []
+    while targets := [process for process in still_alive(find()) if not is_shared_memory_cleaner(process.pid)]:
+        survivors = kill_all(targets, deadline - time.monotonic())
+        if time.monotonic() >= deadline:
+            break
+    if ends_cleaners:
+        return kill_all(still_alive(find(), after=CLEANER_SECONDS), KILL_TIMEOUT)
+    return survivors
 
 
 async def exits_within(process: Process, seconds: float) -> bool:
@@ -209,6 +257,51 @@ def wait_for_exit(process: Process, stopped_timeout: float) -> None:
             polls_while_stopped = polls_while_stopped + 1 if is_stopped else 0
             if polls_while_stopped * POLL_INTERVAL >= stopped_timeout:
                 handle.kill()
+
+
+def find_tree(root: psutil.Process) -> list[Process]:
+    """Return a process and its descendants according to their parent pids. The calling process is omitted."""
+    try:
+        pids = [process.pid for process in (root, *root.children(recursive=True))]
+    except psutil.Error:  # The root has exited.
+        return []
+    return [Process(pid, started) for pid in pids if pid != os.getpid() and (started := start_time(pid)) is not None]
+
+
+def find_marked(marker: tuple[str, str]) -> Iterator[Process]:
+    """Yield each other process that was started with an environment variable's name and value."""
+    for pid in psutil.pids():
+        started = start_time(pid)
+        if started is not None and pid != os.getpid() and marker in environ_of(pid).items():
+            yield Process(pid, started)
+
+
+def environ_of(pid: int) -> dict[str, str]:
+    """Return the environment with which a process was started."""
+    try:
+        return dict(psutil.Process(pid).environ())
+    except (psutil.Error, OSError):  # The process has exited, or belongs to another user.
+        return {}
+
+
+def find_session_members(sessions: Collection[int]) -> dict[int, list[Process]]:
+    """Search /proc once, and return the live processes for each of the given session ids.
+
+    Processes that belong to other users, such as sudo, can't be killed. They are omitted unless they lead a session.
+
+    A session id is the pid of the session's leader. The caller must ensure that the leader has not been reaped, because
+    the id could then be reused.
+    """
+    processes: dict[int, list[Process]] = {session_id: [] for session_id in sessions}
+    for pid in psutil.pids():
+        fields = stat_fields(pid)
+        if is_dead(fields):
+            continue
+        session_id = int(fields[SESSION])
+        is_leader = pid in processes
+        if session_id in processes and (is_leader or may_signal(pid)):
+            processes[session_id].append(Process(pid=pid, started=int(fields[STARTED])))
+    return processes
 
 
 def find_descendants(token: str, directory: str) -> list[tuple[Process, Process]]:
@@ -263,10 +356,7 @@ def is_shared_memory_cleaner(pid: int) -> bool:
 
 def _worker_by_token(pid: int, token: str) -> Process | None:
     """Return the worker whose RAYLAUNCH_TOKEN a process has inherited, or None."""
-    try:
-        inherited_token = psutil.Process(pid).environ().get("RAYLAUNCH_TOKEN", "")
-    except (psutil.Error, OSError):  # The process has exited, or belongs to another user.
-        return None
+    inherited_token = environ_of(pid).get("RAYLAUNCH_TOKEN", "")
     match = re.fullmatch(rf"{re.escape(token)}-(\d+)-(\d+)", inherited_token)
     return Process(int(match[1]), int(match[2])) if match else None
 

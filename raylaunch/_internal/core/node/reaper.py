@@ -16,20 +16,25 @@ remaining processes itself before it starts workers (`kill_earlier_agents`).
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import select
 import shutil
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from raylaunch._internal.core.node.helper_process import announce_start, detach, start_helper
 from raylaunch._internal.core.node.processes import (
+    KILL_TIMEOUT,
     ProcessHandle,
     find_descendants,
+    kill_all,
     kill_and_wait,
+    kill_tree,
     recorded_workers,
+    still_alive,
     wait_for_exit,
 )
 from raylaunch._internal.core.protocol.commands import Process
@@ -38,9 +43,6 @@ from raylaunch._internal.core.system import shared_folders
 
 if TYPE_CHECKING:
     from raylaunch._internal.core.protocol.config import WorkerConfig
-
-#: How long a process may take to exit after SIGKILL, in seconds.
-KILL_TIMEOUT = 3.0
 
 
 class _ReaperSettings(NamedTuple):
@@ -75,52 +77,35 @@ def reap(token: str, directory: str, raylet: Process) -> None:
     with ProcessHandle(raylet) as raylet_handle, contextlib.ExitStack() as stack:
         handles: dict[Process, ProcessHandle] = {}
         while True:
-            # List the descendants before the workers, so that the worker of every descendant is listed too.
-            descendants = find_descendants(token, directory)
             for worker in recorded_workers(directory):
                 if worker not in handles:
                     handles[worker] = stack.enter_context(ProcessHandle(worker))
 
-            if not raylet_handle.alive():
-                for handle in handles.values():
-                    handle.kill()
-            dead_workers = _find_dead_workers(handles, raylet_handle)
-            _kill_orphans(descendants)
+            # The raylet is checked only here, so that its death during the next steps ends the wait below.
+            is_raylet_alive = raylet_handle.alive()
+            if not is_raylet_alive:
+                kill_all(handles, KILL_TIMEOUT)
+            dead_workers = [worker for worker, handle in handles.items() if not handle.alive()]
+            kill_tree(lambda: _find_orphans(token, directory))
             for worker in dead_workers:
                 remove_exit_record(directory, worker)
                 handles.pop(worker).close()
 
             if not handles:
                 break
-            _wait_for_next_exit(handles, raylet_handle)
+            _wait_for_next_exit([*handles.values(), raylet_handle] if is_raylet_alive else handles.values())
     shutil.rmtree(directory, ignore_errors=True)
 
 
-def _find_dead_workers(handles: dict[Process, ProcessHandle], raylet_handle: ProcessHandle) -> list[Process]:
-    """Return the workers that have exited. If the raylet is dead, the workers were just killed, so wait for them."""
-    dead_workers = []
-    for worker, handle in handles.items():
-        timeout = 0 if raylet_handle.alive() else KILL_TIMEOUT
-        if handle.wait(timeout):
-            dead_workers.append(worker)
-    return dead_workers
+def _find_orphans(token: str, directory: str) -> list[Process]:
+    """Return the descendants of dead workers. A live worker may belong to another Ray node on the same host."""
+    return [process for process, worker in find_descendants(token, directory) if not still_alive([worker])]
 
 
-def _kill_orphans(descendants: Sequence[tuple[Process, Process]]) -> None:
-    for process, worker in descendants:
-        # Open a new handle, because the worker may belong to another Ray node on the same host.
-        with ProcessHandle(worker) as handle:
-            is_orphan = not handle.alive()
-        if is_orphan:
-            kill_and_wait(process, KILL_TIMEOUT)
-
-
-def _wait_for_next_exit(handles: dict[Process, ProcessHandle], raylet_handle: ProcessHandle) -> None:
+def _wait_for_next_exit(handles: Iterable[ProcessHandle]) -> None:
     poller = select.poll()
-    for handle in handles.values():
+    for handle in handles:
         poller.register(handle.fileno(), select.POLLIN)
-    if raylet_handle.alive():
-        poller.register(raylet_handle.fileno(), select.POLLIN)
     poller.poll()
 
 
@@ -130,8 +115,7 @@ def main() -> None:
     wait_for_exit(settings.agent, settings.lease)
 
     if settings.workers_are_actors:  # Ray 2.60 would let the actors run for another 5 s.
-        for worker in recorded_workers(settings.directory):
-            kill_and_wait(worker, KILL_TIMEOUT)
+        kill_all(recorded_workers(settings.directory), KILL_TIMEOUT)
     reap(settings.token, settings.directory, settings.raylet)
 
 
@@ -160,11 +144,9 @@ def kill_earlier_agents(directories_by_token: Mapping[str, str], grace_seconds: 
             continue
         _kill_agent(directory)
 
-        for worker in recorded_workers(directory):
-            with ProcessHandle(worker) as handle:
-                handle.wait(deadline - time.monotonic())
-            kill_and_wait(worker, EARLIER_AGENT_TIMEOUT)
-        _kill_orphans(find_descendants(token, directory))
+        workers = still_alive(recorded_workers(directory), after=deadline - time.monotonic())
+        kill_all(workers, EARLIER_AGENT_TIMEOUT)
+        kill_tree(functools.partial(_find_orphans, token, directory), EARLIER_AGENT_TIMEOUT)
         shutil.rmtree(directory, ignore_errors=True)
 
 

@@ -125,6 +125,15 @@ def is_dead(fields: Sequence[bytes]) -> bool:
     return not fields or (fields[STATE] in (b"Z", b"X") and int(fields[THREADS]) <= 1)
 
 
+def reap_children() -> set[int]:
+    """Reap the children that have exited, and return their pids."""
+    pids = set()
+    with contextlib.suppress(ChildProcessError):
+        while pid := os.waitpid(-1, os.WNOHANG)[0]:
+            pids.add(pid)
+    return pids
+
+
 def may_signal(pid: int) -> bool:
     try:
         os.kill(pid, 0)

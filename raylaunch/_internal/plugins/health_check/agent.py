@@ -11,11 +11,9 @@ warning, and the run continues to use the node.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import os
 import pickle
-import signal
 import socket
 import subprocess
 import sys
@@ -26,6 +24,7 @@ from typing import IO
 
 from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices
+from raylaunch._internal.core.node.processes import find_session_members, kill_tree
 from raylaunch._internal.core.node.worker import WorkerFailedError
 from raylaunch._internal.core.protocol.commands import Process, StartWorker
 from raylaunch._internal.core.protocol.exit_record import worker_token
@@ -145,13 +144,11 @@ def run_check(
             raise TimeoutError(f"the check's modules weren't imported after {seconds:g} s") from None
         raise HealthCheckFailedError(f"the check timed out after {seconds:g} s") from None
     finally:
-        with contextlib.suppress(OSError):
-            os.killpg(process.pid, signal.SIGKILL)
+        # A process that is blocked in the GPU driver may never exit, even after SIGKILL.
+        kill_tree(lambda: find_session_members([process.pid])[process.pid], seconds=1.0)
+        process.poll()
         if process.stdin is not None:
             process.stdin.close()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            # A process that is blocked in the GPU driver may never exit, even after SIGKILL.
-            process.wait(1.0)
         reader.join(1.0)
 
     exit_code = process.returncode

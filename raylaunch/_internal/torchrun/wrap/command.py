@@ -14,8 +14,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-import psutil
-
+from raylaunch._internal.core.node.processes import find_marked, kill_tree, signal_all
 from raylaunch._internal.job_cluster.waiting import POLL_INTERVAL
 from raylaunch._internal.torchrun.cluster_command import check_program_exists
 from raylaunch._internal.torchrun.entry import refuse_deepspeed
@@ -94,11 +93,10 @@ def _supervise(command: Sequence[str], options: Sequence[str], directory: Path, 
 
 def _signal_command(directory: Path, number: int) -> None:
     """Signal the command's processes, including each `raylaunch run`, but neither Ray nor the ranks."""
-    for process in psutil.process_iter():
-        with contextlib.suppress(psutil.Error, OSError):
-            is_in_command = process.environ().get(DIRECTORY_VARIABLE) == str(directory)
-            if is_in_command and (number != signal.SIGUSR1 or _has_handler(process.pid, number)):
-                process.send_signal(number)
+    for process in find_marked((DIRECTORY_VARIABLE, str(directory))):
+        with contextlib.suppress(OSError):  # The process has exited.
+            if number != signal.SIGUSR1 or _has_handler(process.pid, number):
+                signal_all([process], number)
 
 
 def _has_handler(pid: int, number: int) -> bool:
@@ -118,7 +116,7 @@ def _start_watchdog(directory: Path) -> None:
         os.read(read_end, 1)
         if directory.exists():
             _signal_command(directory, signal.SIGSTOP)  # Otherwise, a shell could start its next command.
-            _signal_command(directory, signal.SIGKILL)
+            kill_tree(lambda: find_marked((DIRECTORY_VARIABLE, str(directory))))
             shutil.rmtree(directory)
     finally:
         os._exit(0)

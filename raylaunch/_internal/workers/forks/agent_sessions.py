@@ -26,16 +26,20 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass
 
-import psutil
-
-from raylaunch._internal.core.node.processes import EXIT_POLL_INTERVAL, ProcessHandle, is_shared_memory_cleaner
+from raylaunch._internal.core.node.processes import (
+    EXIT_POLL_INTERVAL,
+    ProcessHandle,
+    find_session_members,
+    is_shared_memory_cleaner,
+    still_alive,
+)
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.events import EarlierRanksRemain
 from raylaunch._internal.core.system.background import log_failure
-from raylaunch._internal.core.system.linux import SESSION, STARTED, is_dead, may_signal, stat_fields
+from raylaunch._internal.core.system.linux import SESSION, stat_fields
 
 #: The user is told about ranks that are still running this many seconds after SIGTERM.
 SLOW_EXIT_SECONDS = 3.0
@@ -146,7 +150,10 @@ class RankSessions:
                 all_exited = all(await asyncio.gather(*terminations))
                 if not all_exited:
                     break
-            await _wait_for_trackers(trackers)
+            # The next rank may reuse the names of shared memory.
+            deadline = time.monotonic() + TRACKER_EXIT_TIMEOUT
+            while still_alive(trackers) and time.monotonic() < deadline:  # noqa: ASYNC110 - other processes set no event
+                await asyncio.sleep(EXIT_POLL_INTERVAL)
 
             leader_exited = await self._terminate_process(session.leader, session, self._kill_timeout)
             return None if leader_exited else session.leader.pid
@@ -185,37 +192,6 @@ class RankSessions:
             self._next_search = asyncio.get_running_loop().create_task(search())
         processes_by_session = await self._next_search
         return processes_by_session[session.leader.pid]
-
-
-def find_session_members(sessions: Collection[int]) -> dict[int, list[Process]]:
-    """Search /proc once, and return the live processes for each of the given session ids.
-
-    Processes that belong to other users, such as sudo, can't be killed. They are omitted unless they lead a session.
-
-    A session id is the pid of the session's leader. The caller must ensure that the leader has not been reaped, because
-    the id could then be reused.
-    """
-    processes: dict[int, list[Process]] = {session_id: [] for session_id in sessions}
-    for pid in psutil.pids():
-        fields = stat_fields(pid)
-        if is_dead(fields):
-            continue
-        session_id = int(fields[SESSION])
-        is_leader = pid in processes
-        if session_id in processes and (is_leader or may_signal(pid)):
-            processes[session_id].append(Process(pid=pid, started=int(fields[STARTED])))
-    return processes
-
-
-async def _wait_for_trackers(trackers: list[Process]) -> None:
-    """Wait briefly for resource trackers to exit, because the next rank may reuse the names of shared memory."""
-    deadline = time.monotonic() + TRACKER_EXIT_TIMEOUT
-    for tracker in trackers:
-        with ProcessHandle(tracker) as handle:
-            while handle.alive():
-                if time.monotonic() >= deadline:
-                    return
-                await asyncio.sleep(EXIT_POLL_INTERVAL)
 
 
 def _pgid_of(process: Process) -> int | None:

@@ -110,7 +110,7 @@ def test_an_orphan_that_outlasts_the_cleanup_is_awaited(agent, python, tmp_path,
     orphan = Process(child.pid, start_time(child.pid))
     dead_rank = Process(child.pid, started=0)
     monkeypatch.setattr(deaths, "find_descendants", lambda *_: [(orphan, dead_rank)])
-    monkeypatch.setattr(deaths, "kill_and_wait", lambda *_: False)
+    monkeypatch.setattr(deaths, "kill_tree", lambda find: find())
 
     async def main() -> None:
         agent._deaths = deaths.DeathMonitor("token", str(tmp_path), Actors(None), on_lost=print, on_exiting=print)

@@ -23,7 +23,9 @@ from raylaunch._internal.core.node.processes import (
     ending_from_status,
     exits_within,
     find_descendants,
+    find_marked,
     kill_and_wait,
+    kill_tree,
     recorded_workers,
 )
 from raylaunch._internal.core.node.reaper import claim_directory, kill_earlier_agents, start_reaper
@@ -230,6 +232,19 @@ def test_programs_and_forks_of_a_worker_are_found(worker, sleeper, tmp_path):
     remove_exit_record(words, who)
     assert set(find_descendants("run-1", words)) == {(child, who) for child in children}
     assert find_descendants("run-2", str(tmp_path)) == []
+
+
+def test_a_process_that_starts_after_the_search_is_killed_with_its_tree(sleeper, tmp_path):
+    tree = [sleeper(MARK=str(tmp_path))]
+
+    def find_and_grow():
+        found = list(find_marked(("MARK", str(tmp_path))))
+        if len(tree) == 1:
+            tree.append(sleeper(MARK=str(tmp_path)))
+        return found
+
+    assert kill_tree(find_and_grow, seconds=60) == []
+    assert [process.poll() for process in tree] == [-signal.SIGKILL] * 2
 
 
 #: Creates shared memory with torch and with multiprocessing, and prints the paths of both files.
