@@ -134,8 +134,11 @@ def _listen_at_endpoint(server: HandshakeServer, endpoint: Endpoint, wait: Wait)
 def _move_to_late_port(server: HandshakeServer, endpoint: Endpoint, log: Callable[[str], None]) -> None:
     try:
         server.listen(endpoint, port=endpoint.late_port)
-    except OSError:
-        log(f"no further node can join, because port {endpoint.late_port} is in use. To avoid this, change {endpoint}")
+    except OSError as error:
+        log(
+            f"no further node can join, because port {endpoint.late_port} can't be opened: {error.strerror}. To use"
+            f" another port, change {endpoint}"
+        )
 
 
 def _wait_for_followers(

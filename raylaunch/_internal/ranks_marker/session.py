@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import pickle
 import re
@@ -22,7 +21,7 @@ from raylaunch.errors import is_int, signal_name
 _KEYWORDS: dict[str, tuple[type, ...]] = {"backend": (str, type(None)), "use_gpu": (bool,), "timeout": (int, float)}
 #: The frames of a stack from pytest's innermost frame outwards, and the list that follows a crash.
 _FRAMES_OF_PYTEST = re.compile(r'^  File ".*/_pytest/.*\n(  .*\n)*|^Extension modules: .*', re.MULTILINE)
-_UNREADABLE_REPORT = "a report couldn't be unpickled. Pass only numbers and strings to record_property"
+_UNREADABLE_REPORT = "a report couldn't be read: {!r}. If you use record_property, pass only numbers and strings"
 _HYPOTHESIS_ADVICE = (
     "Hypothesis replays a failed or slow example only on the rank that has failed, whose collectives then no longer"
     " match. If this failure is a timeout or a broken collective, gather the results so that all ranks assert the same"
@@ -123,16 +122,17 @@ class _RankOutcome:
         self.reports: list[pytest.TestReport] = []
         self.warnings: list[warnings.WarningMessage] = []
         self._stack = ""
-        with (
-            contextlib.suppress(Exception),  # A missing report becomes a failure below.
-            task.file(rank, "reports").open("rb") as file,
-        ):
-            while True:
-                entry = pickle.load(file)  # noqa: S301 - written by this test's rank
-                if isinstance(entry, warnings.WarningMessage):
-                    self.warnings.append(entry)
-                else:
-                    self.reports.append(item.ihook.pytest_report_from_serializable(config=item.config, data=entry))
+        read_error = None
+        try:
+            with task.file(rank, "reports").open("rb") as file:
+                while True:
+                    entry = pickle.load(file)  # noqa: S301 - written by this test's rank
+                    if isinstance(entry, warnings.WarningMessage):
+                        self.warnings.append(entry)
+                    else:
+                        self.reports.append(item.ihook.pytest_report_from_serializable(config=item.config, data=entry))
+        except Exception as error:  # A missing report becomes a failure below.
+            read_error = error
         phases = [report.when for report in self.reports if not is_subtest(report)]
         is_done = task.file(rank, "done").exists()
         self._has_finished = is_done and "teardown" in phases
@@ -140,7 +140,7 @@ class _RankOutcome:
             return
 
         self._stack = _FRAMES_OF_PYTEST.sub("", _read(task, rank, "stack"))
-        text = _UNREADABLE_REPORT if is_done else _describe_end(exit_code, seconds=seconds)
+        text = _UNREADABLE_REPORT.format(read_error) if is_done else _describe_end(exit_code, seconds=seconds)
         report = _failure(item, text, when="teardown" if "call" in phases else "call", seconds=seconds)
         vars(report)["is_collateral"] = exit_code is None  # The rank may have been waiting for a rank that has failed.
         rerun_plugin = item.config.pluginmanager.get_plugin("rerunfailures")

@@ -32,6 +32,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name
+from raylaunch._internal.core.system.background import log_errors
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
 from raylaunch._internal.plugins.status.driver import end_key, outcome_key
 from raylaunch._internal.torchrun.failure import FollowerExit, exit_code
@@ -156,7 +157,8 @@ def _finished_during_startup(completion: RunCompletion, started_at: float) -> bo
 
 def _record_completion(run_id: str, code: int, outcome: RunResult | BaseException, identity: bytes) -> None:
     """Store the driver's exit code and the run's result or exception, so that followers can read them."""
-    with contextlib.suppress(Exception):  # If the cluster is gone, there are no followers to inform.
+    # If the cluster is gone, there are no followers to inform.
+    with log_errors("tell the other launchers how the run has ended", expected=(ray.exceptions.RayError,)):
         node = ray.get_runtime_context().get_node_id()
         completion = RunCompletion(code=code, at=time.monotonic(), node=node, identity=identity.decode())
         completion_json = json.dumps(asdict(completion)).encode()

@@ -251,9 +251,7 @@ def propagate_error_file(error: RunFailedError) -> None:
         data["message"]["errorCode"] = process_exit_code(cause)
     try:
         shared_folders.write_text(path, json.dumps(data), named_by_user=True)
-    except shared_folders.UntrustedPathError as refusal:
+    except OSError as refusal:
         logger.warning(
             "the error file wasn't written: %s. Set %s to a file in your own directory", refusal, ERROR_FILE_VARIABLE
         )
-    except OSError:  # The error is also shown on the console, so the file isn't essential.
-        pass

@@ -13,12 +13,13 @@ import contextlib
 import functools
 import json
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from fsspec.core import url_to_fs
 
 from raylaunch.integrations.calls import absolute_url
+from raylaunch.integrations.common import warn_once
 from raylaunch.integrations.lightning.support import find_callbacks, wrap_method
 
 #: The number of recent checkpoints that are recorded.
@@ -98,7 +99,7 @@ class CheckpointNames:
         self._steps_by_url = dict(recent_files)
 
         if self._trainer.is_global_zero:
-            with contextlib.suppress(Exception):
+            with self._warning_on_failure():
                 write_json(self._record_url, self._steps_by_url)
 
     def allow_overwriting_stale_files(self, undo: contextlib.ExitStack, *, resumed_step: int) -> None:
@@ -108,7 +109,7 @@ class CheckpointNames:
         """
         steps = None
         if self._trainer.is_global_zero:
-            with contextlib.suppress(Exception):
+            with self._warning_on_failure():
                 steps = read_json(self._record_url)
         self._steps_by_url = self._trainer.strategy.broadcast(steps or {})
 
@@ -116,6 +117,18 @@ class CheckpointNames:
         for callback in find_callbacks(self._trainer, "ModelCheckpoint"):
             self._stale_urls.difference_update(absolute_url(path) for path in callback.best_k_models)
             wrap_method(undo, callback, "file_exists", functools.partial(_exists_and_is_not_stale, self._stale_urls))
+
+    @contextlib.contextmanager
+    def _warning_on_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # The exception types depend on the file system.
+            warn_once(
+                f"the list of Lightning's checkpoints, lightning/files.json, is inaccessible ({type(error).__name__})."
+                " After a restart, ModelCheckpoint may therefore write last-v1.ckpt, and leave last.ckpt outdated."
+                " Check the storage",
+                topic="list of checkpoints",
+            )
 
 
 def _exists_and_is_not_stale(

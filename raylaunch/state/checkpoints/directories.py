@@ -181,7 +181,7 @@ class DirectoryManager:
 
         `prune` runs only after a successful checkpoint, so it can't help if these directories have filled the disk.
         """
-        with contextlib.suppress(Exception):
+        with contextlib.suppress(Exception):  # The caller reports the failure of the storage.
             for directory in self._deletable_directories():
                 if not directory.is_committed:
                     self._delete(directory.name)

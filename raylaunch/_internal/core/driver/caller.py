@@ -35,6 +35,7 @@ from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.actor import actor_name
 from raylaunch._internal.core.driver import discovery, placement
 from raylaunch._internal.core.protocol.commands import Command, RequestBundles, StartWorker
+from raylaunch._internal.core.system.background import log_errors
 from raylaunch._internal.options import RunSpec, count_fitting, describe_resources
 
 logger = logging.getLogger("raylaunch")
@@ -167,7 +168,7 @@ class Caller:
     def delete_claims(self, run_id: str) -> None:
         """Delete a run's claims. If the caller is killed first, the next run in the placement group deletes them."""
         assert self.group is not None, "only a caller with a placement group has claims"
-        with contextlib.suppress(Exception):  # An error from Ray's GCS must not replace the result of the run.
+        with log_errors("release the bundles of the caller's placement group"):
             for key in ray_private.keys(f"{self.group.id.hex()}:".encode(), CLAIMS_NAMESPACE):
                 if ray_private.get(key, CLAIMS_NAMESPACE) == run_id.encode():
                     ray_private.delete(key, CLAIMS_NAMESPACE)

@@ -43,7 +43,7 @@ from raylaunch._internal.core.protocol.commands import (
 )
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.messages import AgentEvent, UserMessage
-from raylaunch._internal.core.system.background import Background
+from raylaunch._internal.core.system.background import Background, log_errors
 from raylaunch._internal.core.system.masking import without_values
 from raylaunch.errors import Ending, EndKind
 
@@ -134,7 +134,8 @@ class Executor:
 
     async def _survey_once(self) -> None:
         """Poll the state of the cluster (a *survey*), and start agents on the nodes that the run will need."""
-        with contextlib.suppress(Exception):  # The driver loop repeats the survey regularly.
+        # The driver loop repeats the survey regularly. Thread pools raise RuntimeError while Python is exiting.
+        with log_errors("start the agents early", expected=(ray.exceptions.RayError, RuntimeError)):
             survey = await asyncio.get_running_loop().run_in_executor(None, placement.survey, self._spec)
             self.prestart(survey)
         self.prestarted.set()
@@ -370,8 +371,11 @@ class Executor:
             self._releases.start(self._remove_group(group))
 
     async def _remove_group(self, group: asyncio.Future[PlacementGroup]) -> None:
-        with contextlib.suppress(Exception):  # If creating the placement group failed, there is nothing to remove.
-            await asyncio.get_running_loop().run_in_executor(None, remove_placement_group, await group)
+        await asyncio.wait([group])
+        if group.exception() is None:  # Otherwise, the coordinator knows the error, and there is nothing to remove.
+            # Ray removes the group by itself when the driver disconnects, or when Python exits (RuntimeError).
+            with log_errors("remove a placement group", expected=(ray.exceptions.RayError, RuntimeError)):
+                await asyncio.get_running_loop().run_in_executor(None, remove_placement_group, group.result())
 
     def node_count(self) -> int:
         """Return the number of nodes with an agent."""

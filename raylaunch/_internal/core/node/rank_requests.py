@@ -10,7 +10,6 @@ call to the coordinator, and kills the workers if the node is cut off from the c
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import fcntl
 import json
@@ -29,7 +28,7 @@ from raylaunch._internal.core.protocol.agent_socket import AGENT_SOCKET, HEARTBE
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.events import StateAction, StateUsed
 from raylaunch._internal.core.protocol.messages import AgentEvent, UserMessage
-from raylaunch._internal.core.system.background import Background, restart_after_errors
+from raylaunch._internal.core.system.background import Background, log_errors, restart_after_errors
 from raylaunch._internal.core.system.linux import is_own_user
 
 if TYPE_CHECKING:
@@ -78,10 +77,11 @@ class RequestServer:
 
     async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Answer the requests of one client until it disconnects. Clients of other users are rejected."""
-        with contextlib.suppress(OSError, KeyError, ValueError):  # A rank may die in the middle of a request.
+        # A rank may die in the middle of a request.
+        with log_errors("answer the request of a rank", expected=(ConnectionError,)):
             if is_own_user(writer.get_extra_info("socket")):
-                while line := (await reader.readline()).decode():
-                    kind, _, payload = line.partition(" ")
+                while (line := await reader.readline()).endswith(b"\n"):
+                    kind, _, payload = line.decode().partition(" ")
                     reply = await self._handle(kind, json.loads(payload))
                     writer.write(b"yes\n" if reply else b"no\n")
                     await writer.drain()

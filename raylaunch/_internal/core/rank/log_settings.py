@@ -155,7 +155,7 @@ def _describe_output(logger: logging.Logger) -> LogOutput:
     handler = min(handlers, key=lambda handler: (not _is_console(handler), handler.level))
     formatter = None
     if type(handler.formatter) is logging.Formatter:  # A subclass may need a module that only the driver has.
-        with contextlib.suppress(Exception):
+        with contextlib.suppress(Exception):  # A custom formatter may raise anything. The ranks then use the default.
             formatter = pickle.dumps(handler.formatter)
     uses_stdout = getattr(handler, "stream", None) is sys.stdout
     return LogOutput(level=int(handler.level), formatter=formatter, uses_stdout=uses_stdout)

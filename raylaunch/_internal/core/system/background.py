@@ -4,6 +4,7 @@ An error beside the ranks must not end the training, but the user must learn of 
 
 - A task that runs once is started by `Background.start`, which logs its exception.
 - A loop has the decorator `restart_after_errors`, or `restart_thread_after_errors` if it runs in a thread.
+- A single step whose failure must not affect its caller runs in `log_errors`.
 - Python itself reports the exception of any other thread or callback. An agent has no console, so it calls
   `forward_errors` to send all these messages to the driver.
 """
@@ -116,6 +117,18 @@ def _log_new_errors(task_name: str, logged_types: set[type]) -> Iterator[None]:
                 task_name,
                 type(error).__name__,
             )
+
+
+@contextlib.contextmanager
+def log_errors(action: str, *, expected: tuple[type[Exception], ...] = ()) -> Iterator[None]:
+    """Suppress the block's exception. Unless it is `expected`, log that raylaunch couldn't perform `action`."""
+    try:
+        yield
+    except Exception as error:
+        if not isinstance(error, expected):
+            # An OSError describes the machine, whereas another error may be a bug, and needs its traceback.
+            shows_traceback = not isinstance(error, OSError)
+            logger.error("couldn't %s: %s", action, error, exc_info=shows_traceback)  # noqa: TRY400 - see above
 
 
 def forward_errors(send: Callable[[str, str], object]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import logging
 import threading
@@ -11,6 +10,7 @@ from pathlib import Path
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system import shared_folders
+from raylaunch._internal.core.system.background import log_errors
 from raylaunch._internal.core.system.paths import log_root, rank_folder
 from raylaunch._internal.plugins.hangs.commands import KeepStacks
 
@@ -29,7 +29,7 @@ def _write_stacks(config: WorkerConfig, command: KeepStacks) -> None:
     path = Path(rank_0_directory).with_name("stacks.txt")
 
     def write() -> None:
-        with contextlib.suppress(OSError):
+        with log_errors(f"save the ranks' stacks to {path}"):
             shared_folders.make_log_folder(path.parent.parent)
             shared_folders.make_folder(path.parent, mode=0o777)
             shared_folders.write_text(path, command.text)

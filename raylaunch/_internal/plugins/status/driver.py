@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import json
 import os
+import threading
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
@@ -143,9 +144,14 @@ class StatusPublisher:
 
             self._last_status = status
             self._show(status)
-            with contextlib.suppress(Exception):  # Ray's GCS may be restarting, or Ray may have shut down.
+            try:
                 set_gauges(status)
                 await asyncio.get_running_loop().run_in_executor(None, self._write, status)
+            except Exception as error:
+                # Ray's GCS may be restarting, or Ray or Python may be shutting down.
+                is_shutting_down = not ray.is_initialized() or not threading.main_thread().is_alive()
+                if not isinstance(error, ray.exceptions.RayError) and not is_shutting_down:
+                    raise  # The background task logs the error.
 
 
 def _put(status: RunStatus) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import pickle
 import socket
 import time
@@ -136,7 +137,9 @@ class ForkserverClient:
                     error = message
                     return None
                 self._deliver(message)
-        except Exception:  # the connection has closed, or a message can't be read
+        except Exception as read_error:
+            if not isinstance(read_error, OSError | asyncio.IncompleteReadError):  # these mean a closed connection
+                logging.getLogger("raylaunch").exception("couldn't read the reply of a worker, which therefore exits")
             writer.close()  # the fork exits when it notices this
             return None
         finally:
