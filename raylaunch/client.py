@@ -73,8 +73,7 @@ __all__ = [
 
 #: The value that `CostMeter` takes instead of a step if there is no snapshot or checkpoint.
 NOT_SAVED = -1
-#: The timeouts for the replies of the node's agent, in seconds.
-_MESSAGE_TIMEOUT = 10.0
+#: How long the node's agent may take to answer a request about memory, in seconds.
 _MEMORY_TIMEOUT = 60.0
 
 
@@ -170,7 +169,9 @@ class Client:
 
         begins_loop = action in (StateAction.BEGAN, StateAction.FELL_BACK)
         if is_delivered and begins_loop and os.path.isabs(path):  # A URL doesn't depend on a node.
-            wait_until(lambda: not _ask(self.node_directory, agent_socket.CHECK_PATH, path), _MESSAGE_TIMEOUT)
+            wait_until(
+                lambda: not _ask(self.node_directory, agent_socket.CHECK_PATH, path), agent_socket.MESSAGE_TIMEOUT
+            )
 
 
 class NodeMemory:
@@ -347,6 +348,6 @@ def connect(**options: Any) -> None:
     connection.connect(checked_options)
 
 
-def _ask(directory: Path | None, request: str, value: object, timeout: float = _MESSAGE_TIMEOUT) -> bool:
+def _ask(directory: Path | None, request: str, value: object, timeout: float = agent_socket.MESSAGE_TIMEOUT) -> bool:
     """Send a request to the node's agent, and return the reply. Return False outside a run, or after an error."""
     return directory is not None and agent_socket.ask_agent(str(directory), f"{request} {json.dumps(value)}", timeout)

@@ -55,13 +55,14 @@ NO_ANSWER = f"no answer within {NODE_TIMEOUT:g} s"
 #: The number of other nodes to which each node connects.
 PEERS = 8
 #: The timeouts of a test run.
-TIMEOUTS = Timeouts(placement=15, start=90, rendezvous=60, hang=60, stop=1)
+HANG_TIMEOUT = 60
+TIMEOUTS = Timeouts(placement=15, start=90, rendezvous=60, hang=HANG_TIMEOUT, stop=1)
 #: The ranks that measure speeds limit their all-reduces themselves. They are nearly idle while they use a slow link.
 SPEED_TIMEOUTS = dataclasses.replace(TIMEOUTS, hang=None, collective=2 * doctor_speed.ALL_REDUCE_TIMEOUT)
 #: The number of ranks that measure each node of a cluster without GPUs.
 CPU_RANKS_PER_NODE = 2
-#: How long a test run waits for its spares before a rank is killed, in seconds. It must be less than `TIMEOUTS.hang`.
-SPARES_TIMEOUT = 40.0
+#: How long a test run waits for its spares before a rank is killed, in seconds. The wait must not count as a hang.
+SPARES_TIMEOUT = HANG_TIMEOUT - 20.0
 SPARES_POLL_INTERVAL = 0.2
 #: The kinds of worker, by their value of `isolation`.
 WORKER_KINDS = {"actor": "actors", "process": "forks"}

@@ -28,7 +28,7 @@ from raylaunch._internal.core.coordinator.root_cause import format_ranks
 from raylaunch._internal.core.driver.placement import node_names
 from raylaunch._internal.core.node.rank_output import Followers, Output, Source
 from raylaunch._internal.core.system import shared_folders
-from raylaunch._internal.core.system.paths import LOG_SUBDIRECTORY, log_root, rank_folder
+from raylaunch._internal.core.system.paths import LOG_SUBDIRECTORY, MAX_CLOCK_SKEW, log_root, rank_folder
 from raylaunch._internal.plugins.status.coordinator import ENDED, RunStatus
 from raylaunch.errors import ConfigError
 
@@ -39,9 +39,6 @@ MULTI_RANK_LINES = 10
 MAX_SEARCH_BYTES = 1 << 26
 #: Timeout for a node's answer. Ray may have to start a process there, which may search many files.
 NODE_TIMEOUT = 60.0
-#: The tolerated clock skew between nodes, in seconds. Logs that predate the run's start by more than this amount
-#: belong to an earlier run with the same id.
-MAX_CLOCK_SKEW = 10.0
 #: Poll interval for new output and for the end of the run, in seconds. `tail -f` uses the same interval.
 POLL_INTERVAL = 1.0
 

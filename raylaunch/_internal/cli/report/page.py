@@ -25,7 +25,7 @@ from raylaunch._internal.cli.report.timeline import timeline
 from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.masking import find_secrets, fingerprints, without_secrets
-from raylaunch._internal.core.system.paths import rank_folder
+from raylaunch._internal.core.system.paths import MAX_CLOCK_SKEW, rank_folder
 from raylaunch._internal.costs import Costs, Recovery, Saved, describe_parts
 from raylaunch._internal.plugins.reports.curves import MAX_CURVES, MAX_NAME_LENGTH
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity
@@ -37,8 +37,6 @@ NONE = "-"
 UNKNOWN = "unknown"
 #: Maximum length of a failure's text.
 TEXT_LENGTH = 240
-#: How much the clocks of nodes that share a file system may differ, in seconds.
-MAX_CLOCK_SKEW = 10.0
 #: The maximum number of lines and bytes that are shown from the end of a rank's log.
 LOG_LINES = 24
 LOG_BYTES = 6000

@@ -54,7 +54,7 @@ from raylaunch._internal.core.protocol import commands, events
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.background import Background, restart_after_errors
-from raylaunch._internal.options import Options
+from raylaunch._internal.options import MIN_LEASE_SECONDS, Options
 from raylaunch.errors import SIGTERM, ConfigError, EndKind, InternalError
 from raylaunch.result import RunResult
 
@@ -68,7 +68,7 @@ SURVEY_NODES_PER_SECOND = 200
 SILENT_STORE_SECONDS = 20.0
 #: The longest interval between two calls to the coordinator, in seconds. The loop calls it even if there are no events,
 #: because a hung coordinator must be detected and replaced before the ranks' lease expires.
-MAX_CALL_INTERVAL = 5.0
+MAX_CALL_INTERVAL = MIN_LEASE_SECONDS / 10
 #: After each call to the coordinator, the loop sleeps for this many seconds per node (50 ms for 1,000 nodes) to let
 #: events accumulate. Batching saves CPU time, because a call costs much more than an event.
 BATCH_SECONDS_PER_NODE = 0.00005

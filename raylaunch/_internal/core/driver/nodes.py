@@ -30,6 +30,7 @@ from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.liveness import Address, connect, raylet_addresses
 from raylaunch._internal.core.driver.console import Console
 from raylaunch._internal.core.node.agent import NodeAgent
+from raylaunch._internal.core.node.processes import KILL_TIMEOUT
 from raylaunch._internal.core.node.ray_errors import AGENT_LOST, RefusedError, ending_of_agent
 from raylaunch._internal.core.protocol.commands import BorrowedDirectory, Command
 from raylaunch._internal.core.protocol.config import WorkerConfig
@@ -51,8 +52,6 @@ SLOW_EXIT_WARNING_DELAY = 3.0
 ACK_TIMEOUT = 5.0
 #: Retry interval for calls to an unreachable agent, in seconds.
 RETRY_INTERVAL = 0.2
-#: During shutdown, an agent waits up to this many seconds for its processes to exit after SIGKILL.
-SIGKILL_TIMEOUT = 3.0
 #: How long an agent may take to shut down, in seconds, not counting the grace period of its processes.
 AGENT_SHUTDOWN_TIMEOUT = 5.0
 #: How long the root cause's exception may take to reach the driver, in seconds.
@@ -285,7 +284,7 @@ class Nodes:
 
         if not self._config.calls_function and not immediately:
             self._background.start(self._warn_about_slow_exit(links))
-        await self._shutdowns.finish(AGENT_SHUTDOWN_TIMEOUT + self._config.spec.grace_seconds + SIGKILL_TIMEOUT)
+        await self._shutdowns.finish(AGENT_SHUTDOWN_TIMEOUT + self._config.spec.grace_seconds + KILL_TIMEOUT)
         self._background.cancel()
 
     def name_of(self, node: str) -> str:
@@ -422,7 +421,7 @@ class Nodes:
             timeout += self._config.spec.grace_seconds
 
         try:
-            answer = link.actor.end.remote(SIGKILL_TIMEOUT, at_once=immediately)
+            answer = link.actor.end.remote(KILL_TIMEOUT, at_once=immediately)
             survivors = await asyncio.wait_for(self._await_while_reachable(link.node, answer), timeout)
             link.has_shut_down = True
             if survivors:

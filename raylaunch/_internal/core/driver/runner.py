@@ -37,6 +37,7 @@ from ray.util.placement_group import validate_placement_group
 
 from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.actor import start_coordinator
+from raylaunch._internal.core.coordinator.decisions.graceful_exit import SAVE_REMINDER_INTERVAL
 from raylaunch._internal.core.coordinator.journal import Journal, short_name
 from raylaunch._internal.core.coordinator.liveness import raylet_addresses
 from raylaunch._internal.core.driver import placement
@@ -81,7 +82,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raylaunch")
 
 #: How long the coordinator may be silent during a stop, in addition to `RunSpec.stop_seconds`, in seconds.
-STOP_SLACK_SECONDS = 20.0
+STOP_SLACK_SECONDS = SAVE_REMINDER_INTERVAL + 5.0
 #: How long the driver waits for a run to finish after a second interrupt, in seconds.
 KILL_TIMEOUT = 5.0
 #: How long the console may take to show the remaining output, in seconds. After this time, the driver tells the user

@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterator
 AGENT_SOCKET = "agent.sock"
 #: Snapshots are stored in memfds. This subdirectory of the agent's directory contains links to them.
 SNAPSHOTS = "snapshots"
+#: How long a rank waits for the agent to accept a message or to check a path, in seconds.
+MESSAGE_TIMEOUT = 10.0
 
 #: Asks whether the given generation is still the current generation.
 IS_CURRENT = "is_current"

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from raylaunch._internal import torch_private
-from raylaunch._internal.core.protocol.agent_socket import show_message
+from raylaunch._internal.core.protocol.agent_socket import MESSAGE_TIMEOUT, show_message
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.control_page import control_page_path
 from raylaunch._internal.core.protocol.worker_calls import RankSettings
@@ -29,9 +29,6 @@ from raylaunch._internal.core.rank.import_hooks import when_imported
 from raylaunch._internal.core.rank.progress import count_steps
 from raylaunch._internal.core.system import env, shared_folders
 from raylaunch._internal.core.system.paths import RankFiles, can_enter, make_rank_directory
-
-#: How long the agent may take to accept a message for the user, in seconds.
-DELIVERY_TIMEOUT = 10.0
 
 
 def create_log_files(config: WorkerConfig, rank: RankSettings) -> RankFiles:
@@ -133,7 +130,7 @@ def enter_driver_directory(config: WorkerConfig, directory: str, *, fallback: st
             " other nodes. Use absolute paths on shared storage, or upload the directory with"
             " runtime_env={'working_dir': '.'}"
         )
-        show_message(config.directory, text, topic=f"working directory {directory}", seconds=DELIVERY_TIMEOUT)
+        show_message(config.directory, text, topic=f"working directory {directory}", seconds=MESSAGE_TIMEOUT)
 
     # A shell's PWD may lead to the directory through symbolic links. Keep such a value, as torchrun 2.13 does.
     current_directory = os.getcwd()

@@ -25,6 +25,9 @@ from raylaunch._internal.core.system import shared_folders
 
 #: The default root of the runs' log directories, relative to Ray's session directory or to a job's copy of it.
 LOG_SUBDIRECTORY = "logs/raylaunch"
+#: The tolerated clock skew between nodes, in seconds. Logs that predate the run's start by more than this amount
+#: belong to an earlier run with the same id.
+MAX_CLOCK_SKEW = 10.0
 #: Matches the journals in a run's log directory. There are several if the run's id was used before.
 JOURNAL_PATTERN = "journal*.jsonl"
 AGENT_DIRECTORY_PREFIX = "raylaunch-"

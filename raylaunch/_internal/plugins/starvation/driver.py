@@ -15,6 +15,7 @@ from typing import Any
 
 from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
+from raylaunch._internal.core.node import steps
 from raylaunch._internal.core.protocol.events import FirstStep, StepReached
 from raylaunch._internal.core.system.background import restart_after_errors
 from raylaunch._internal.options import RunSpec, count_fitting, describe_resources
@@ -24,8 +25,8 @@ logger = logging.getLogger("raylaunch")
 #: The poll interval, in seconds. A request is only reported if it is starved in two consecutive polls.
 POLL_INTERVAL = 5.0
 #: Polling pauses for this many seconds after a step, because ranks that make progress aren't blocked by starved tasks.
-#: The value must exceed the interval at which agents report steps (10 s).
-QUIET_SECONDS = 30.0
+#: The value must exceed the interval at which agents report steps.
+QUIET_SECONDS = 3 * steps.POLL_INTERVAL
 #: The number of CPUs that a Ray Data task needs by default.
 READ_TASK_CPUS = 1.0
 

@@ -12,11 +12,11 @@ from collections import defaultdict
 from pathlib import Path
 
 from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices
-from raylaunch._internal.core.protocol.agent_socket import CHECK_PATH
+from raylaunch._internal.core.protocol.agent_socket import CHECK_PATH, MESSAGE_TIMEOUT
 from raylaunch._internal.plugins.unshared_paths.messages import ProbeCreated, ProbeResult, UnsharedPath
 
 #: How long the driver may take to reply, in seconds. Rank 0 waits a little longer for the whole check.
-REPLY_TIMEOUT = 8.0
+REPLY_TIMEOUT = MESSAGE_TIMEOUT - 2.0
 
 
 def hooks(agent: AgentServices) -> AgentHooks:

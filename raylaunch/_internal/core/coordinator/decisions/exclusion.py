@@ -22,7 +22,7 @@ from __future__ import annotations
 from raylaunch._internal.core.coordinator.cluster_state import Node, WorkerState
 from raylaunch._internal.core.coordinator.decisions import spares
 from raylaunch._internal.core.coordinator.generation import Shortage
-from raylaunch._internal.core.coordinator.root_cause import Incident
+from raylaunch._internal.core.coordinator.root_cause import LONGEST_WINDOW, Incident
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Level
 from raylaunch._internal.core.protocol.events import CudaDelayed
@@ -47,9 +47,9 @@ MAX_DOUBLINGS = 5
 START_EXCLUSION_SECONDS = 120.0
 #: How long to wait for Ray to place replacement bundles before a node is readmitted. Ray needs about 5 ms.
 REPLACEMENT_WAIT_SECONDS = 0.3
-#: How long the other nodes may take to raise the same exception. The value is chosen. It must be shorter than
-#: `root_cause.LONGEST_WINDOW`, after which an agent kills the ranks of an ended generation on its own.
-COMPARISON_SECONDS = 2.0
+#: How long the other nodes may take to raise the same exception. The comparison must end before an agent kills
+#: the ranks of an ended generation on its own.
+COMPARISON_SECONDS = LONGEST_WINDOW - 1.0
 
 
 def begin_comparison(state: CoordinatorState, incident: Incident, failure: Failure) -> float:

@@ -25,8 +25,7 @@ from raylaunch._internal.core.protocol.commands import Level, Notify, StopWorker
 
 #: How long the remaining ranks may take to exit after the first rank has exited. All ranks have saved by then.
 EXIT_SECONDS = 10.0
-#: How often a stop says that it waits for a save, in seconds. The interval must be shorter than `STOP_SLACK_SECONDS` in
-#: `driver/runner.py`, because the driver gives up on a silent coordinator.
+#: How often a stop says that it waits for a save, in seconds. The driver gives up on a coordinator that stays silent.
 SAVE_REMINDER_INTERVAL = 15.0
 
 
