@@ -32,6 +32,7 @@ Rules that need only their own part of the state, and that the functions in `dec
     root_cause.py         finding the failure that caused the others
     restart_policy.py     whether to restart, and after which delay
     repeated_errors.py    recognizing an error that a restart hasn't repaired
+    state_history.py      the training runs that the program has opened, interrupted and completed
 
 Around the state machine:
     hooks.py              the interface for plugins

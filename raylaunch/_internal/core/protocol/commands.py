@@ -128,7 +128,7 @@ class Assignment:
     last_suspect_step: int | None = None
     #: Together with the rank, this number determines the initial state of the global random generators.
     seed: int | None = None
-    #: See `StateHistory` in `coordinator/run.py`.
+    #: See `coordinator/state_history.py`.
     state_paths: tuple[str, ...] = ()
     interrupted_path: str = ""
 

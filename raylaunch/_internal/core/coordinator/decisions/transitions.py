@@ -21,6 +21,7 @@ from raylaunch._internal.core.coordinator.decisions import (
     startup_failures,
 )
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
+from raylaunch._internal.core.coordinator.state_history import describe_dropped_trainings
 from raylaunch._internal.core.protocol.commands import Level, Outcome
 from raylaunch._internal.text import plural
 from raylaunch.errors import Ending, EndKind
@@ -140,15 +141,7 @@ def _finish(state: CoordinatorState) -> None:
     if not dropped_trainings:
         failures.finish_run(state, Outcome.SUCCEEDED, f"run {state.spec.run_id} finished")
         return
-    reason = (
-        f"run {state.spec.run_id} failed: a restart interrupted the training run in {' and '.join(dropped_trainings)},"
-        " and the program has ended without opening that training run again. Training runs that share a path or have no"
-        " path are identified by their order. If the program has skipped one of them, the later ones have received the"
-        " wrong weights, so discard their results. Give each training run its own fixed path or output_dir, or repeat"
-        " all training runs after a restart. To skip an interrupted training run on purpose, call State.peek with its"
-        " path. If the program has left that loop with `break`, use the State in a `with` block, which completes the"
-        " training run"
-    )
+    reason = describe_dropped_trainings(state.spec.run_id, dropped_trainings)
     failures.finish_run(state, Outcome.FAILED, reason)
 
 
