@@ -30,7 +30,7 @@ from raylaunch._internal.core.driver import executor, nodes, placement
 from raylaunch._internal.core.driver.loop import DriverLoop
 from raylaunch._internal.core.driver.runner import execute_run
 from raylaunch._internal.core.node.driver_link import DriverLink
-from raylaunch._internal.core.node.rank_requests import HeartbeatRelay
+from raylaunch._internal.core.node.rank_requests import HeartbeatForwarder
 from raylaunch._internal.core.pickling.serialization import pack
 from raylaunch._internal.core.protocol import commands as do
 from raylaunch._internal.core.protocol import events as e
@@ -62,7 +62,7 @@ class SimulatedAgent:
     def __init__(self, found: dict[str, str], config: WorkerConfig, node: str) -> None:
         self._node = node
         self._versions = found
-        self._relay = HeartbeatRelay(
+        self._heartbeats = HeartbeatForwarder(
             config.coordinator,
             node=node,
             address=config.coordinator_node,
@@ -97,7 +97,7 @@ class SimulatedAgent:
 
     def _carry_out(self, command: do.Command) -> None:
         if isinstance(command, do.StartWorker):
-            self._relay.start()
+            self._heartbeats.start()
             worker = command.worker
             self._workers[worker] = asyncio.get_running_loop().create_task(self._live(worker))
             asyncio.get_running_loop().call_later(PROCESS_SECONDS, self._start, worker)
@@ -135,7 +135,7 @@ class SimulatedAgent:
 
     async def _live(self, worker: int) -> None:
         while True:
-            await self._relay.send_heartbeat(worker)
+            await self._heartbeats.send_heartbeat(worker)
 
 
 class AgentHost:

@@ -145,9 +145,9 @@ class Client:
             action: What the program has done. A plain loop announces `OPENED`, `BEGAN` and `COMPLETED`, in this order.
             path: The absolute path or URL of the checkpoints. The journal records it, so remove any password.
             details: `number` identifies a state without a path, counting from 1. `DIVERGED` takes `first_suspect_step`
-                and `last_suspect_step`. `BORROWED` takes `missing_levels`, the number of directories to be created,
-                and the regular expression `name_pattern`. A successful run deletes the subdirectories of `path` whose
-                names begin with `_raylaunch` and match that expression.
+                and `last_suspect_step`. `REQUESTED_CLEANUP` takes `missing_levels`, the number of directories to be
+                created, and the regular expression `name_pattern`. A successful run deletes the subdirectories of
+                `path` whose names begin with `_raylaunch` and match that expression.
 
         Raises:
             ConnectionError: `PAUSED` wasn't delivered, so the run would mistake the pause for its completion.

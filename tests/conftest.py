@@ -84,11 +84,11 @@ def empty_machine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatc
 @pytest.fixture(scope="session")
 def clusters() -> Iterator[Any]:
     """Keep a module's cluster for the next module, if it fits and is unchanged: a start takes 4 s or more."""
-    from raylaunch.testing.cluster import ClusterKeeper
+    from raylaunch.testing.cluster import ClusterCache
 
-    keeper = ClusterKeeper()
-    yield keeper
-    keeper.close()
+    cache = ClusterCache()
+    yield cache
+    cache.close()
 
 
 @pytest.fixture(scope="module")

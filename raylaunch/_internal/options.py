@@ -523,9 +523,9 @@ class RunSpec(SharedOptions):
     versions: dict[str, str] = field(default_factory=dict)
     #: The glob patterns of the `{latest:GLOB}` placeholders in the script's arguments.
     latest: tuple[str, ...] = ()
-    #: A run inside a Ray Tune trial borrows bundles from the caller's placement group. These are the indices of the
-    #: borrowed bundles. The tuple is empty if the run creates its own placement groups.
-    borrowed: tuple[int, ...] = ()
+    #: A run inside a Ray Tune trial claims bundles from the caller's placement group. These are the indices of the
+    #: claimed bundles. The tuple is empty if the run creates its own placement groups.
+    claimed_bundles: tuple[int, ...] = ()
     #: The names of the plugins that each process of the run loads.
     plugins: tuple[str, ...] = ()
     #: The time from the signal of `ray job stop` until Ray kills the driver, or None outside a Ray job.

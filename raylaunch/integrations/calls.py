@@ -22,8 +22,8 @@ from raylaunch.state.run_link import RunLink
 COPY_NAME_PATTERN = r"_raylaunch(-fallback)?(-\d+(-[0-9a-f]{8})?)?"
 #: For each path, whether each earlier call of this process has returned normally.
 outcomes_by_path: dict[str, list[bool]] = collections.defaultdict(list)
-#: The arguments of `borrow_directory`. Each copy lists them, because a later run may skip the finished calls.
-borrowed_directories: set[str] = set()
+#: The arguments of `request_cleanup`. Each copy lists them, because a later run may skip the finished calls.
+cleanup_directories: set[str] = set()
 #: `raylaunch.testing.check_resume` sets this directory in its ranks. In any other process, the value is None.
 scratch_directory: str | None = None
 
@@ -56,19 +56,21 @@ def follows_other_call(path: Any) -> bool:
     return absolute_url(path).startswith(tuple(used_path + separator for used_path in used_paths for separator in "/-"))
 
 
-def borrow_directory(output_dir: Any) -> None:
+def request_cleanup(output_dir: Any) -> None:
     """Ask the run to delete our copies in a directory once the whole run has succeeded."""
     directory = Path(os.path.abspath(redirect_during_check(output_dir)))
-    borrowed_directories.add(str(directory))
+    cleanup_directories.add(str(directory))
     missing_levels = sum(not os.path.lexists(level) for level in [directory, *directory.parents])
-    RunLink(directory).announce(StateAction.BORROWED, missing_levels=missing_levels, name_pattern=COPY_NAME_PATTERN)
+    RunLink(directory).announce(
+        StateAction.REQUESTED_CLEANUP, missing_levels=missing_levels, name_pattern=COPY_NAME_PATTERN
+    )
 
 
 def inherit_directories(directories: Iterable[str]) -> None:
-    """Under `--resume-trainer`, take over the `borrowed_directories` of the run that has saved a copy."""
-    if borrowed_directories:
-        for directory in sorted(set(directories) - borrowed_directories):
-            borrow_directory(directory)
+    """Under `--resume-trainer`, take over the `cleanup_directories` of the run that has saved a copy."""
+    if cleanup_directories:
+        for directory in sorted(set(directories) - cleanup_directories):
+            request_cleanup(directory)
 
 
 def begin_fallback(path: str, *, has_resumed: bool) -> None:

@@ -40,7 +40,7 @@ def patch_trainer() -> None:
         # The program has called our `train` itself, or a callback trains another model as a part of a step.
         if api.active_trainers:
             return plain_train(self, resume_from_checkpoint, **options)
-        calls.borrow_directory(self.args.output_dir)
+        calls.request_cleanup(self.args.output_dir)
         # Our `train` calls `self.train`, which must not enter a subclass's method a second time.
         overrides = {"train": functools.partial(plain_train, self), support.UNMODIFIED_FLAG: True}
         with support.override_attributes(self, **overrides):

@@ -1,7 +1,7 @@
 """`LocalCluster`: a Ray cluster of several nodes on this machine, for tests that kill, pause or drain parts of it.
 
 The cluster is built on `ray.cluster_utils`. Each node is a separate raylet, and all nodes share one IP address. The
-pytest plugin uses `ClusterKeeper` to reuse a cluster between tests.
+pytest plugin uses `ClusterCache` to reuse a cluster between tests.
 
 A LocalCluster doesn't affect other Ray clusters on the machine. Ray 2.60 normally writes the address of the newest
 cluster to a file, which a plain `ray.init()` reads, but a LocalCluster suppresses that file. Instead, it sets
@@ -494,7 +494,7 @@ def _rank_pid(worker: Process) -> int:
     return worker.pid
 
 
-class ClusterKeeper:
+class ClusterCache:
     """Reuses a cluster between tests, as long as they request the same arguments and leave its nodes unchanged."""
 
     def __init__(self) -> None:

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
-    from raylaunch.testing.cluster import ClusterKeeper, LocalCluster
+    from raylaunch.testing.cluster import ClusterCache, LocalCluster
 
 #: The size of the cluster that `raylaunch_cluster` returns.
 NODES = 2
@@ -154,19 +154,19 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 
 
 @pytest.fixture(scope="session")
-def _raylaunch_keeper() -> Iterator[ClusterKeeper]:
+def _raylaunch_cluster_cache() -> Iterator[ClusterCache]:
     """Keep a cluster alive between tests, and shut it down at the end of pytest's session."""
     _skip_unless_linux()
-    from raylaunch.testing.cluster import ClusterKeeper
+    from raylaunch.testing.cluster import ClusterCache
 
-    keeper = ClusterKeeper()
-    yield keeper
-    keeper.close()
+    cache = ClusterCache()
+    yield cache
+    cache.close()
 
 
 @pytest.fixture
 def raylaunch_cluster_factory(
-    _raylaunch_keeper: ClusterKeeper, request: pytest.FixtureRequest
+    _raylaunch_cluster_cache: ClusterCache, request: pytest.FixtureRequest
 ) -> Iterator[Callable[..., LocalCluster]]:
     """A function that returns the test's cluster. Call it once per test, with the arguments of `LocalCluster`.
 
@@ -186,13 +186,13 @@ def raylaunch_cluster_factory(
             pytest.fail(
                 "raylaunch_cluster_factory: a test has one cluster, and this test already has it", pytrace=False
             )
-        cluster = _raylaunch_keeper.take(arguments)
+        cluster = _raylaunch_cluster_cache.take(arguments)
         has_cluster = True
         return cluster
 
     with adapted_runs(request.node):
         yield create_cluster
-        _raylaunch_keeper.give_back()
+        _raylaunch_cluster_cache.give_back()
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from raylaunch._internal.core.coordinator.run import Run
-from raylaunch._internal.core.node.borrowed_directories import clean_directory
+from raylaunch._internal.core.node.cleanup_directories import clean_directory
 from raylaunch._internal.core.protocol.events import StateAction
 from raylaunch.errors import StateError, StateUsageError
 from tests.helpers import forked_ranks, trainings
@@ -130,7 +130,7 @@ def test_resume_trainer_enters_a_subclass_once(cluster):
     assert_same(result, expected)
     assert_same(run(cluster, "a", "calls-our-train", **arguments), expected)
     assert [path.name for path in cluster.folder.glob("calls-our-train/out/*")] == ["_raylaunch"]
-    assert StateAction.BORROWED not in [event.action for event in cluster.events]
+    assert StateAction.REQUESTED_CLEANUP not in [event.action for event in cluster.events]
 
 
 @pytest.mark.parametrize("kind", ["", "own_loading"], ids=["state", "fallback"])
@@ -141,8 +141,8 @@ def test_resume_trainer_continues_a_failed_run_but_not_a_successful_run(cluster,
     assert run(cluster, "a", "line", **arguments)["steps"] == []
     assert any("already complete" in message for message in cluster.messages)
 
-    (event,) = (event for event in cluster.events if event.action is StateAction.BORROWED)
-    clean_directory(event.borrowed_directory())
+    (event,) = (event for event in cluster.events if event.action is StateAction.REQUESTED_CLEANUP)
+    clean_directory(event.cleanup_directory())
     assert {path.name for path in cluster.folder.glob("line/out/*")} == {f"checkpoint-{step}" for step in (2, 4, 5)}
     begin_another_run(cluster)
     # The restart must ignore the first training's checkpoint-5, too.
@@ -189,8 +189,8 @@ def test_resume_trainer_takes_over_the_copy_of_a_skipped_fold(cluster, kind):
     cluster.events.clear()
     assert cluster.run("a", folds, cluster.folder, "second") == [None]
     for event in cluster.events:
-        if event.action is StateAction.BORROWED:
-            clean_directory(event.borrowed_directory())
+        if event.action is StateAction.REQUESTED_CLEANUP:
+            clean_directory(event.cleanup_directory())
     assert list(cluster.folder.glob("*/out/_raylaunch*")) == []
 
 

@@ -22,7 +22,7 @@ MASK = "GPU-f1,GPU-0a"
 @pytest.fixture(scope="module")
 def gpu_node(clusters):
     """A cluster of one node with two fake GPUs, for the module. The node's mask names the GPUs by UUID."""
-    # The keeper doesn't know about the mask, so this cluster must not be shared with other modules.
+    # The cluster cache doesn't know about the mask, so this cluster must not be shared with other modules.
     clusters.close()
     # On a machine with GPUs, LocalCluster would take these UUIDs for real.
     with environment({"CUDA_VISIBLE_DEVICES": MASK, "RAYLAUNCH_FAKE_GPUS": "1"}):

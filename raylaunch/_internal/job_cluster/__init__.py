@@ -1,7 +1,7 @@
 """Forms a Ray cluster from the launchers of one job, on Slurm or on plain machines (ADR 41).
 
 torchrun's users start the same command on every node. If there is no Ray cluster, these *launchers* form a cluster that
-lasts as long as the job. One launcher becomes the *head*, and runs the job's program as a child process. That program
+lasts as long as the job. One launcher starts the *head*, and runs the job's program as a child process. That program
 is the driver, and sees an ordinary cluster. The other launchers are *followers*, which contribute their nodes and exit
 with the program's exit code::
 

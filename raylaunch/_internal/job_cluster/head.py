@@ -1,4 +1,4 @@
-"""The head of a job: the launcher that starts the cluster, and runs the job's program in that cluster.
+"""The launcher of a job's head, which starts the cluster, and runs the job's program in that cluster.
 
 The head takes these steps:
 

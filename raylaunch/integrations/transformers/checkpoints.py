@@ -54,8 +54,8 @@ class Branch:
     #: The result of `identify_request` in the latest run, and the ID of that run.
     request: str | None = None
     run_id: str | None = None
-    #: See `calls.borrowed_directories`.
-    borrowed_directories: Sequence[str] = ()
+    #: See `calls.cleanup_directories`.
+    cleanup_directories: Sequence[str] = ()
 
     @staticmethod
     def read(directory: str) -> Branch:

@@ -62,8 +62,8 @@ class TrainerProgress:
     data_digest: dict[str, str] = field(default_factory=dict)
     #: See `RepeatableSampler.order_seed`.
     order_seed: int | None = None
-    #: See `calls.borrowed_directories`.
-    borrowed_directories: tuple[str, ...] = ()
+    #: See `calls.cleanup_directories`.
+    cleanup_directories: tuple[str, ...] = ()
     #: The number of steps by which the position in the data lags, because `ignore_data_skip` has begun an epoch anew.
     repeated_steps: int = 0
     #: The result of `save_metrics`.

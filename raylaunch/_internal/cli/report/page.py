@@ -328,7 +328,7 @@ def _settings(run: RunRecord) -> dict[str, str]:
     bounds = run.spec.bounds
     timeouts = settings.pop("timeouts")
     versions = settings.pop("versions")
-    for internal in ("run_id", "borrowed", "latest"):
+    for internal in ("run_id", "claimed_bundles", "latest"):
         del settings[internal]
     settings = {
         **settings,

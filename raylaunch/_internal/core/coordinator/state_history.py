@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from raylaunch._internal.core.protocol.commands import BorrowedDirectory
+from raylaunch._internal.core.protocol.commands import CleanupDirectory
 from raylaunch._internal.core.protocol.events import StateAction, StateUsed
 
 #: The number of State's paths that a run remembers. Chosen so that they fit into a variable of the environment.
@@ -39,16 +39,16 @@ class StateHistory:
     interrupted_path: str = ""
     #: The unfinished loop of each generation, until a later generation opens that training run again.
     unfinished: dict[int, UnfinishedLoop] = field(default_factory=dict)
-    #: The first event of each borrowed directory, by path. A later event finds the directory already created.
-    borrowed_directories: dict[str, BorrowedDirectory] = field(default_factory=dict)
+    #: The first event of each directory to clean up, by path. A later event finds the directory already created.
+    cleanup_directories: dict[str, CleanupDirectory] = field(default_factory=dict)
     #: The newest generation that has used a State, and the paths that it has opened but not completed.
     _generation: int = 0
     _open_names: set[str] = field(default_factory=set)
 
     def record(self, event: StateUsed) -> None:
         """Record that a training run was opened, or that its loop has begun or ended."""
-        if event.action is StateAction.BORROWED:
-            self.borrowed_directories.setdefault(event.path, event.borrowed_directory())
+        if event.action is StateAction.REQUESTED_CLEANUP:
+            self.cleanup_directories.setdefault(event.path, event.cleanup_directory())
             return
 
         name = event.path or f"the program's State number {event.number}, which has no path"

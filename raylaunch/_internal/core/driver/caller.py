@@ -4,15 +4,15 @@ The typical caller is a Ray Tune trial. Tune reserves a placement group for each
 bundle, and expects the trial's workers to use the other bundles (`placement_group_capture_child_tasks`). If the run
 requested placement groups of its own, it would reserve the resources twice.
 
-So if the run's minimum size fits into the free bundles of the caller's placement group, the run *borrows* these
+So if the run's minimum size fits into the free bundles of the caller's placement group, the run *claims* these
 bundles, and neither creates nor removes any placement group. The driver makes this choice once, by calling
-`Caller.borrow`. The `Executor` then serves the coordinator's requests from `BorrowedBundles`.
+`Caller.claim`. The `Executor` then serves the coordinator's requests from `ClaimedBundles`.
 
-Several runs may share a placement group. Each run therefore *claims* its bundles in Ray's key-value store. The key is
+Several runs may share a placement group. Each run therefore records its claims in Ray's key-value store. The key is
 "<placement group id>:<bundle index>", and the value is the run id. A claim is valid while the run's coordinator exists.
 
 A task or an actor may also start the driver as a subprocess, such as `raylaunch run`. Ray treats that process as a
-separate job, and only the user knows whether the parent's resources are meant for the run. So such a run borrows
+separate job, and only the user knows whether the parent's resources are meant for the run. So such a run claims
 nothing, but names its parent if resources are lacking.
 """
 
@@ -63,7 +63,7 @@ class Caller:
     #: The resources of each bundle in the placement group, by bundle index.
     bundles: Mapping[int, Resources] = field(default_factory=dict)
     #: Whether Ray schedules the caller's child tasks in the placement group. If not, the bundles may be meant for other
-    #: work, and the run doesn't borrow them.
+    #: work, and the run doesn't claim them.
     captures_child_tasks: bool = False
     #: Whether `resources` belong to the entry point of a Ray job, as with --entrypoint-num-cpus.
     is_job: bool = False
@@ -105,11 +105,12 @@ class Caller:
                     return cls(resources=resources, is_parent=True, has_known_resources=actor is not None)
         return cls()
 
-    def borrow(self, spec: RunSpec) -> RunSpec:
-        """Try to borrow bundles from the caller's placement group, and return the updated spec.
+    def claim(self, spec: RunSpec) -> RunSpec:
+        """Try to claim bundles from the caller's placement group, and return the updated spec.
 
-        On success, `borrowed` contains the bundle indices, and the run's maximum size is reduced to fit them. Otherwise
-        `spec` is returned unchanged. The run's coordinator must already exist, because it keeps the claims valid.
+        On success, `claimed_bundles` contains the bundle indices, and the run's maximum size is reduced to fit them.
+        Otherwise `spec` is returned unchanged. The run's coordinator must already exist, because it keeps the claims
+        valid.
         """
         # `elastic/gpu_indices.py` pins a run to nodes in order to use particular GPUs outside the placement group.
         is_pinned_to_nodes = placement.NODE_LABEL in (spec.label_selector or {})
@@ -137,7 +138,7 @@ class Caller:
             max_workers,
             bounds.max_workers,
         )
-        return replace(limited_spec, borrowed=tuple(indices[: limited_spec.bounds.max_units]))
+        return replace(limited_spec, claimed_bundles=tuple(indices[: limited_spec.bounds.max_units]))
 
     def _claim_bundles(self, group: PlacementGroup, spec: RunSpec) -> list[int]:
         """Claim free bundles up to the run's maximum size, and return their indices.
@@ -211,7 +212,7 @@ class Caller:
 
     def describe(self, spec: RunSpec, free_resources: Resources) -> str | None:
         """Return advice for the user if the caller has reserved resources that the run lacks, and None otherwise."""
-        if spec.borrowed:
+        if spec.claimed_bundles:
             return "the run uses only its caller's placement group, and waits for bundles on lost or unusable nodes"
 
         bundle = spec.bundle_resources
@@ -325,7 +326,7 @@ def _sum_resources(parts: Sequence[Resources]) -> dict[str, float]:
     return totals
 
 
-class BorrowedBundles:
+class ClaimedBundles:
     """Serves the coordinator's requests for placement groups from the caller's bundles, on the driver loop.
 
     The coordinator requests and releases placement groups as usual. Each of these groups is in fact a subset of the

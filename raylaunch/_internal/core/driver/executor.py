@@ -23,7 +23,7 @@ from ray.util.placement_group import PlacementGroup, remove_placement_group
 from raylaunch._internal import ray_private
 from raylaunch._internal.causes import Cause, Remedy
 from raylaunch._internal.core.driver import placement
-from raylaunch._internal.core.driver.caller import BorrowedBundles, Caller
+from raylaunch._internal.core.driver.caller import Caller, ClaimedBundles
 from raylaunch._internal.core.driver.console import Console
 from raylaunch._internal.core.driver.environment import runtime_env_variables
 from raylaunch._internal.core.driver.hooks import RunHooks
@@ -31,7 +31,7 @@ from raylaunch._internal.core.driver.nodes import RETRY_INTERVAL, Nodes
 from raylaunch._internal.core.node.ray_errors import AGENT_LOST, RefusedError, ending_from, is_loss
 from raylaunch._internal.core.protocol import events
 from raylaunch._internal.core.protocol.commands import (
-    BorrowedDirectory,
+    CleanupDirectory,
     CollectResult,
     Command,
     ImportEarly,
@@ -80,9 +80,9 @@ class Executor:
 
         self._groups: dict[int, asyncio.Future[PlacementGroup]] = {}
         #: Set if the run uses the placement group of the calling task instead of creating its own (see `caller.py`).
-        self._borrowed: BorrowedBundles | None = None
-        if caller.group and config.spec.borrowed:
-            self._borrowed = BorrowedBundles(caller.group, config.spec.borrowed)
+        self._claimed: ClaimedBundles | None = None
+        if caller.group and config.spec.claimed_bundles:
+            self._claimed = ClaimedBundles(caller.group, config.spec.claimed_bundles)
         #: For each placement group that Ray has placed, the node of each bundle.
         self._bundle_nodes: dict[int, tuple[str, ...]] = {}
         #: Nodes on which bundles have been released, but where workers may still be running.
@@ -219,8 +219,8 @@ class Executor:
         group_ids = {command.worker: command.group for command in commands if isinstance(command, StartWorker)}
         self._worker_groups.update(group_ids)
         groups = {group_id: self._groups[group_id].result() for group_id in group_ids.values()}
-        if self._borrowed:
-            commands = [self._borrowed.translate(command) for command in commands]
+        if self._claimed:
+            commands = [self._claimed.translate(command) for command in commands]
         has_promotion = any(isinstance(command, Promote) for command in commands)
         try:
             self._nodes.send(node, commands, groups, shards=self._shards if has_promotion else None)
@@ -292,8 +292,8 @@ class Executor:
 
     def _request_bundles(self, command: RequestBundles) -> None:
         loop = asyncio.get_running_loop()
-        if self._borrowed:
-            self._groups[command.group] = loop.create_task(self._borrowed.take(command))
+        if self._claimed:
+            self._groups[command.group] = loop.create_task(self._claimed.take(command))
         else:
             self._groups[command.group] = loop.run_in_executor(None, placement.create_group, self._spec, command)
         self._background.start(self._post_placement(command.group))
@@ -312,7 +312,7 @@ class Executor:
     async def _wait_for_placement(self, group_id: int) -> tuple[str, ...]:
         """Wait until Ray has placed all bundles of a placement group, and return the node of each bundle."""
         group = await self._groups[group_id]
-        nodes = await self._borrowed.wait_for_nodes(group_id) if self._borrowed else None
+        nodes = await self._claimed.wait_for_nodes(group_id) if self._claimed else None
         # A bundle can lose its node again between `ready()` and the lookup.
         while nodes is None or placement.NO_NODE in nodes:
             await group.ready()
@@ -364,9 +364,9 @@ class Executor:
 
     def _release_group(self, group_id: int) -> None:
         group = self._groups.pop(group_id)
-        if self._borrowed:
+        if self._claimed:
             group.cancel()
-            self._borrowed.give_back(group_id)
+            self._claimed.give_back(group_id)
         else:
             self._releases.start(self._remove_group(group))
 
@@ -514,7 +514,7 @@ class Executor:
 
     # -- shutdown ------------------------------------------------------------------------------------------------------
 
-    async def clean_directories(self, directories: Sequence[BorrowedDirectory]) -> None:
+    async def clean_directories(self, directories: Sequence[CleanupDirectory]) -> None:
         """Clean up `Finish.directories_to_clean`. An inner directory comes first, so that its parent can be empty."""
         for directory in sorted(directories, reverse=True):
             await self._nodes.clean_directory(self._first_node, directory)

@@ -32,7 +32,7 @@ from raylaunch._internal.core.driver.console import Console
 from raylaunch._internal.core.node.agent import NodeAgent
 from raylaunch._internal.core.node.processes import KILL_TIMEOUT
 from raylaunch._internal.core.node.ray_errors import AGENT_LOST, RefusedError, ending_of_agent
-from raylaunch._internal.core.protocol.commands import BorrowedDirectory, Command
+from raylaunch._internal.core.protocol.commands import CleanupDirectory, Command
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.inline import to_pieces
 from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReply, CommandBatch
@@ -56,7 +56,7 @@ RETRY_INTERVAL = 0.2
 AGENT_SHUTDOWN_TIMEOUT = 5.0
 #: How long the root cause's exception may take to reach the driver, in seconds.
 EXCEPTION_TIMEOUT = 10.0
-#: How long an agent may take to clean a borrowed directory, in seconds.
+#: How long an agent may take to delete the temporary checkpoints in a directory, in seconds.
 DELETION_TIMEOUT = 300.0
 #: Poll interval for unacknowledged batches and silent nodes, in seconds.
 POLL_INTERVAL = 1.0
@@ -254,7 +254,7 @@ class Nodes:
             return pickled
         return None
 
-    async def clean_directory(self, node: str, directory: BorrowedDirectory) -> None:
+    async def clean_directory(self, node: str, directory: CleanupDirectory) -> None:
         """Let an agent delete a library's temporary checkpoints in a directory. A failure causes only a warning."""
         try:
             deletion = self._links[node].actor.clean_directory.remote(directory)

@@ -323,7 +323,7 @@ def _assess_others(
     spec: RunSpec, groups: Sequence[Mapping[str, Any]], nodes: Sequence[Mapping[str, Any]], used_groups: frozenset[int]
 ) -> OthersWaiting:
     """Read the waiting requests from Ray, and pass them to `demand.assess`. `nodes` accept new bundles."""
-    if spec.borrowed:  # A run that uses its caller's bundles takes no resources from other jobs.
+    if spec.claimed_bundles:  # A run that uses its caller's bundles takes no resources from other jobs.
         return OthersWaiting(waiting=False)
 
     reservations = _reservations(groups)

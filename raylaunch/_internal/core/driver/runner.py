@@ -155,8 +155,8 @@ def execute_run(
             on_error.callback(ray.kill, coordinator)
 
         caller = Caller.current()
-        spec = caller.borrow(spec)
-        if spec.borrowed:
+        spec = caller.claim(spec)
+        if spec.claimed_bundles:
             cleanup.callback(caller.delete_claims, spec.run_id)
 
         config = _worker_config(

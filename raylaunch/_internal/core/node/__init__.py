@@ -24,6 +24,6 @@ The other modules can be read in any order:
 - `gpu_probe.py` finds the GPUs of a bundle, and `numa.py` finds the CPUs that are close to a GPU.
 - `ray_errors.py` interprets Ray's exceptions.
 - `reaper.py` cleans up if the agent itself dies. `helper_process.py` starts the reaper's process.
-- `borrowed_directories.py` deletes a library's temporary checkpoints after a successful run.
+- `cleanup_directories.py` deletes a library's temporary checkpoints after a successful run.
 - `hooks.py` lists the points at which the agent calls plugins.
 """

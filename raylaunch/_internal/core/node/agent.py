@@ -60,14 +60,14 @@ import ray
 
 from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator.root_cause import LONGEST_WINDOW
-from raylaunch._internal.core.node.borrowed_directories import clean_directory
+from raylaunch._internal.core.node.cleanup_directories import clean_directory
 from raylaunch._internal.core.node.deaths import DeathMonitor
 from raylaunch._internal.core.node.driver_link import DriverLink, OutputReader
 from raylaunch._internal.core.node.gpu_probe import DeviceProbes
 from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices, JoinedRank
 from raylaunch._internal.core.node.processes import ProcessHandle, exits_within, wait_for_relays
 from raylaunch._internal.core.node.rank_output import Output, sources
-from raylaunch._internal.core.node.rank_requests import HeartbeatRelay, RequestServer
+from raylaunch._internal.core.node.rank_requests import HeartbeatForwarder, RequestServer
 from raylaunch._internal.core.node.ray_errors import ending_from
 from raylaunch._internal.core.node.reaper import claim_directory, kill_earlier_agents, start_reaper
 from raylaunch._internal.core.node.steps import StepMonitor
@@ -75,7 +75,7 @@ from raylaunch._internal.core.node.worker import NodeWorker, WorkerFailedError, 
 from raylaunch._internal.core.plugin_loader import plugin_modules, process_modules
 from raylaunch._internal.core.protocol.commands import (
     Assignment,
-    BorrowedDirectory,
+    CleanupDirectory,
     Command,
     ImportEarly,
     KillWorkers,
@@ -198,7 +198,7 @@ class NodeAgent:
         self._deaths = DeathMonitor(
             config.token, self._directory, self._worker_kind, on_lost=self._emit_lost, on_exiting=self._emit_exiting
         )
-        self._relay = HeartbeatRelay(
+        self._heartbeats = HeartbeatForwarder(
             coordinator,
             node=node,
             address=config.coordinator_node,
@@ -306,7 +306,7 @@ class NodeAgent:
         failed_rank = self._failed_ranks.get(worker)
         return None if failed_rank is None else failed_rank.pickled_exception
 
-    async def clean_directory(self, directory: BorrowedDirectory) -> None:
+    async def clean_directory(self, directory: CleanupDirectory) -> None:
         await asyncio.to_thread(clean_directory, directory)
 
     async def next_output(self, batches_shown: int) -> Output | None:
@@ -405,7 +405,7 @@ class NodeAgent:
 
     def _register_process(self, worker_id: int, worker: NodeWorker, process: Process, devices: tuple[str, ...]) -> None:
         self._deaths.watch(worker_id, process)
-        self._relay.start()
+        self._heartbeats.start()
         event = WorkerStarted(
             worker=worker_id,
             node=self._node,
@@ -708,13 +708,13 @@ class NodeAgent:
     # -- heartbeats --------------------------------------------------------------------------------------------------
 
     async def _handle_heartbeat(self, worker_id: int) -> bool:
-        """Relay a worker's heartbeat to the coordinator, and return True, which renews the worker's lease.
+        """Forward a worker's heartbeat to the coordinator, and return True, which renews the worker's lease.
 
         If the coordinator replies that the worker has been replaced, the agent kills the worker, but only after a
         delay. A `KillWorkers` command may still be on its way, and that command needs the worker alive in order to
         collect evidence about the root cause.
         """
-        reply = await self._relay.send_heartbeat(worker_id)
+        reply = await self._heartbeats.send_heartbeat(worker_id)
         if reply.is_replaced:
             asyncio.get_running_loop().call_later(LONGEST_WINDOW, self._deaths.kill_with_reason, worker_id, REPLACED)
         return True

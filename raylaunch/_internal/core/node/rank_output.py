@@ -209,8 +209,8 @@ class Merger:
     def _show_unchanged(self, source: Source, data: bytes) -> None:
         # Output that begins by moving the cursor needs no line break before it. As a result, the progress bars of
         # several ranks share their rows, as they do under torchrun.
-        visible_head = _STYLES.sub(b"", data[:_STYLES_BYTES])
-        moves_cursor = visible_head.startswith((b"\r", b"\n", b"\x1b["))
+        visible_start = _STYLES.sub(b"", data[:_STYLES_BYTES])
+        moves_cursor = visible_start.startswith((b"\r", b"\n", b"\x1b["))
         open_line_has_prefix = self._open_line_source is not None and self._open_line_source.prefix
         if not moves_cursor or open_line_has_prefix:
             self._end_line_of_other_source(source)

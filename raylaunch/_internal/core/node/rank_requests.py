@@ -3,8 +3,8 @@
 The server listens on a Unix socket in the agent's directory. A request is one line with a name and a JSON payload, and
 the reply is "yes" or "no". `protocol/agent_socket.py` contains the client, and lists the requests.
 
-The most frequent request is the heartbeat. `HeartbeatRelay` combines the heartbeats of all workers on the node into one
-call to the coordinator, and kills the workers if the node is cut off from the coordinator.
+The most frequent request is the heartbeat. `HeartbeatForwarder` combines the heartbeats of all workers on the node into
+one call to the coordinator, and kills the workers if the node is cut off from the coordinator.
 """
 
 from __future__ import annotations
@@ -141,11 +141,11 @@ class HeartbeatResult:
     is_replaced: bool
 
 
-class HeartbeatRelay:
+class HeartbeatForwarder:
     """Collects the workers' heartbeats for the next call to the coordinator. Runs on the agent's event loop.
 
-    The relay also fences the node. If the coordinator's node is unreachable, the other nodes will soon continue without
-    this node, so its workers must not keep running.
+    The forwarder also fences the node. If the coordinator's node is unreachable, the other nodes will soon continue
+    without this node, so its workers must not keep running.
 
     Args:
         coordinator: The handle of the coordinator's actor.

@@ -265,7 +265,7 @@ class Outcome(str, enum.Enum):
 
 
 @dataclass(frozen=True, kw_only=True, order=True)
-class BorrowedDirectory:
+class CleanupDirectory:
     """A directory of the user in which a library keeps temporary checkpoints. `StateUsed` describes the fields."""
 
     path: str
@@ -296,5 +296,5 @@ class Finish(Command):
     restarts: int = 0
     recoveries: tuple[Recovery, ...] = ()
     costs: Costs = field(default_factory=Costs)
-    #: See `core/node/borrowed_directories.py`.
-    directories_to_clean: tuple[BorrowedDirectory, ...] = ()
+    #: See `core/node/cleanup_directories.py`.
+    directories_to_clean: tuple[CleanupDirectory, ...] = ()

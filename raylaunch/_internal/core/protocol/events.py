@@ -17,7 +17,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass, field
 
-from raylaunch._internal.core.protocol.commands import BorrowedDirectory
+from raylaunch._internal.core.protocol.commands import CleanupDirectory
 from raylaunch._internal.options import RunSpec
 from raylaunch.errors import SIGTERM, Ending
 
@@ -366,7 +366,7 @@ class StateAction(str, enum.Enum):
     FELL_BACK = "fell_back"  #: it has entered a framework's loop that saves without State
     COMPLETED = "completed"  #: the latest loop has ended as the program intended
     RAISED = "raised"  #: a call of `train` or `fit` has raised an exception, which the program may catch
-    BORROWED = "borrowed"  #: it keeps checkpoints in this directory only until the run has succeeded
+    REQUESTED_CLEANUP = "requested_cleanup"  #: it keeps checkpoints in this directory only until the run has succeeded
     PAUSED = "paused"  #: `State.pause` has written its checkpoint, and the ranks are exiting
     DIVERGED = "diverged"  #: State has found a NaN or an infinity, and is about to raise `NotFiniteError`
 
@@ -383,13 +383,13 @@ class StateUsed(Event):
     last_suspect_step: int = 0
     #: A State without a path is identified by its position among the States of its process, counting from 1.
     number: int = 0
-    #: With BORROWED, how many of the last components of `path` don't exist yet.
+    #: With REQUESTED_CLEANUP, how many of the last components of `path` don't exist yet.
     missing_levels: int = 0
-    #: With BORROWED, a regular expression for the names of the library's subdirectories.
+    #: With REQUESTED_CLEANUP, a regular expression for the names of the library's subdirectories.
     name_pattern: str = ""
 
-    def borrowed_directory(self) -> BorrowedDirectory:
-        return BorrowedDirectory(path=self.path, name_pattern=self.name_pattern, missing_levels=self.missing_levels)
+    def cleanup_directory(self) -> CleanupDirectory:
+        return CleanupDirectory(path=self.path, name_pattern=self.name_pattern, missing_levels=self.missing_levels)
 
 
 @dataclass(frozen=True)

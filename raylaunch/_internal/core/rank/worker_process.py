@@ -4,7 +4,7 @@ The subclasses are in `function_rank.py` and `workers/forks/rank_store.py`. The 
 `node/worker.py`.
 
 A heartbeat shows the coordinator that the worker is alive, and the reply shows the worker that the coordinator is
-alive. The worker sends its heartbeat to the node's agent, which replies after it has relayed the heartbeat. Each reply
+alive. The worker sends its heartbeat to the node's agent, which replies after it has passed it on. Each reply
 renews the worker's lease. If the lease expires, the worker exits, because the run has probably continued without it.
 """
 

@@ -2,9 +2,9 @@
 
 Importing torch and the libraries built on it takes many seconds. This plugin saves that time in two ways:
 
-- A script's *head* is the beginning of the program, which only imports and defines things. Each node's forkserver
-  imports the head's libraries once, and all ranks that are forked from it share them. This speeds up the first start as
-  well as restarts.
+- A script's *preamble* is the beginning of the program, which only imports and defines things. Each node's forkserver
+  imports the preamble's libraries once, and all ranks that are forked from it share them. This speeds up the first
+  start as well as restarts.
 - Until its first step, each rank writes an *import record*, which lists the libraries that its program imports. While
   the rank trains, its spare (the process that will replace the rank after a failure) *replays* the record by importing
   the same libraries. The record is a file in the node agent's directory, so it outlives the rank.
@@ -21,8 +21,8 @@ Some libraries read variables such as LOCAL_RANK during their import. A spare th
 *pinned*: it can only become a rank with the same values. The coordinator replaces a pinned spare if the values change.
 The coordinator also decides when spares replay a record (`core/coordinator/decisions/spares.py`).
 
-    forkserver.py         runs the head of a script
-    forkserver_reader.py  finds the head in the program's files
+    forkserver.py         runs the preamble of a script
+    forkserver_reader.py  finds the preamble in the program's files
     rank.py               replays a record in a spare, and starts the recording in a rank
     rank_record.py        the format of a record
     rank_recorder.py      records the imports, decides where the cutoff is, and warns about a changed variable

@@ -1,12 +1,13 @@
-"""Runs the head of a script in the script forkserver, so that all ranks on a node share the head's imports.
+"""Runs the preamble of a script in the script forkserver, so that all ranks on a node share the preamble's imports.
 
-The head is the beginning of the program, up to the first statement that could affect a library in an unknown way.
-`forkserver_reader.py` finds the head, and this module performs its imports of known libraries, with the variables that
-the program has set by then. Each rank later runs the whole script, and finds these modules already in `sys.modules`.
+The preamble is the beginning of the program, up to the first statement that could affect a library in an unknown way.
+`forkserver_reader.py` finds the preamble, and this module performs its imports of known libraries, with the variables
+that the program has set by then. Each rank later runs the whole script, and finds these modules already in
+`sys.modules`.
 
-An import can be shared only if it would do the same in every rank. So `ScriptHead.run` watches each import. It raises
-`UnshareableError` if the import reads a variable such as RANK, or runs the user's code. By then the forkserver is
-contaminated, so it is replaced by a new forkserver whose head stops before that import
+An import can be shared only if it would do the same in every rank. So `ScriptPreamble.run` watches each import. It
+raises `UnshareableError` if the import reads a variable such as RANK, or runs the user's code. By then the forkserver
+is contaminated, so it is replaced by a new forkserver whose preamble stops before that import
 (`workers/forks/forkserver.py`).
 """
 
@@ -33,9 +34,9 @@ from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIA
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
 from raylaunch._internal.plugins.early_imports.forkserver_reader import (
     Action,
-    HeadReader,
     Import,
     LoadDotenv,
+    PreambleReader,
     SetVariable,
 )
 from raylaunch._internal.plugins.early_imports.rank import EarlyImports
@@ -49,7 +50,7 @@ from raylaunch._internal.plugins.early_imports.rank_effects import (
     unknown_searchers,
 )
 
-#: These libraries import torch and then read the rank, so the head takes only torch from them, and ends.
+#: These libraries import torch and then read the rank, so the preamble takes only torch from them, and ends.
 _RANK_READERS = frozenset({"lightning", "lightning_fabric", "pytorch_lightning", "torchmetrics", "deepspeed"})
 #: Any import of these packages imports torch.
 _TORCH_PACKAGES = _RANK_READERS | {"torch", "torchvision", "torchaudio", "timm", "accelerate", "peft"}
@@ -65,8 +66,8 @@ class UnshareableError(BaseException):
     """
 
 
-class ScriptHead:
-    """Finds and runs the head of a script.
+class ScriptPreamble:
+    """Finds and runs the preamble of a script.
 
     Args:
         config: the command line of the ranks, their working directory and `preload`.
@@ -76,14 +77,14 @@ class ScriptHead:
     def __init__(self, config: WorkerConfig, early_imports: EarlyImports) -> None:
         command = config.command
         self._command = command
-        self._reader = HeadReader(command)
+        self._reader = PreambleReader(command)
         self._cwd = command.cwd
         self._argv = [command.target, *command.args]
         self._early_imports = early_imports
         treat_as_frameworks(config.preload)
-        #: The actions of the head so far.
+        #: The actions of the preamble so far.
         self._actions: list[Action] = []
-        #: The environment variables that the head has set so far.
+        #: The environment variables that the preamble has set so far.
         self._assigned_variables: EnvChanges = {}
         #: The variables that the shared imports have read by name.
         self._names_read: set[str] = set()
@@ -99,11 +100,11 @@ class ScriptHead:
         if shadowed_modules(self._reader.directory):
             return
         with contextlib.suppress(UnshareableError):
-            yield from self._follow_head()
+            yield from self._follow_preamble()
         if "torch" in sys.modules:
             yield _SYMPY
 
-    def _follow_head(self) -> Iterator[Import]:
+    def _follow_preamble(self) -> Iterator[Import]:
         for action in self._reader.actions():
             self._actions.append(action)
             match action:
@@ -158,7 +159,7 @@ class ScriptHead:
         if unknown_searchers(reads.searchers, packages=[action.package]):
             raise UnshareableError
 
-        # If the library has overwritten a variable that the head assigns, each rank would undo the library's change
+        # If the library has overwritten a variable that the preamble assigns, each rank would undo the library's change
         # when it repeats the assignment.
         new_changes = dict(self._early_imports.env_changes.items() - changes_before.items())
         if self._assigned_variables.keys() & new_changes:
@@ -168,7 +169,7 @@ class ScriptHead:
         """Return whether the user has edited the program in a way that may invalidate the imports."""
         if not self._reader.has_changed_files():
             return False
-        new_actions = itertools.islice(HeadReader(self._command).actions(), len(self._actions))
+        new_actions = itertools.islice(PreambleReader(self._command).actions(), len(self._actions))
         return list(map(self._effect_on_imports, new_actions)) != list(map(self._effect_on_imports, self._actions))
 
     def _effect_on_imports(self, action: Action) -> object:
@@ -215,9 +216,9 @@ class ScriptHead:
         )
 
 
-def head_imports_torch(command: RankCommand) -> bool:
-    """Return whether the head of a script is expected to import torch."""
-    actions = HeadReader(command).actions()
+def preamble_imports_torch(command: RankCommand) -> bool:
+    """Return whether the preamble of a script is expected to import torch."""
+    actions = PreambleReader(command).actions()
     return any(isinstance(action, Import) and action.package in _TORCH_PACKAGES for action in actions)
 
 

@@ -1,4 +1,4 @@
-"""Finds the head of a script in the program's source files, without running them. `forkserver.py` runs the head.
+"""Finds a script's preamble in the program's source files, without running them. `forkserver.py` runs the preamble.
 
 The reader follows the program in the order in which Python would execute it, so it enters each of the user's modules at
 the module's first import. It lists the statements that matter to a library as *actions*::
@@ -7,7 +7,7 @@ the module's first import. It lists the statements that matter to a library as *
     import torch                    # an action, because torch is a known library
     from model import GPT           # the reader continues in model.py, and then returns
     def train(): ...                # passed over, like classes, constants and missing optional packages
-    setup()                         # the end of the head, because this call could do anything
+    setup()                         # the end of the preamble, because this call could do anything
 
 The standard library, `FRAMEWORKS`, the packages that these have already imported and the modules in `preload` are
 known. The reader treats any other package like the user's code.
@@ -34,7 +34,7 @@ _HARMLESS_FUNCTIONS = frozenset(
     {"logging.getLogger", "typing.TypeVar", "collections.namedtuple", "re.compile", "os.getenv", "os.environ.get"}
 )
 _IMPORT_ERRORS = ("ModuleNotFoundError", "ImportError", "Exception")
-#: These errors only end the head, because the rank reports them when it runs the file.
+#: These errors only end the preamble, because the rank reports them when it runs the file.
 _ERRORS_OF_BAD_FILES = (OSError, ImportError, SyntaxError, ValueError, RecursionError)
 
 
@@ -66,7 +66,7 @@ class LoadDotenv:
 Action = Import | SetVariable | LoadDotenv
 
 
-class _EndOfHeadError(Exception):
+class _EndOfPreambleError(Exception):
     """The reader can't tell how the current statement affects later imports."""
 
 
@@ -89,8 +89,8 @@ class _Module:
         return self.names.get(node.id, "") if isinstance(node, ast.Name) else ""
 
 
-class HeadReader:
-    """Reads the head of the script that a command runs."""
+class PreambleReader:
+    """Reads the preamble of the script that a command runs."""
 
     def __init__(self, command: RankCommand) -> None:
         self._cwd = Path(command.cwd)
@@ -103,10 +103,10 @@ class HeadReader:
         self._contents: dict[str, bytes] = {}
 
     def actions(self) -> Iterator[Action]:
-        """Yield the head's actions. If the caller performs an import at once, its dependencies become known too."""
+        """Yield the preamble's actions. If the caller performs an import at once, its dependencies become known too."""
         if self._is_module:
             return
-        with contextlib.suppress(_EndOfHeadError, *_ERRORS_OF_BAD_FILES):
+        with contextlib.suppress(_EndOfPreambleError, *_ERRORS_OF_BAD_FILES):
             yield from self._read_module(_Module(path=self._script))
 
     def has_changed_files(self) -> bool:
@@ -147,12 +147,12 @@ class HeadReader:
                 pass
             case ast.If(condition, _, []) if ast.unparse(condition) == "__name__ == '__main__'":
                 if module.path == self._script:
-                    raise _EndOfHeadError
+                    raise _EndOfPreambleError
             case _:
                 module.names.update(dict.fromkeys(self._defined_names(statement, module), ""))
 
     def _defined_names(self, statement: ast.stmt, module: _Module, *, is_in_class: bool = False) -> list[str]:
-        """Return the names that a statement defines. The head ends if the statement may do more than define names."""
+        """Return the names that a statement defines. The preamble ends if the statement may do anything else."""
         match statement:
             case ast.Pass() | ast.Expr(ast.Constant()):
                 return []
@@ -165,11 +165,11 @@ class HeadReader:
             case ast.Assign([ast.Name(name)]) | ast.AnnAssign(ast.Name(name)):
                 functions = _called_functions(statement)
                 if not is_in_class and not _HARMLESS_FUNCTIONS.issuperset(map(module.full_name, functions)):
-                    raise _EndOfHeadError
+                    raise _EndOfPreambleError
             case _:
-                raise _EndOfHeadError
+                raise _EndOfPreambleError
         if not all(self._only_declares(function, module) for function in functions):
-            raise _EndOfHeadError
+            raise _EndOfPreambleError
         return [name]
 
     def _only_declares(self, function: ast.expr, module: _Module) -> bool:
@@ -221,7 +221,7 @@ class HeadReader:
         if name not in self._modules:
             spec = self._find(name) if parent is None else PathFinder.find_spec(last_name, parent.locations)
             if spec is None or (spec.origin and not spec.origin.endswith(".py")):
-                raise _EndOfHeadError
+                raise _EndOfPreambleError
             locations = list(spec.submodule_search_locations or ())
             module = _Module(path=spec.origin or "", package=name if locations else parent_name, locations=locations)
             self._modules[name] = module
@@ -252,7 +252,7 @@ class HeadReader:
         path_argument = call.args[0] if call.args else arguments.pop("dotenv_path", None)
         overrides = arguments.pop("override", ast.Constant(value=False))
         if arguments or len(call.args) > 1 or not isinstance(overrides, ast.Constant):
-            raise _EndOfHeadError
+            raise _EndOfPreambleError
 
         if path_argument is None:
             candidates = [directory / ".env" for directory in Path(os.path.abspath(module.path)).parents]
@@ -286,7 +286,7 @@ def _set_variable(name: ast.expr, value: ast.expr, *, overrides: bool) -> SetVar
     match name, value:
         case ast.Constant(str(name_text)), ast.Constant(str(text)) if name_text.isidentifier() and "\0" not in text:
             return SetVariable(name=name_text, value=text, overrides=overrides)
-    raise _EndOfHeadError
+    raise _EndOfPreambleError
 
 
 def _called_functions(*trees: ast.AST) -> list[ast.expr]:
@@ -294,7 +294,7 @@ def _called_functions(*trees: ast.AST) -> list[ast.expr]:
 
 
 def _evaluate_path(node: ast.expr, module: _Module) -> Path:
-    """Return the value of a path that is written with literals, `__file__` and `pathlib`. Otherwise, end the head."""
+    """Return the value of a path written with literals, `__file__` and `pathlib`. Otherwise, end the preamble."""
     match node:
         case ast.Constant(str(text)):
             return Path(text)
@@ -308,4 +308,4 @@ def _evaluate_path(node: ast.expr, module: _Module) -> Path:
             return _evaluate_path(directory, module) / _evaluate_path(name, module)
         case ast.Call(ast.Attribute(path, "with_name"), [ast.Constant(str(text))], []):
             return _evaluate_path(path, module).with_name(text)
-    raise _EndOfHeadError
+    raise _EndOfPreambleError

@@ -23,17 +23,17 @@ MIN_HOLE_BYTES = 4 << 20
 
 
 def hooks(agent: AgentServices) -> AgentHooks:
-    relay = ReportRelay(agent.config.directory, agent.driver)
+    forwarder = ReportForwarder(agent.config.directory, agent.driver)
     return AgentHooks(
-        rank_joined=lambda rank: relay.follow(rank.assignment.num_nodes), worker_ended=lambda _: relay.flush()
+        rank_joined=lambda rank: forwarder.follow(rank.assignment.num_nodes), worker_ended=lambda _: forwarder.flush()
     )
 
 
-class ReportRelay:
+class ReportForwarder:
     """Forwards reports from the node's report file to the driver.
 
-    The relay normally sends a batch only after the driver has acknowledged all earlier messages. If the driver is slow,
-    reports therefore wait in the bounded backlog, instead of piling up in the link to the driver.
+    The forwarder normally sends a batch only after the driver has acknowledged all earlier messages. If the driver is
+    slow, reports therefore wait in the bounded backlog, instead of piling up in the link to the driver.
     """
 
     def __init__(self, directory: str, driver: DriverLink) -> None:

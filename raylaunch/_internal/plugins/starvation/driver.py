@@ -34,8 +34,8 @@ READ_TASK_CPUS = 1.0
 def warn_if_no_cpu_remains(spec: RunSpec, datasets: Mapping[str, Any], caller_cpus: float) -> None:
     """Warn if the workers could take the CPUs that Ray Data needs for `datasets`."""
     needs_cpus = any(type(dataset).__name__ != "MaterializedDataset" for dataset in datasets.values())
-    # A run in a Ray Tune trial borrows the trial's bundles, so using fewer workers wouldn't free any CPUs.
-    if not needs_cpus or spec.borrowed:
+    # A run in a Ray Tune trial claims the trial's bundles, so using fewer workers wouldn't free any CPUs.
+    if not needs_cpus or spec.claimed_bundles:
         return
 
     cpus, capacity = placement.cpus_and_capacity(spec)

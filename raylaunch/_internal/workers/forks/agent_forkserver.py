@@ -31,7 +31,7 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system.background import restart_thread_after_errors
 from raylaunch._internal.core.system.env import import_env
 from raylaunch._internal.core.system.temporary_env import environment
-from raylaunch._internal.plugins.early_imports.forkserver import head_imports_torch
+from raylaunch._internal.plugins.early_imports.forkserver import preamble_imports_torch
 from raylaunch._internal.workers.forks.early_forkserver import DIRECTORY_VARIABLE, ForkserverOffer, adopt
 from raylaunch.errors import RaylaunchError
 
@@ -70,14 +70,14 @@ class ExitStatus(int):
 class ForkserverSettings:
     """The settings that the agent passes to a new forkserver.
 
-    The script forkserver runs the script's head, that is, its leading import statements. Any other forkserver
+    The script forkserver runs the script's preamble, that is, its leading import statements. Any other forkserver
     imports the modules in `config.preload`.
     """
 
     config: WorkerConfig
     name: str = WORKER_FORKSERVER
-    #: The maximum number of import statements to run from the script's head.
-    max_head_imports: int = 0
+    #: The maximum number of import statements to run from the script's preamble.
+    max_preamble_imports: int = 0
 
     @property
     def is_early(self) -> bool:
@@ -89,7 +89,7 @@ class ForkserverSettings:
         """The file in which a forkserver reports an import that its forks can't share.
 
         The file contains the JSON list `[culprit, problem]`. The culprit is either the name of a preloaded module, or
-        the index of an import statement in the script's head. Only a preloaded module's problem is described.
+        the index of an import statement in the script's preamble. Only a preloaded module's problem is described.
         """
         return Path(self.config.directory, f"{self.name}.unforkable")
 
@@ -166,9 +166,9 @@ def _needed_forkservers(config: WorkerConfig) -> list[ForkserverSettings]:
         unique_modules = dict.fromkeys((*config.preload, *_WORKER_MODULES))
         worker_config = replace(config, preload=tuple(unique_modules))
 
-    script_settings = ForkserverSettings(config, name=SCRIPT_FORKSERVER, max_head_imports=sys.maxsize)
+    script_settings = ForkserverSettings(config, name=SCRIPT_FORKSERVER, max_preamble_imports=sys.maxsize)
     all_settings = [script_settings] if config.forks_scripts else []
-    if not config.forks_scripts or not head_imports_torch(config.command):
+    if not config.forks_scripts or not preamble_imports_torch(config.command):
         all_settings.insert(0, ForkserverSettings(worker_config))
     return all_settings
 
@@ -273,7 +273,7 @@ class ForkserverSupervisor:
             return False
 
         if isinstance(culprit, int):
-            self._settings = replace(self._settings, max_head_imports=culprit)
+            self._settings = replace(self._settings, max_preamble_imports=culprit)
         else:
             self._set_preload(tuple(module for module in self._settings.config.preload if module != culprit))
             self.warnings.append(

@@ -15,7 +15,7 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand, TerminalStreams
 from raylaunch._internal.options import Options
 from raylaunch._internal.workers.forks.latest_placeholder import parse_placeholders
-from raylaunch._internal.workers.forks.terminals.driver import relay_terminal, terminal_streams
+from raylaunch._internal.workers.forks.terminals.driver import forward_terminal, terminal_streams
 
 
 def _fresh_interpreter_reason(options: Options, command: RankCommand) -> str | None:
@@ -43,8 +43,8 @@ def configure(config: WorkerConfig, options: Options) -> WorkerConfig:
 
 
 def hooks(driver: Driver) -> RunHooks:
-    """Note in the journal how the workers start, and return the callbacks that relay the launcher's terminal."""
+    """Note in the journal how the workers start, and return the callbacks that forward the launcher's terminal."""
     reason = _fresh_interpreter_reason(driver.options, driver.config.command)
     if reason is not None:
         driver.journal.note(f"each worker starts a new interpreter: {reason}")
-    return relay_terminal(driver)
+    return forward_terminal(driver)

@@ -65,7 +65,7 @@ from raylaunch._internal.core.rank.preload import (
 )
 from raylaunch._internal.core.system import cuda_driver, shared_folders
 from raylaunch._internal.core.system.linux import is_own_user, short_path, start_time
-from raylaunch._internal.plugins.early_imports.forkserver import ScriptHead
+from raylaunch._internal.plugins.early_imports.forkserver import ScriptPreamble
 from raylaunch._internal.plugins.early_imports.rank import EarlyImports
 from raylaunch._internal.plugins.early_imports.rank_effects import diff_environ
 from raylaunch._internal.workers.forks.agent_forkserver import (
@@ -111,24 +111,24 @@ class Forkserver:
         #: The error message if preloading has failed.
         self._preload_error: str | None = None
         self.early_imports = EarlyImports()
-        self.head = ScriptHead(config, self.early_imports)
+        self.preamble = ScriptPreamble(config, self.early_imports)
 
     @gc_paused()
-    def run_head(self) -> None:
-        """Run the script's head (its leading imports), if this is the script forkserver.
+    def run_preamble(self) -> None:
+        """Run the script's preamble (its leading imports), if this is the script forkserver.
 
         If forks can't share one of the imports, this process exits. The next forkserver stops before that import.
         """
         if self._settings.name != SCRIPT_FORKSERVER:
             return
         unforkable_file = self._settings.unforkable_file
-        imports = itertools.islice(self.head.imports(), self._settings.max_head_imports)
+        imports = itertools.islice(self.preamble.imports(), self._settings.max_preamble_imports)
         for position, statement in enumerate(imports):
             # Blame the import in advance, because this process can't write the file after a crash.
             unforkable_file.write_text(json.dumps([position, None]))
             try:
                 with self._import_timeout():
-                    self.head.run(statement)
+                    self.preamble.run(statement)
             except BaseException:  # the ranks will repeat the import, and show any error
                 self._exit_for_restart()
             if _find_fork_hazard():
@@ -152,7 +152,7 @@ class Forkserver:
         try:
             with self._import_timeout():
                 if self._settings.name == SCRIPT_FORKSERVER:
-                    self.head.require_modules(self._config.preload)
+                    self.preamble.require_modules(self._config.preload)
                 else:
                     for name in modules_for_start(self._config.preload):
                         self._preload_module(name)
@@ -366,10 +366,10 @@ def main() -> None:
     listener = _listen(config.directory, f"{settings.name}.sock")
     announce_start()
 
-    # Import the plugins before the script's head runs, so that no rank has to import them.
+    # Import the plugins before the script's preamble runs, so that no rank has to import them.
     import_rank_modules(config.spec.plugins)
     forkserver = Forkserver(settings, listener)
-    forkserver.run_head()
+    forkserver.run_preamble()
     forkserver.preload()
 
     connection = forkserver.serve()
@@ -381,7 +381,7 @@ def main() -> None:
         atexit._run_exitfuncs()  # noqa: SLF001 - as multiprocessing does
         # A normal exit takes up to a second to unload torch, which would delay the end of the run.
         os._exit(0)
-    run_in_fork(connection, forkserver.early_imports, forkserver.head)
+    run_in_fork(connection, forkserver.early_imports, forkserver.preamble)
 
 
 def _listen(directory: str, name: str) -> socket.socket:

@@ -45,7 +45,7 @@ from raylaunch._internal.core.rank.hooks import load_rank_hooks
 from raylaunch._internal.core.rank.preload import forget_modules, shadowed_modules
 from raylaunch._internal.core.system.linux import high_descriptor, open_memory_file, own_process, set_title
 from raylaunch._internal.core.system.temporary_env import set_environment
-from raylaunch._internal.plugins.early_imports.forkserver import ScriptHead
+from raylaunch._internal.plugins.early_imports.forkserver import ScriptPreamble
 from raylaunch._internal.plugins.early_imports.forkserver_reader import script_directory
 from raylaunch._internal.plugins.early_imports.rank import EarlyImports
 from raylaunch._internal.workers.forks.failure_details import HANDLED_SUFFIX, write_error_file
@@ -62,15 +62,15 @@ _EDITED_WARNING = (
 )
 
 
-def run_in_fork(connection: socket.socket, early_imports: EarlyImports, head: ScriptHead) -> None:
+def run_in_fork(connection: socket.socket, early_imports: EarlyImports, preamble: ScriptPreamble) -> None:
     """Report this process to the agent, wait for a `ForkRequest`, and carry it out in a new session."""
     os.setsid()
     set_title("raylaunch spare")
     send(connection, own_process())
-    _reseed(head)
+    _reseed(preamble)
     _enable_faulthandler()
 
-    request = _wait_for_fork_request(connection, early_imports, head)
+    request = _wait_for_fork_request(connection, early_imports, preamble)
     worker_connection = None
     if request.entry is Entry.FUNCTION:
         worker_connection = connection
@@ -90,7 +90,7 @@ def run_in_fork(connection: socket.socket, early_imports: EarlyImports, head: Sc
         _execute([request.target, *request.args])
 
     uses_early_imports = request.entry is not Entry.FUNCTION and not request.fresh_interpreter
-    is_edited = uses_early_imports and (head.is_outdated() or early_imports.is_outdated())
+    is_edited = uses_early_imports and (preamble.is_outdated() or early_imports.is_outdated())
     if is_edited:
         show_message(os.path.dirname(request.exit_record), _EDITED_WARNING, topic=_EDITED_WARNING)
     if request.fresh_interpreter or is_edited:
@@ -100,7 +100,9 @@ def run_in_fork(connection: socket.socket, early_imports: EarlyImports, head: Sc
     _run(request, early_imports, worker_connection)
 
 
-def _wait_for_fork_request(connection: socket.socket, early_imports: EarlyImports, head: ScriptHead) -> ForkRequest:
+def _wait_for_fork_request(
+    connection: socket.socket, early_imports: EarlyImports, preamble: ScriptPreamble
+) -> ForkRequest:
     """Carry out the agent's import requests until the `ForkRequest` arrives, and return that request."""
     while True:
         request: ForkRequest | ImportRequest = receive(connection)
@@ -108,7 +110,7 @@ def _wait_for_fork_request(connection: socket.socket, early_imports: EarlyImport
             return request
         rank_setup.replace_environ(request.env)
         set_environment(early_imports.env_changes)
-        if head.is_outdated():  # the rank will start a new interpreter, so the imports would be wasted
+        if preamble.is_outdated():  # the rank will start a new interpreter, so the imports would be wasted
             send(connection, ())
         else:
             send(connection, early_imports.replay(request.record))
@@ -306,9 +308,9 @@ def _keep_exit_record_open(exit_record: str) -> None:
         high_descriptor(os.open(exit_record, os.O_RDONLY))
 
 
-def _reseed(head: ScriptHead) -> None:
+def _reseed(preamble: ScriptPreamble) -> None:
     """Reseed the random number generators, because all forks would otherwise draw the same numbers."""
-    for generator in head.random_generators:
+    for generator in preamble.random_generators:
         generator.seed()
     seeds.seed_spare()
 

@@ -1186,12 +1186,12 @@ def test_a_lost_nodes_worker_is_fenced():
     scenario.start()
     scenario.join()
     scenario.warm()
-    keeper = scenario.spare_of(0)
+    kept_spare = scenario.spare_of(0)
     scenario.refusing = {"b"}
     scenario.lose(scenario.rank(1), NODE_LOST)
     assert not scenario.coordinator.is_current(1)
     scenario.wait(0.2)
-    assert [scenario.rank(rank) for rank in range(scenario.coordinator.generation.world_size)] == [keeper]
+    assert [scenario.rank(rank) for rank in range(scenario.coordinator.generation.world_size)] == [kept_spare]
 
 
 def test_a_return_may_overtake_its_joining():

@@ -108,8 +108,8 @@ def test_a_run_succeeds_only_if_its_interrupted_trainings_were_opened_again(prog
 @pytest.mark.parametrize("succeeds", [False, True])
 def test_only_a_successful_run_cleans_the_directories_of_all_generations(succeeds):
     scenario = Scenario(2, max_restarts=-1).run("a", "a")
-    restart_after(scenario, StateAction.BORROWED)
-    scenario.send(e.StateUsed, scenario.generation, StateAction.BORROWED, "/other")
+    restart_after(scenario, StateAction.REQUESTED_CLEANUP)
+    scenario.send(e.StateUsed, scenario.generation, StateAction.REQUESTED_CLEANUP, "/other")
     if succeeds:
         for worker in (scenario.rank(0), scenario.rank(1)):
             scenario.send(e.WorkerReturned, worker, scenario.generation)

@@ -159,7 +159,7 @@ def test_ray_is_asked_once_where_a_group_is(monkeypatch):
     executor = object.__new__(Executor)
     executor._spec, executor._post = make_spec(), events.append
     executor._background, executor._groups, executor._bundle_nodes, executor._worker_nodes = Background(), {}, {}, {}
-    executor._previously_used_nodes, executor._prestarted_nodes, executor._borrowed = set(), set(), None
+    executor._previously_used_nodes, executor._prestarted_nodes, executor._claimed = set(), set(), None
     executor.hooks = ()
     executor._worker_groups = {}
     executor._nodes = SimpleNamespace(send=lambda *order, **_: orders.append(order), names={"a": "a"}, name_of=str)

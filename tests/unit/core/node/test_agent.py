@@ -128,7 +128,9 @@ def test_a_replaced_worker_can_be_inspected_before_its_heartbeat_ends_it(agent, 
 
     async def main() -> None:
         lost: asyncio.Queue[int] = asyncio.Queue()
-        agent._relay = SimpleNamespace(send_heartbeat=lambda _: asyncio.sleep(0, HeartbeatResult(is_replaced=True)))
+        agent._heartbeats = SimpleNamespace(
+            send_heartbeat=lambda _: asyncio.sleep(0, HeartbeatResult(is_replaced=True))
+        )
         agent._deaths = deaths.DeathMonitor(
             "token", str(tmp_path), Actors(None), lambda worker, *_: lost.put_nowait(worker), on_exiting=print
         )

@@ -63,7 +63,7 @@ def variables(rank: int, generation: int) -> dict[str, str]:
 class Project:
     """A script with its files. Those whose names begin with `lib` are installed.
 
-    The note at the end of a file ends the head, so the files whose names begin with `app` have no note.
+    The note at the end of a file ends the preamble, so the files whose names begin with `app` have no note.
     """
 
     def __init__(self, folder: Path, files: dict[str, str], preload: tuple[str, ...] = ()) -> None:
@@ -187,7 +187,7 @@ print(lib.VALUE)
 """
 CASES = {
     # -- the variables, the directory and the order are those of the rank --
-    "literals in the head": Case(
+    "literals in the preamble": Case(
         train="""
             import os
             os.environ["OTHER"] = "1"
@@ -465,14 +465,14 @@ def test_a_script_prints_what_it_prints_in_a_new_interpreter(project, name):
     case = CASES[name]
     made = project({"train": case.train, "lib": case.lib, **case.modules}, preload=case.preload)
     assert made.fork(1, 1)[0] == made.python(1, 1)
-    in_head = made.early()
+    in_preamble = made.early()
     output, pinned = made.fork(1, 2)
     in_spare = made.early()
     assert output == made.python(1, 2)
     libraries = {"lib", "lib_b", "lib_dependency", *case.preload}
-    packages = {module.partition("/")[0] for module in in_head + in_spare}
+    packages = {module.partition("/")[0] for module in in_preamble + in_spare}
     assert not packages - libraries, "the user's code has run early"
-    assert "lib" in in_head + in_spare if case.is_early else "lib" not in in_spare
+    assert "lib" in in_preamble + in_spare if case.is_early else "lib" not in in_spare
     assert tuple(pinned) == case.pinned
 
     # The third generation replays the record of a rank that was a spare itself.
@@ -480,7 +480,7 @@ def test_a_script_prints_what_it_prints_in_a_new_interpreter(project, name):
 
 
 @dataclass(kw_only=True)
-class Head:
+class Preamble:
     """The statements above `SHOW`, and whether all ranks then share the import of `lib`."""
 
     train: str
@@ -512,68 +512,70 @@ DEFINITIONS = """
 """
 SETS = "import os\nos.environ['SETTING'] = 'own'"
 COMPUTES = "import os\nos.environ['SETTING'] = str(1 + 1)"
-HEADS = {
-    "a module of definitions": Head(train="from app import Model", modules={"app": DEFINITIONS}, is_shared=True),
-    "a literal in a submodule": Head(
+PREAMBLES = {
+    "a module of definitions": Preamble(train="from app import Model", modules={"app": DEFINITIONS}, is_shared=True),
+    "a literal in a submodule": Preamble(
         train="from app import part",
         modules={"app/__init__": "", "app/part": "from . import setting", "app/setting": SETS},
         is_shared=True,
     ),
-    "a package hides its submodule": Head(
+    "a package hides its submodule": Preamble(
         train="from app import part", modules={"app/__init__": "part = 1", "app/part": SETS}, is_shared=True
     ),
-    "a computed variable in a module": Head(train="import app.part", modules={"app/part": COMPUTES}, is_shared=False),
-    "a computed variable in a class": Head(
+    "a computed variable in a module": Preamble(
+        train="import app.part", modules={"app/part": COMPUTES}, is_shared=False
+    ),
+    "a computed variable in a class": Preamble(
         train="import os\nclass Settings:\n    os.environ['SETTING'] = 'class'", is_shared=False
     ),
-    "a field that sets a variable": Head(
+    "a field that sets a variable": Preamble(
         train="import os\nclass Settings:\n    cache = os.environ.setdefault('SETTING', 'field')", is_shared=False
     ),
-    "a decorator of the program": Head(
+    "a decorator of the program": Preamble(
         train="import os\ndef set_up(_):\n    os.environ['SETTING'] = 'decorator'\n@set_up\ndef main(): ...",
         is_shared=False,
     ),
-    "an assigned call": Head(
+    "an assigned call": Preamble(
         train="import os\ndef set_up():\n    os.environ['SETTING'] = 'call'\nresult = set_up()", is_shared=False
     ),
-    "an optional module that exists": Head(
+    "an optional module that exists": Preamble(
         train="try:\n    import app\nexcept ImportError:\n    pass", modules={"app": COMPUTES}, is_shared=False
     ),
-    "all submodules": Head(
+    "all submodules": Preamble(
         train="from app import *", modules={"app/__init__": "__all__ = ['part']", "app/part": SETS}, is_shared=False
     ),
-    "a .env file": Head(train="import dotenv\ndotenv.load_dotenv()", is_shared=True),
-    "a .env file above a module": Head(
+    "a .env file": Preamble(train="import dotenv\ndotenv.load_dotenv()", is_shared=True),
+    "a .env file above a module": Preamble(
         train="import app.part", modules={"app/part": "from dotenv import load_dotenv\nload_dotenv()"}, is_shared=True
     ),
-    "a .env file that doesn't override": Head(train=f"{SETS}\nimport dotenv\ndotenv.load_dotenv()", is_shared=True),
-    "a .env file that overrides": Head(
+    "a .env file that doesn't override": Preamble(train=f"{SETS}\nimport dotenv\ndotenv.load_dotenv()", is_shared=True),
+    "a .env file that overrides": Preamble(
         train=f"{SETS}\nimport dotenv, pathlib\ndotenv.load_dotenv(pathlib.Path(__file__).parent / '.env', override=1)",
         dotenv="SETTING=${SETTING}-file",
         is_shared=True,
     ),
-    "a missing .env file": Head(train="import dotenv\ndotenv.load_dotenv('other.env')", is_shared=True),
-    "a .env file that uses the rank": Head(
+    "a missing .env file": Preamble(train="import dotenv\ndotenv.load_dotenv('other.env')", is_shared=True),
+    "a .env file that uses the rank": Preamble(
         train="import dotenv\ndotenv.load_dotenv()", dotenv="SETTING=/cache/${LOCAL_RANK}", is_shared=False
     ),
-    "another function with the name load_dotenv": Head(
+    "another function with the name load_dotenv": Preamble(
         train="from dotenv import load_dotenv\ndef load_dotenv():\n    pass\nload_dotenv()", is_shared=False
     ),
 }
 
 
-@pytest.mark.parametrize("name", HEADS)
-def test_the_head_passes_only_statements_whose_effect_is_known(project, tmp_path, name):
-    head = HEADS[name]
+@pytest.mark.parametrize("name", PREAMBLES)
+def test_the_preamble_passes_only_statements_whose_effect_is_known(project, tmp_path, name):
+    preamble = PREAMBLES[name]
     (tmp_path / "project").mkdir()
-    (tmp_path / "project" / ".env").write_text(head.dotenv)
-    made = project({"train": head.train + SHOW, "lib": SETTING, "lib_b": "", **head.modules})
+    (tmp_path / "project" / ".env").write_text(preamble.dotenv)
+    made = project({"train": preamble.train + SHOW, "lib": SETTING, "lib_b": "", **preamble.modules})
     assert made.fork(1, 1)[0] == made.python(1, 1)
-    assert ("lib" in made.early()) == head.is_shared
+    assert ("lib" in made.early()) == preamble.is_shared
 
 
 @pytest.mark.parametrize(
-    ("file", "addition", "affects_head"),
+    ("file", "addition", "affects_preamble"),
     [
         ("app.py", "def train(): ...", False),
         ("app.py", COMPUTES, True),
@@ -581,13 +583,13 @@ def test_the_head_passes_only_statements_whose_effect_is_known(project, tmp_path
         (".env", "SETTING=new", True),
     ],
 )
-def test_only_an_edit_that_affects_the_shared_imports_costs_them(project, file, addition, affects_head):
+def test_only_an_edit_that_affects_the_shared_imports_costs_them(project, file, addition, affects_preamble):
     made = project({"train": f"import app{SHOW}", "app": "import dotenv\ndotenv.load_dotenv()", "lib": SETTING})
     made.fork(0, 1)
     with (made.folder / file).open("a") as edited:
         edited.write(f"\n{addition}")
     assert made.fork(0, 2)[0] == made.python(0, 2)
-    assert bool(made.advice()) == affects_head
+    assert bool(made.advice()) == affects_preamble
 
 
 def test_the_ranks_share_sympy_but_not_the_compiler(project):
@@ -604,7 +606,7 @@ if hasattr(sys.modules["__main__"], "__file__"):
 """
 LOADS_DOTENV = """
     import dotenv, raylaunch
-    dotenv.load_dotenv(verbose=False)  # This argument ends the head, so the spares import the libraries.
+    dotenv.load_dotenv(verbose=False)  # This argument ends the preamble, so the spares import the libraries.
     import lib_b, lib
     print(lib.VALUE)
     raylaunch.get_context().progress(0)
@@ -692,7 +694,7 @@ def test_only_a_program_without_steps_is_advised_to_report_them(project, has_ste
     assert ("progress(step)" in advice) != has_stepped
 
 
-def test_the_head_takes_torch_from_a_library_that_reads_the_rank(project, tmp_path):
+def test_the_preamble_takes_torch_from_a_library_that_reads_the_rank(project, tmp_path):
     (tmp_path / "site-packages").mkdir()
     lightning = "import os, sys\nprint('torch' in sys.modules, os.environ['RANK'])"
     for name, text in {"hydra": "", "lightning": lightning}.items():
@@ -748,7 +750,7 @@ def test_a_seed_gives_the_same_numbers_whether_or_not_a_library_has_drawn_in_the
     assert made.early() == ["lib"]
 
 
-def test_forks_share_the_head_until_it_reads_the_rank(project):
+def test_forks_share_the_preamble_until_it_reads_the_rank(project):
     files = {"train": "import lib\nimport lib_named\nimport lib_b\nprint(lib_b.RANK)", "lib": "", "lib_named": ""}
     made = project({**files, "lib_b": "import os; RANK = os.getenv('RANK')"}, preload=("lib_named",))
     assert made.fork(1, 1)[0] == "1\n"

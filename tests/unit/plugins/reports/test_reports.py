@@ -1,4 +1,4 @@
-"""The path of `Context.report` without Ray: the rank's call, the agent's relay, and the driver's queue."""
+"""The path of `Context.report` without Ray: the rank's call, the agent's forwarder, and the driver's queue."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from raylaunch import ConfigError, Context, Report
 from raylaunch._internal.core.node.driver_link import DriverLink
 from raylaunch._internal.core.protocol.events import Tick, WorkerReturned
 from raylaunch._internal.core.protocol.report_file import MAX_REPORT_BYTES, REPORTS_FILE, encode_report
-from raylaunch._internal.plugins.reports import agent as relay_module
+from raylaunch._internal.plugins.reports import agent as forwarder_module
 from raylaunch._internal.plugins.reports import driver_history
-from raylaunch._internal.plugins.reports.agent import ReportRelay
+from raylaunch._internal.plugins.reports.agent import ReportForwarder
 from raylaunch._internal.plugins.reports.driver import LatestMetrics, ReportQueue
 from raylaunch._internal.plugins.reports.messages import (
     MAX_WAITING,
@@ -43,7 +43,7 @@ def context(tmp_path):
 
 def batch_at_end(folder) -> ReportBatch:
     link = DriverLink(print)
-    ReportRelay(str(folder), link).flush()
+    ReportForwarder(str(folder), link).flush()
     link.emit(RETURNED)
     batch, last = asyncio.run(link.next_reply(0)).events
     assert last == RETURNED
@@ -167,14 +167,14 @@ def test_large_reports_are_bounded_by_their_size():
 
 
 def test_an_agent_whose_driver_hangs_bounds_memory_and_disk(context, tmp_path, monkeypatch):
-    monkeypatch.setattr(relay_module, "MIN_HOLE_BYTES", 1)
+    monkeypatch.setattr(forwarder_module, "MIN_HOLE_BYTES", 1)
     path = tmp_path / REPORTS_FILE
 
     async def main() -> ReportBatch:
         link = DriverLink(print)
-        relay = ReportRelay(str(tmp_path), link)
+        forwarder = ReportForwarder(str(tmp_path), link)
         link.emit(Tick(at=0.0))
-        relay.follow(nodes=1)
+        forwarder.follow(nodes=1)
         for numbers in (range(MAX_WAITING), range(MAX_WAITING, MAX_WAITING + 5000)):
             for number in numbers:
                 context.report({"n": number})

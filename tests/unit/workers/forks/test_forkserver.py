@@ -741,8 +741,8 @@ def test_ranks_share_one_import_of_torch(tmp_path):
     """Import torch once for the stores, a group over env://, and the workers of DataLoader and multiprocessing."""
     node = Node(tmp_path, preload=("torch", "torch.distributed"))
     try:
-        keeper = node.client()
-        port = keeper.open_store()
+        store_client = node.client()
+        port = store_client.open_store()
         env = {
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": str(port),

@@ -297,7 +297,7 @@ def finish_run(
 
     recoveries = tuple(state.run.recovery(record, state.now) for record in state.run.incidents.recoveries)
     # After any other outcome, the next run needs the saved states, including those that are complete.
-    borrowed_directories = state.run.state_history.borrowed_directories if outcome is Outcome.SUCCEEDED else {}
+    cleanup_directories = state.run.state_history.cleanup_directories if outcome is Outcome.SUCCEEDED else {}
     state.output.add(
         Finish(
             outcome=outcome,
@@ -312,7 +312,7 @@ def finish_run(
             restarts=state.run.restarts.total,
             recoveries=recoveries,
             costs=costs,
-            directories_to_clean=tuple(borrowed_directories.values()),
+            directories_to_clean=tuple(cleanup_directories.values()),
         )
     )
 

@@ -204,7 +204,7 @@ def _read_keys() -> bytes:
     return keys
 
 
-def relay_terminal(driver: Driver) -> RunHooks:
+def forward_terminal(driver: Driver) -> RunHooks:
     """Return the hooks that connect the launcher's terminal to the agents."""
 
     def send(command: Keys | Resize) -> None:

@@ -8,7 +8,7 @@ import socket
 
 from raylaunch._internal.core.coordinator.liveness import connect
 from raylaunch._internal.core.node import rank_requests
-from raylaunch._internal.core.node.rank_requests import HeartbeatRelay
+from raylaunch._internal.core.node.rank_requests import HeartbeatForwarder
 
 
 def test_a_failed_first_connection_is_tried_again(monkeypatch):
@@ -25,14 +25,16 @@ def test_a_failed_first_connection_is_tried_again(monkeypatch):
 
     async def watch() -> str:
         ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        relay = HeartbeatRelay(
+        forwarder = HeartbeatForwarder(
             None,
             node="a",
             address=address,
             unreachable_timeout=600,
             kill_workers=lambda reason: ended.done() or ended.set_result(reason),
         )
-        watching = asyncio.create_task(relay._monitor_connection())  # without a coordinator, whose answer is late then
+        watching = asyncio.create_task(
+            forwarder._monitor_connection()
+        )  # without a coordinator, whose answer is late then
         reason = await ended
         watching.cancel()
         return reason
