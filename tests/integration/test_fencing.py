@@ -190,7 +190,7 @@ def test_under_uv_a_killed_raylet_leaves_nothing(two_nodes, start, gate):
         runtime_env={"py_executable": uv_run},
         max_restarts=0,
     )
-    rank = run.running().members[0].pid
+    rank = run.running().members[0].process.pid
     agent = agent_pid(two_nodes, node.node_id)
     assert psutil.Process(agent).parent().name() == "uv"
 

@@ -59,4 +59,5 @@ def _prepare_fork() -> None:
     _unblock_sigterm()
 
 
-os.register_at_fork(before=_block_sigterm, after_in_parent=_unblock_sigterm, after_in_child=_prepare_fork)
+if sys.platform == "linux":  # Other systems import this module before raylaunch refuses them.
+    os.register_at_fork(before=_block_sigterm, after_in_parent=_unblock_sigterm, after_in_child=_prepare_fork)
