@@ -16,7 +16,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch import client
 from raylaunch.api import run
-from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError
+from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, format_run_error
 from raylaunch.train import ray_train_private, settings
 from raylaunch.train.controller import Controller, portable
 from raylaunch.train.session import Program, fetch, train_on_rank
@@ -166,4 +166,5 @@ def _as_ray_error(error: RunFailedError, controller: Any) -> Any:
 
     exception = error.__cause__ or ray_train_private.dead_worker_error(root_cause.describe())
     failures = fetch(controller.fail.remote(root_cause.generation, {root_cause.rank: portable(exception)}))
-    return WorkerGroupError(str(error), {**failures, root_cause.rank: exception})
+    message = format_run_error(error, with_traceback=True, quotes_exception=not root_cause.ending.traceback)
+    return WorkerGroupError(message, {**failures, root_cause.rank: exception})

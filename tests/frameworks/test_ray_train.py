@@ -166,6 +166,8 @@ def test_an_exception_that_pickle_cannot_copy_still_arrives(fit):
     with pytest.raises(WorkerGroupError) as caught:
         fit(OURS, train, num_workers=1)
     assert "expected 1, found 2" in str(caught.value.worker_failures[0])
+    assert str(caught.value).count("expected 1, found 2") == 1
+    assert "raise ShapeError(1, 2)" in "".join(str(caught.value).splitlines()[-3:])
 
 
 @pytest.mark.nightly

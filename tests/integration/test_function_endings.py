@@ -130,7 +130,10 @@ def test_an_uncaught_error_shows_the_ranks_traceback_once(one_node, python, logs
     _, errors = python(UNCAUGHT, str(logs), RAY_ADDRESS=one_node.address).communicate()
     assert errors.count("KeyError: 'euros'") == 1, errors
     assert errors.count("twice without progress") == 1, errors
-    assert "no such column" in "".join(errors.splitlines()[-10:])
+    lines = errors.splitlines()
+    assert "no such column" in "".join(lines[-10:])
+    assert "line 9, in read_prices" in "".join(lines[-10:])
+    assert sum("no such column" in line and "re-forming" not in line for line in lines) == 2, errors
 
 
 @pytest.mark.nightly
@@ -142,8 +145,8 @@ def test_a_debugger_without_a_terminal_is_explained(forks):
 
 @pytest.mark.nightly
 def test_by_default_a_bug_ends_the_run_when_it_returns(forks):
-    with pytest.raises(KeyError) as failed:
-        forks(lambda: {}["lr"], backend=None)
+    with pytest.raises(ZeroDivisionError) as failed:
+        forks(lambda: 1 / 0, backend=None)
     assert failed.value.root_cause.generation == 2
 
 
@@ -179,6 +182,7 @@ def test_mismatched_collectives_show_their_line_and_are_tried_twice(actors):
     assert error.root_cause.generation == 2
 
 
-def test_a_bug_is_tried_twice_whatever_the_limit(forks):
-    error = error_of(forks, lambda: {}["typo"], max_restarts=5, backend=None, preload=())
-    assert error.root_cause.generation == 2
+@pytest.mark.parametrize(("bug", "attempts"), [(lambda: {}["typo"], 1), (lambda: 1 / 0, 2)], ids=["typo", "other"])
+def test_a_typo_is_tried_once_and_another_bug_twice_whatever_the_limit(forks, bug, attempts):
+    error = error_of(forks, bug, max_restarts=5, backend=None, preload=())
+    assert error.root_cause.generation == attempts

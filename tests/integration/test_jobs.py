@@ -80,6 +80,7 @@ def test_a_failed_job_ends_with_its_cause(cluster, tmp_path):
     for shown in (info["message"], submitted.stdout):  # what `ray job status` says, and what the user looks at
         assert cause in shown, shown
         assert what in shown, shown
+        assert 'raise ValueError("no such column: price")' in shown, shown
     assert len(info["message"].splitlines()) < 13 < len(log.splitlines())  # Ray keeps the last lines only
 
     (line,) = [line for line in log.splitlines() if line.startswith("journal: ")]

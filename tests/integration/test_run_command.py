@@ -117,6 +117,19 @@ say(f"port-{RANK}", os.environ["MASTER_PORT"])
     assert History(str(journal)).header.program == "train.py"
 
 
+@pytest.mark.nightly
+def test_a_crash_inside_torch_ends_with_the_scripts_line(one_node, command):
+    script = """
+import torch
+model = torch.nn.Sequential(torch.nn.Linear(2, 2))
+model(torch.ones(3))
+"""
+    run = command("LOGS --nproc-per-node=2 train.py", script)
+    assert run.exit_code() == 1
+    assert "model(torch.ones(3))" in "".join(run.stderr.splitlines()[-10:]), run.stderr
+    assert run.stderr.count("cannot be multiplied") == 2, run.stderr
+
+
 def unused_port() -> int:
     """Return a free port below 32768, which the kernel won't assign to another process in the meantime."""
     for port in random.sample(range(20_000, 32_768), 100):

@@ -25,6 +25,7 @@ from raylaunch.errors import (
     RunFailedError,
     RunPausedError,
     RunStoppedError,
+    format_run_error,
     printable,
     signal_name,
 )
@@ -115,26 +116,31 @@ def to_epoch_seconds(monotonic_time: float) -> float:
     return time.time() - (time.monotonic() - monotonic_time)
 
 
-def needs_table(error: RunFailedError) -> bool:
-    """Return whether the table of failures would tell the user more than the driver has already logged."""
-    if not logger.isEnabledFor(logging.WARNING):
-        return True
+def failure_report(program: str, error: RunFailedError) -> str:
+    """Return what the launcher prints after a failed run. The text is empty if the driver has logged everything."""
+    parts = [failure_table(program, error)] if _needs_table(error) else []
+    if _is_ranks_exception(error):
+        parts.append(format_run_error(error, with_traceback=False))
+    return "\n".join(parts)
+
+
+def _needs_table(error: RunFailedError) -> bool:
+    """Return whether the table of failures would tell the user more than the console has already shown."""
     if error.root_cause is None:
         return True
+    ending = error.root_cause.ending
+    if _is_ranks_exception(error):
+        return not ending.traceback or not recent_output.has_lines(ending.traceback)
 
     # For a problem such as a missing script, the logged message is all that is known.
-    ending = error.root_cause.ending
     has_only_message = ending.kind is EndKind.CANNOT_WORK and not ending.traceback
-    is_traceback_shown = _is_logged_exception(error) and recent_output.has_lines(ending.traceback)
-    return not has_only_message and not is_traceback_shown
+    return not has_only_message or not logger.isEnabledFor(logging.WARNING)
 
 
-def _is_logged_exception(error: RunFailedError) -> bool:
-    """Return whether a script's exception has ended the run, and the driver has logged the error's whole message."""
-    if error.root_cause is None or isinstance(error, PlacementTimeout) or not logger.isEnabledFor(logging.WARNING):
-        return False
-    ending = error.root_cause.ending
-    return ending.kind is EndKind.RAISED and bool(ending.traceback)
+def _is_ranks_exception(error: RunFailedError) -> bool:
+    """Return whether a script's exception has ended the run. The driver then logs only the exception's type."""
+    cause = error.root_cause
+    return cause is not None and cause.ending.kind is EndKind.RAISED and not isinstance(error, PlacementTimeout)
 
 
 def failure_table(program: str, error: RunFailedError) -> str:
@@ -143,14 +149,14 @@ def failure_table(program: str, error: RunFailedError) -> str:
     border = "=" * max(60, len(title))
     separator = "-" * 60
 
-    lines = [border, title] if _is_logged_exception(error) else [border, title, error.message]
+    lines = [border, title] if _is_ranks_exception(error) else [border, title, error.message]
     root_cause = error.root_cause
     if root_cause is not None:
         lines += [separator, "Root cause:", *_root_cause_lines(error, root_cause)]
         other_failures = [failure for failure in error.failures.values() if failure.rank != root_cause.rank]
         if other_failures:
             lines += [separator, "Other failures:", *_other_failure_lines(other_failures, root_cause)]
-    if error.journal:
+    if error.journal and not _is_ranks_exception(error):
         lines += [separator, f"journal: {error.journal}"]
     lines.append(border)
     return printable("\n".join(lines))

@@ -28,8 +28,7 @@ from raylaunch._internal.torchrun.execution import (
 from raylaunch._internal.torchrun.failure import (
     FollowerExit,
     exit_code,
-    failure_table,
-    needs_table,
+    failure_report,
     propagate_error_file,
 )
 from raylaunch._internal.torchrun.job_plan import choose_cluster, job_for_run, plan_for_head
@@ -107,10 +106,9 @@ def _run_and_show_errors(arguments: Sequence[str], prog: str, *, launch_style: b
         return exit_code(error)
     except RunFailedError as error:
         propagate_error_file(error)
-        if needs_table(error):
-            program = run_plan.command.target if run_plan else prog
-            table = failure_table(program, error)
-            print(recent_output.on_new_line(table), file=sys.stderr, flush=True)  # noqa: T201
+        program = run_plan.command.target if run_plan else prog
+        if report := failure_report(program, error):
+            print(recent_output.on_new_line(report), file=sys.stderr, flush=True)  # noqa: T201
         return exit_code(error)
     except (RunStoppedError, KeyboardInterrupt, SignalExit, FollowerExit) as error:  # The run has said why it ends.
         return exit_code(error)

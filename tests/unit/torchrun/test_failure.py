@@ -11,7 +11,7 @@ import pytest
 from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.driver.console_logging import recent_output
 from raylaunch._internal.torchrun.execution import SignalExit
-from raylaunch._internal.torchrun.failure import exit_code, failure_table, needs_table, propagate_error_file
+from raylaunch._internal.torchrun.failure import exit_code, failure_report, failure_table, propagate_error_file
 from raylaunch.errors import (
     ConfigError,
     Ending,
@@ -90,11 +90,21 @@ def test_the_table_has_the_traceback_only_if_the_console_lacks_it(caplog):
     lines = ["Traceback (most recent call last):\n", '  File "a.py", line 1\n', "ValueError: odd shape\n"]
     ending = {"exit_code": 1, "error_type": "ValueError", "message": "odd shape", "traceback": "".join(lines)}
     error = failed(*(failure(EndKind.RAISED, rank, **ending) for rank in range(4)))
-    assert needs_table(error)
-    assert failure_table("train.py", error).count("odd shape") == 1
+    assert failure_report("train.py", error).count("odd shape") == 1
     for line in lines:
         recent_output.add("stderr", f"[rank2]: {line}".encode())
-    assert not needs_table(error)
+    assert "Traceback" not in failure_report("train.py", error)
+
+
+def test_the_report_ends_with_the_failing_line_and_the_whole_first_line_of_a_long_message():
+    message = "too long, " * 50 + "so use a smaller batch" + "\ndetail" * 100
+    traceback = f'  File "a.py", line 7, in train\n    model(batch)\nValueError: {message}\n'
+    ending = {"error_type": "ValueError", "message": message, "traceback": traceback}
+    error = failed(*(failure(EndKind.RAISED, rank, **ending) for rank in range(20)))
+    error.message = error.root_cause.describe()
+    end = "\n".join(failure_report("train.py", error).splitlines()[-10:])
+    assert "model(batch)" in end
+    assert "use a smaller batch" in end
 
 
 def test_the_table_names_signals_and_last_lines():

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import sys
 from collections.abc import Sequence
+from types import TracebackType
 from typing import Any
 
 import ray.cloudpickle
@@ -49,7 +53,24 @@ def build_error(
     message = f"{finish.reason}\n{shortage}" if shortage else finish.reason
     error_class = PlacementTimeout if finish.outcome is Outcome.NO_ROOM else RunFailedError
     error = error_class(message, finish.root_cause, failures, run_id, journal, restarts=finish.restarts)
+    if exception is not None:
+        _wrap_excepthook()
     return combine_with_cause(error, _load_exception(exception))
+
+
+@functools.cache
+def _wrap_excepthook() -> None:
+    """Keep Python from printing the `__cause__` of an uncaught `RunFailedError`, which repeats the rank's message."""
+    previous_hook = sys.excepthook
+
+    def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        with contextlib.ExitStack() as undo:
+            if isinstance(error, RunFailedError):
+                undo.callback(setattr, error, "__cause__", error.__cause__)  # An interactive session continues.
+                error.__cause__ = None
+            previous_hook(kind, error, trace)
+
+    sys.excepthook = hook
 
 
 def record_shown_traceback(error: BaseException | None) -> None:

@@ -325,8 +325,6 @@ def _summary(state: CoordinatorState, outcome: Outcome, cause: Failure | None) -
         return f"run {state.spec.run_id} failed: its workers could not be placed" if cause is None else ""
     if cause is None or cause.rank is None or cause.ending.kind is not EndKind.RAISED:
         return ""
-    if cause.ending.pid:  # The launcher of a script raises no error that would show the reason.
-        return ""
     return f"run {state.spec.run_id} failed: rank {cause.rank} raised {cause.ending.error_type}"
 
 
