@@ -237,7 +237,7 @@ class CostMeter:
                 train_step()
                 step += 1
                 if step % 100 == 0:
-                    with meter.blocking():
+                    with meter.blocking(), meter.writing():
                         write_checkpoint(step)
                     meter.record_checkpoint(step)
                 meter.record_step()
@@ -301,6 +301,18 @@ class CostMeter:
         started_at = time.monotonic()
         yield
         self._blocked_seconds += time.monotonic() - started_at
+
+    @contextlib.contextmanager
+    def writing(self) -> Iterator[None]:
+        """Mark the `with` block as the write of a checkpoint, for which a stop waits even if the ranks seem to hang.
+
+        The block may run in a background thread, but a rank's blocks must not overlap.
+        """
+        self._page.is_writing = True
+        try:
+            yield
+        finally:
+            self._page.is_writing = False
 
     def record_step(self) -> None:
         """Record that a step has ended."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 
 import pytest
 
@@ -51,6 +52,23 @@ def loop(save):
 
 def with_slow_save():
     loop(lambda: (wait_for("go"), say("saved")))
+
+def after_its_own_loop():
+    for step in range(3):
+        raylaunch.get_context().between_steps(step, 3, save=lambda: None)
+    say("validating")
+    time.sleep(1000)
+
+def hung_during_a_stalled_write():
+    from raylaunch.state.checkpoints.storage import CheckpointStore
+    write = CheckpointStore.write
+    os.mkfifo(OUT / "storage")
+    CheckpointStore.write = lambda *arguments: (say("writing"), (OUT / "storage").read_text(), write(*arguments))
+    with raylaunch.State({"value": 0}, path=OUT / "checkpoints", save_interval_s=1) as state:
+        for _ in state.steps(10**9):
+            if (OUT / "writing").exists():
+                say("validating")
+                time.sleep(1000)
 
 def lingering():
     loop(lambda: None)
@@ -132,6 +150,41 @@ def test_a_program_with_nothing_to_save_is_not_awaited(launch, name):
     run.signal(signal.SIGINT)
     run.exit_code()
     assert run.stderr.count(REMINDER) <= 1
+
+
+@pytest.mark.nightly
+def test_a_rank_that_is_idle_after_its_own_loop_is_not_awaited(launch):
+    run = launch("after_its_own_loop")
+    run.signal(signal.SIGTERM)
+    run.exit_code()
+    assert run.stderr.count(REMINDER) <= 3
+
+
+@pytest.mark.nightly
+def test_a_write_that_stalls_for_longer_than_a_hang_is_awaited(launch):
+    run = launch("hung_during_a_stalled_write")
+    run.signal(signal.SIGTERM)
+    eventually(lambda: "possible hang" in run.stderr, "the warning")
+    reminders = run.stderr.count(REMINDER)
+    eventually(lambda: run.stderr.count(REMINDER) > reminders, "another reminder")
+    (run.out / "storage").write_text("")
+    eventually(lambda: raylaunch.State.peek(run.out / "checkpoints") is not None, "the checkpoint")
+    run.signal(signal.SIGTERM)
+    run.exit_code()
+
+
+@pytest.mark.nightly
+def test_a_run_under_pytest_has_the_short_limit(one_node, start, tmp_path, caplog):
+    def train():
+        raylaunch.get_context().between_steps(0)
+        (tmp_path / "stuck").touch()
+        time.sleep(1000)
+
+    run = start(train, num_workers=1, backend=None, preload=())
+    run.wait_until((tmp_path / "stuck").exists, "the first step")
+    cli(one_node, "stop", run.id).communicate()
+    assert isinstance(run.error(), raylaunch.RunStoppedError)
+    assert caplog.text.count(REMINDER) <= 1
 
 
 @pytest.mark.nightly

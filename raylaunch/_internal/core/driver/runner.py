@@ -125,12 +125,15 @@ def execute_run(
 
     spec = replace(fit_private_ray(options.spec(run_id)), versions=versions(), plugins=plugins)
     has_own_ray = ray_private.has_private_ray() or JOB_DIRECTORY in os.environ
+    # Nobody can press Ctrl-C again after a test's timeout. The test's child processes inherit only the variable.
+    is_in_test = "PYTEST_CURRENT_TEST" in os.environ and "pytest" in sys.modules
+    save_seconds = default_grace_seconds if is_in_test else spec.default_save_seconds
     spec = replace(
         spec,
         job_stop_seconds=ray_private.job_stop_seconds(),
         has_own_ray=has_own_ray,
         default_grace_seconds=default_grace_seconds,
-        default_save_seconds=float(os.environ.get(JOB_SAVE_SECONDS, spec.default_save_seconds)),
+        default_save_seconds=float(os.environ.get(JOB_SAVE_SECONDS, save_seconds)),
     )
     placement.check_topology_label(spec)
     for node in placement.unknown_node_names(spec.exclude_nodes):

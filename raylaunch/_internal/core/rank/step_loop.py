@@ -250,6 +250,8 @@ class StepLoop:
             return False
         self.page.polls_for_notices = 1
         self.page.can_save = self.has_storage
+        # A library announces the end of its loop, whereas a program's own loop just makes no further call.
+        self.page.began_last_step = carried is None and 0 < self.page.total <= step + 1
         cast_vote = functools.partial(self.cast_vote, step, rank, world_size)
 
         # Use the vote of the previous step. The first call has to vote now.
@@ -266,7 +268,9 @@ class StepLoop:
                 return True
 
             if save is not None:
+                self.page.calls_save = True
                 save()
+                self.page.calls_save = False
             self._last_handled_notice = result.notice_code
 
             # This vote waits until all ranks have saved. It also picks up any notice that arrived during the save.

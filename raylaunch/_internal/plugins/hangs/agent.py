@@ -275,6 +275,11 @@ class IdleMonitor:
             return False
         # The second limit leaves out any time during which the whole node was suspended.
         quiet_seconds = min(rank.polled_at - rank.active_at, rank.idle_seconds + 2 * POLL_INTERVAL)
+        if rank.read_steps().has_missed_stop:
+            # No notice can make this rank save, so the stop waits only while the rank works on its own final save.
+            # CPU time doesn't count inside a collective, so a second inspection must confirm that wait.
+            is_confirmed = rank.idle_seconds > 0 or (rank.inspection is not None and not rank.inspection.collectives)
+            return is_confirmed and quiet_seconds >= PAUSE_FACTOR * self._longest_pause
         return quiet_seconds >= hang_timeout("auto", steps=WARMUP_STEPS, longest_pause=self._longest_pause)
 
     def _emit_idle(self, worker: int, rank: MonitoredRank, inspection: Inspection) -> None:
@@ -295,6 +300,7 @@ class IdleMonitor:
             timeout=inspection.timeout,
             pid=rank.pid(),
             hang_timeout=self.timeout_for(rank),
+            is_saving=steps.is_saving,
         )
         self._emit(event)
 

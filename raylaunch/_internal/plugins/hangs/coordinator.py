@@ -18,8 +18,8 @@ allowed to restart, and one of these conditions holds:
 The agents' first events arrive before the hang timeout, which is long during the first steps. Until that timeout, only
 mismatched collectives end the generation, and each line of code causes at most one warning.
 
-A stop doesn't wait for the save of ranks whose hang was reported before the stop. A suspicion that arises during the
-stop only causes a warning, because ranks that write to slow storage are idle too.
+A stop doesn't wait for the save of ranks whose hang has been reported. But a mere suspicion doesn't end the wait once
+a rank has begun to save, because ranks that write to slow storage are idle too.
 """
 
 from __future__ import annotations
@@ -166,6 +166,7 @@ class Hang:
         #: The longest hang timeout of any rank, in seconds.
         self.hang_timeout = max(event.hang_timeout for event in idle_events.values())
         self.is_early = any(event.seconds < event.hang_timeout for event in idle_events.values())
+        self.is_saving = any(event.is_saving for event in idle_events.values())
         self.proof = self._find_stopped_ranks() or self._find_mismatched_collectives()
         self.suspects = self._find_suspects()
 
@@ -273,8 +274,8 @@ def _handle_hang(state: CoordinatorState, hang: Hang) -> None:
     if outages.may_explain_wait(state, hang.seconds):
         return  # The agents repeat their events if the ranks stay idle.
     if state.phase is Phase.STOPPING:
-        state.generation.is_hung |= hang.proof is not None or state.spec.timeouts.hang != "auto"
         _warn_once(state, hang, "The ranks may be unable to save")
+        state.generation.is_hung = _prevents_save(state, hang)
         return
     if state.spec.timeouts.hang == "auto":
         if hang.may_be_server:
@@ -282,9 +283,15 @@ def _handle_hang(state: CoordinatorState, hang: Hang) -> None:
         reason = _reason_to_keep_waiting(state, hang)
         if reason is not None:
             _warn_once(state, hang, reason)
-            state.generation.is_hung = bool(state.generation.plugins.get(Idleness).hang)
+            state.generation.is_hung = _prevents_save(state, hang)
             return
     _fail_generation(state, hang)
+
+
+def _prevents_save(state: CoordinatorState, hang: Hang) -> bool:
+    is_certain = hang.proof is not None or state.spec.timeouts.hang != "auto"
+    is_reported = bool(state.generation.plugins.get(Idleness).hang)
+    return is_certain or (is_reported and not hang.is_saving)
 
 
 def _reason_to_keep_waiting(state: CoordinatorState, hang: Hang) -> str | None:

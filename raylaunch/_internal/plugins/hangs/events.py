@@ -49,6 +49,8 @@ class RankIdle(Event):
     pid: int = 0
     #: The rank's hang timeout in seconds. In an early event, `seconds` is below this value.
     hang_timeout: float = 0.0
+    #: See `RankSteps.is_saving`.
+    is_saving: bool = False
 
     @property
     def waits(self) -> bool:

@@ -72,8 +72,9 @@ def test_ranks_that_cannot_save_get_the_grace_period(asks):
         pytest.param(lambda run: run.lose(run.rank(1), SIGKILL), 10, id="a rank dies"),
         pytest.param(lambda run: run.send(e.NodeLost, "b"), 10, id="a node dies"),
         pytest.param(lambda run: run.send(e.NoticeIgnored, 1), 10, id="another rank ignores notices"),
-        pytest.param(lambda run: become_idle(run, stopped=True), 10, id="a certain hang"),
-        pytest.param(become_idle, 500, id="the ranks may be waiting for storage"),
+        pytest.param(lambda run: become_idle(run, stopped=True, is_saving=True), 10, id="a certain hang"),
+        pytest.param(become_idle, 10, id="a hang before any save"),
+        pytest.param(lambda run: become_idle(run, is_saving=True), 500, id="the ranks may be waiting for storage"),
         pytest.param(lambda run: run.send(e.WorkerReturned, run.rank(1), 1, True), 500, id="rank 0 saves alone"),
     ],
 )
@@ -87,7 +88,7 @@ def test_the_wait_lasts_only_while_a_save_can_come(happen, seconds):
 def test_the_users_hang_timeout_ends_the_wait():
     scenario = stop(training(timeouts={"hang": 60}))
     scenario.wait(60)
-    become_idle(scenario)
+    become_idle(scenario, is_saving=True)
     assert_ends_after(scenario, 10)
 
 
@@ -99,6 +100,12 @@ def test_a_reported_hang_is_stopped_quickly(wakes_up, seconds):
     if wakes_up:
         scenario.send(RankActive, scenario.rank(0), 1)
     assert_ends_after(scenario, seconds)
+
+
+def test_a_stop_waits_for_a_write_that_already_looks_like_a_hang():
+    scenario = training()
+    become_idle(scenario, is_saving=True)
+    assert_ends_after(stop(scenario), 600)
 
 
 def test_a_second_request_ends_the_wait():
