@@ -28,7 +28,7 @@ with raylaunch.State({"value": value}, path=OUT / "run", overhead="every_step") 
     for step in state.steps(6):
         value.copy_(torch.full([10**4], step + 1.0))
         if (loaded_step, step, dist.get_rank()) == (0, 3, 1):
-            raise torch.AcceleratorError("CUDA error: uncorrectable ECC error encountered")
+            raise torch.AcceleratorError("CUDA error: unspecified launch failure")
         if step == 5:
             (OUT / "trained").touch()
 raylaunch.State.load(OUT / "run", {"value": value}, step=loaded_step)

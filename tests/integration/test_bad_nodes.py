@@ -72,7 +72,7 @@ def test_a_mistyped_path_excludes_no_node(two_nodes, start, tmp_path, caplog):
         time.sleep(0.5 * rank)  # The same node is always the first to fail.
         (tmp_path / f"missing-{rank}").read_text()
 
-    run = start(train, num_workers=2, workers_per_node=1, max_restarts=2)
+    run = start(train, num_workers=(1, 2), workers_per_node=1, max_restarts=2)  # The run could do without a node.
     with pytest.raises(raylaunch.RunFailedError, match="FileNotFoundError"):
         run.result()
     assert "generation 2 ended" in caplog.text
@@ -91,7 +91,7 @@ if dist.get_rank() in {ranks_without_data}:
     open("missing")
 dist.barrier()
 """
-    run = command("LOGS --nnodes=2 --max-restarts=2 train.py", script)
+    run = command("LOGS --nnodes=1:2 --max-restarts=2 train.py", script)
     assert run.exit_code() == 1
     assert ("excluded" in run.stderr) == (ranks_without_data == (0,)), run.stderr
 

@@ -53,7 +53,7 @@ FORKS = light_forks("torch", __name__, "raylaunch.state.loading", "raylaunch.sta
 #: Each rank fills a node, and the run grows without delay. A wrong value in the state ends the run.
 ELASTIC = {
     "resources_per_worker": {"CPU": 2},
-    "timeouts": Timeouts(min_generation_age=0),
+    "timeouts": Timeouts(min_generation_age=0, stop=60),  # Under pytest, a stop would wait only 10 s for a save.
     "no_retry": (AssertionError,),
     **FORKS,
 }
