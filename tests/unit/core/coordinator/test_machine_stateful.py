@@ -28,7 +28,8 @@ from tests.simulator.invariants import check
 from tests.simulator.witness import Witness
 
 BAD_NODE = Ending(EndKind.CANNOT_WORK, message="GPU 3 computes wrong results", _cause=Cause.UNHEALTHY_NODE)
-FAILURES = st.sampled_from([RAISED, CLOSED, CLOSED, FATAL, BAD_NODE, Ending(EndKind.EXITED, exit_code=3)])
+ECC = Ending(EndKind.RAISED, error_type="RuntimeError", _cause=Cause.ECC_ERROR)
+FAILURES = st.sampled_from([RAISED, CLOSED, CLOSED, FATAL, BAD_NODE, ECC, Ending(EndKind.EXITED, exit_code=3)])
 LOSSES = st.sampled_from([SIGKILL, KILLED, KILLED, NODE_LOST, OUT_OF_MEMORY])
 NODES = ("a", "b", "c", "d", "e")
 
