@@ -56,6 +56,8 @@ _AMBIGUOUS_NCCL_ERROR = re.compile("ncclSystemError|unhandled system error|ncclI
 _PEER_DISCONNECTED = re.compile("Connection (refused|reset|closed)|connection abort|Broken pipe")
 #: CUDA's description of the error 214, which torch, Triton and NCCL quote.
 _ECC_ERROR = "uncorrectable ECC error encountered"
+#: torch 2.13 raises the errors of cuBLAS and cuDNN as plain RuntimeErrors, whose messages begin in these ways.
+_DEVICE_ERRORS = ("CUDA error: ", "cuDNN error: ")
 #: A faulty node doesn't cause these exceptions. An ImportError isn't among them, because one node may lack a package.
 _TYPOS = (AttributeError, KeyError, NameError, NotImplementedError, SyntaxError, TypeError)
 #: The causes of State's errors. A subclass precedes its base class.
@@ -139,7 +141,8 @@ def _cause_of_exception(error: BaseException, message: str, *, no_retry: tuple[t
     if state_cause is not None:
         return state_cause
     # Libraries such as httpx and botocore wrap an `OSError` in their own types.
-    if any(isinstance(exception, _system_error_types()) for exception in _chain(error)):
+    has_system_type = any(isinstance(exception, _system_error_types()) for exception in _chain(error))
+    if has_system_type or message.startswith(_DEVICE_ERRORS):
         return Cause.SYSTEM_ERROR
     return Cause.TYPO if isinstance(error, _TYPOS) else Cause.EXCEPTION
 

@@ -6,9 +6,9 @@ Three kinds of error end a run when they return:
   bug has returned if the same exception comes from the same lines, and the run has made no progress in between. An
   exception that only one node has raised may be a fault of that node, so it is left to `decisions/exclusion.py` if the
   run could do without the node.
-- A *wasted training* is a long training from step 0 that ends in an exception. It has returned if the same lines fail
-  after the same number of steps, as when the final `torch.save` has a wrong path. Neither a faulty node nor an outage
-  would hit the same step twice. After a typo, the number of steps doesn't matter.
+- A *wasted training* is a long training that ends in an exception, and that the next generation begins anew. It has
+  returned if the same lines fail after the same number of steps, as when the final `torch.save` has a wrong path. A
+  faulty node would hardly hit the same step twice. After a typo, the number of steps doesn't matter.
 - A *divergence* is a NaN or an infinity that `State` has found. State checks only when it saves, so it finds the same
   NaN at different steps, which may look like progress. Before it raises the error, State therefore reports the range of
   steps in which the NaN has arisen. The divergence has returned if two ranges overlap. After the restart, State checks
@@ -67,6 +67,8 @@ class ErrorHistory:
         self._bugs: dict[tuple[str, ...], _Bug] = {}
         #: The first generation after each wasted training, by the training's steps and its exception's place.
         self._wasted_trainings: dict[tuple[int | str, ...], int] = {}
+        #: Where the first such training has begun. A fine-tune may load an optimizer that has made steps.
+        self._initial_step: int | None = None
         self._divergence: _Divergence | None = None
         self._divergence_event: StateUsed | None = None
 
@@ -91,7 +93,12 @@ class ErrorHistory:
             self._divergence_event = event
 
     def record(
-        self, failure: Failure, *, next_generation: int, can_replace_node: bool = False, wasted_steps: int | None = None
+        self,
+        failure: Failure,
+        *,
+        next_generation: int,
+        can_replace_node: bool = False,
+        long_training: range | None = None,
     ) -> str | None:
         """Record a rank's failure. If the failure repeats an earlier error, return why the run must end.
 
@@ -99,7 +106,7 @@ class ErrorHistory:
             failure: The failure.
             next_generation: The first generation that is promoted after this event.
             can_replace_node: Whether the run could do without the failed rank's node.
-            wasted_steps: The number of steps if the failure has ended a long training from step 0, or else None.
+            long_training: The generation's steps if the failure has ended a long training, or else None.
         """
         ending = failure.ending
         cause = ending._cause
@@ -128,9 +135,11 @@ class ErrorHistory:
             return None
 
         is_retried_once = cause.remedy is Remedy.END_RUN_OR_RESTART_ONCE
-        if wasted_steps is not None:
+        if long_training is not None and self._initial_step is None:
+            self._initial_step = long_training.start
+        if long_training is not None and long_training.start == self._initial_step:
             # The message is left out, because it may name a new directory in each generation.
-            key = (0 if is_retried_once else wasted_steps, ending.error_type, *_FRAME.findall(ending.traceback))
+            key = (0 if is_retried_once else long_training.stop, ending.error_type, *_FRAME.findall(ending.traceback))
             if failure.generation >= self._wasted_trainings.setdefault(key, next_generation):
                 return f"the function has trained twice, and has failed in the same way both times ({RETRY_ADVICE})"
 

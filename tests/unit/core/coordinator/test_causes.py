@@ -77,9 +77,13 @@ def test_how_often_a_plain_function_trains(error, seconds, steps, attempts):
         assert "excluded" not in scenario.logged()
 
 
-def test_a_function_that_resumes_keeps_its_restarts_after_a_rare_attribute_error():
-    fields = {"source": e.StepSource.OPTIMIZER, "loaded": 50}
-    assert count_attempts(start(), AttributeError(), seconds=40, steps=[100, 200, 300], **fields) == 4
+@pytest.mark.parametrize(("starts", "is_ended"), [([0, 100, 100], False), ([100, 100], True)])
+@pytest.mark.parametrize("error", [AttributeError(), OSError()])
+def test_a_function_keeps_its_restarts_only_if_it_resumes_from_a_newer_checkpoint(error, starts, is_ended):
+    scenario = start()
+    for loaded in starts:
+        count_attempts(scenario, error, seconds=40, steps=[200], source=e.StepSource.OPTIMIZER, loaded=loaded)
+    assert (scenario.phase is Phase.DONE) == is_ended
 
 
 @pytest.mark.parametrize("seconds", [5, 40])
@@ -98,7 +102,9 @@ def test_an_early_typo_restarts_only_to_rescue_the_steps_of_state(path, checkpoi
     assert "excluded" not in scenario.logged()
 
 
-@pytest.mark.parametrize(("error", "attempts"), [(ValueError(), 2), (OSError(), 4)])
+@pytest.mark.parametrize(
+    ("error", "attempts"), [(ValueError(), 2), (RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED"), 4)]
+)
 def test_a_node_that_the_run_needs_is_not_suspected(error, attempts):
     scenario = start(essential_nodes=("a", "b"))
     assert count_attempts(scenario, error, seconds=1) == attempts

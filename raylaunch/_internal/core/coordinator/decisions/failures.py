@@ -180,7 +180,7 @@ def _handle_if_fatal(state: CoordinatorState, failure: Failure) -> bool:
             failure,
             next_generation=state.generation.number + 1,
             can_replace_node=exclusion.can_do_without(state, failure.node),
-            wasted_steps=_wasted_steps(state, failure),
+            long_training=_long_training(state, failure),
         )
     if reason is not None:
         fail_run(state, reason)
@@ -196,13 +196,13 @@ def _is_worth_a_restart(state: CoordinatorState) -> bool:
     return state.spec.retry_repeated_exceptions or has_steps_to_rescue or has_trained_long
 
 
-def _wasted_steps(state: CoordinatorState, failure: Failure) -> int | None:
-    """Return the last step of a failed generation, if that generation has trained for long without resuming."""
+def _long_training(state: CoordinatorState, failure: Failure) -> range | None:
+    """Return the steps of a failed generation, if that generation has trained for long, and without State."""
     last_step = state.run.progress.steps.latest
     if last_step is None or not last_step.generation == failure.generation == state.generation.number:
         return None
-    is_wasted = not last_step.loaded and _trained_seconds(state) >= restart_policy.PROGRESS_SECONDS
-    return last_step.step if is_wasted else None
+    is_long = _trained_seconds(state) >= restart_policy.PROGRESS_SECONDS
+    return range(last_step.loaded or 0, last_step.step) if is_long and last_step.saved is None else None
 
 
 def _require_health_check(state: CoordinatorState, worker: Worker, ending: Ending) -> None:
