@@ -66,6 +66,13 @@ def _record_machine(machine, record_property):
 
 
 @pytest.fixture
+def one_node(clusters):
+    """One node with two GPUs."""
+    yield clusters.take({"nodes": 1, "cpus": 2, "gpus": 2, "fast_health_checks": False})
+    clusters.give_back()
+
+
+@pytest.fixture
 def two_nodes(clusters):
     """Two nodes with one GPU each. Ranks that wait for NCCL keep their cores busy, and may delay health checks."""
     yield clusters.take({"nodes": 2, "cpus": 2, "gpus": 1, "fast_health_checks": False})

@@ -63,8 +63,10 @@ def test_the_readmes_program_trains_as_a_ray_job(request, tmp_path):
     assert "rank 0: 1.00" in job.stdout
 
 
-@pytest.mark.parametrize("parallelism", ["ddp", "fsdp2"])
-def test_state_resumes_from_memory_and_then_from_storage(two_nodes, tmp_path, caplog, parallelism):
+@pytest.mark.parametrize(("parallelism", "cluster"), [("ddp", "one_node"), ("fsdp2", "two_nodes")])
+def test_state_resumes_from_memory_and_then_from_storage(request, tmp_path, caplog, parallelism, cluster):
+    request.getfixturevalue(cluster)
+
     def train(**arguments):
         arguments.update(parallelism=parallelism, path=tmp_path / "checkpoints")
         return raylaunch.run(programs.train_with_state, kwargs=arguments, num_workers=2, use_gpu=True)
