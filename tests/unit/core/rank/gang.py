@@ -30,6 +30,7 @@ from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.rank import cpu_pickler
 from raylaunch._internal.core.rank.function_rank import run_function
 from raylaunch._internal.core.rank.process_group import join, leave, open_store
+from raylaunch._internal.core.system import cuda_driver
 from raylaunch._internal.core.system.env import rank_env
 from raylaunch.context import Context
 
@@ -310,7 +311,7 @@ def own_faults(gang: Gang) -> dict[str, Any]:
 def hanging_gpu(gang: Gang) -> dict[str, Any]:
     """Join while CUDA doesn't start."""
     gang.store, port = open_store(HOST)
-    torch.backends.cuda.is_built, torch.cuda.is_available = lambda: True, threading.Event().wait
+    cuda_driver.initialize = threading.Event().wait
     return join_outcome(
         lambda: join(
             gang.assignment(port),
