@@ -30,6 +30,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import NoReturn
 
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.system.linux import start_time
 from raylaunch.errors import Ending, EndKind
@@ -139,6 +140,7 @@ def read_exit_record(directory: str, process: Process) -> Ending | None:
         with contextlib.suppress(ValueError):  # A full disk may have truncated the line.
             fields = json.loads(ending_line[1])
             fields["kind"] = EndKind(fields["kind"])
+            fields["_cause"] = Cause(fields["_cause"])  # type: ignore[call-arg]  # This call looks up a row.
             return Ending(**fields)
 
     exit_line = re.search(r"raylaunch: exit (-?\d+): (.*)", text)

@@ -494,7 +494,9 @@ def test_a_worker_asked_for_exit_record_ends(tmp_path, python, says, ending):
     who = identity(process)
     assert request_exit(str(tmp_path), who)
     assert process.wait(60) == 1
-    assert read_exit_record(str(tmp_path), who) == ending
+    recorded = read_exit_record(str(tmp_path), who)
+    assert recorded == ending
+    assert recorded._cause is ending._cause  # The cause's name would be equal too, but lacks the row.
     assert not request_exit(str(tmp_path), who)
     remove_exit_record(str(tmp_path), who)
     assert not list(tmp_path.iterdir())
