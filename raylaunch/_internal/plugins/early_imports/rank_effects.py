@@ -239,9 +239,11 @@ def find_patches(before: Bindings, after: Bindings) -> Iterator[Patch]:
 def _is_patch(value: object, *, name: str, module: str, old: Mapping[str, object]) -> bool:
     """Return whether the value of a module's attribute is a patch, given the module's earlier attributes."""
     if name not in old:  # A lazy module, such as `transformers`, lacks an attribute until its first use.
-        return callable(value) and _is_foreign(value, module=module)
+        return not name.startswith("_") and callable(value) and _is_foreign(value, module=module)
     is_private_state = name.startswith("_") and not _is_code(old[name])
     if value is old[name] or is_private_state or _is_lazy_import(old[name]):
+        return False
+    if (module, name) == ("torch.cuda", "default_generators"):  # torch 2.14 sets this attribute when CUDA starts.
         return False
 
     # Libraries patch their own submodules, as in `torch.compile` (torch 2.13) and `load_dataset` (datasets 5.2).
