@@ -1,12 +1,12 @@
-"""The table that says what each failure means.
+"""The table of the causes of failures, with their origins, priorities and remedies.
 
-A failure has two independent descriptions. `EndKind` says what was observed, such as an exception or a signal. `Cause`
-says what the observation means. The process that observes a failure chooses the cause once (see `classification.py`),
+A failure has two independent descriptions. `EndKind` is the observation, such as an exception or a signal. `Cause`
+is the observation's meaning. The process that observes a failure chooses the cause once (see `classification.py`),
 and stores it in the `Ending`. The coordinator then looks up three things in the cause's row:
 
 - The `Origin` says whether the failure may count against a node (`decisions/exclusion.py`).
 - The `Priority` selects the root cause among the failures of a generation (`root_cause.py`).
-- The `Remedy` says what the run does next (`decisions/failures.py` and `repeated_errors.py`).
+- The `Remedy` is the run's next action (`decisions/failures.py` and `repeated_errors.py`).
 
 To add a cause, add a row and its detection. A test compares the rows with the table in docs/reference/failures.md.
 """
@@ -48,7 +48,7 @@ class Priority(enum.IntEnum):
 
 
 class Remedy(enum.Enum):
-    """What a run does after a failure. The values are the words of the reference."""
+    """The action of a run after a failure. The values are the words of the reference."""
 
     RESTART = "restart"
     RESTART_UNTIL_REPEATED = "restart until it repeats"

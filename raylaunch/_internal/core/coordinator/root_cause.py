@@ -226,7 +226,8 @@ class Incident:
         if cause.ending._cause.origin is Origin.PEER_OR_NODE:
             if self.returned_ranks:  # A rank that has left the process group explains the error just as well.
                 return None
-            nodes.update(other.node for other in self.failures.values() if other.ending._cause is cause.ending._cause)
+            failures = self.failures.values()
+            nodes.update(failure.node for failure in failures if failure.ending._cause is cause.ending._cause)
         else:
             if cause.ending._cause.priority >= Priority.COLLATERAL:
                 return None

@@ -125,7 +125,8 @@ def execute_run(
 
     spec = replace(fit_private_ray(options.spec(run_id)), versions=versions(), plugins=plugins)
     has_own_ray = ray_private.has_private_ray() or JOB_DIRECTORY in os.environ
-    # Nobody can press Ctrl-C again after a test's timeout. The test's child processes inherit only the variable.
+    # A test that has timed out must not wait for a checkpoint. A test's child process also has pytest's variable, but
+    # hasn't imported pytest, and keeps the long limit.
     is_in_test = "PYTEST_CURRENT_TEST" in os.environ and "pytest" in sys.modules
     save_seconds = default_grace_seconds if is_in_test else spec.default_save_seconds
     spec = replace(

@@ -54,7 +54,8 @@ def _prepare_fork() -> None:
     if "ray" in sys.modules:
         gc.freeze()
     for number, handler, previous_handler in reversed(_replacements):
-        if handler is not None and signal.getsignal(number) is handler:  # None stands for a handler in C.
+        # `signal.getsignal` returns None for any handler that C code has installed.
+        if handler is not None and signal.getsignal(number) is handler:
             signal.signal(number, previous_handler or signal.SIG_DFL)
     _unblock_sigterm()
 

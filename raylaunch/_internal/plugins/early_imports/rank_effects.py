@@ -184,8 +184,8 @@ def bindings(*, submodules: Iterable[str]) -> Bindings:
     """Return the objects that a program might monkey-patch before it imports a library.
 
     This covers the attributes of top-level packages, the built-ins, the standard streams, `os.environ`, torch's default
-    dtype, and packages that were put into `sys.modules` by hand (which have no module spec). It also covers those of
-    `submodules` that are public, and belong to a training library or to a package in `preload`.
+    dtype, and packages that were put into `sys.modules` by hand (which have no module spec). A module in `submodules`
+    is covered if that module is public, and belongs to a training library or to a package in `preload`.
     """
     objects: Bindings = {"sys": {"stdout": sys.stdout, "stderr": sys.stderr}, "os": {"environ": os.environ}}
     objects["sys.modules"] = {}
@@ -247,7 +247,7 @@ def _is_patch(value: object, *, name: str, module: str, old: Mapping[str, object
         return False
 
     # Libraries patch their own submodules, as in `torch.compile` (torch 2.13) and `load_dataset` (datasets 5.2).
-    is_alias = any(value is other for other in old.values())  # as after `nn.BatchNorm2d = nn.SyncBatchNorm`
+    is_alias = any(value is earlier for earlier in old.values())  # as after `nn.BatchNorm2d = nn.SyncBatchNorm`
     return "." not in module or is_alias or _is_foreign(value, module=module)
 
 
