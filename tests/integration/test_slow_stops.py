@@ -57,7 +57,8 @@ def after_its_own_loop():
     for step in range(3):
         raylaunch.get_context().between_steps(step, 3, save=lambda: None)
     say("validating")
-    time.sleep(1000)
+    wait_for("go")
+    say("saved")
 
 def hung_during_a_stalled_write():
     from raylaunch.state.checkpoints.storage import CheckpointStore
@@ -153,11 +154,11 @@ def test_a_program_with_nothing_to_save_is_not_awaited(launch, name):
 
 
 @pytest.mark.nightly
-def test_a_rank_that_is_idle_after_its_own_loop_is_not_awaited(launch):
+def test_a_quiet_save_after_the_programs_own_loop_is_awaited(launch):
     run = launch("after_its_own_loop")
     run.signal(signal.SIGTERM)
-    run.exit_code()
-    assert run.stderr.count(REMINDER) <= 3
+    finish_after(run, reminders=4)
+    assert (run.out / "saved").exists(), run.stderr
 
 
 @pytest.mark.nightly
@@ -173,7 +174,6 @@ def test_a_write_that_stalls_for_longer_than_a_hang_is_awaited(launch):
     run.exit_code()
 
 
-@pytest.mark.nightly
 def test_a_run_under_pytest_has_the_short_limit(one_node, start, tmp_path, caplog):
     def train():
         raylaunch.get_context().between_steps(0)

@@ -92,8 +92,6 @@ class RankSteps:
     can_save: bool = False
     #: Whether the rank is known to have begun a save, so that it may be idle because it waits for storage.
     is_saving: bool = False
-    #: Whether the run is stopping, and the program's own loop has made its last call of `between_steps`.
-    has_missed_stop: bool = False
 
 
 class ControlPage(ctypes.Structure):
@@ -123,7 +121,6 @@ class ControlPage(ctypes.Structure):
         ("can_save", ctypes.c_uint64),
         ("calls_save", ctypes.c_uint64),  # whether `between_steps` is calling the program's `save`
         ("is_writing", ctypes.c_uint64),  # whether any thread is in `CostMeter.writing`
-        ("began_last_step", ctypes.c_uint64),
         ("left", ctypes.c_uint64),
         # The agent writes these fields, which contain the latest notice.
         ("leaves", ctypes.c_uint64),  # whether the rank should exit after saving
@@ -184,7 +181,6 @@ def read_steps(path: Path) -> RankSteps:
         polls_for_notices=bool(page.polls_for_notices),
         can_save=bool(page.can_save),
         is_saving=bool(page.calls_save or page.is_writing or (page.left and page.can_save)),
-        has_missed_stop=bool(page.stops_run and page.began_last_step),
     )
 
 

@@ -250,8 +250,6 @@ class StepLoop:
             return False
         self.page.polls_for_notices = 1
         self.page.can_save = self.has_storage
-        # A library announces the end of its loop, whereas a program's own loop just makes no further call.
-        self.page.began_last_step = carried is None and 0 < self.page.total <= step + 1
         cast_vote = functools.partial(self.cast_vote, step, rank, world_size)
 
         # Use the vote of the previous step. The first call has to vote now.

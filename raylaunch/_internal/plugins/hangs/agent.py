@@ -36,7 +36,7 @@ from raylaunch._internal.core.protocol.control_page import RankSteps, control_pa
 from raylaunch._internal.core.protocol.events import Event
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.background import Background
-from raylaunch._internal.core.system.linux import start_time
+from raylaunch._internal.core.system.linux import STATE, start_time, stat_fields
 from raylaunch._internal.plugins.hangs.agent_activity import Usage, measure_usage
 from raylaunch._internal.plugins.hangs.agent_evidence import EvidenceSaver
 from raylaunch._internal.plugins.hangs.agent_survivors import kill_if_blocked
@@ -158,6 +158,12 @@ class MonitoredRank:
             return False
         return not inspection.stack and not inspection.stopped
 
+    @property
+    def waits_for_disk(self) -> bool:
+        """Whether the main thread is in an uninterruptible sleep, as when NFS flushes the program's own checkpoint."""
+        fields = stat_fields(self.pid())
+        return bool(fields) and fields[STATE] == b"D"
+
     def read_steps(self) -> RankSteps:
         return read_steps(control_page_path(self.exit_record))
 
@@ -275,11 +281,6 @@ class IdleMonitor:
             return False
         # The second limit leaves out any time during which the whole node was suspended.
         quiet_seconds = min(rank.polled_at - rank.active_at, rank.idle_seconds + 2 * POLL_INTERVAL)
-        if rank.read_steps().has_missed_stop:
-            # No notice can make this rank save, so the stop waits only while the rank works on its own final save.
-            # CPU time doesn't count inside a collective, so a second inspection must confirm that wait.
-            is_confirmed = rank.idle_seconds > 0 or (rank.inspection is not None and not rank.inspection.collectives)
-            return is_confirmed and quiet_seconds >= PAUSE_FACTOR * self._longest_pause
         return quiet_seconds >= hang_timeout("auto", steps=WARMUP_STEPS, longest_pause=self._longest_pause)
 
     def _emit_idle(self, worker: int, rank: MonitoredRank, inspection: Inspection) -> None:
@@ -300,7 +301,7 @@ class IdleMonitor:
             timeout=inspection.timeout,
             pid=rank.pid(),
             hang_timeout=self.timeout_for(rank),
-            is_saving=steps.is_saving,
+            is_saving=steps.is_saving or rank.waits_for_disk,
         )
         self._emit(event)
 

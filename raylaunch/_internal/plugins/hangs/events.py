@@ -49,7 +49,7 @@ class RankIdle(Event):
     pid: int = 0
     #: The rank's hang timeout in seconds. In an early event, `seconds` is below this value.
     hang_timeout: float = 0.0
-    #: See `RankSteps.is_saving`.
+    #: Whether the rank has begun a save (`RankSteps.is_saving`), or waits for a file system.
     is_saving: bool = False
 
     @property

@@ -56,15 +56,6 @@ def test_the_agent_sees_when_a_save_has_begun(rank: Context, saves_after_loop: b
     assert read_steps(rank._control_page).is_saving == saves_after_loop
 
 
-@pytest.mark.parametrize(("total", "is_missed"), [(None, False), (4, False), (3, True)])
-def test_a_loop_misses_a_stop_once_its_last_step_has_begun(rank: Context, total: int | None, is_missed: bool):
-    assert rank.between_steps(2, total)
-    assert not read_steps(rank._control_page).has_missed_stop
-    stop = Notify(workers=(), generation=1, number=1, reason="stop", leaves=True, stops_run=True)
-    write_notice(rank._control_page, stop)
-    assert read_steps(rank._control_page).has_missed_stop == is_missed
-
-
 def test_a_notice_may_come_before_the_first_call(rank: Context):
     write_notice(rank._control_page, Notify(workers=(), generation=1, number=1, reason="growth", leaves=True))
     assert not rank.between_steps(0)

@@ -234,3 +234,27 @@ def test_a_stopped_process_needs_no_handler(python, tmp_path):
     os.kill(process.pid, signal.SIGSTOP)
     os.waitpid(process.pid, os.WUNTRACED)
     assert inspect_rank(process.pid, tmp_path / "1.txt").stopped
+
+
+@pytest.mark.parametrize(
+    ("program", "is_saving"),
+    [
+        ("time.sleep(1000)", False),
+        # Until its child starts a program, the parent of a vfork sleeps in the same state as a writer to a slow disk.
+        ("os.posix_spawn('/bin/true', ['true'], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 0, FIFO, 0, 0)])", True),
+    ],
+)
+def test_a_rank_that_waits_for_a_disk_may_be_saving(tmp_path, stack, program, is_saving):
+    fifo = tmp_path / "fifo"
+    os.mkfifo(fifo)
+    path = tmp_path / "rank.txt"
+    process = rank(stack, program.replace("FIFO", repr(str(fifo))), path)
+    stack.callback(lambda: os.close(os.open(fifo, os.O_RDWR)))
+
+    async def first_event() -> Event:
+        events: asyncio.Queue[Event] = asyncio.Queue()
+        watch = polled_watch(0.5, events.put_nowait, tmp_path)
+        watch.watch(1, MonitoredRank(1, lambda: process.pid, path, tmp_path / "log"))
+        return await events.get()
+
+    assert asyncio.run(first_event()).is_saving == is_saving
