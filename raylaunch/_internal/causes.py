@@ -52,7 +52,8 @@ class Remedy(enum.Enum):
 
     RESTART = "restart"
     RESTART_UNTIL_REPEATED = "restart until it repeats"
-    #: Some libraries return None during an outage, so even an AttributeError is worth a restart after a long training.
+    #: A bad sample or an outage may cause the same exception as a typo, so a run that has trained keeps its restarts.
+    END_RUN_OR_RESTART = "end a new run, or else restart until it repeats"
     END_RUN_OR_RESTART_ONCE = "end a new run, or else restart once"
     EXCLUDE_NODE = "exclude the node"
     #: In the first generation, the user has probably made a mistake. Later, the same setup has worked on other nodes.
@@ -74,6 +75,7 @@ class Cause(str, enum.Enum):
     NO_RETRY       = "no_retry",       Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.END_RUN
     WRONG_STATE    = "wrong_state",    Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.END_RUN
     TYPO           = "typo",           Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.END_RUN_OR_RESTART_ONCE
+    MISSING_VALUE  = "missing_value",  Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.END_RUN_OR_RESTART
     DIVERGENCE     = "divergence",     Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.RESTART_UNTIL_REPEATED
     STORAGE_ERROR  = "storage_error",  Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.RESTART
     SYSTEM_ERROR   = "system_error",   Origin.PROGRAM_OR_NODE, Priority.RANK_ERROR,    Remedy.RESTART

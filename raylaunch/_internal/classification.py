@@ -59,7 +59,7 @@ _ECC_ERROR = "uncorrectable ECC error encountered"
 #: torch 2.13 raises the errors of cuBLAS and cuDNN as plain RuntimeErrors, whose messages begin in these ways.
 _DEVICE_ERRORS = ("CUDA error: ", "cuDNN error: ")
 #: A faulty node doesn't cause these exceptions. An ImportError isn't among them, because one node may lack a package.
-_TYPOS = (AttributeError, KeyError, NameError, NotImplementedError, SyntaxError, TypeError)
+_TYPOS = (AttributeError, NameError, NotImplementedError, SyntaxError, TypeError)
 #: The causes of State's errors. A subclass precedes its base class.
 _STATE_CAUSES = {
     UnsharedPathError: Cause.WRONG_STATE,
@@ -144,6 +144,10 @@ def _cause_of_exception(error: BaseException, message: str, *, no_retry: tuple[t
     has_system_type = any(isinstance(exception, _system_error_types()) for exception in _chain(error))
     if has_system_type or message.startswith(_DEVICE_ERRORS):
         return Cause.SYSTEM_ERROR
+    # Libraries such as OpenCV return None for a file that they can't read.
+    has_used_none = isinstance(error, (AttributeError, TypeError)) and "NoneType" in message
+    if has_used_none or isinstance(error, KeyError):
+        return Cause.MISSING_VALUE
     return Cause.TYPO if isinstance(error, _TYPOS) else Cause.EXCEPTION
 
 

@@ -29,7 +29,7 @@ import re
 from typing import NamedTuple
 
 from raylaunch._internal.causes import Cause, Origin, Remedy
-from raylaunch._internal.core.protocol.events import StateUsed
+from raylaunch._internal.core.protocol.events import StateUsed, StepReached
 from raylaunch.errors import Ending, EndKind, Failure
 
 RETRY_ADVICE = "to retry it, pass retry_repeated_exceptions=True"
@@ -98,7 +98,7 @@ class ErrorHistory:
         *,
         next_generation: int,
         can_replace_node: bool = False,
-        long_training: range | None = None,
+        long_training: StepReached | None = None,
     ) -> str | None:
         """Record a rank's failure. If the failure repeats an earlier error, return why the run must end.
 
@@ -106,7 +106,7 @@ class ErrorHistory:
             failure: The failure.
             next_generation: The first generation that is promoted after this event.
             can_replace_node: Whether the run could do without the failed rank's node.
-            long_training: The generation's steps if the failure has ended a long training, or else None.
+            long_training: The generation's last step if the failure has ended a long training, or else None.
         """
         ending = failure.ending
         cause = ending._cause
@@ -136,14 +136,15 @@ class ErrorHistory:
 
         is_retried_once = cause.remedy is Remedy.END_RUN_OR_RESTART_ONCE
         if long_training is not None and self._initial_step is None:
-            self._initial_step = long_training.start
-        if long_training is not None and long_training.start == self._initial_step:
+            self._initial_step = long_training.loaded or 0
+        if long_training is not None and (long_training.loaded or 0) == self._initial_step:
+            steps = () if is_retried_once else (long_training.step, long_training.since)
             # The message is left out, because it may name a new directory in each generation.
-            key = (0 if is_retried_once else long_training.stop, ending.error_type, *_FRAME.findall(ending.traceback))
+            key = (*steps, ending.error_type, *_FRAME.findall(ending.traceback))
             if failure.generation >= self._wasted_trainings.setdefault(key, next_generation):
                 return f"the function has trained twice, and has failed in the same way both times ({RETRY_ADVICE})"
 
-        is_bug = is_retried_once or cause.remedy is Remedy.RESTART_UNTIL_REPEATED
+        is_bug = is_retried_once or cause.remedy in (Remedy.RESTART_UNTIL_REPEATED, Remedy.END_RUN_OR_RESTART)
         if not is_bug:
             return None
 

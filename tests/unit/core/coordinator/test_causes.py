@@ -67,6 +67,10 @@ def test_the_reference_has_the_same_table():
         pytest.param(RuntimeError(), 40, [100] * 4, 2, id="torch.save without a directory"),
         pytest.param(PermissionError(), 40, [100] * 4, 2, id="a file that can't be written"),
         pytest.param(RuntimeError(), 40, [90, 70, 99, 80], 4, id="an exception at varying steps"),
+        pytest.param(KeyError("lr"), 5, [9] * 4, 1, id="a misspelled key"),
+        pytest.param(KeyError("path"), 40, [100] * 4, 2, id="a misspelled key after the training"),
+        pytest.param(KeyError("label"), 40, [90, 70, 99, 80], 4, id="a bad sample"),
+        pytest.param(TypeError("'NoneType' object is not iterable"), 40, [90, 70, 99, 80], 4, id="an unread image"),
         pytest.param(OSError(), 5, [9] * 4, 4, id="an outage"),
     ],
 )
@@ -83,6 +87,16 @@ def test_a_function_keeps_its_restarts_only_if_it_resumes_from_a_newer_checkpoin
     scenario = start()
     for loaded in starts:
         count_attempts(scenario, error, seconds=40, steps=[200], source=e.StepSource.OPTIMIZER, loaded=loaded)
+    assert (scenario.phase is Phase.DONE) == is_ended
+
+
+@pytest.mark.parametrize(("optimizer_steps", "is_ended"), [([700, 900], False), ([700, 700], True)])
+def test_two_outages_in_one_reported_epoch_are_no_repetition(optimizer_steps, is_ended):
+    scenario = start()
+    for since in optimizer_steps:
+        count_attempts(
+            scenario, ConnectionResetError(), seconds=40, steps=[1], source=e.StepSource.PROGRAM, since=since
+        )
     assert (scenario.phase is Phase.DONE) == is_ended
 
 

@@ -30,6 +30,7 @@ from raylaunch._internal.core.coordinator.cluster_state import MEMBER_STATES, Wo
 from raylaunch._internal.core.coordinator.decisions import exclusion, formation, graceful_exit
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import CollectResult, Finish, Level, Log, Outcome
+from raylaunch._internal.core.protocol.events import StepReached
 from raylaunch.errors import SIGTERM, Ending, EndKind, Failure
 
 
@@ -173,7 +174,7 @@ def _handle_if_fatal(state: CoordinatorState, failure: Failure) -> bool:
     reason: str | None
     if remedy is Remedy.END_RUN:
         reason = fatal_reason(failure.ending)
-    elif remedy is Remedy.END_RUN_OR_RESTART_ONCE and not _is_worth_a_restart(state):
+    elif remedy in (Remedy.END_RUN_OR_RESTART, Remedy.END_RUN_OR_RESTART_ONCE) and not _is_worth_a_restart(state):
         reason = f"a restart wouldn't repair this error in the code ({repeated_errors.RETRY_ADVICE})"
     else:
         reason = state.run.restarts.errors.record(
@@ -196,13 +197,13 @@ def _is_worth_a_restart(state: CoordinatorState) -> bool:
     return state.spec.retry_repeated_exceptions or has_steps_to_rescue or has_trained_long
 
 
-def _long_training(state: CoordinatorState, failure: Failure) -> range | None:
-    """Return the steps of a failed generation, if that generation has trained for long, and without State."""
+def _long_training(state: CoordinatorState, failure: Failure) -> StepReached | None:
+    """Return the last step of a failed generation, if that generation has trained for long, and without State."""
     last_step = state.run.progress.steps.latest
     if last_step is None or not last_step.generation == failure.generation == state.generation.number:
         return None
     is_long = _trained_seconds(state) >= restart_policy.PROGRESS_SECONDS
-    return range(last_step.loaded or 0, last_step.step) if is_long and last_step.saved is None else None
+    return last_step if is_long and last_step.saved is None else None
 
 
 def _require_health_check(state: CoordinatorState, worker: Worker, ending: Ending) -> None:
