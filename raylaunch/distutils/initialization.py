@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import subprocess
 from collections.abc import MutableMapping
@@ -78,9 +79,11 @@ def setup(config: Any) -> None:
         bind_device(os.environ[CURRENT_DEVICE_STR])
 
     if isinstance(config, MutableMapping):  # Programs for fairchem 1.10 read these keys afterwards.
-        config["local_rank"] = local_rank
-        if settings.submit:
-            config["rank"] = get_rank()
+        # Hydra's configurations refuse new keys with a KeyError, and frozen mappings have their own types of errors.
+        with contextlib.suppress(Exception):
+            config["local_rank"] = local_rank
+            if settings.submit:
+                config["rank"] = get_rank()
 
 
 def cleanup() -> None:

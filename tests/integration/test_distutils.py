@@ -53,6 +53,12 @@ def test_fairchems_whole_config_receives_the_local_rank():
         assert config == {**fields, "local_rank": distutils.get_rank()}
         assert distutils.get_device_for_local_rank() == "cpu"
 
+    class Struct(dict):
+        def __setitem__(self, key, value):
+            raise KeyError(f"like Hydra's configuration, this mapping refuses the new key {key}")
+
+    distutils.setup(Struct(fields))
+
 
 def sum_after_a_killed_generation(directory: str) -> int:
     context = raylaunch.get_context()

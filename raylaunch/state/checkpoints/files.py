@@ -18,6 +18,7 @@ import os
 import posixpath
 import time
 from collections.abc import Callable, Iterator, Mapping
+from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import torch.distributed.checkpoint as dcp
@@ -121,6 +122,13 @@ class StorageRoot:
         Unlike fsspec's `exists`, this method propagates I/O errors, so that an unreachable file doesn't look absent.
         """
         return self.info(path) is not None
+
+    def refresh(self, path: str) -> None:
+        """Open a file's directories. NFS would otherwise remember for up to a minute that a directory was missing."""
+        if self.is_local:
+            for directory in reversed(PurePosixPath(self._absolute_path(path)).parents):
+                with contextlib.suppress(OSError):  # The directory may really be missing.
+                    os.close(os.open(directory, os.O_RDONLY | os.O_DIRECTORY))
 
     def info(self, path: str) -> Mapping[str, Any] | None:
         """Return fsspec's description of a file, or None if the file doesn't exist."""
