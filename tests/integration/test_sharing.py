@@ -162,3 +162,9 @@ def test_two_runs_that_have_lost_a_node_train_one_after_the_other(changing_nodes
         run.running(generation=2)
         (tmp_path / name).touch()
         assert run.result().world_size == 2
+
+
+@pytest.mark.parametrize(("num_workers", "essential_count"), [(2, 2), ((1, 2), 0)])
+def test_the_survey_finds_the_nodes_that_a_run_needs(two_nodes, num_workers, essential_count):
+    spec = make_spec(num_workers=num_workers, resources_per_worker=WHOLE_NODE)
+    assert len(placement.survey(spec).essential_nodes) == essential_count

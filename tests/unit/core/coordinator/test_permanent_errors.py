@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raylaunch import errors
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.classification import ending_of
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
@@ -79,6 +80,7 @@ def test_only_errors_that_would_recur_are_fatal(report, tmp_path):
         if report(error, tmp_path / name)._cause.is_fatal:
             fatal.add(name)
     assert fatal == set(permanent)
+    assert report(curable["NaN"], tmp_path)._cause is Cause.DIVERGENCE
 
 
 @pytest.mark.nightly

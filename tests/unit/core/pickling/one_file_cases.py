@@ -19,8 +19,6 @@ import cloudpickle
 SPAWN = multiprocessing.get_context("spawn")
 RANK = """
 import importlib, sys
-from raylaunch._internal.causes import Cause, Origin, Priority, Remedy
-from raylaunch._internal.classification import cause_of_text, collateral_cause, ending_of
 from raylaunch._internal.core.pickling import pickled_call
 from raylaunch._internal.core.rank import cpu_pickler
 from raylaunch._internal.core.rank import function_rank

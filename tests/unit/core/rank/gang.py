@@ -295,6 +295,7 @@ def own_faults(gang: Gang) -> dict[str, Any]:
     torch.backends.cuda.is_built = lambda: False
     result["no_cuda"] = join_outcome(join_on_gpu)
     torch.backends.cuda.is_built = lambda: True
+    cuda_driver.initialize = lambda: 0  # If the machine has NVIDIA's driver, the driver would fail before torch can.
     result["no_gpu"] = join_outcome(join_on_gpu)
     gang.enter(assignment, backend=None)
     result["left_alone"] = not dist.is_initialized()

@@ -86,8 +86,7 @@ def test_a_hanging_gpu_is_named_in_time(play):
 
 def test_own_errors_are_raised_unchanged(play):
     (result,) = play("own_faults")
-    # If the machine has NVIDIA's driver, the driver reports the missing GPU before torch can.
-    assert re.search("use_gpu=True.*no GPU|CUDA can't start", result["no_gpu"]["text"])
+    assert re.search("use_gpu=True.*no GPU", result["no_gpu"]["text"])
     assert result["no_cuda"]["type"] == result["no_mpi"]["type"] == "JoinSetupError"
     assert not result["no_gpu"]["collateral"]
     assert result["left_alone"]
@@ -109,8 +108,6 @@ def test_a_returned_ddp_model_loads_without_a_process_group(play):
 def test_without_torch_nothing_is_collateral(python):
     program = """
 import socket, sys
-from raylaunch._internal.causes import Cause, Origin, Priority, Remedy
-from raylaunch._internal.classification import cause_of_text, collateral_cause, ending_of
 from raylaunch._internal.core.rank.process_group import leave
 from raylaunch._internal.classification import JoinError, is_collateral
 leave()

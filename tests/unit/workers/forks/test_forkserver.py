@@ -368,7 +368,7 @@ def test_an_exception_explains_the_exit_of_a_handler_that_prints_it(shared, tmp_
             sys.exit(3)
         """
     ending = explained_ending(shared, text, tmp_path)
-    assert message in ending.describe()
+    assert ": ".join(filter(None, [ending.error_type, ending.message])) == message
     assert ending.exit_code == 3
 
 
