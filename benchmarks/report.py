@@ -21,7 +21,7 @@ ROUNDS = 5
 #: The tables of benchmarks/README.md, by the names of their markers, with their scenarios.
 SECTIONS = {
     "scripts": ("lora", "unshared", "compiled", "script", "eight", "hosts", "vanished"),
-    "functions": ("lora-function", "function"),
+    "functions": ("lora-function", "function", "shard", "exact-shard"),
     "spawn": ("spawn", "test"),
 }
 #: The tables of the project's README, by their peers: a heading, and the scenario and figure of each row.
@@ -36,7 +36,10 @@ OVERVIEW = {
             ("vanished", "replacement"),
         ],
     ),
-    RAY_TRAIN: ("A program for Ray Train", [("lora-function", "launch"), ("lora-function", "kill")]),
+    RAY_TRAIN: (
+        "A program for Ray Train",
+        [("lora-function", "launch"), ("lora-function", "kill"), ("exact-shard", "kill")],
+    ),
     SPAWN: ("A function", [("spawn", "launch")]),
 }
 

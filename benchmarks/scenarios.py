@@ -13,7 +13,17 @@ from pathlib import Path
 import psutil
 
 from benchmarks.experiment import Experiment, Failed, Note, kill, tree
-from benchmarks.peers import COMPILED_PROJECT, OURS, PROJECT, RAY_TRAIN, SPAWN, TORCHRUN, UNSHARED_PROJECT, Order
+from benchmarks.peers import (
+    COMPILED_PROJECT,
+    OURS,
+    PROJECT,
+    RAY_TRAIN,
+    SHARDS,
+    SPAWN,
+    TORCHRUN,
+    UNSHARED_PROJECT,
+    Order,
+)
 from benchmarks.quiet import wait_until_quiet
 
 #: A longer wait counts as a failure, in seconds.
@@ -149,6 +159,29 @@ def train_function(launcher: str, folder: str) -> Figures:
         yield "node", last_time(group) - killed_at
 
 
+def read_shards(launcher: str, folder: str, *, is_exact: bool) -> Figures:
+    """Kill a rank in the first epoch, and time the last epoch. Ray Train always begins the first epoch again."""
+    order = Order(folder, launcher, ranks=2, program=SHARDS)
+    with Experiment("benchmarks.peers.with_ray_train", order, ENVIRONMENTS[launcher]) as experiment:
+        if is_exact and launcher == OURS:
+            experiment.say("exact")
+        group = experiment.wait_for_group("the first step", order.ranks, WAIT_SECONDS)
+        if launcher == OURS:
+            experiment.wait_for("the spares", partial(warm_spares, order), WAIT_SECONDS)
+        wait_until_quiet()
+        yield "memory", memory_of(experiment) / 1e9
+
+        killed_at = kill([group[-1].pid])
+        group = experiment.wait_for_group("a step after the kill", order.ranks, WAIT_SECONDS, after=killed_at)
+        yield "kill", last_time(group) - killed_at
+
+        if launcher == OURS:  # The second generation's spares would compete with the epoch for the cores.
+            experiment.wait_for("the spares", partial(warm_spares, order, generations=2), WAIT_SECONDS)
+        wait_until_quiet()
+        experiment.say("go")
+        yield "epoch", experiment.wait_for("the last epoch", partial(experiment.read, "epoch"), WAIT_SECONDS)
+
+
 def last_time(group: list[Note]) -> float:
     return max(note.at for note in group)
 
@@ -161,7 +194,7 @@ def time_to_exit(experiment: Experiment, order: Order) -> float:
     return ended_at - last_step_at
 
 
-def warm_spares(order: Order) -> set[int] | None:
+def warm_spares(order: Order, *, generations: int = 1) -> set[int] | None:
     """Return the spares once the journal shows that all of them have imported the program's libraries."""
     (journal,) = Path(order.folder).rglob("journal.jsonl")
     *lines, _unfinished = journal.read_text(encoding="utf-8").split("\n")
@@ -172,7 +205,7 @@ def warm_spares(order: Order) -> set[int] | None:
         importing.update(command["worker"] for command in commands if command["command"] == "ImportEarly")
         if entry.get("event") == "WorkerReady" and entry["worker"] in importing:
             warm.add(entry["worker"])
-    return warm if len(warm) >= order.ranks else None
+    return warm if len(warm) >= generations * order.ranks else None
 
 
 def memory_of(experiment: Experiment) -> int:
@@ -193,6 +226,18 @@ def project_scenario(title: str, program: str) -> Scenario:
             "memory": f"{title}: memory of all processes, GB",
             "kill": f"{title}: recovery from a killed rank, s",
             "exit": f"{title}: from the last step to the prompt, s",
+        },
+    )
+
+
+def shard_scenario(title: str, *, is_exact: bool) -> Scenario:
+    return Scenario(
+        peer=RAY_TRAIN,
+        run=partial(read_shards, is_exact=is_exact),
+        figures={
+            "memory": f"{title}: memory of all processes, GB",
+            "kill": f"{title}: recovery from a killed rank, s",
+            "epoch": f"{title}: a later epoch, s",
         },
     )
 
@@ -245,6 +290,8 @@ SCENARIOS = {
             "node": "Recovery from a lost node, s",
         },
     ),
+    "shard": shard_scenario("A plain shard of Ray Data", is_exact=False),
+    "exact-shard": shard_scenario("Ray Data, where only raylaunch resumes the epoch", is_exact=True),
     "spawn": Scenario(peer=SPAWN, run=launch_function, figures={"launch": "The README's function: launch, s"}),
     "test": Scenario(
         peer=SPAWN,

@@ -7,6 +7,7 @@ A library runs inside the ranks. It finds the generation in the `Context`, and r
   library merge the all-reduce of `between_steps` into its own.
 - `NodeMemory` is memory that outlives a rank.
 - `CostMeter` publishes which steps have been saved, and at what cost.
+- `ResumableShard` continues an epoch of Ray Data, and `CustomSplit` divides a dataset in another way.
 - `new_group` and `wait_until` let a library communicate and wait without misleading hang detection.
 - `when_imported` lets a library wait for the program's import of a framework.
 - `connect` lets a library that starts a run create its own actors first.
@@ -46,6 +47,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, cast
 from raylaunch._internal.core.protocol import agent_socket
 from raylaunch._internal.core.protocol.control_page import ControlPage
 from raylaunch._internal.core.protocol.events import StateAction
+from raylaunch._internal.core.rank import current
 from raylaunch._internal.core.rank.import_hooks import when_imported
 from raylaunch._internal.core.rank.progress import wait_until
 from raylaunch._internal.core.rank.step_loop import AGREEMENT_GROUP
@@ -53,7 +55,9 @@ from raylaunch._internal.core.system import env
 from raylaunch._internal.core.system.linux import free_memory, open_memory_file
 from raylaunch._internal.core.system.own_ray import import_ray
 from raylaunch._internal.options import Options
+from raylaunch._internal.splits import CustomSplit
 from raylaunch.context import get_context
+from raylaunch.errors import ConfigError
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -62,7 +66,9 @@ __all__ = [
     "NOT_SAVED",
     "Client",
     "CostMeter",
+    "CustomSplit",
     "NodeMemory",
+    "ResumableShard",
     "StateAction",
     "connect",
     "free_memory",
@@ -122,6 +128,11 @@ class Client:
         `votes` is empty on all ranks, the call makes a blocking all-reduce instead.
         """
         return self._context._between_steps(step, total, save=save, carried=votes)
+
+    def plain_shards(self) -> list[str]:
+        """Return the names of the datasets that this rank has asked for, but that have no `ResumableShard`."""
+        shards = current.shards
+        return [] if shards is None else sorted(shards.fetched.keys() - shards.claimed_names)
 
     def show_message(self, text: str, *, topic: str | None = None) -> bool:
         """Show a message on the driver's console, and return whether the run has accepted the message.
@@ -219,6 +230,63 @@ class NodeMemory:
         A restart repeats the program's set-up while the files are still kept, so the files must leave that much room.
         """
         return _ask(self._directory, agent_socket.PEAK_EXCEEDS, free_bytes, _MEMORY_TIMEOUT)
+
+
+class ResumableShard:
+    """A shard of Ray Data whose epoch can continue without the rows that have been trained.
+
+    Example:
+        Read the rows whose ids aren't in the `pyroaring.BitMap64` that rank 0 has loaded::
+
+            shard = ResumableShard(context.get_dataset_shard("train"), id_column="id")
+            keys = [shard.omit(trained_ids.serialize()) if context.rank == 0 else None]
+            dist.broadcast_object_list(keys)
+            for batch in shard.remainder(keys[0]).iter_torch_batches():
+                train_step(batch)
+
+    Args:
+        iterator: The result of `Context.get_dataset_shard`.
+        id_column: The name of a column with a different integer in each row.
+
+    Attributes:
+        name: The name of the dataset.
+
+    Raises:
+        ConfigError: `iterator` isn't this rank's shard of a dataset that the run splits evenly.
+    """
+
+    def __init__(self, iterator: Any, *, id_column: str) -> None:
+        fetched = {} if current.shards is None else current.shards.fetched
+        names = [name for name, shard in fetched.items() if shard is iterator]
+        if not names or not current.shards.ask_splitter("claim", names[0]):
+            raise ConfigError(
+                f"id_column needs the result of get_dataset_shard, but this {type(iterator).__name__} isn't a shard of"
+                " an evenly split dataset. Pass the dataset to the run or the trainer in `datasets`. A trainer must"
+                " split the dataset with DataConfig's own `configure`"
+            )
+        self.iterator = iterator
+        self.id_column = id_column
+        self.name: str = names[0]
+        current.shards.claimed_names.add(self.name)
+
+    def omit(self, ids: bytes) -> str:
+        """Split the rows whose ids aren't in a serialized `pyroaring.BitMap64`, and return the key of that split.
+
+        One rank calls this method, and sends the key to the other ranks. A negative id counts as `id + 2**64`.
+        """
+        return str(current.shards.ask_splitter("omit", self.name, self.id_column, ids))
+
+    def remainder(self, key: str) -> Any:
+        """Return this rank's `ray.data.DataIterator` of a split that `omit` has made. Iterate over it only once."""
+        return current.shards.ask_splitter("remainder", key, get_context().rank)
+
+    def omitted_count(self, key: str) -> int:
+        """Return the number of rows that a split has omitted so far. With repeated ids, it exceeds that of the ids."""
+        return int(current.shards.ask_splitter("omitted_count", key))
+
+    def id_type(self) -> Any:
+        """Return the type of the id column, or None if the column is missing. Ray Data may have to read a block."""
+        return current.shards.ask_splitter("column_types", self.name).get(self.id_column)
 
 
 class CostMeter:

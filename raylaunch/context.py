@@ -289,7 +289,7 @@ class Context:
 
         Each pass over the shard is one epoch, which starts when all ranks have begun to iterate. Up to `world_size - 1`
         rows are dropped, so that all shards have the same number of rows. After a restart, reading starts again from
-        the beginning of the dataset.
+        the beginning of the dataset, unless the program passes the shard to `State.loader`.
 
         Example:
             Train for one epoch::

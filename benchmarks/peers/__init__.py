@@ -35,6 +35,8 @@ TOY = "train_ddp"
 PROJECT = "lora.finetune"
 COMPILED_PROJECT = "lora.compiled"
 UNSHARED_PROJECT = "lora.unshared"
+#: These modules have only the function `train`, which needs a `TorchTrainer`.
+SHARDS = "shards"
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from typing import Any
 import ray
 from ray.cluster_utils import Cluster
 
-from benchmarks.peers import Order
+from benchmarks.peers import SHARDS, Order
 from benchmarks.quiet import wait_until_quiet
 from raylaunch._internal.core.system import own_ray
 
@@ -19,7 +19,8 @@ from raylaunch._internal.core.system import own_ray
 def cluster_for(order: Order) -> Iterator[int | None]:
     """Start a cluster, and connect this process to its first node. Yields the pid of the second node's raylet."""
     # The head contacts no outside address. Health checks have Ray's defaults: a node is dead after about 15 s.
-    size: dict[str, Any] = {"num_cpus": order.per_node}
+    reading_cpus = 1 if order.program == SHARDS else 0
+    size: dict[str, Any] = {"num_cpus": order.per_node + reading_cpus}
     cluster = Cluster(initialize_head=True, head_node_args={**size, **own_ray.HEAD_OPTIONS})
     try:
         others = [cluster.add_node(**size) for _ in range(order.nodes - 1)]

@@ -13,9 +13,10 @@ import time
 from typing import Any
 
 import ray
+import ray.data
 from ray.train import FailureConfig, RunConfig, ScalingConfig
 
-from benchmarks.peers import MAX_RESTARTS, OURS, Order
+from benchmarks.peers import MAX_RESTARTS, OURS, SHARDS, Order
 from benchmarks.peers.cluster import cluster_for
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name
 
@@ -28,12 +29,17 @@ def train_loop(config: dict[str, Any]) -> None:
     Order.load(config["folder"]).train()
 
 
+def numbered_rows() -> Any:
+    return ray.data.range(12_000, override_num_blocks=20)
+
+
 def main(folder: str) -> None:
     order = Order.load(folder)
     module = importlib.import_module("raylaunch.train" if order.launcher == OURS else "ray.train.torch")
     trainer = module.TorchTrainer(
         train_loop,
         train_loop_config={"folder": folder},
+        datasets={"train": numbered_rows} if order.program == SHARDS else None,
         scaling_config=ScalingConfig(num_workers=(order.per_node, order.ranks)),
         run_config=RunConfig(
             name="bench", storage_path=folder, failure_config=FailureConfig(max_failures=MAX_RESTARTS)

@@ -32,6 +32,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
+from raylaunch._internal.splits import as_split
 from raylaunch._internal.text import function_name, spelling_hint
 from raylaunch._internal.user_env import check_env
 from raylaunch.errors import ConfigError, check_integer, is_int
@@ -435,7 +436,8 @@ def _check_datasets(name: str, datasets: Any) -> None:
     if not _has_string_keys(datasets):
         raise ConfigError(f"{name}: must map names to Ray Data's datasets, such as {{'train': dataset}}")
     ray_data = sys.modules.get("ray.data")  # If Ray Data hasn't been imported, no value can be a Dataset.
-    for key, dataset in datasets.items():
+    for key, source in datasets.items():
+        dataset = as_split(source).dataset
         if ray_data is None or not isinstance(dataset, ray_data.Dataset):
             raise ConfigError(
                 f"{name}[{key!r}]: must be a ray.data.Dataset, but is a {type(dataset).__name__}; pass other data in"

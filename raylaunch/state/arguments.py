@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import importlib.util
+import inspect
 import os
 from collections.abc import Mapping
 from typing import Any
@@ -87,6 +89,12 @@ def check_loader_arguments(dataset: Any, options: Mapping[str, Any]) -> None:
     if isinstance(dataset, DataLoader):
         raise StateUsageError("state.loader takes a data set, and creates the DataLoader itself. Pass loader.dataset")
 
+    if hasattr(dataset, "iter_torch_batches"):
+        raise StateUsageError(
+            "state.loader remembers the trained rows of Ray Data by their ids. Pass the result of get_dataset_shard,"
+            ' and name a column of unique integers, as in id_column="id"'
+        )
+
     has_indices = hasattr(dataset, "__len__") and (hasattr(dataset, "__getitem__") or hasattr(dataset, "__getitems__"))
     if isinstance(dataset, IterableDataset) or not has_indices:
         raise StateUsageError(
@@ -104,6 +112,27 @@ def check_loader_arguments(dataset: Any, options: Mapping[str, Any]) -> None:
         )
     if not options.get("in_order", True):
         raise StateUsageError("in_order=False: the position in the data can only be saved if batches arrive in order")
+
+
+def check_shard_arguments(shard: Any, options: Mapping[str, Any], **arguments_for_indices: Any) -> None:
+    for name, value in arguments_for_indices.items():
+        is_given = value is not None and value is not False
+        if is_given:
+            raise StateUsageError(
+                f"state.loader doesn't take {name} for a shard, because Ray Data orders the rows, and divides them"
+                " among all ranks. To shuffle, pass local_shuffle_buffer_size, or shuffle the dataset"
+            )
+    if "batch_size" in options:
+        raise StateUsageError(f"state.loader doesn't take batch_size: {_REFUSED_LOADER_OPTIONS['batch_size']}")
+    try:
+        inspect.signature(shard.iter_torch_batches).bind(**options)
+    except TypeError as error:
+        raise StateUsageError(f"iter_torch_batches refuses the arguments of state.loader: {error}") from None
+    if importlib.util.find_spec("pyroaring") is None:
+        raise StateUsageError(
+            "state.loader needs the package pyroaring for a shard. Install pyroaring or raylaunch's extra `data` on all"
+            " nodes"
+        )
 
 
 def check_sampler(*, sampler: Any, batch_sampler: Any, global_batch_size: Any, shuffle: Any) -> str | None:

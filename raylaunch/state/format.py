@@ -145,6 +145,16 @@ class DataOrder(_Record):
     sampler: str | None = None
     #: The seed for the sampler's own generators. `seed` applies to the global generators.
     sampler_seed: int = 0
+    #: The column that identifies the rows of a shard of Ray Data, whose `length` is 0. None for other data.
+    id_column: str | None = None
+
+
+@dataclass
+class TrainedRows(_Record):
+    """The rows of a shard's dataset that all ranks have trained in the current epoch. See `data/shards.py`."""
+
+    #: The ids as a 64-bit Roaring bitmap in the portable format. Only the value in rank 0's structure counts.
+    ids: bytes = b""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -162,6 +172,8 @@ class LoaderPosition(_Record):
     last_length: int
     #: The length and the digest that the data set had when the run created the loader.
     initial_data: tuple[int, str | None] | None = None
+    #: All positions of an epoch share this object, which is updated before each save.
+    trained_rows: TrainedRows = field(default_factory=TrainedRows, compare=False)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,13 +5,15 @@ from __future__ import annotations
 import inspect
 import itertools
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
 
 from raylaunch.errors import StateUsageError
-from raylaunch.state.data.batches import BatchSource
 from raylaunch.state.loop import TrainingLoop
+
+if TYPE_CHECKING:
+    from raylaunch.state.loop import Source
 
 
 class Loader:
@@ -23,7 +25,8 @@ class Loader:
 
     Each batch is this rank's slice of a global batch. With the default `collate_fn`, its tensors have the shape
     `(global_batch_size / world_size, ...)`. `len(loader)` is the number of batches in a full epoch. Samples at the end
-    of an epoch that don't fill a whole step are dropped.
+    of an epoch that don't fill a whole step are dropped. The loader of a shard of Ray Data has no length, and its last
+    batch of an epoch may be short.
 
     The State's first loader defines the epochs and the steps. Read further loaders with `endless`, or put them after
     the first loader in `zip`.
@@ -42,7 +45,7 @@ class Loader:
         batch_sampler: The `batch_sampler` argument, or None.
     """
 
-    def __init__(self, source: BatchSource, loop: TrainingLoop) -> None:
+    def __init__(self, source: Source, loop: TrainingLoop) -> None:
         self.dataset = source.dataset
         self.sampler = source.sampler if source.order.sampler == "sampler" else None
         self.batch_sampler = source.sampler if source.order.sampler == "batch_sampler" else None
@@ -64,11 +67,11 @@ class Loader:
         """Return the number of batches in a full epoch of the present data, regardless of the current position.
 
         Raises:
-            TypeError: The sampler has no length.
+            TypeError: The sampler has no length, or the loader reads a shard of Ray Data.
         """
         steps = self._source.steps_per_epoch()
         if steps is None:
-            raise TypeError("the loader has no length, because its sampler has none")
+            raise TypeError("the loader has no length, because its sampler or its shard has none")
         return steps * self._source.order.batches_per_step
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:

@@ -30,8 +30,8 @@ def readers() -> list[str]:
     return sorted(name for name in classes if "Split" in name or "MapWorker" in name)
 
 
-def test_every_generation_gets_equal_shards(one_node, start):
-    """The loop of docs/how-to/ray-data.md. Rank 1 is killed in the second epoch, which is then read again."""
+def test_every_generation_gets_equal_shards(one_node, start, caplog):
+    """Rank 1 is killed in the second epoch, which is then read again."""
     import ray.data
 
     def train():
@@ -60,11 +60,48 @@ def test_every_generation_gets_equal_shards(one_node, start):
         datasets={"train": ray.data.range(101, override_num_blocks=2)},
         num_workers=2,
         max_restarts=1,
+        spares=0,
     ).result()
     (began_at, first), (_, second) = result
     assert result.restarts == 1
     assert 0 < began_at <= 8
+    assert caplog.text.count("'train' begins again") == 1
     assert len(first) == len(second) == len(set(first + second)) / 2 >= 40
+    eventually(lambda: not readers(), "the reading has ended")
+
+
+def test_the_next_generations_splits_are_prepared_without_reading(one_node, start, tmp_path):
+    import ray.data
+
+    def note_read(rows):
+        with (tmp_path / "reads").open("a") as file:
+            file.write("x")
+        return rows
+
+    def reader_ids() -> set[str]:
+        actors = ray._private.state.actors().items()
+        return {key for key, actor in actors if "Split" in actor["ActorClassName"] and actor["State"] == "ALIVE"}
+
+    def train():
+        context = raylaunch.get_context()
+        with raylaunch.State({"rows": []}, overhead="every_step") as state:
+            loader = state.loader(context.get_dataset_shard("train"), global_batch_size=2, id_column="id")
+            for _ in state.epochs(1):
+                for index, batch in loader:
+                    state["rows"] += batch["id"].tolist()
+                    if (context.generation, index) == (1, 3):
+                        eventually((tmp_path / "prepared").exists, "the preparation")
+                        os.kill(os.getpid(), signal.SIGKILL)
+        return sorted(state["rows"]), reader_ids()
+
+    run = start(train, datasets={"train": ray.data.range(10, override_num_blocks=1).map_batches(note_read)}, spares=1)
+    run.wait_until(lambda: len(reader_ids()) == 5, "two splitters with their splits, and a remainder")
+    prepared = reader_ids()
+    assert (tmp_path / "reads").read_text() == "x"
+    (tmp_path / "prepared").touch()
+    rows, used = run.result()[0]
+    assert rows == list(range(10))
+    assert len(used & prepared) >= 3
     eventually(lambda: not readers(), "the reading has ended")
 
 

@@ -30,7 +30,7 @@ class CommandBatch:
     groups: Mapping[int, PlacementGroup]
     #: The `ObjectRef` of the run's `PickledCall`. Each agent receives it before its first promotion.
     function: Any = None
-    #: The `ObjectRef` of the shards for the batch's `Promote` command, by dataset and rank, if the run has `datasets`.
+    #: The `ObjectRef` of the result of `Splitter.split` for the batch's `Promote` command, if the run has `datasets`.
     shards: Any = None
 
 

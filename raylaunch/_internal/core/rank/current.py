@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 #: Builds the context of a function's rank from the environment. `raylaunch.context` sets this function during
 #: `import raylaunch`, because the core lies below that module.
 build_context: Callable[[], None]
-#: The function behind `Context.get_dataset_shard`, in an actor whose run has datasets. It holds Ray's references, which
-#: must not be pickled along with the context.
-shards: Callable[[str, int], Any] | None = None
+#: The plugin's `DatasetShards`, in an actor whose run has datasets. It holds Ray's references, which must not be
+#: pickled along with the context.
+shards: Any = None
 #: The main script's calls that have obtained a context outside a rank. Each key has the functions that were running,
 #: and its value is the script's file and line.
 driver_calls: dict[tuple[CodeType, ...], str] = {}

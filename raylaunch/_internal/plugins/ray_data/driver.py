@@ -1,8 +1,7 @@
-"""Starts a `Splitter` for each generation, and kills it afterwards. The behavior was checked with Ray 2.60.
+"""Starts a `Splitter` for each generation, and kills it afterwards.
 
-`Dataset.streaming_split` starts an internal actor that reads the data for all shards, and that is owned by the calling
-process. The call is made in a `Splitter` rather than in the driver, so that killing the splitter also kills the
-internal actor and all of its tasks.
+The splitter of the next generation starts together with the spares, and prepares the splits for the current nodes. If
+the next generation has other nodes, that splitter splits the datasets again.
 
 The splitter runs on the driver's node. Ray Data pins its cluster-wide actors to the node that first reads a dataset,
 and any other node may be lost during the run.
@@ -21,12 +20,13 @@ import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
-from raylaunch._internal.core.protocol.commands import KillWorkers
+from raylaunch._internal.core.protocol.commands import ImportEarly, KillWorkers, StartWorker
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system.background import Background
 from raylaunch._internal.options import plain
+from raylaunch._internal.plugins.ray_data.splitter import Splitter
+from raylaunch._internal.splits import as_split
 from raylaunch.errors import ConfigError
 
 #: How long a splitter stays alive after the command to kill the ranks, in seconds. Without this delay, a rank might
@@ -34,25 +34,6 @@ from raylaunch.errors import ConfigError
 LINGER_SECONDS = 2.0
 #: How long Ray Data may take to stop before the splitter is killed, in seconds. This value is an estimate too.
 STOP_TIMEOUT = 3.0
-
-
-class Splitter:
-    """The actor that owns one generation's shards."""
-
-    def __init__(self) -> None:
-        self._shards: dict[str, list[Any]] = {}
-
-    def split(self, datasets: dict[str, Any], nodes: list[str]) -> dict[str, list[Any]]:
-        """Split each dataset into one shard per rank, and return the lists of shards by dataset name.
-
-        `nodes` contains the node of each rank, so that Ray Data can prefer blocks that are local to a rank.
-        """
-        for name, dataset in datasets.items():
-            self._shards[name] = dataset.streaming_split(len(nodes), equal=True, locality_hints=nodes)
-        return self._shards
-
-    def stop(self) -> None:
-        ray_private.stop_reading([shards[0] for shards in self._shards.values()])
 
 
 class SplitterManager:
@@ -66,6 +47,10 @@ class SplitterManager:
         #: The workers of the live generation, and its splitter.
         self._generation_workers: set[int] = set()
         self._splitter: Any = None
+        self._nodes: list[str] = []
+        #: The next generation's splitter, and the types of the commands that have made it prepare.
+        self._spare_splitter: Any = None
+        self._preparing_commands: set[type] = set()
         self._stop_tasks = Background()
         self._closed = asyncio.Event()
 
@@ -78,7 +63,7 @@ class SplitterManager:
         if not datasets:
             return
         try:
-            self._datasets = ray.put({plain(name): dataset for name, dataset in datasets.items()})
+            self._datasets = ray.put({plain(name): as_split(source) for name, source in datasets.items()})
         except (TypeError, pickle.PicklingError) as error:
             raise ConfigError(f"datasets: can't be pickled, with the functions that transform them: {error}") from error
 
@@ -89,9 +74,28 @@ class SplitterManager:
         if self._datasets is None:
             return
 
+        self._nodes = nodes
+        self._splitter = self._spare_splitter or self._start_splitter()
+        self._spare_splitter = None
+        self._preparing_commands = set()
+        self._set_shards(self._splitter.split.remote(nodes))
+
+    def prepare(self, command: StartWorker | ImportEarly) -> None:
+        """Prepare the next generation's splitter when the first spare starts, and again for the first early import.
+
+        The early imports follow the first step. By then, the program has chosen the datasets that it can resume.
+        """
+        if self._splitter is None or not self._config.spec.spares or type(command) in self._preparing_commands:
+            return
+        self._preparing_commands.add(type(command))
+        self._spare_splitter = self._spare_splitter or self._start_splitter()
+        self._spare_splitter.prepare.remote(self._nodes, self._splitter.claimed_names.remote())
+
+    def _start_splitter(self) -> Any:
         strategy = NodeAffinitySchedulingStrategy(self._config.driver_node, soft=False)
-        self._splitter = _splitter_class().options(**self._config.ray_options, scheduling_strategy=strategy).remote()
-        self._set_shards(self._splitter.split.remote(self._datasets, nodes))
+        return (
+            _splitter_class().options(**self._config.ray_options, scheduling_strategy=strategy).remote(self._datasets)
+        )
 
     def on_kill(self, command: KillWorkers) -> None:
         """Stop the splitter if a command kills the generation's ranks."""
@@ -101,6 +105,9 @@ class SplitterManager:
     async def shut_down(self) -> None:
         """Stop all splitters without the usual delay, and wait for them."""
         self._end_generation()
+        if self._spare_splitter is not None and ray.is_initialized():
+            ray.kill(self._spare_splitter)
+        self._spare_splitter = None
         self._datasets = None  # The datasets may pin blocks in memory.
         self._closed.set()
         await self._stop_tasks.finish(2 * STOP_TIMEOUT)
@@ -133,6 +140,6 @@ def hooks(driver: Driver) -> RunHooks:
     return RunHooks(
         before_run=lambda: manager.store(driver.options.datasets),
         before_generation=manager.split,
-        commands={KillWorkers: manager.on_kill},
+        commands={KillWorkers: manager.on_kill, StartWorker: manager.prepare, ImportEarly: manager.prepare},
         release=manager.shut_down,
     )

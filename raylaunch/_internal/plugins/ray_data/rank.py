@@ -21,6 +21,10 @@ class DatasetShards:
         self._reference = reference
         self._pid = os.getpid()
         self._shards: dict[str, list[Any]] | None = None
+        self._splitter: Any = None
+        #: The shards that the program has asked for, by dataset name, and the names that a library has claimed.
+        self.fetched: dict[str, Any] = {}
+        self.claimed_names: set[str] = set()
 
     def __call__(self, name: str, rank: int) -> Any:
         """Return the shard. The first call waits until the datasets are split."""
@@ -35,9 +39,15 @@ class DatasetShards:
 
             # Unpickling the shards needs this slow import. Doing it now overlaps it with the splitter's startup.
             importlib.import_module("ray.data")
-            self._shards = ray.get(self._reference)
+            self._splitter, self._shards = ray.get(self._reference)
 
         if name not in self._shards:
             dataset_names = ", ".join(map(repr, self._shards))
             raise ConfigError(f"get_dataset_shard({name!r}): the run has no such dataset; it has {dataset_names}")
-        return self._shards[name][rank]
+        self.fetched[name] = self._shards[name][rank]
+        return self.fetched[name]
+
+    def ask_splitter(self, method: str, *arguments: Any) -> Any:
+        import ray
+
+        return ray.get(getattr(self._splitter, method).remote(*arguments))

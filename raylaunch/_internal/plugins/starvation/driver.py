@@ -19,6 +19,7 @@ from raylaunch._internal.core.node import steps
 from raylaunch._internal.core.protocol.events import FirstStep, StepReached
 from raylaunch._internal.core.system.background import restart_after_errors
 from raylaunch._internal.options import RunSpec, count_fitting, describe_resources
+from raylaunch._internal.splits import as_split
 
 logger = logging.getLogger("raylaunch")
 
@@ -33,7 +34,7 @@ READ_TASK_CPUS = 1.0
 
 def warn_if_no_cpu_remains(spec: RunSpec, datasets: Mapping[str, Any], caller_cpus: float) -> None:
     """Warn if the workers could take the CPUs that Ray Data needs for `datasets`."""
-    needs_cpus = any(type(dataset).__name__ != "MaterializedDataset" for dataset in datasets.values())
+    needs_cpus = any(type(as_split(source).dataset).__name__ != "MaterializedDataset" for source in datasets.values())
     # A run in a Ray Tune trial claims the trial's bundles, so using fewer workers wouldn't free any CPUs.
     if not needs_cpus or spec.claimed_bundles:
         return
