@@ -204,9 +204,9 @@ def warn_of_top_level_context() -> None:
     """Warn if the script has read its rank in the driver. The pickler can refuse a `Context`, but not a number."""
     if lines := sorted(set(current.driver_calls.values())):
         logger.warning(
-            "the code at %s has called get_context() in the driver, which is rank 0 of 1 on the CPU. The ranks don't"
-            " run that code, so they all get the driver's values. If train_fn uses such a value, call get_context()"
-            " inside train_fn",
+            "get_context() was called in the driver, which is rank 0 of 1 on the CPU (%s). This is harmless if the call"
+            " only served the driver, as for logging. But if train_fn uses a value from that call, all ranks get the"
+            " driver's value, so compute the value inside train_fn",
             " and ".join(lines),
         )
         current.driver_calls.clear()

@@ -22,7 +22,7 @@ build_context: Callable[[], None]
 #: pickled along with the context.
 shards: Any = None
 #: The main script's calls that have obtained a context outside a rank. Each key has the functions that were running,
-#: and its value is the script's file and line.
+#: and its value is the script's file and lines.
 driver_calls: dict[tuple[CodeType, ...], str] = {}
 #: A call through these packages is raylaunch's own, or belongs to a task or a test rather than to the main script.
 _OTHER_CALLERS = frozenset({"raylaunch", "ray", "_pytest"})
@@ -31,11 +31,14 @@ _OTHER_CALLERS = frozenset({"raylaunch", "ray", "_pytest"})
 def note_driver_call(frame: FrameType | None) -> None:
     """Remember a call of `get_context` outside a rank, if the main script has made it, directly or through helpers."""
     functions: list[CodeType] = []
+    lines: list[str] = []
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
+        if module == "__main__":
+            lines.append(f"{frame.f_code.co_filename}:{frame.f_lineno}")
         is_top_level = frame.f_code.co_name == "<module>"
         if is_top_level and module == "__main__":
-            driver_calls[tuple(functions)] = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+            driver_calls[tuple(functions)] = ", called from ".join(lines)
         # The top level of any other module runs again in each rank.
         if is_top_level or module.partition(".")[0] in _OTHER_CALLERS:
             return

@@ -41,3 +41,5 @@ def test_the_warning_names_the_line(line, is_warned, caplog, monkeypatch):
     current.forget_calls_within(script["train"])
     warn_of_top_level_context()
     assert ("train.py:1" in caplog.text) == is_warned
+    if line.startswith("IS_FIRST"):
+        assert "<string>:8" in caplog.text, "the top level may be just a call of main()"

@@ -115,7 +115,7 @@ def _awaited_save(state: CoordinatorState, busy_workers: list[Worker]) -> str | 
     if generation.is_broken or generation.is_hung:
         return None
     if any(generation.can_save.get(worker.id) for worker in busy_workers):
-        return "the ranks to reach their next training step and write a checkpoint"
+        return "the ranks to finish their current work and write a checkpoint"
 
     # The ranks of a restarted program don't know yet that their State has a snapshot to write to storage.
     steps = state.run.progress.steps
