@@ -21,7 +21,7 @@ ROUNDS = 5
 #: The tables of benchmarks/README.md, by the names of their markers, with their scenarios.
 SECTIONS = {
     "scripts": ("lora", "unshared", "compiled", "script", "eight", "hosts", "vanished"),
-    "functions": ("lora-function", "function", "shard", "exact-shard"),
+    "functions": ("lora-function", "function", "shard", "exact-shard", "report", "polled-report"),
     "spawn": ("spawn", "test"),
 }
 #: The tables of the project's README, by their peers: a heading, and the scenario and figure of each row.
@@ -38,7 +38,13 @@ OVERVIEW = {
     ),
     RAY_TRAIN: (
         "A program for Ray Train",
-        [("lora-function", "launch"), ("lora-function", "kill"), ("exact-shard", "kill")],
+        [
+            ("lora-function", "launch"),
+            ("lora-function", "kill"),
+            ("exact-shard", "kill"),
+            ("report", "report"),
+            ("polled-report", "report"),
+        ],
     ),
     SPAWN: ("A function", [("spawn", "launch")]),
 }

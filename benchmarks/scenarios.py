@@ -18,6 +18,7 @@ from benchmarks.peers import (
     OURS,
     PROJECT,
     RAY_TRAIN,
+    REPORTS,
     SHARDS,
     SPAWN,
     TORCHRUN,
@@ -182,6 +183,12 @@ def read_shards(launcher: str, folder: str, *, is_exact: bool) -> Figures:
         yield "epoch", experiment.wait_for("the last epoch", partial(experiment.read, "epoch"), WAIT_SECONDS)
 
 
+def report_metrics(launcher: str, folder: str, *, variables: dict[str, str]) -> Figures:
+    order = Order(folder, launcher, ranks=2, program=REPORTS)
+    with Experiment("benchmarks.peers.with_ray_train", order, ENVIRONMENTS[launcher] | variables) as experiment:
+        yield "report", 1000 * experiment.wait_for("the reports", partial(experiment.read, "report"), WAIT_SECONDS)
+
+
 def last_time(group: list[Note]) -> float:
     return max(note.at for note in group)
 
@@ -292,6 +299,16 @@ SCENARIOS = {
     ),
     "shard": shard_scenario("A plain shard of Ray Data", is_exact=False),
     "exact-shard": shard_scenario("Ray Data, where only raylaunch resumes the epoch", is_exact=True),
+    "report": Scenario(
+        peer=RAY_TRAIN,
+        run=partial(report_metrics, variables={}),
+        figures={"report": "`ray.train.report` in a tight loop, ms"},
+    ),
+    "polled-report": Scenario(
+        peer=RAY_TRAIN,
+        run=partial(report_metrics, variables={"RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.01"}),
+        figures={"report": "The same, if Ray Train polls every 10 ms instead of 2 s, ms"},
+    ),
     "spawn": Scenario(peer=SPAWN, run=launch_function, figures={"launch": "The README's function: launch, s"}),
     "test": Scenario(
         peer=SPAWN,

@@ -10,7 +10,7 @@ A library runs inside the ranks. It finds the generation in the `Context`, and r
 - `ResumableShard` continues an epoch of Ray Data, and `CustomSplit` divides a dataset in another way.
 - `new_group` and `wait_until` let a library communicate and wait without misleading hang detection.
 - `when_imported` lets a library wait for the program's import of a framework.
-- `connect` lets a library that starts a run create its own actors first.
+- `connect` lets a library that starts a run create its own actors first, and `draining_nodes` serves such actors.
 
 The module also works outside a run, where there is no `NodeMemory`, and where announcements have no effect.
 
@@ -71,6 +71,7 @@ __all__ = [
     "ResumableShard",
     "StateAction",
     "connect",
+    "draining_nodes",
     "free_memory",
     "new_group",
     "wait_until",
@@ -114,6 +115,11 @@ class Client:
         """Return whether this rank's latest notice ends the whole run. The other ranks may not have the notice yet."""
         loop = self._context._loop
         return loop is not None and bool(loop.page.stops_run)
+
+    def has_saving_loop(self) -> bool:
+        """Return whether a library such as State has begun a loop in this rank. That loop answers the notices."""
+        loop = self._context._loop
+        return loop is not None and bool(loop.page.saves)
 
     def cast_vote(self, step: int) -> Sequence[int]:
         """Return a few 64-bit integers, which the library adds to its own all-reduce. See `between_steps`."""
@@ -426,6 +432,13 @@ def connect(**options: Any) -> None:
     from raylaunch._internal.core.driver import connection
 
     connection.connect(checked_options)
+
+
+def draining_nodes() -> set[str]:
+    """Return the ids of the nodes that Ray is draining, as before a preemption. The caller must be connected to Ray."""
+    from raylaunch._internal import ray_private
+
+    return set(ray_private.draining_nodes())
 
 
 def _ask(directory: Path | None, request: str, value: object, timeout: float = agent_socket.MESSAGE_TIMEOUT) -> bool:

@@ -37,6 +37,7 @@ COMPILED_PROJECT = "lora.compiled"
 UNSHARED_PROJECT = "lora.unshared"
 #: These modules have only the function `train`, which needs a `TorchTrainer`.
 SHARDS = "shards"
+REPORTS = "reports"
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
-"""One program for Ray Train v2, under Ray's `TorchTrainer` or under raylaunch's. The program reports nothing.
+"""One program for Ray Train v2, under Ray's `TorchTrainer` or under raylaunch's.
 
-Both trainers have their default settings, except for RAY_TRAIN_WORKER_GROUP_START_TIMEOUT_S (`benchmarks.scenarios`).
+Both trainers have their default settings, except for the variables in `benchmarks.scenarios`.
 """
 
 from __future__ import annotations

@@ -416,7 +416,10 @@ def stop_reading(shards: list[Any]) -> None:
     Killing an executor isn't enough. In Ray 2.60, its share of the cluster's CPUs and its autoscaling request would
     persist for three minutes.
     """
-    ray.get([shard._coord_actor.shutdown_executor.remote() for shard in shards])
+    from ray.data._internal.iterator.stream_split_iterator import StreamSplitDataIterator
+
+    streams = [shard for shard in shards if isinstance(shard, StreamSplitDataIterator)]
+    ray.get([stream._coord_actor.shutdown_executor.remote() for stream in streams])
 
 
 # -- uploads ---------------------------------------------------------------------------------------------------------

@@ -13,6 +13,7 @@ this package too, so that a line that imports several names keeps working.
     settings.py            turns Ray Train's configurations into the options of a run, and refuses the others
     session.py             answers Ray Train's functions, such as `report`, in each rank
     controller.py          an actor that keeps the list of checkpoints, and calls the user's callbacks
+    preemption.py          the controller's answers to `get_preemption_info`
     ray_train_private.py   every use of Ray Train's private API
 """
 
@@ -41,7 +42,7 @@ def __getattr__(name: str) -> Any:
     """Import the trainer on first use, because the controller's actor imports this package and needs no torch."""
     if name == "TorchTrainer":
         return importlib.import_module("raylaunch.train.trainer").TorchTrainer
-    is_submodule = name in ("controller", "session", "settings", "trainer")
+    is_submodule = name in ("controller", "preemption", "session", "settings", "trainer")
     if not is_submodule and not name.startswith("_"):
         ray_train_torch = importlib.import_module("ray.train.torch")
         if name in ray_train_torch.__all__:

@@ -7,6 +7,9 @@ Ray Train's collective functions become *collective calls*. Each rank numbers it
 `Controller.call`. When all ranks of the generation have arrived, the controller runs the method of `Records` that the
 call names, and all ranks receive its result. These calls don't use torch's process group, because a program may destroy
 that group before its last report, as Accelerate's `end_training` does.
+
+A report consists of two calls, "report" before the upload and "commit" after it. An asynchronous upload commits from a
+background thread while the program makes further calls, so the commits have their own sequence of numbers.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import asyncio
 import contextlib
 import pickle
 import secrets
+from collections import deque
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -22,13 +26,23 @@ from pathlib import PurePosixPath
 from typing import Any, NamedTuple
 
 import ray.cloudpickle
+import ray.train
 from ray.train import Checkpoint, ControllerError
 
+from raylaunch.context import Notice
 from raylaunch.errors import ConfigError
+from raylaunch.train.preemption import Preemptions
 from raylaunch.train.ray_train_private import CheckpointList, dead_worker_error
 
 #: The name of the call with which a rank says that its function has returned. The rank doesn't wait for its peers.
 RETURN = "return"
+COMMIT = "commit"
+#: The errors with which the controller ends a run. Ray 2.55 has no `PreemptionError`.
+FINAL_ERRORS = (ControllerError, getattr(ray.train, "PreemptionError", ControllerError))
+COLLECTIVE_RULE = (
+    "All ranks must call ray.train.report, get_preemption_info and the functions of ray.train.collective, in the same"
+    " order. A rank without a checkpoint passes checkpoint=None"
+)
 #: How long a rank that has raised an exception may wait for the exceptions of its peers, in seconds. raylaunch kills
 #: the peers at once afterwards, whereas Ray Train collects the exceptions of a whole poll interval.
 PEER_EXCEPTION_SECONDS = 1.0
@@ -41,6 +55,21 @@ class Caller(NamedTuple):
     restart_count: int
     rank: int
     world_size: int
+
+
+class Arrival(NamedTuple):
+    """A rank's value for the first call of its generation."""
+
+    node_id: str
+    restart_count: int
+
+
+class Upload(NamedTuple):
+    """The upload that one rank intends, or the upload on which all ranks have agreed."""
+
+    directory: str
+    has_checkpoint: bool
+    is_async: bool
 
 
 class RankReport(NamedTuple):
@@ -66,7 +95,7 @@ class Records:
     Each method for a collective call takes the values of all ranks, in the order of the ranks.
     """
 
-    def __init__(self, storage: Any, checkpoint_config: Any, run_context: Any) -> None:
+    def __init__(self, storage: Any, checkpoint_config: Any, run_context: Any, *, max_preemptions: int) -> None:
         self.executor = ThreadPoolExecutor(max_workers=1)
         self._storage = storage
         self._checkpoints = CheckpointList(checkpoint_config=checkpoint_config, storage_context=storage)
@@ -74,11 +103,17 @@ class Records:
         self._callback_error: Exception | None = None
         #: The name of the checkpoint for each staging directory. See `report`.
         self._final_names: dict[str, str] = {}
+        #: The names of the generation's reports that haven't been committed, from the oldest to the newest.
+        self._pending_names: deque[str] = deque()
+        self._preemptions = Preemptions(max_preemptions)
 
-    def begin(self, node_ranks: Sequence[int]) -> tuple[Sequence[int], Checkpoint | None]:
+    def begin(self, arrivals: Sequence[Arrival]) -> tuple[list[str], Checkpoint | None]:
         """Return the node of each rank, and the checkpoint from which the generation resumes."""
+        nodes = [arrival.node_id for arrival in arrivals]
+        self._preemptions.begin_generation(nodes, restart_count=arrivals[0].restart_count)
+        self._pending_names.clear()
         latest = self._checkpoints.latest_checkpoint_result
-        return node_ranks, None if latest is None else latest.checkpoint
+        return nodes, None if latest is None else latest.checkpoint
 
     def barrier(self, _values: Sequence[None]) -> None:
         return None
@@ -86,24 +121,34 @@ class Records:
     def broadcast_from_rank_zero(self, values: Sequence[bytes]) -> bytes:
         return values[0]
 
-    def report(self, names: Sequence[str | None]) -> str:
-        """Begin a report, and return the name of the directory for the upload.
+    def get_preemption_info(self, notices: Sequence[Notice | None]) -> tuple[Any, bool]:
+        return self._preemptions.answer(notices)
+
+    def report(self, uploads: Sequence[Upload]) -> Upload:
+        """Begin a report, and choose the directory for its upload.
 
         An upload into a listed checkpoint could be interrupted, and would then leave a mixture of two checkpoints. So
-        the ranks upload such a checkpoint to a staging directory.
+        the ranks upload to a staging directory if the name is listed, or if an earlier report is about to list it.
         """
-        name = str(PurePosixPath(names[0] or self._storage.make_default_checkpoint_dir_name()))
-        if not self._checkpoints.has_path(self._checkpoint(name).path):
-            return name
-        staging_name = f"{name}.replacement-{secrets.token_hex(4)}"
-        self._final_names[staging_name] = name
-        return staging_name
+        name = str(PurePosixPath(uploads[0].directory or self._storage.make_default_checkpoint_dir_name()))
+        directory = name
+        if name in self._pending_names or self._checkpoints.has_path(self._checkpoint(name).path):
+            directory = f"{name}.replacement-{secrets.token_hex(4)}"
+            self._final_names[directory] = name
+        self._pending_names.append(name)
+
+        has_checkpoint = any(upload.has_checkpoint for upload in uploads)
+        if has_checkpoint:
+            self._preemptions.record_checkpoint()
+        is_async = any(upload.is_async for upload in uploads)
+        return Upload(directory=directory, has_checkpoint=has_checkpoint, is_async=is_async)
 
     def commit(self, values: Sequence[RankReport | None]) -> Checkpoint | None:
         """End a report: list its checkpoint, and return that checkpoint. Training goes on during the callbacks.
 
         A rank whose upload has failed passes None. The checkpoint is then incomplete, so the report is dropped.
         """
+        self._pending_names.popleft()
         reports = [report for report in values if report is not None]
         if len(reports) < len(values):
             return None
@@ -156,7 +201,7 @@ class Records:
         self._raise_callback_error()
         try:
             result = getattr(self, name)(*arguments)
-        except (OSError, ConfigError):
+        except (OSError, ConfigError, *FINAL_ERRORS):
             raise
         except Exception as error:
             raise ControllerError(portable(error)) from error
@@ -181,13 +226,13 @@ class _Call:
 class Controller:
     """The actor. Ray repeats a call after a broken connection, so a repeated call has no further effect."""
 
-    def __init__(self, storage: Any, checkpoint_config: Any, run_context: Any) -> None:
-        self._records = Records(storage, checkpoint_config, run_context)
+    def __init__(self, storage: Any, checkpoint_config: Any, run_context: Any, *, max_preemptions: int) -> None:
+        self._records = Records(storage, checkpoint_config, run_context, max_preemptions=max_preemptions)
         self._generation = 0
         self._restart_count = 0
         self._world_size = 1
-        #: The latest collective calls of the current generation, by their numbers.
-        self._calls: dict[int, _Call] = {}
+        #: The latest collective calls of the current generation, by whether they are commits, and by their numbers.
+        self._calls: dict[tuple[bool, int], _Call] = {}
         #: The exceptions of the current generation, by rank.
         self._exceptions: dict[int, Exception] = {}
         self._have_all_raised = asyncio.Event()
@@ -195,8 +240,9 @@ class Controller:
     async def call(self, caller: Caller, number: int, name: str, value: Any) -> Any:
         """Take part in a collective call, and return its result when all ranks have arrived."""
         await self._enter_generation(caller)
-        call = self._calls.setdefault(number, _Call(name=name, first_rank=caller.rank))
-        self._calls.pop(number - 2, None)  # All ranks have the result of that call.
+        is_commit = name == COMMIT
+        call = self._calls.setdefault((is_commit, number), _Call(name=name, first_rank=caller.rank))
+        self._calls.pop((is_commit, number - 2), None)  # All ranks have the result of that call.
         is_repeated = caller.rank in call.values
         call.values[caller.rank] = value
 
@@ -209,6 +255,11 @@ class Controller:
             except Exception as error:
                 call.outcome.set_exception(error)
         return None if name == RETURN else await call.outcome
+
+    async def missing_ranks(self, number: int) -> list[int]:
+        """Return the ranks that haven't made a call of the program yet."""
+        call = self._calls.get((False, number))
+        return [] if call is None else sorted(set(range(self._world_size)) - call.values.keys())
 
     async def get_all_reported_checkpoints(self) -> Any:
         return await self._run("get_all_reported_checkpoints")
@@ -259,7 +310,4 @@ def _mismatch_error(call: _Call, *, name: str, rank: int) -> RuntimeError:
     def describe(rank: int, name: str) -> str:
         return f"rank {rank} has returned" if name == RETURN else f"rank {rank} has called {name}()"
 
-    return RuntimeError(
-        f"{describe(call.first_rank, call.name)}, but {describe(rank, name)}. All ranks must call ray.train.report and"
-        " the functions of ray.train.collective, in the same order. A rank without a checkpoint passes checkpoint=None"
-    )
+    return RuntimeError(f"{describe(call.first_rank, call.name)}, but {describe(rank, name)}. {COLLECTIVE_RULE}")

@@ -25,8 +25,13 @@ if TYPE_CHECKING:
 
 #: The oldest and the newest release of Ray with which `make matrix` has passed.
 TESTED_RELEASES = ("2.55", "2.61")
-#: The attributes of a `DataConfig` that `configure_dataset` applies. Their names differ between the releases.
-DATA_CONFIG_ATTRIBUTES = ("_datasets_to_split", "_user_execution_options", "_execution_options")
+#: The attributes of a `DataConfig` that its method `configure` applies. Their names differ between the releases.
+DATA_CONFIG_ATTRIBUTES = (
+    "_datasets_to_split",
+    "_user_execution_options",
+    "_execution_options",
+    "_enable_shard_locality",
+)
 
 
 def describe_releases() -> str:
@@ -84,15 +89,22 @@ def train_function(trainer: Any) -> Any:
 
 
 @_explain_api_change()
-def configure_dataset(data_config: Any, name: str, dataset: Any) -> tuple[Any, bool]:
-    """Return a copy of a dataset with the execution options of a `DataConfig`, and whether to split the dataset."""
-    # Ray 2.55 has the second name.
-    get_options = getattr(data_config, "_resolve_execution_options", None) or data_config._get_execution_options
-    dataset = dataset.copy(dataset)
-    dataset.context.execution_options = get_options(name)
-    if dataset.name is None:
-        dataset.set_name(name)
-    return dataset, data_config._datasets_to_split == "all" or name in data_config._datasets_to_split
+def is_split(data_config: Any, name: str) -> bool:
+    return bool(data_config._datasets_to_split == "all" or name in data_config._datasets_to_split)
+
+
+@_explain_api_change()
+def set_data_context(data_context: Any) -> None:
+    type(data_context)._set_current(data_context)
+
+
+def split_dataset(dataset: Any, nodes: list[str], *, name: str, data_config: Any, data_context: Any) -> list[Any]:
+    """Call `configure` as Ray Train 2.60 does. This function runs in the actor that splits a generation's datasets."""
+    set_data_context(data_context)
+    shards = data_config.configure(
+        datasets={name: dataset}, world_size=len(nodes), worker_handles=None, worker_node_ids=nodes
+    )
+    return [shards[rank][name] for rank in range(len(nodes))]
 
 
 def dead_worker_error(message: str) -> Exception:
@@ -166,7 +178,7 @@ def install(session: Any, *, devices: Sequence[torch.device], data_context: Any)
     set_train_fn_utils(session)
     set_train_context(session)
     if data_context is not None:
-        type(data_context)._set_current(data_context)
+        set_data_context(data_context)
 
     # Ray 2.60 would ask `ray.get_gpu_ids()`. That list is empty in raylaunch's actors, so Ray would choose the CPU.
     manager = device_manager.get_torch_device_manager_by_device_type(devices[0].type)

@@ -8,12 +8,18 @@ the names and the parameters of Ray Train's private `TrainFnUtils` and `TrainCon
 from __future__ import annotations
 
 import contextlib
+import copy
 import datetime as dt
+import functools
 import itertools
+import logging
+import math
 import os
 import pickle
 import time
+from collections import deque
 from collections.abc import Callable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import PurePath
 from typing import Any, NoReturn
@@ -27,14 +33,21 @@ from ray.train import Checkpoint, CheckpointUploadMode, ControllerError
 
 from raylaunch.client import Client, wait_until
 from raylaunch.context import Context, get_context
-from raylaunch.errors import ConfigError
+from raylaunch.errors import ConfigError, PlannedExit
 from raylaunch.train import ray_train_private
-from raylaunch.train.controller import RETURN, Caller, RankReport, portable
+from raylaunch.train.controller import COLLECTIVE_RULE, COMMIT, RETURN, Arrival, Caller, RankReport, Upload, portable
 
 #: How long a node may take to see the run's directory, in seconds. NFS caches the absence of a file for a while.
 STORAGE_VISIBILITY_SECONDS = 10.0
 #: The pauses before the further attempts of an upload, in seconds. Ray Train 2.60 makes three attempts too.
 UPLOAD_PAUSES = (1.0, 2.0)
+#: Rank 0 logs its metrics at most once in this many seconds. Ray Train 2.60 accepts reports at the same rate.
+METRICS_LOG_INTERVAL = 2.0
+#: A rank that has waited this long in a collective call names the missing ranks, in seconds.
+LONG_WAIT_SECONDS = 30.0
+
+#: `LoggingConfig` applies to this logger.
+logger = logging.getLogger("ray.train")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,9 +61,8 @@ class Program:
     #: Whether the user has chosen the `storage_path`. Ray Train's default is a directory in the driver's home.
     has_storage_path: bool
     has_callbacks: bool
-    #: The datasets that each rank reads completely, and the names of the datasets that raylaunch splits.
-    whole_datasets: Mapping[str, Any]
-    split_dataset_names: tuple[str, ...]
+    log_level: str
+    dataset_names: tuple[str, ...]
     #: The driver's `DataContext`.
     data_context: Any
     gpus_per_worker: float
@@ -68,8 +80,18 @@ def train_on_rank(program: Program) -> Any:
     try:
         session.begin()
         value = program.function()
+        session.finish()
+    except SystemExit:
+        session.finish()
+        raise
     except Exception as error:
         session.record_exception(error)
+        # The launcher would advise `backend=None`, which `fit` doesn't take.
+        if "initialize the default process group twice" in str(error):
+            raise ConfigError(
+                "the function calls init_process_group, but the trainer has already created the process group, as under"
+                " Ray Train. Remove that call, and choose the backend and the timeout in TorchConfig"
+            ) from error
         raise
     session.call_controller(RETURN)
     return value if context.rank == 0 else None
@@ -89,6 +111,12 @@ class Session:
             world_size=context.world_size,
         )
         self._call_numbers = itertools.count()
+        self._commit_numbers = itertools.count()
+        #: A single thread uploads and commits the asynchronous reports, so the reports keep their order.
+        self._uploader = ThreadPoolExecutor(max_workers=1, thread_name_prefix="raylaunch-upload")
+        self._pending_reports: deque[Future[None]] = deque()
+        self._unlogged_metrics: Mapping[str, Any] | None = None
+        self._logged_at = -math.inf
         self._checkpoint: Checkpoint | None = None
         self._local_rank = 0
 
@@ -96,6 +124,11 @@ class Session:
         """Prepare this process as Ray Train prepares a worker, and wait until all ranks have done so."""
         program = self._program
         context = self._context
+        logger.setLevel(program.log_level)
+        logging.root.setLevel(min(logging.root.level, logging.INFO))
+        if not logging.root.hasHandlers():
+            logging.basicConfig(format="%(message)s")
+
         devices = [context.device]
         if program.gpus_per_worker > 1:  # Such a rank sees only its own GPUs.
             devices = [torch.device("cuda", index) for index in range(int(program.gpus_per_worker))]
@@ -108,9 +141,15 @@ class Session:
             dist.init_process_group(program.backend, timeout=dt.timedelta(seconds=program.timeout_s))
 
         self._check_storage()
-        node_ranks, self._checkpoint = self.call_controller("begin", context.node_rank)
+        arrival = Arrival(node_id=ray.get_runtime_context().get_node_id(), restart_count=context.restart_count)
+        nodes, self._checkpoint = self.call_controller("begin", arrival)
         # LOCAL_RANK is 0 in a rank that sees only its own GPUs.
-        self._local_rank = node_ranks[: context.rank].count(context.node_rank)
+        self._local_rank = nodes[: context.rank].count(arrival.node_id)
+
+    def finish(self) -> None:
+        self._log_metrics()
+        self._wait_for_reports()
+        self._uploader.shutdown()
 
     def _check_storage(self) -> None:
         """Refuse a `storage_path` that this node can't see. The default path suits a program without checkpoints."""
@@ -131,7 +170,20 @@ class Session:
 
     def call_controller(self, name: str, value: Any = None) -> Any:
         """Make a collective call. See controller.py."""
-        return fetch(self._program.controller.call.remote(self._caller, next(self._call_numbers), name, value))
+        controller = self._program.controller
+        number = next(self._commit_numbers if name == COMMIT else self._call_numbers)
+        reference = controller.call.remote(self._caller, number, name, value)
+        with contextlib.suppress(ray.exceptions.GetTimeoutError):
+            return fetch(reference, timeout=None if name in ("begin", COMMIT) else LONG_WAIT_SECONDS)
+
+        if ranks := fetch(controller.missing_ranks.remote(number)):
+            names = ", ".join(map(str, ranks[:8])) + (", ..." if ranks[8:] else "")
+            text = (
+                f"Ray Train's {name}() has waited {LONG_WAIT_SECONDS:g} s for these ranks: {names}. This is harmless if"
+                f" they are only busy. {COLLECTIVE_RULE}"
+            )
+            Client().show_message(text, topic=text)
+        return fetch(reference)
 
     def record_exception(self, error: Exception) -> None:
         """Send the function's exception to the controller, for `worker_failures` and `after_exception`."""
@@ -154,7 +206,7 @@ class Session:
         checkpoint_upload_fn: Callable[[Checkpoint, str], Checkpoint] | None,
         **other_arguments: Any,
     ) -> None:
-        """Upload this rank's part of a checkpoint, and wait until the whole checkpoint is listed."""
+        """Upload this rank's part of a checkpoint, and wait until it is listed, unless an upload is asynchronous."""
         for argument, value in other_arguments.items():
             if value:
                 _refuse(f"ray.train.report({argument}=...)")
@@ -167,21 +219,55 @@ class Session:
             if PurePath(run_directory).is_relative_to(os.path.realpath(checkpoint.path)):
                 raise ValueError(f"deleting {checkpoint.path} after its upload would delete the run's directory")
 
-        name = self.call_controller("report", checkpoint_dir_name or None)
-        try:
-            stored = self._upload(checkpoint, name, upload_fn=checkpoint_upload_fn) if must_upload else checkpoint
-            directory = None if stored is None else self._storage.extract_checkpoint_dir_name_from_path(stored.path)
-        except Exception:
-            self.call_controller("commit", None)  # The program may catch the error, and report again later.
-            raise
-        listed = self.call_controller("commit", RankReport(metrics=metrics, directory=directory))
+        is_async = checkpoint_upload_mode is CheckpointUploadMode.ASYNC
+        intent = Upload(directory=checkpoint_dir_name or "", has_checkpoint=checkpoint is not None, is_async=is_async)
+        upload = self.call_controller("report", intent)
 
-        self._checkpoint = listed or self._checkpoint
-        if must_delete and checkpoint is not None and listed is not None and checkpoint.path != listed.path:
-            with contextlib.suppress(OSError):  # Several ranks of a node may have reported the same directory.
-                checkpoint.filesystem.delete_dir(checkpoint.path)
+        def store() -> Checkpoint | None:
+            if checkpoint is None or not must_upload:
+                return checkpoint
+            return self._upload(checkpoint, upload.directory, upload_fn=checkpoint_upload_fn)
+
+        metrics = copy.copy(metrics)  # The program may change its dict during the upload.
+        commit = functools.partial(self._commit, store, metrics, to_delete=checkpoint if must_delete else None)
+        # A rank without files mustn't wait for the asynchronous upload of another rank, or of an earlier report.
+        follows_upload = not self._has_finished_reports() and not upload.has_checkpoint
+        may_return_early = is_async or (not must_upload and (upload.is_async or follows_upload))
+        if may_return_early:
+            self._pending_reports.append(self._uploader.submit(commit))
+        else:
+            wait_until(self._has_finished_reports)
+            commit()
         if self._context.rank == 0:
             self._publish(metrics)
+        # This comes last, so that a rank that catches an earlier upload's error stays in step with its peers.
+        self._wait_for_reports(timeout=0.0)
+
+    def _commit(
+        self, store: Callable[[], Checkpoint | None], metrics: dict[str, Any], *, to_delete: Checkpoint | None
+    ) -> None:
+        """Store this rank's part of a checkpoint, and wait until the whole checkpoint is listed."""
+        try:
+            stored = store()
+            directory = None if stored is None else self._storage.extract_checkpoint_dir_name_from_path(stored.path)
+        except Exception:
+            self.call_controller(COMMIT, None)  # The program may catch the error, and report again later.
+            raise
+        listed = self.call_controller(COMMIT, RankReport(metrics=metrics, directory=directory))
+
+        self._checkpoint = listed or self._checkpoint
+        if to_delete is not None and listed is not None and to_delete.path != listed.path:
+            with contextlib.suppress(OSError):  # Several ranks of a node may have reported the same directory.
+                to_delete.filesystem.delete_dir(to_delete.path)
+
+    def _has_finished_reports(self) -> bool:
+        return not self._pending_reports or self._pending_reports[-1].done()
+
+    def _wait_for_reports(self, *, timeout: float = math.inf) -> None:
+        """Wait for the asynchronous reports, and raise the error of any report that has failed."""
+        wait_until(self._has_finished_reports, timeout)
+        while self._pending_reports and self._pending_reports[0].done():
+            self._pending_reports.popleft().result()
 
     def _upload(self, checkpoint: Checkpoint, name: str, *, upload_fn: Callable[..., Checkpoint] | None) -> Checkpoint:
         if upload_fn is not None:
@@ -200,27 +286,43 @@ class Session:
         return self._storage.persist_current_checkpoint(checkpoint, name)
 
     def _publish(self, metrics: Mapping[str, Any]) -> None:
-        """Show metrics in `raylaunch status` and in the HTML report. Ray Train accepts any object as a metric."""
+        """Show metrics on the console, in `raylaunch status` and in the HTML report. A metric may be any object."""
+        self._unlogged_metrics = metrics
+        if time.monotonic() >= self._logged_at + METRICS_LOG_INTERVAL:
+            self._log_metrics()
         try:
             self._context.report(metrics)
         except ConfigError:
             with contextlib.suppress(ConfigError, AttributeError):
                 self._context.report({name: value for name, value in metrics.items() if isinstance(value, int | float)})
 
+    def _log_metrics(self) -> None:
+        if self._unlogged_metrics:
+            logger.info("ray.train.report: %s", str(self._unlogged_metrics))
+            self._logged_at = time.monotonic()
+        self._unlogged_metrics = None
+
+    def get_preemption_info(self) -> Any:
+        """Return Ray Train's `PreemptionInfo` or None, or end the rank for a planned change. See preemption.py."""
+        info, should_exit = self.call_controller("get_preemption_info", self._context.poll_notice())
+        if should_exit and not Client().has_saving_loop():
+            self._wait_for_reports()
+            raise PlannedExit
+        return info
+
     def get_checkpoint(self) -> Checkpoint | None:
         return self._checkpoint
 
-    def get_all_reported_checkpoints(self, **_how_long_to_wait: Any) -> Any:
-        """Return the listed checkpoints. No upload is ever pending, so there is nothing to wait for."""
+    def get_all_reported_checkpoints(self, *, timeout_s: float | None = None, **_consistency_mode: Any) -> Any:
+        """Wait for the uploads, and return the listed checkpoints. Without validations, all modes mean the same."""
+        self._wait_for_reports(timeout=math.inf if timeout_s is None else timeout_s)
         return fetch(self._program.controller.get_all_reported_checkpoints.remote())
 
     def get_dataset_shard(self, request: Any) -> Any:
         name = request.dataset_name
         if getattr(request, "state_dict", None) is not None:  # Ray 2.61 has added this argument.
             _refuse("ray.train.get_dataset_shard(state_dict=...)")
-        if name in self._program.whole_datasets:
-            return self._program.whole_datasets[name].iterator()
-        if name not in self._program.split_dataset_names:
+        if name not in self._program.dataset_names:
             raise KeyError(f"the trainer has no dataset {name!r}. Pass it to TorchTrainer in `datasets`")
         return self._context.get_dataset_shard(name)
 
@@ -262,7 +364,7 @@ class Session:
         return self._storage
 
     def __getattr__(self, name: str) -> NoReturn:
-        """Refuse Ray Train's other functions, such as `get_preemption_info`, and the functions of later releases."""
+        """Refuse Ray Train's other functions, such as `annotate`, and the functions of later releases."""
         if name.startswith("_"):
             raise AttributeError(name)
         _refuse(f"Ray Train's {name}")
@@ -275,10 +377,10 @@ def _refuse(feature: str) -> NoReturn:
     )
 
 
-def fetch(reference: Any) -> Any:
+def fetch(reference: Any, *, timeout: float | None = None) -> Any:
     """Return the result of a call to the controller, or raise the controller's exception without Ray's wrapper."""
     try:
-        return ray.get(reference)
+        return ray.get(reference, timeout=timeout)
     except ray.exceptions.RayActorError as error:
         raise ControllerError(error) from None
     except ray.exceptions.RayTaskError as error:

@@ -31,9 +31,9 @@ _SUPPORTED = {
     ),
     RunConfig: (
         *("name", "storage_path", "storage_filesystem", "storage_context"),
-        *("failure_config", "checkpoint_config", "callbacks", "worker_runtime_env"),
+        *("failure_config", "checkpoint_config", "callbacks", "worker_runtime_env", "logging_config"),
     ),
-    FailureConfig: ("max_failures",),
+    FailureConfig: ("max_failures", "max_preemption_failures"),
     CheckpointConfig: ("num_to_keep", "checkpoint_score_attribute", "checkpoint_score_order"),
     TorchConfig: ("backend", "timeout_s", "init_method"),
     DataConfig: DATA_CONFIG_ATTRIBUTES,
@@ -52,6 +52,8 @@ _RESERVED_OPTIONS = {
     "runtime_env": "RunConfig(worker_runtime_env=...)",
     "backend": "TorchConfig",
 }
+#: These variables of Ray Train 2.60 set only its polling, its warnings and its own records.
+_HARMLESS_VARIABLE = re.compile("V2_ENABLED|WARN|INTERVAL_S|LOGGING|PRINT_PATCH|METRICS_ENABLED|_STATE_")
 #: Ray Train waits for resources without a limit. This is the longest timeout that `Timeouts` accepts: three years.
 _UNLIMITED_SECONDS = 1e8
 
@@ -69,18 +71,18 @@ def refuse_unsupported(trainer: Any, *, other_arguments: Mapping[str, Any]) -> N
     }
     names = [f"TorchTrainer({name}=...)" for name, value in other_arguments.items() if value is not None]
     for config_class, config in configs.items():
-        if type(config) is not config_class:
+        is_own_data_config = isinstance(config, DataConfig) and type(config) is not DataConfig
+        if type(config) is not config_class and not is_own_data_config:
             names.append(f"{type(config).__name__} in place of {config_class.__name__}")
             continue
         defaults = vars(config_class())
         for name, value in vars(config).items():
-            if name not in _SUPPORTED[config_class] and value != defaults.get(name):
+            belongs_to_subclass = is_own_data_config and name not in defaults
+            if name not in _SUPPORTED[config_class] and not belongs_to_subclass and value != defaults.get(name):
                 names.append(f"{config_class.__name__}({name.lstrip('_')}=...)")
 
     internal_callbacks = [callback for callback in run_config.callbacks if not isinstance(callback, UserCallback)]
     names += [f"the callback {type(callback).__name__}, which isn't a UserCallback" for callback in internal_callbacks]
-    if trainer.scaling_config.num_workers == 0:
-        names.append("the local mode of ScalingConfig(num_workers=0)")
     if isinstance(trainer.scaling_config.label_selector, list):
         names.append("a list for ScalingConfig(label_selector=...)")
     # Both methods meet at the same store.
@@ -89,15 +91,18 @@ def refuse_unsupported(trainer: Any, *, other_arguments: Mapping[str, Any]) -> N
     if names:
         raise ConfigError(
             f"raylaunch.train doesn't support {', '.join(names)}. Leave out each of these settings, or import"
-            " TorchTrainer from ray.train.torch. See docs/how-to/migrate.md#ray-train"
+            " TorchTrainer from ray.train.torch"
         )
 
 
 def warn_of_variables() -> None:
     """Name the variables that configure Ray Train's controller. An administrator may have set them for all jobs."""
-    names = sorted(name for name in os.environ if name.startswith("RAY_TRAIN_") and name != "RAY_TRAIN_V2_ENABLED")
+    names = sorted(name for name in os.environ if name.startswith("RAY_TRAIN_") and not _HARMLESS_VARIABLE.search(name))
     if names:
-        logger.warning("raylaunch.train doesn't apply %s. See docs/how-to/migrate.md#ray-train", ", ".join(names))
+        logger.warning(
+            "raylaunch.train doesn't apply %s. For time limits, call fit(timeouts=raylaunch.Timeouts(...))",
+            ", ".join(names),
+        )
 
 
 def run_options(trainer: Any, user_options: Mapping[str, Any]) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from raylaunch import client
 from raylaunch.api import run
 from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, format_run_error
 from raylaunch.train import ray_train_private, settings
-from raylaunch.train.controller import Controller, portable
+from raylaunch.train.controller import FINAL_ERRORS, Controller, portable
 from raylaunch.train.session import Program, fetch, train_on_rank
 
 #: The limit of the controller's concurrent calls. Each rank may wait in a call, and so may the ranks of an ended
@@ -63,6 +63,7 @@ class TorchTrainer(ray.train.torch.TorchTrainer):  # type: ignore[misc]
         dataset_config: DataConfig | None = None,
         **other_arguments: Any,
     ) -> None:
+        is_local = getattr(scaling_config, "num_workers", None) == 0
         super().__init__(
             train_loop_per_worker,
             train_loop_config=train_loop_config,
@@ -71,11 +72,16 @@ class TorchTrainer(ray.train.torch.TorchTrainer):  # type: ignore[misc]
             run_config=run_config,
             datasets=datasets,
             dataset_config=dataset_config,
+            **(other_arguments if is_local else {}),
         )
-        settings.refuse_unsupported(self, other_arguments=other_arguments)
+        if not is_local:
+            settings.refuse_unsupported(self, other_arguments=other_arguments)
 
     def fit(self, **options: Any) -> Result:
         """Run the training function on all workers, and return Ray Train's `Result`.
+
+        The local mode of `ScalingConfig(num_workers=0)` has no workers, so Ray's own trainer runs the function, and
+        `options` have no effect.
 
         Example:
             Check each node before its first rank starts::
@@ -91,8 +97,11 @@ class TorchTrainer(ray.train.torch.TorchTrainer):  # type: ignore[misc]
             ray.train.WorkerGroupError: The workers have failed more often than `max_failures` allows.
             ray.train.ControllerError: A callback has raised an exception, the list of checkpoints is invalid, or the
                 workers couldn't be placed within `timeouts.placement`.
+            ray.train.PreemptionError: Nodes were preempted more often than `max_preemption_failures` allows.
             RunStoppedError: The run was stopped with `raylaunch stop`.
         """
+        if self.scaling_config.num_workers == 0:
+            return super().fit()
         settings.refuse_unsupported(self, other_arguments={})  # The program may have changed a configuration.
         settings.warn_of_variables()
         run_id = options.pop("run_id", None) or settings.new_run_id(self.run_config.name)
@@ -101,7 +110,9 @@ class TorchTrainer(ray.train.torch.TorchTrainer):  # type: ignore[misc]
 
         client.connect(**options)
         storage = ray_train_private.create_storage(self.run_config)
-        split_datasets, whole_datasets = self._prepare_datasets()
+        datasets = {name: self._describe_split(name) for name in self.datasets}
+        # Ray 2.55 has no `logging_config`.
+        logging_config = getattr(self.run_config, "logging_config", None)
         controller = self._start_controller(storage)
         program = Program(
             function=function,
@@ -109,8 +120,8 @@ class TorchTrainer(ray.train.torch.TorchTrainer):  # type: ignore[misc]
             storage=storage,
             has_storage_path=self.run_config.storage_path != RunConfig().storage_path,
             has_callbacks=bool(self.run_config.callbacks),
-            whole_datasets=whole_datasets,
-            split_dataset_names=tuple(split_datasets),
+            log_level="INFO" if logging_config is None else logging_config.log_level,
+            dataset_names=tuple(datasets),
             data_context=ray.data.DataContext.get_current(),
             gpus_per_worker=self.scaling_config.num_gpus_per_worker,
             backend=self.backend_config.backend,
@@ -118,9 +129,9 @@ class TorchTrainer(ray.train.torch.TorchTrainer):  # type: ignore[misc]
             changes_directory=os.environ.get("RAY_CHDIR_TO_TRIAL_DIR", "1").lower() in ("1", "true"),
         )
         # A restart can repair neither an unsupported call nor an error of the controller.
-        options["no_retry"] = (*options.get("no_retry", ()), ConfigError, ControllerError)
+        options["no_retry"] = (*options.get("no_retry", ()), ConfigError, *FINAL_ERRORS)
         try:
-            values = run(functools.partial(train_on_rank, program), datasets=split_datasets, run_id=run_id, **options)
+            values = run(functools.partial(train_on_rank, program), datasets=datasets, run_id=run_id, **options)
             result = fetch(controller.succeed.remote())
         except RunFailedError as error:
             # The message of Ray's error has the rank's traceback, which a cause would repeat.
@@ -131,20 +142,18 @@ class TorchTrainer(ray.train.torch.TorchTrainer):  # type: ignore[misc]
         result.return_value = values[0]
         return result
 
-    def _prepare_datasets(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return the datasets that are split among the ranks, and the datasets that each rank reads completely."""
-        split_datasets = {}
-        whole_datasets = {}
-        for name, source in self.datasets.items():
-            dataset = source() if callable(source) else source
-            if not isinstance(dataset, ray.data.Dataset):
-                raise ConfigError(f"datasets[{name!r}]: must be a ray.data.Dataset, but is a {type(dataset).__name__}")
-            dataset, is_split = ray_train_private.configure_dataset(self.data_config, name, dataset)
-            if is_split:
-                split_datasets[name] = dataset
-            else:
-                whole_datasets[name] = dataset
-        return split_datasets, whole_datasets
+    def _describe_split(self, name: str) -> client.CustomSplit:
+        source = self.datasets[name]
+        config = self.data_config
+        data_context = ray.data.DataContext.get_current()
+        has_rays_method = type(config).configure is DataConfig.configure
+        return client.CustomSplit(
+            dataset=source() if callable(source) else source,
+            split=functools.partial(
+                ray_train_private.split_dataset, name=name, data_config=config, data_context=data_context
+            ),
+            is_streaming=has_rays_method and ray_train_private.is_split(config, name),
+        )
 
     def _start_controller(self, storage: Any) -> Any:
         drivers_node = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
@@ -153,12 +162,16 @@ class TorchTrainer(ray.train.torch.TorchTrainer):  # type: ignore[misc]
         )
         # Only callbacks need the context, whose `TorchConfig` makes the actor import torch.
         run_context = self.train_run_context if self.run_config.callbacks else None
-        return controller_class.remote(storage, self.run_config.checkpoint_config, run_context)
+        # Ray 2.55 has no such limit.
+        max_preemptions = getattr(self.run_config.failure_config, "max_preemption_failures", -1)
+        return controller_class.remote(
+            storage, self.run_config.checkpoint_config, run_context, max_preemptions=max_preemptions
+        )
 
 
 def _as_ray_error(error: RunFailedError, controller: Any) -> Any:
     """Return the error that Ray Train would raise instead of the error of a run."""
-    if isinstance(error.__cause__, ControllerError):
+    if isinstance(error.__cause__, FINAL_ERRORS):
         return error.__cause__
     root_cause = error.root_cause
     if root_cause is None or root_cause.rank is None or isinstance(error, PlacementTimeout):

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import importlib
 import json
+import logging
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -174,8 +176,13 @@ def test_an_exception_that_pickle_cannot_copy_still_arrives(fit):
 def test_an_unsupported_call_is_refused_without_a_restart(fit):
     import ray.train
 
-    with pytest.raises(ray.train.WorkerGroupError, match="get_preemption_info") as caught:
-        fit(OURS, lambda: ray.train.get_preemption_info(), max_failures=-1, num_workers=1)
+    with pytest.raises(ray.train.WorkerGroupError, match="validation") as caught:
+        fit(
+            OURS,
+            lambda: ray.train.report({}, ray.train.Checkpoint("."), validation=True),
+            max_failures=-1,
+            num_workers=1,
+        )
     assert isinstance(caught.value.worker_failures[0], raylaunch.ConfigError)
 
 
@@ -188,12 +195,95 @@ def test_datasets_are_split_or_whole_as_under_ray_train(fit, programs, monkeypat
     datasets = {"train": ray.data.range(41), "validation": lambda: ray.data.range(20)}
     # Ray Train applies this setting even to the datasets that exist already.
     monkeypatch.setattr(ray.data.DataContext.get_current().execution_options, "preserve_order", True)
-    config = DataConfig(datasets_to_split=["train"])
+    config = DataConfig(datasets_to_split=["train"], enable_shard_locality=False)
     rays, ours = (
         fit(module, programs.read_datasets, datasets=datasets, dataset_config=config).metrics for module in (RAYS, OURS)
     )
     assert len(set(ours.pop("train"))) == len(set(rays.pop("train"))) == 40
     assert ours == rays == {"shard": 20, "validation": list(range(20)), "preserves_order": True}
+
+
+@pytest.mark.nightly
+@pytest.mark.matrix
+def test_a_subclass_of_the_data_config_splits_the_datasets(fit):
+    import ray.data
+    import ray.train
+
+    class Uneven(ray.train.DataConfig):
+        def __init__(self, index):
+            super().__init__()
+            self.index = index
+
+        def configure(self, datasets, world_size, worker_handles, worker_node_ids, **_):
+            return [{"train": part.iterator()} for part in datasets["train"].split_at_indices([self.index])]
+
+    def count():
+        return len(list(ray.train.get_dataset_shard("train").iter_rows()))
+
+    assert fit(OURS, count, datasets={"train": ray.data.range(10)}, dataset_config=Uneven(3)).return_value == 3
+
+
+@pytest.mark.nightly
+def test_a_shard_resumes_at_the_right_row_inside_the_function(fit):
+    import ray.data
+    import ray.train
+
+    def train():
+        with raylaunch.State({"rows": []}, overhead="every_step") as state:
+            loader = state.loader(ray.train.get_dataset_shard("train"), global_batch_size=4, id_column="id")
+            for _ in state.epochs(1):
+                for index, batch in loader:
+                    state["rows"] += batch["id"].tolist()
+                    if (raylaunch.get_context().generation, index) == (1, 5):
+                        os.kill(os.getpid(), signal.SIGKILL)
+        return sorted(state["rows"])
+
+    result = fit(OURS, train, datasets={"train": ray.data.range(41)}, num_workers=1, max_failures=1)
+    assert result.return_value == list(range(41))
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("level", ["INFO", "WARNING"])
+def test_the_console_shows_the_programs_log_and_some_of_its_metrics(fit, capfd, level):
+    import ray.train
+
+    def train():
+        logging.getLogger("project").info("the training begins")
+        for step in range(50):
+            ray.train.report({"step": f"step {step}."})
+
+    fit(OURS, train, num_workers=1, run_config={"logging_config": ray.train.LoggingConfig(log_level=level)})
+    output = "".join(capfd.readouterr())
+    assert output.count("the training begins") == 1
+    shown = [step for step in range(50) if f"step {step}." in output]
+    assert shown[:1] + shown[-1:] == ([0, 49] if level == "INFO" else [])
+    assert len(shown) < 25
+
+
+@pytest.mark.nightly
+def test_a_long_wait_in_a_report_names_the_missing_rank(fit, caplog, tmp_path):
+    import ray.train
+
+    def train():
+        if ray.train.get_context().get_world_rank() == 1:
+            eventually((tmp_path / "named").exists, "the message")
+        ray.train.report({})
+
+    with ThreadPoolExecutor() as executor:
+        result = executor.submit(fit, OURS, train)
+        eventually(lambda: re.search(r"report.*ranks: 1\..*checkpoint=None", caplog.text), "the message")
+        (tmp_path / "named").touch()
+        result.result()
+
+
+@pytest.mark.nightly
+def test_a_second_process_group_gets_advice_for_a_trainer(fit):
+    import ray.train
+    import torch.distributed as dist
+
+    with pytest.raises(ray.train.WorkerGroupError, match="TorchConfig") as caught:
+        fit(OURS, lambda: dist.init_process_group("gloo"), num_workers=1)
+    assert "backend=None" not in str(caught.value)
 
 
 @pytest.mark.nightly

@@ -26,7 +26,9 @@ class Ranks:
         config = RunConfig(name="run", storage_path=str(root), callbacks=list(callbacks))
         context = TorchTrainer(print, run_config=config).train_run_context
         self.directory = root / "run"
-        self.controller = Controller(ray_train_private.create_storage(config), CheckpointConfig(**retention), context)
+        self.controller = Controller(
+            ray_train_private.create_storage(config), CheckpointConfig(**retention), context, max_preemptions=-1
+        )
         self.generation = 0
         self.calls = 0
 
@@ -44,15 +46,19 @@ class Ranks:
 
     async def restart(self):
         """Begin a generation, and return the text of the checkpoint from which it resumes."""
+        from raylaunch.train.controller import Arrival
+
         self.generation += 1
-        _, checkpoint = await self.call("begin", 0, 0)
+        arrival = Arrival(node_id="node", restart_count=self.generation - 1)
+        _, checkpoint = await self.call("begin", arrival, arrival)
         return checkpoint and text_of(checkpoint)
 
     async def upload(self, text, name=None):
         """Upload a checkpoint as rank 0, and return that rank's value for the commit."""
-        from raylaunch.train.controller import RankReport
+        from raylaunch.train.controller import RankReport, Upload
 
-        directory = await self.call("report", name)
+        intent = Upload(directory=name or "", has_checkpoint=True, is_async=False)
+        directory = (await self.call("report", intent, intent)).directory
         (self.directory / directory).mkdir(exist_ok=True)
         (self.directory / directory / "weights").write_text(text)
         return RankReport(metrics={"text": text}, directory=directory)
@@ -80,6 +86,18 @@ def test_an_interrupted_upload_leaves_the_last_checkpoint_even_under_the_same_na
         await ranks.report("second", name)
         assert await ranks.restart() == "second"
         assert ranks.stored() == ["second"]
+
+    asyncio.run(main())
+
+
+def test_an_upload_does_not_overwrite_an_earlier_upload_that_is_not_listed_yet(tmp_path):
+    async def main():
+        ranks = Ranks(tmp_path)
+        await ranks.restart()
+        first = await ranks.upload("first", "latest")
+        await ranks.upload("torn", "latest")
+        await ranks.call("commit", first, first)
+        assert await ranks.restart() == "first"
 
     asyncio.run(main())
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 
@@ -19,13 +20,10 @@ def make_trainer(arguments):
 
     from raylaunch.train import TorchTrainer
 
-    class OwnData(ray.train.DataConfig):
-        pass
-
     class OwnBackend(ray.train.torch.TorchConfig):
         pass
 
-    names = vars(ray.train) | vars(ray.train.torch) | {"OwnData": OwnData, "OwnBackend": OwnBackend}
+    names = vars(ray.train) | vars(ray.train.torch) | {"OwnBackend": OwnBackend}
     return TorchTrainer(lambda: None, **eval(f"dict({arguments})", names))
 
 
@@ -41,8 +39,6 @@ def spec_of(arguments, **options):
         ("run_config=RunConfig(failure_config=FailureConfig(controller_failure_limit=1))", "controller_failure_limit"),
         ("scaling_config=ScalingConfig(use_tpu=True)", "use_tpu"),
         ("scaling_config=ScalingConfig(label_selector=[{'zone': 'a'}])", "label_selector"),
-        ("dataset_config=DataConfig(enable_shard_locality=False)", "enable_shard_locality"),
-        ("dataset_config=OwnData()", "OwnData"),
         ("torch_config=OwnBackend()", "OwnBackend"),
         ("torch_config=TorchConfig(init_method='file')", "init_method"),
         ("validation_config=ValidationConfig(fn=print)", "validation_config"),
@@ -52,6 +48,27 @@ def spec_of(arguments, **options):
 def test_an_unsupported_setting_is_refused_by_name(arguments, name):
     with pytest.raises(ConfigError, match=name):
         make_trainer(arguments)
+
+
+def test_the_local_mode_runs_in_the_driver():
+    import ray.train
+
+    from raylaunch.train import TorchTrainer
+
+    scaling = ray.train.ScalingConfig(num_workers=0)
+    trainer = TorchTrainer(lambda: ray.train.report({"pid": os.getpid()}), scaling_config=scaling)
+    assert trainer.fit().metrics == {"pid": os.getpid()}
+
+
+@pytest.mark.parametrize(
+    ("variable", "is_named"), [("RAY_TRAIN_ENABLE_V2_MIGRATION_WARNINGS", False), ("RAY_TRAIN_CALLBACKS", True)]
+)
+def test_only_a_variable_that_would_change_the_training_causes_a_warning(variable, is_named, monkeypatch, caplog):
+    from raylaunch.train import settings
+
+    monkeypatch.setenv(variable, "0")
+    settings.warn_of_variables()
+    assert (variable in caplog.text) == is_named
 
 
 def test_a_field_of_a_later_release_is_refused():

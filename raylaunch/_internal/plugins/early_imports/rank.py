@@ -178,11 +178,11 @@ class EarlyImports:
                     return True
         return False
 
-    def start_program(self, directory: str, script: str = "") -> None:
+    def start_program(self, directory: str, script: str | None = None) -> None:
         """Apply the saved environment changes, print the saved output, and record the imports until the first step.
 
         Call this when the process has become a rank. `directory` is the node agent's directory, and `script` is the
-        path of the program's main file, if it has one.
+        path of the program's main file. It is empty for a module, and None for a function.
         """
         set_environment(self.env_changes)
         for fd, output in self._output.items():

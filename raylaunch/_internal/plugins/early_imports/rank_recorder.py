@@ -47,7 +47,7 @@ from raylaunch._internal.plugins.early_imports.rank_record import (
     read_record,
     record_path,
 )
-from raylaunch._internal.plugins.early_imports.rank_timing import ImportTimer, explain_missing_spare, preload_advice
+from raylaunch._internal.plugins.early_imports.rank_timing import ImportTimer, explain_missing_spare
 
 #: The reasons why a record ends, each with its remedy. They continue "spares stop importing before MODULE, ...".
 _CHANGED_VARIABLE = "which reads {name}, a variable that has changed. If it keeps its value, later restarts are fast"
@@ -69,7 +69,7 @@ class ImportRecorder:
         names_read: the variables that each import of that replay has read by name, by the import's module.
         library_changes: the changes that the early imports have made to the environment.
         explanation: why the replay lacks some of the previous rank's imports, or an empty string.
-        script: the path of the program's main file, if it has one.
+        script: the path of the program's main file. It is empty for a module, and None for a function.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class ImportRecorder:
         names_read: Mapping[str, set[str]],
         library_changes: EnvChanges,
         explanation: str,
-        script: str,
+        script: str | None,
     ) -> None:
         self._pid = os.getpid()
         rank = os.environ.get("RANK", "")
@@ -92,7 +92,9 @@ class ImportRecorder:
             for old_file in Path(directory).glob(f"{record_path('', rank, '*').name}*"):  # records and their markers
                 old_file.unlink()
         self._is_cut_off = False
-        self._timer = ImportTimer(directory, has_replayed=bool(replayed.rank_variables), explanation=explanation)
+        self._timer = ImportTimer(
+            directory, has_replayed=bool(replayed.rank_variables), explanation=explanation, is_function=script is None
+        )
         self._replayed = replayed
         self._names_read = names_read
         self._library_changes = library_changes
@@ -225,7 +227,7 @@ class ImportRecorder:
                 " installed package makes the replacement, add that package to preload"
             )
         if author := self._patch_authors[patch]:
-            return f"{author} has replaced {patch.name}. {preload_advice(author)}"
+            return f"{author} has replaced {patch.name}. {self._timer.preload_advice(author)}"
         return f"the program has replaced {patch.name}. Import the libraries above that line, unless they need it"
 
     @contextlib.contextmanager

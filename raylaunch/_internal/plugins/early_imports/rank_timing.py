@@ -34,17 +34,11 @@ def explain_missing_spare(earlier_records: list[Record]) -> str:
     return _SPARE_NOT_READY if any(record.first_step for record in earlier_records) else _NO_STEP
 
 
-def preload_advice(package: str) -> str:
-    return (
-        f"If the import of {package} does the same in each generation, pass --preload={package}, or"
-        f" preload=('torch', '{package}') for a function"
-    )
-
-
 class ImportTimer:
     """Adds up the durations of imports. A nested import that is timed too doesn't count towards the outer import."""
 
-    def __init__(self, directory: str, *, has_replayed: bool, explanation: str) -> None:
+    def __init__(self, directory: str, *, has_replayed: bool, explanation: str, is_function: bool) -> None:
+        self._is_function = is_function
         self._directory = directory
         self._limit = SLOW_SECONDS if has_replayed else SLOW_SECONDS_WITHOUT_SPARE
         #: Whether a message may still be shown.
@@ -69,9 +63,13 @@ class ImportTimer:
             self.is_active = False
             show_message(self._directory, self._describe(), topic="slow imports")
 
+    def preload_advice(self, package: str) -> str:
+        option = f"preload=('torch', '{package}') to run() or fit()" if self._is_function else f"--preload={package}"
+        return f"If the import of {package} does the same in each generation, pass {option}"
+
     def _describe(self) -> str:
         name, is_known = max(self._seconds, key=self._seconds.__getitem__)
-        unknown_package = f"raylaunch doesn't know this package. {preload_advice(name)}"
+        unknown_package = f"raylaunch doesn't know this package. {self.preload_advice(name)}"
         explanation = self.explanation if is_known else unknown_package
         delay = f"imports have slowed this restart by {self._total:.0f} s or more"
         return f"{delay}, and the slowest import is {name}: {explanation}"

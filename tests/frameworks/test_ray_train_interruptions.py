@@ -1,0 +1,161 @@
+"""Under `raylaunch.train`, uploads run in the background, and a preemption costs no steps."""
+
+from __future__ import annotations
+
+import os
+import signal
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import raylaunch
+from tests.helpers.harness import cli, eventually
+
+pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+
+
+@pytest.fixture
+def start_fit(tmp_path):
+    """Return a function that starts a trainer with one rank on each of two nodes, and returns a future."""
+    from ray.train import FailureConfig, RunConfig, ScalingConfig
+
+    from raylaunch.train import TorchTrainer
+
+    def start_fit(function, **limits):
+        trainer = TorchTrainer(
+            function,
+            scaling_config=ScalingConfig(num_workers=(1, 2), resources_per_worker={"CPU": 2}),
+            run_config=RunConfig(name="run", storage_path=str(tmp_path), failure_config=FailureConfig(**limits)),
+        )
+        return executor.submit(trainer.fit, spares=0, run_id="fit", timeouts=raylaunch.Timeouts(last_call=60))
+
+    with ThreadPoolExecutor() as executor:
+        yield start_fit
+
+
+def report(folder, step, *, during_upload=lambda: None):
+    """Report a checkpoint of the last rank asynchronously. The other rank makes an ordinary report without files."""
+    import ray.train
+
+    context = ray.train.get_context()
+
+    def upload(checkpoint, name):
+        stored = context.get_storage().persist_current_checkpoint(checkpoint, name)
+        during_upload()
+        return stored
+
+    if context.get_world_rank() < context.get_world_size() - 1:
+        ray.train.report({"step": step})
+        return
+    directory = tempfile.mkdtemp(dir=folder)
+    Path(directory, "step").write_text(str(step))
+    ray.train.report(
+        {"step": step},
+        checkpoint=ray.train.Checkpoint.from_directory(directory),
+        checkpoint_upload_mode=ray.train.CheckpointUploadMode.ASYNC,
+        checkpoint_upload_fn=upload,
+    )
+
+
+def resumed_step():
+    import ray.train
+
+    checkpoint = ray.train.get_checkpoint()
+    return checkpoint and int(Path(checkpoint.path, "step").read_text())
+
+
+def listed_steps(result):
+    return [metrics["step"] for _, metrics in result.best_checkpoints]
+
+
+def wait_for(path):
+    eventually(path.exists, path.name)
+
+
+@pytest.mark.nightly
+@pytest.mark.matrix
+def test_training_continues_during_the_uploads_and_fit_waits_for_them(two_nodes, start_fit, tmp_path):
+    import ray.train.collective
+
+    def train():
+        report(tmp_path, 1, during_upload=lambda: wait_for(tmp_path / "trained"))
+        ray.train.report({"loss": 0.5})
+        report(tmp_path, 2)
+        assert resumed_step() is None
+        ray.train.collective.barrier()
+        (tmp_path / "trained").touch()
+
+    assert listed_steps(start_fit(train).result()) == [1, 2]
+
+
+@pytest.mark.nightly
+def test_the_error_of_the_last_upload_fails_the_run(two_nodes, start_fit, tmp_path):
+    import ray.train
+
+    with pytest.raises(ray.train.WorkerGroupError, match="ZeroDivisionError"):
+        start_fit(lambda: report(tmp_path, 1, during_upload=lambda: 1 / 0)).result()
+
+
+@pytest.mark.nightly
+def test_a_kill_and_a_lost_node_during_an_upload_leave_the_previous_checkpoint(changing_nodes, start_fit, tmp_path):
+    def stall():
+        (tmp_path / "uploading").touch()
+        wait_for(tmp_path / "never")
+
+    def train():
+        generation = raylaunch.get_context().generation
+        assert resumed_step() == (generation - 1 or None)
+        report(tmp_path, generation)
+        if generation == 1:
+            report(tmp_path, -1, during_upload=lambda: os.kill(os.getpid(), signal.SIGKILL))
+        elif generation == 2:
+            report(tmp_path, -2, during_upload=stall)
+
+    future = start_fit(train, max_failures=2)
+    wait_for(tmp_path / "uploading")
+    changing_nodes.kill_node(changing_nodes.nodes[1])
+    assert listed_steps(future.result()) == [1, 2, 3]
+
+
+def train_until_preempted(folder):
+    """Follow Ray's recipe. The function writes no periodic checkpoints."""
+    import ray.train
+
+    if resumed_step() is not None:
+        return ray.train.get_context().get_world_size()
+    has_saved = False
+    for step in range(10**9):
+        info = ray.train.get_preemption_info()
+        (folder / "training").touch()
+        if info is not None and not has_saved:
+            (folder / "nodes").write_text(" ".join(info.preempted_node_ids))
+            report(folder, step)
+            has_saved = True
+
+
+@pytest.mark.parametrize("limit", [1, pytest.param(0, marks=pytest.mark.nightly)])
+def test_rays_recipe_saves_before_a_preemption_which_has_its_own_limit(changing_nodes, start_fit, tmp_path, limit):
+    import ray.train
+
+    future = start_fit(lambda: train_until_preempted(tmp_path), max_preemption_failures=limit)
+    wait_for(tmp_path / "training")
+    node = changing_nodes.nodes[1]
+    changing_nodes.drain_node(node, seconds=600)
+    if limit:
+        assert future.result().return_value == 1
+    else:
+        assert isinstance(future.exception(), ray.train.PreemptionError)
+    assert (tmp_path / "nodes").read_text() == node.node_id
+
+
+@pytest.mark.nightly
+def test_rays_recipe_also_saves_before_a_stop(two_nodes, start_fit, tmp_path):
+    import ray.train
+
+    future = start_fit(lambda: train_until_preempted(tmp_path))
+    wait_for(tmp_path / "training")
+    cli(two_nodes, "stop", "fit").communicate()
+    assert isinstance(future.exception(), raylaunch.RunStoppedError)
+    assert len(listed_steps(ray.train.Result.from_path(tmp_path / "run"))) == 1
