@@ -22,7 +22,7 @@ def train(folder: str, *, uses_state: bool) -> None:
     if uses_state:
         import raylaunch
 
-        steps = raylaunch.State({"model": model, "optimizer": optimizer}, path=f"{folder}/checkpoints").steps(STEPS)
+        steps = raylaunch.State({"model": model, "optimizer": optimizer}).steps(STEPS)
 
     for step in steps:
         inputs = torch.randn(64, 10)

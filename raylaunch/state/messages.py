@@ -17,6 +17,7 @@ from raylaunch.client import Client
 MISTAKES = ("optimizer", "scheduler", "gradients", "epoch_start")
 #: A rank that has waited this long for its peers in a method of State says so, in seconds.
 LONG_WAIT_SECONDS = 20.0
+FRESH_START_ADVICE = "To begin at step 0, choose another path"
 
 
 class Messages:

@@ -52,7 +52,7 @@ def test_a_script_survives_a_killed_rank(request, tmp_path):
 
 
 def test_the_readmes_program_trains_as_a_ray_job(request, tmp_path):
-    program = readme_program("num_workers=2, use_gpu=True", path=tmp_path / "checkpoints")
+    program = readme_program("num_workers=2, use_gpu=True")
     (tmp_path / "train.py").write_text(program)
     cluster = JobCluster(token=False)
     request.addfinalizer(cluster.end)

@@ -31,8 +31,8 @@ def readme_files() -> dict[str, str]:
     return {name: code for code, name in blocks}
 
 
-def readme_program(options: str, *, path: Path | str = "checkpoints") -> str:
-    """Return the README's program with other options of the run, and with another path for its checkpoints."""
+def readme_program(options: str) -> str:
+    """Return the README's program with other options of the run."""
     program = readme_files()["train.py"]
     assert "raylaunch.run(train_fn, num_workers=16, use_gpu=True)" in program
-    return program.replace("num_workers=16, use_gpu=True", options).replace('"checkpoints"', repr(str(path)))
+    return program.replace("num_workers=16, use_gpu=True", options)

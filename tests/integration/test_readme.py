@@ -31,8 +31,23 @@ def test_the_program_trains_on_cpus_without_a_cluster(empty_machine, tmp_path):
     assert done.returncode == 0, done.stderr
     assert ": 1.00" in done.stdout
     warnings = [line for line in done.stderr.splitlines() if "raylaunch:" in line]
-    # On a busy machine, it is right to warn of a slow start.
-    assert [line for line in warnings if not re.search("waiting for workers|forming generation 1", line)] == []
+    # The README explains the missing path. On a busy machine, it is right to warn of a slow start.
+    assert [
+        line for line in warnings if not re.search("without a path|waiting for workers|forming generation 1", line)
+    ] == []
+
+
+@pytest.mark.ranks(1)
+def test_the_program_trains_again_after_an_edit_and_after_a_new_learning_rate(tmp_path, monkeypatch):
+    def mean_weight(old="", new=""):
+        program = {"__name__": "train"}
+        exec(readme_files()["train.py"].replace(old, new), program)
+        return program["train_fn"]()
+
+    monkeypatch.chdir(tmp_path)
+    assert mean_weight() == pytest.approx(1, abs=0.01)
+    assert mean_weight("inputs.sum", "2 * inputs.sum") == pytest.approx(2, abs=0.01)
+    assert mean_weight("lr=0.05", "lr=0.0001") < 0.5
 
 
 @pytest.fixture
@@ -53,7 +68,7 @@ def test_the_job_brings_raylaunch_along_and_recovers(python_without_raylaunch, t
     monkeypatch.chdir(project)
     monkeypatch.delenv("PYTHONPATH", raising=False)
     assert subprocess.run([python_without_raylaunch, "-c", "import raylaunch"], capture_output=True).returncode == 1
-    program = readme_program("num_workers=2", path=tmp_path / "checkpoints")
+    program = readme_program("num_workers=2")
     Path("train.py").write_text(program.replace("optimizer.step()", KILLING_STEP))
     (commands,) = re.findall(r"```bash\n(pip wheel[^`]*)\n```", text_of(DOCS / "how-to/clusters.md"))
 

@@ -19,7 +19,7 @@ from raylaunch.errors import StateError
 from raylaunch.state import tree
 from raylaunch.state.entries import objects
 from raylaunch.state.entries.restore import is_comparable, is_same, short_repr
-from raylaunch.state.messages import summarize
+from raylaunch.state.messages import FRESH_START_ADVICE, summarize
 
 #: The end of the key of a setting that selects code, such as a class. Loading can't undo a change of such a setting.
 CODE_SUFFIX = " (code)"
@@ -84,7 +84,9 @@ def find_changes(*, saved: Mapping[str, Any], program: Mapping[str, Any]) -> dic
     return changes
 
 
-def check_changes(changes: Mapping[str, str], *, choice: str | None, is_edited: bool, advice: str) -> str | None:
+def check_changes(
+    changes: Mapping[str, str], *, choice: str | None, is_edited: bool, advice: str, is_complete: bool = False
+) -> str | None:
     """Check that the saved values may override the program's values, and return a warning for the user, if any.
 
     Args:
@@ -93,6 +95,7 @@ def check_changes(changes: Mapping[str, str], *, choice: str | None, is_edited: 
         is_edited: Whether only an edit of the program explains a change. A new world size, for example, may change a
             rate that the program computes.
         advice: How to train with the program's values.
+        is_complete: Whether the saved loop has reached its total, so that no step would use the new values.
 
     Raises:
         StateError: The program was edited, and the user hasn't chosen the saved values, or they can't be restored.
@@ -104,4 +107,9 @@ def check_changes(changes: Mapping[str, str], *, choice: str | None, is_edited: 
     if not is_edited:
         return f"{problem}. The values that the checkpoint contains still apply. For the new values, {advice}"
     remedy = 'pass hyperparameters="saved"' if is_restorable else "undo the change"
+    if is_complete:
+        raise StateError(
+            f"that training is complete, and {problem}. {FRESH_START_ADVICE}. To train the saved model further, raise"
+            f" the loop's total, and {advice} for the new values, or {remedy} for the old values"
+        )
     raise StateError(f"{problem}. To continue the old training run, {remedy}. For the new values, {advice}")

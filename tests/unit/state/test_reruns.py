@@ -1,0 +1,27 @@
+"""A user runs a program with State again, with the same path."""
+
+import pytest
+import torch
+
+import raylaunch
+
+
+def train(path, *, total=3, lr=0.1):
+    """Return the length that a progress bar would see, and the number of steps."""
+    model = torch.nn.Linear(1, 1)
+    with raylaunch.State({"model": model, "optimizer": torch.optim.SGD(model.parameters(), lr=lr)}, path=path) as state:
+        steps = state.steps(total)
+        return len(steps), sum(1 for _ in steps)
+
+
+def test_the_loop_has_the_length_of_its_remaining_steps(tmp_path):
+    assert [train(tmp_path, total=total) for total in (3, 3, 5, 2)] == [(3, 3), (0, 0), (2, 2), (0, 0)]
+
+
+def test_after_a_complete_training_the_first_advice_is_a_new_path(tmp_path, caplog):
+    train(tmp_path)
+    train(tmp_path)
+    with pytest.raises(raylaunch.StateError) as refusal:
+        train(tmp_path, lr=0.2)
+    for message in (caplog.text, str(refusal.value)):
+        assert message.index("another path") < message.index("total")
