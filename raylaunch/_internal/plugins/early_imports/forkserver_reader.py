@@ -95,19 +95,30 @@ class PreambleReader:
     def __init__(self, command: RankCommand) -> None:
         self._cwd = Path(command.cwd)
         self._script = os.path.join(command.cwd, command.target)
-        self._is_module = command.entry is Entry.MODULE
+        #: The name that follows `-m`, or "".
+        self._main_module = command.target if command.entry is Entry.MODULE else ""
         #: The entry that Python puts first on `sys.path`, or "".
         self.directory = script_directory(self._script) if command.entry is Entry.SCRIPT else ""
+        if self._main_module and not getattr(sys.flags, "safe_path", False):
+            self.directory = os.path.realpath(command.cwd)
         self._modules: dict[str, _Module] = {}
         #: The contents of each file that the actions so far depend on.
         self._contents: dict[str, bytes] = {}
 
     def actions(self) -> Iterator[Action]:
         """Yield the preamble's actions. If the caller performs an import at once, its dependencies become known too."""
-        if self._is_module:
-            return
         with contextlib.suppress(_EndOfPreambleError, *_ERRORS_OF_BAD_FILES):
-            yield from self._read_module(_Module(path=self._script))
+            if not self._main_module:
+                yield from self._read_module(_Module(path=self._script))
+            # The forkserver would import a library's own main module, which must run only in the ranks.
+            elif not self._is_known(self._main_module.partition(".")[0]):
+                yield from self._read_main_module()
+
+    def _read_main_module(self) -> Iterator[Action]:
+        """Read the files that `python -m` runs: the parent packages, and the module or a package's `__main__`."""
+        module = yield from self._enter(self._main_module, is_main=True)
+        if module.locations:
+            yield from self._enter(f"{self._main_module}.__main__", is_main=True)
 
     def has_changed_files(self) -> bool:
         """Return whether a file has been edited, created or deleted since this reader looked at it."""
@@ -214,7 +225,7 @@ class PreambleReader:
         for alias in statement.names:
             module.names[alias.asname or alias.name] = f"{source_name}.{alias.name}"
 
-    def _enter(self, name: str) -> Generator[Action, None, _Module]:
+    def _enter(self, name: str, *, is_main: bool = False) -> Generator[Action, None, _Module]:
         """Read a module and its parent packages, unless the program has imported them before."""
         parent_name, _, last_name = name.rpartition(".")
         parent = (yield from self._enter(parent_name)) if parent_name else None
@@ -225,6 +236,8 @@ class PreambleReader:
             locations = list(spec.submodule_search_locations or ())
             module = _Module(path=spec.origin or "", package=name if locations else parent_name, locations=locations)
             self._modules[name] = module
+            if is_main and not locations:
+                self._script = module.path
             if module.path:  # A namespace package has no file.
                 yield from self._read_module(module)
         return self._modules[name]

@@ -66,7 +66,7 @@ class Project:
     The note at the end of a file ends the preamble, so the files whose names begin with `app` have no note.
     """
 
-    def __init__(self, folder: Path, files: dict[str, str], preload: tuple[str, ...] = ()) -> None:
+    def __init__(self, folder: Path, files: dict[str, str], preload: tuple[str, ...] = (), *, module: str = "") -> None:
         self.folder, self.notes = folder / "project", folder / "notes"
         for name, text in files.items():
             path = (folder / "site-packages" if name.startswith("lib") else self.folder) / f"{as_frameworks(name)}.py"
@@ -78,6 +78,9 @@ class Project:
         self.env["CUDA_VISIBLE_DEVICES"] = ""
         self.env |= {"RAYLAUNCH_AGENT": str(folder / "agent"), "RAYLAUNCH_LEASE": "60"}
         command = RankCommand(Entry.SCRIPT, "train.py", ("--lr=1",), cwd=str(self.folder))
+        if module:
+            command = replace(command, entry=Entry.MODULE, target=module)
+        self.program = ["-m", module] if module else ["train.py"]
         self.config = replace(
             config_for(folder / "agent", os.getpid(), tuple(map(as_frameworks, preload))), command=command
         )
@@ -108,7 +111,7 @@ class Project:
 
     def python(self, rank: int, generation: int) -> str:
         env = {**self.env, **variables(rank, generation)}
-        line = [sys.executable, "-u", "train.py", "--lr=1"]
+        line = [sys.executable, "-u", *self.program, "--lr=1"]
         done = subprocess.run(line, cwd=self.folder, env=env, capture_output=True, text=True, check=True)
         return done.stdout + done.stderr
 
@@ -136,8 +139,8 @@ class Project:
             env["RAYLAUNCH_TOKEN"] = f"token-{process.pid}-1"  # With this variable, `progress` counts steps.
             client.send(
                 ForkRequest(
-                    entry=Entry.SCRIPT,
-                    target="train.py",
+                    entry=self.config.command.entry,
+                    target=self.config.command.target,
                     args=("--lr=1",),
                     cwd=cwd,
                     env=env,
@@ -159,8 +162,8 @@ class Project:
 def project(tmp_path):
     made = []
 
-    def make(files, preload=()):
-        made.append(Project(tmp_path, files, preload))
+    def make(files, preload=(), **options):
+        made.append(Project(tmp_path, files, preload, **options))
         return made[-1]
 
     yield make
@@ -813,3 +816,20 @@ def test_touching_an_empty_module_is_no_edit(tmp_path):
     assert modified_at(str(module)) == before
     module.write_text("EDITED = True")
     assert modified_at(str(module)) != before
+
+
+@pytest.mark.parametrize(("module", "main_file"), [("app.main", "app/main"), ("app", "app/__main__")])
+def test_a_module_shares_its_imports_up_to_its_main_block(project, module, main_file):
+    main = """
+        from . import parts
+        if __name__ == "__main__":
+            import os
+            os.environ["SETTING"] = "main"
+        import lib_b
+        print(parts.lib.VALUE, lib_b.VALUE)
+    """
+    files = {"app/__init__": "import os; os.environ['SETTING'] = 'package'", "app/parts": "import lib", main_file: main}
+    made = project({**files, "lib": SETTING, "lib_b": SETTING}, module=module)
+    output, _ = made.fork(0, 1)
+    assert made.early() == ["lib"]
+    assert output == made.python(0, 1) == "package main\n"
