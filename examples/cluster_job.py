@@ -58,3 +58,5 @@ if __name__ == "__main__":
         main()
     except raylaunch.RunPausedError:  # The training has called state.pause().
         sys.exit(75)  # slurm.sh requeues the job after this code.
+    except raylaunch.RunStoppedError as stop:  # After `raylaunch stop`, the code 0 keeps a scheduler from retrying.
+        print(stop)

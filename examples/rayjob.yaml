@@ -26,7 +26,7 @@ spec:
     env_vars:
       RAY_JOB_STOP_WAIT_TIME_S: "90"
   # raylaunch can't replace the head node, where the driver runs. Each retry creates a new cluster, and continues from
-  # the last checkpoint.
+  # the last checkpoint. After `raylaunch stop`, the entry point exits with the code 0, so no retry follows.
   backoffLimit: 3
   shutdownAfterJobFinishes: true
   # Keep the cluster for a while, so that you can fetch the run's journal and logs.

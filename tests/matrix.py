@@ -8,7 +8,7 @@ Without arguments, all rows run. A row is one of these:
     3.12        this Python, with the newest torch, Ray, Transformers and Lightning; `python3.12` must be on PATH
     tools       Python 3.11 with LLaMA-Factory, and with Transformers 4.57, which such tools still use
     FOLDER      an existing virtual environment that has raylaunch with the extras `test`, `examples`,
-                `frameworks` and `train`
+                `frameworks` and `data`
 
 The program prints the table of docs/reference/releases.md row by row, and the output of failures to stderr. A new
 environment takes some gigabytes of a temporary folder (TMPDIR), and is removed before the next one is made. If `uv` is
@@ -97,7 +97,7 @@ def install_and_test(row: Row) -> bool:
         installed, _ = run(f"python{row.python}", "-m", "venv", "--upgrade-deps", folder)
         if installed:
             installed, _ = run(
-                *installer, "-q", *row.requirements, *row.tools, "-e", ".[test,examples,frameworks,train]"
+                *installer, "-q", *row.requirements, *row.tools, "-e", ".[test,examples,frameworks,data]"
             )
         if not installed:
             print_row(row.python, *row.requirements, "can't be installed", "")

@@ -536,8 +536,12 @@ class RunSpec(SharedOptions):
     default_grace_seconds: float = DEFAULT_GRACE_SECONDS
     #: How long a stop waits for a save if `timeouts.stop` is None. `raylaunch cluster --shutdown-timeout` changes it.
     default_save_seconds: float = DEFAULT_SAVE_SECONDS
-    #: Whether the Ray cluster exists for this run or job, so that Ray outlasts any outage that the run outlasts.
+    #: Whether the Ray cluster exists for this run or job.
     has_own_ray: bool = False
+    #: Whether raylaunch has started that cluster, so that Ray outlasts any outage that the run outlasts.
+    has_long_ray_limits: bool = False
+    #: Whether the ranks run a script. Messages then name flags instead of the arguments of `raylaunch.run`.
+    runs_script: bool = False
 
     # The following options are declared again, because their resolved values have narrower types.
     num_workers: tuple[int, int] = field()

@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from tests.helpers.documentation import readme_program
+
 pytestmark = pytest.mark.nightly
 
 PROGRAM = """
@@ -55,3 +57,19 @@ def test_the_run_says_where_its_checkpoints_are(hosts, launcher):
     assert "/tmp/relative were saved on h2" in last_lines[0], output
     assert "/tmp/output/fallback were saved on h2" in last_lines[1], output
     assert output.count("were saved on h2") == 2, output
+
+
+def test_the_readmes_program_needs_no_shared_path(hosts):
+    """As in a job, each host has its own copy of the working directory."""
+    cluster = hosts(2)
+    cluster.start_ray(1, cpus=1)
+    cluster.start_ray(2, cpus=1)
+    project = cluster.shared / "project"
+    project.mkdir()
+    upload = f"import ray; ray.init(runtime_env={{'working_dir': {str(project)!r}}})\n"
+    (project / "train.py").write_text(upload + readme_program("num_workers=2"))
+
+    output = cluster.run(1, [sys.executable, str(project / "train.py")], RAY_ADDRESS=f"{cluster.address(1)}:6379")
+
+    assert "on 2 nodes" in output
+    assert "rank 0: 1.00" in output

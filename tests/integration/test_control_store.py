@@ -12,7 +12,7 @@ import pytest
 
 from raylaunch._internal.core.driver import placement
 from raylaunch.testing.cluster import LocalCluster, sigterm_untouched
-from tests.helpers.harness import eventually, runs
+from tests.helpers.harness import eventually, offline_head, runs
 from tests.helpers.specs import make_spec
 from tests.integration.programs.steps import step_until, wait_for_more_steps
 
@@ -76,3 +76,35 @@ def test_a_closed_session_is_not_started_again(one_node, monkeypatch):
         if not ray.is_initialized():
             with sigterm_untouched():
                 ray.init(address=one_node.address, log_to_driver=False)
+
+
+OWN_RAY_PROGRAM = """
+import logging, pathlib, sys, time
+import psutil, ray, raylaunch
+
+ray.init(address="local", num_cpus=1, include_dashboard=False)
+(store,) = [child for child in psutil.Process().children() if child.name() == "gcs_server"]
+warned = pathlib.Path(sys.argv[1])
+
+def resume_after_the_warning(record):
+    if "has not answered" in record.getMessage():
+        warned.write_text(record.getMessage())
+        store.resume()
+    return True
+
+def train(pid):
+    psutil.Process(pid).suspend()
+    while not warned.exists():
+        time.sleep(0.1)
+
+logging.getLogger("raylaunch").addFilter(resume_after_the_warning)
+raylaunch.run(train, args=(store.pid,), spares=0)
+"""
+
+
+@pytest.mark.nightly
+def test_a_ray_that_the_program_has_started_is_not_promised_the_long_limit(python, tmp_path):
+    driver = python(OWN_RAY_PROGRAM, str(tmp_path / "warning"), **offline_head(tmp_path))
+    _, errors = driver.communicate()
+    assert driver.returncode == 0, errors
+    assert "a minute" in (tmp_path / "warning").read_text()

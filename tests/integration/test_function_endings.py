@@ -137,8 +137,10 @@ def test_an_uncaught_error_shows_the_ranks_traceback_once(one_node, python, logs
 
 
 @pytest.mark.nightly
-def test_a_debugger_without_a_terminal_is_explained(forks):
-    error = error_of(forks, lambda: breakpoint() or time.sleep(0), max_restarts=5)  # noqa: T100
+@pytest.mark.parametrize("isolation", ["actor", "process"])
+def test_a_debugger_without_a_terminal_is_explained(actors, forks, isolation):
+    run = actors if isolation == "actor" else forks
+    error = error_of(run, lambda: breakpoint() or time.sleep(0), max_restarts=5)  # noqa: T100
     assert "terminal" in error.message
     assert error.root_cause.generation == 1
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -21,6 +22,20 @@ KILLING_STEP = """optimizer.step()
             if (context.generation, context.rank, _step) == (1, 1, 50):
                 import signal
                 signal.raise_signal(signal.SIGKILL)"""
+ENDLESS_TEMPLATE = """
+import time
+import raylaunch
+
+def load():
+    return ()
+
+def train(steps, path):
+    with raylaunch.State({"value": 0}, path=path) as state:
+        for step in state.steps(10**9):
+            if step == 1:
+                print("the rank trains", flush=True)
+            time.sleep(0.2)
+"""
 
 
 @pytest.mark.matrix
@@ -83,6 +98,46 @@ def test_the_job_brings_raylaunch_along_and_recovers(python_without_raylaunch, t
     assert job.returncode == 0, job.stdout + job.stderr
     assert "SIGKILL" in job.stdout
     assert ": 1.00" in job.stdout
+
+
+@pytest.mark.nightly
+def test_a_job_that_brings_raylaunch_along_is_inspected_and_stopped(python_without_raylaunch, tmp_path, request):
+    project = tmp_path / "project"
+    project.mkdir()
+    shutil.copy(ROOT / "examples/cluster_job.py", project / "train.py")
+    (project / "training_template.py").write_text(ENDLESS_TEMPLATE)
+    guide = text_of(DOCS / "how-to/clusters.md")
+    (submission,) = re.findall(r"```bash\n(pip wheel[^`]*)\n```", guide)
+    (inspection,) = re.findall(r"```bash\n([^`]*-- raylaunch stacks)\n```", guide)
+    cluster = JobCluster(token=True, python=python_without_raylaunch)
+    request.addfinalizer(cluster.end)
+    environment = {**cluster.environment, "PATH": f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"}
+
+    def shell(commands):
+        commands = commands.replace("http://HEAD:8265", cluster.http).replace("/path/to/raylaunch", str(ROOT))
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        return subprocess.Popen(["bash", "-ec", commands], cwd=project, env=environment, text=True, **pipes)
+
+    def inspect(command):
+        return shell(inspection.replace("stacks", command)).communicate()[0]
+
+    job = shell(f"{submission} --cpu --workers=1 --checkpoints={tmp_path}/checkpoints")
+    assert any("the rank trains" in line for line in job.stdout)
+
+    # Without the job's environment, the subcommands show the real error.
+    (node,) = cluster.rows("nodes")
+    address = f"{node['node_ip']}:{cluster._port}"
+    assert "No module named" in shell(f"RAY_ADDRESS={address} raylaunch stacks").communicate()[0]
+    assert re.search("No module named|the rank trains", shell(f"RAY_ADDRESS={address} raylaunch logs").communicate()[0])
+
+    assert "training_template.py" in inspect("stacks")
+    assert "the rank trains" in inspect("logs")
+    inspect(f"report --output {tmp_path}/report.html")
+    assert (tmp_path / "report.html").exists()
+    inspect("stop")
+    output, _ = job.communicate()
+    assert (job.returncode, "Traceback" in output) == (0, False), output
+    assert list(tmp_path.glob("checkpoints/*/.committed"))
 
 
 @pytest.mark.spec

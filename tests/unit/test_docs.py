@@ -227,3 +227,13 @@ def test_every_field_of_a_status_is_documented() -> None:
 def test_the_guide_raises_rays_limits_as_raylaunch_does() -> None:
     exported = dict(re.findall(r"^export (RAY_\w+)=(\d+)$", (DOCS / "how-to/clusters.md").read_text(), re.MULTILINE))
     assert own_ray.outage_variables(own_ray.outage_seconds(300)).items() <= exported.items()
+
+
+def test_no_message_points_to_a_page_that_an_installation_lacks() -> None:
+    for path in (ROOT / "raylaunch").rglob("*.py"):
+        if "docs/" not in text_of(path):
+            continue
+        nodes = list(ast.walk(ast.parse(text_of(path))))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        texts = [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
+        assert not [text for text in texts if re.search(r"docs/\S+\.md", text)], path

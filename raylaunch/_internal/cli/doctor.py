@@ -84,7 +84,7 @@ _HUNG_ALL_REDUCE_REMEDY = (
 )
 _SOCKETS_REMEDY = (
     "install libibverbs1 and ibverbs-providers (for EFA, aws-ofi-nccl), give a container /dev/infiniband, and unset"
-    " NCCL_IB_DISABLE; see docs/how-to/gpus.md"
+    " NCCL_IB_DISABLE"
 )
 
 

@@ -17,6 +17,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from raylaunch._internal.cli.node_errors import describe_node_error
 from raylaunch._internal.core.coordinator.journal import read_header
 from raylaunch._internal.core.coordinator.journal import replay as replayed_steps
 from raylaunch._internal.core.driver import discovery
@@ -78,11 +79,12 @@ def _find_journal(run: str | None, *, copy_path: str) -> str:
         try:
             _check_access(status.journal, _trusted_owners(status))
         except OSError as error:
+            problem = "it was removed, or it is on another machine"
             if not target.cluster.reads_from_disk:
                 finder.connect(target.cluster.address)
-                _fetch(status, status.journal, copy_path)
+                problem = _fetch(status, status.journal, copy_path)
             if not os.path.exists(copy_path):
-                raise ConfigError(_describe_access_error(status, error)) from None
+                raise ConfigError(_describe_access_error(status, error, problem=problem)) from None
             _fetch(status, summary_path(status.journal), summary_path(copy_path))
             return copy_path
         return status.journal
@@ -112,24 +114,27 @@ def _journal_without_status(run: str | None, lookup_error: Exception) -> str:
     return newest_journal
 
 
-def _describe_access_error(status: RunStatus, error: OSError) -> str:
+def _describe_access_error(status: RunStatus, error: OSError, *, problem: str) -> str:
     location = f"{status.journal} on {status.driver_host}"
     if os.path.lexists(status.journal):
         return f"run {status.run}: {error}. If you trust the journal, give its path: {location}"
-    return f"run {status.run}: its journal was removed, or its node doesn't send it: {location}"
+    return f"run {status.run}: its journal {location} can't be read: {problem}"
 
 
-def _fetch(run: RunStatus, path: str, copy_path: str) -> None:
-    """Copy a file from the driver's node, unless the node or the file is gone."""
+def _fetch(run: RunStatus, path: str, copy_path: str) -> str:
+    """Copy a file from the driver's node. Return why that has failed, or an empty string."""
     import ray
     import ray.exceptions
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     read: Any = ray.remote(_read)
     strategy = NodeAffinitySchedulingStrategy(run.driver_node, soft=False)
-    with contextlib.suppress(ray.exceptions.RayError):
+    try:
         data_ref = read.options(num_cpus=0, max_retries=0, scheduling_strategy=strategy).remote(run, path)
         Path(copy_path).write_bytes(ray.get(data_ref, timeout=NODE_TIMEOUT))
+    except ray.exceptions.RayError as error:
+        return describe_node_error(error)
+    return ""
 
 
 def _read(run: RunStatus, path: str) -> bytes:

@@ -22,6 +22,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch._internal import ray_private
 from raylaunch._internal.cli.clusters import FoundCluster
+from raylaunch._internal.cli.node_errors import describe_node_error
 from raylaunch._internal.cli.runs import RunFinder
 from raylaunch._internal.cli.status import last_event
 from raylaunch._internal.core.coordinator.root_cause import format_ranks
@@ -120,6 +121,7 @@ def show_logs(
         if lines is None:
             lines = SINGLE_RANK_LINES if len(ranks) == 1 else MULTI_RANK_LINES
         reader = _create_reader(target.cluster, status, selection.pattern, log)
+        logged_problem = ""
 
         # Each iteration shows one generation. With `follow`, the output continues across restarts.
         while True:
@@ -129,6 +131,9 @@ def show_logs(
             while True:
                 finished = not follow or status.state in ENDED or status.generation > generation
                 missing = reader.open(generation, missing, lines, prefixed=len(ranks) > 1)
+                if missing and not finished and reader.problem != logged_problem:
+                    logged_problem = reader.problem
+                    log(logged_problem)
                 output = reader.read(ended=finished)
                 for source, data in output:
                     show(source, data)
@@ -144,9 +149,10 @@ def show_logs(
             generation, ranks = LogSelection(selection.ranks, generation + 1).resolve(status)
             lines = None  # Show later generations from their first line.
         if missing:
+            reason = reader.problem or "there was no such rank, its node is gone, or its files were removed"
             raise ConfigError(
-                f"run {status.run}, generation {generation}: no node has output of {format_ranks(sorted(missing))}:"
-                " there was no such rank, its node is gone, or its files were removed"
+                f"run {status.run}, generation {generation}: no node has sent output of"
+                f" {format_ranks(sorted(missing))}: {reason}"
             )
 
 
@@ -188,6 +194,8 @@ class _ClusterLogReader:
     def __init__(self, reader_arguments: tuple[str, str, str, float], log: Callable[[str], None]) -> None:
         self._reader_arguments = reader_arguments
         self._log = log
+        #: Why the logs of some node couldn't be searched, or "".
+        self.problem = ""
         self._readers: dict[str, Any] = {}
         #: The lowest selected rank on each node that has output. It determines the order of the output.
         self._first_ranks: dict[str, int] = {}
@@ -208,11 +216,13 @@ class _ClusterLogReader:
         while ranks and calls:
             answered, _ = ray.wait(list(calls), timeout=max(0.0, deadline - time.monotonic()))
             if not answered:
+                self.problem = f"a node hasn't answered within {NODE_TIMEOUT:g} s"
                 break
             node = calls.pop(answered[0])
             try:
                 local_ranks = ranks & ray.get(answered[0])  # Several nodes may share a file system.
-            except ray.exceptions.RayError:  # The node has died in the meantime.
+            except ray.exceptions.RayError as error:
+                self.problem = describe_node_error(error)
                 self._drop(node)
                 continue
             if local_ranks:
@@ -239,6 +249,9 @@ class _ClusterLogReader:
 
 class LogReader:
     """Reads the output of ranks on one node: in a Ray actor, or in the command's process."""
+
+    #: See `_ClusterLogReader.problem`. This class raises its errors instead.
+    problem = ""
 
     def __init__(self, root: str, run: str, pattern: str, since: float) -> None:
         # The default root is in Ray's session directory, whose path may differ between the nodes.

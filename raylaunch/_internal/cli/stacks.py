@@ -14,6 +14,7 @@ import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raylaunch._internal.cli.node_errors import describe_node_error
 from raylaunch._internal.cli.runs import RunFinder
 from raylaunch._internal.core.coordinator.actor import Status
 from raylaunch._internal.core.coordinator.root_cause import format_ranks
@@ -72,17 +73,17 @@ def collect_stacks(run: str | None, *, as_json: bool) -> str:
 def _ask_nodes(workers_by_node: dict[str, dict[int, Process]]) -> dict[int, Inspection | None]:
     """Return the inspections by rank. Nodes that do not answer in time are left out."""
     task: Any = ray.remote(stacks_here)
-    calls = []
+    calls = {}
     for node, processes in workers_by_node.items():
         strategy = NodeAffinitySchedulingStrategy(node, soft=False)
-        calls.append(task.options(num_cpus=0, max_retries=0, scheduling_strategy=strategy).remote(processes))
-    answered, _ = ray.wait(calls, num_returns=len(calls), timeout=NODE_TIMEOUT) if calls else ([], [])
+        calls[task.options(num_cpus=0, max_retries=0, scheduling_strategy=strategy).remote(processes)] = processes
+    answered, _ = ray.wait(list(calls), num_returns=len(calls), timeout=NODE_TIMEOUT) if calls else ([], [])
     results: dict[int, Inspection | None] = {}
     for call in answered:
         try:
             results.update(ray.get(call))
-        except ray.exceptions.RayError:  # The node has died in the meantime.
-            continue
+        except ray.exceptions.RayError as error:
+            results |= dict.fromkeys(calls[call], Inspection(f"an unknown place: {describe_node_error(error)}"))
     return results
 
 

@@ -160,9 +160,14 @@ def _connection_id() -> tuple[str, str]:
     return context.get_session_name(), context.get_job_id()
 
 
+def is_own_connection() -> bool:
+    """Return whether a run has opened the connection to Ray, rather than the program's own `ray.init`."""
+    return ray.is_initialized() and _connection_id() in _own_connections
+
+
 def close_own_connection() -> None:
     """Disconnect from Ray if a run has opened the connection. A connection that the program has opened stays."""
-    if ray.is_initialized() and _connection_id() in _own_connections:
+    if is_own_connection():
         original_auth_mode = _own_connections.pop(_connection_id())
         ray.shutdown()
         ray_private.set_auth_mode(original_auth_mode)

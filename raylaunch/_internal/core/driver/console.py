@@ -284,10 +284,11 @@ class TracebackFilter:
 
         if source.generation > self._generation_with_repetition:
             self._generation_with_repetition = source.generation
+            author = "its" if source.rank == first_source.rank else f"rank {first_source.rank}'s"
             logger.info(
-                "rank %d has printed the same traceback as rank %d in generation %d (equal tracebacks are hidden)",
+                "rank %d has repeated %s traceback of generation %d (equal tracebacks are hidden)",
                 source.rank,
-                first_source.rank,
+                author,
                 first_source.generation,
             )
         return b"" if tail == first_tail else tail

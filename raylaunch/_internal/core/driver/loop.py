@@ -520,8 +520,8 @@ class DriverLoop:
         return None
 
     def _warn_of_silent_store(self) -> None:
-        limit = "a minute by default (see docs/how-to/clusters.md#outages)"
-        if self._spec.has_own_ray:
+        limit = f"a minute by default. {own_ray.outage_advice()}"
+        if self._spec.has_long_ray_limits:
             limit = f"{own_ray.outage_seconds(self._spec.timeouts.unreachable):.0f} s"
         logger.warning(
             "Ray's control store at %s has not answered for %g s. The ranks keep running, but Ray gives up after %s",

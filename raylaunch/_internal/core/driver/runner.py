@@ -42,7 +42,13 @@ from raylaunch._internal.core.coordinator.journal import Journal, short_name
 from raylaunch._internal.core.coordinator.liveness import raylet_addresses
 from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.driver.caller import Caller, raise_if_cancelled
-from raylaunch._internal.core.driver.connection import connect, fit_private_ray, upload_runtime_env, with_string_paths
+from raylaunch._internal.core.driver.connection import (
+    connect,
+    fit_private_ray,
+    is_own_connection,
+    upload_runtime_env,
+    with_string_paths,
+)
 from raylaunch._internal.core.driver.console_logging import flush_messages
 from raylaunch._internal.core.driver.discovery import raylets
 from raylaunch._internal.core.driver.environment import inheritances, priority_variables, runtime_env_variables
@@ -133,6 +139,8 @@ def execute_run(
         spec,
         job_stop_seconds=ray_private.job_stop_seconds(),
         has_own_ray=has_own_ray,
+        has_long_ray_limits=(has_own_ray and is_own_connection()) or JOB_DIRECTORY in os.environ,
+        runs_script=command is not None and command.entry is not Entry.FUNCTION,
         default_grace_seconds=default_grace_seconds,
         default_save_seconds=float(os.environ.get(JOB_SAVE_SECONDS, save_seconds)),
     )

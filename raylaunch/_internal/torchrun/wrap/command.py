@@ -32,7 +32,10 @@ from raylaunch.errors import ConfigError
 
 #: The user is warned if the command hasn't called torchrun after this many seconds.
 WARNING_SECONDS = 30.0
-_NO_TORCHRUN_YET = "raylaunch wrap: no call of torchrun so far; see docs/reference/torchrun.md#wrapped-commands\n"
+_NO_TORCHRUN_YET = (
+    "raylaunch wrap: no call of torchrun so far. A training that the command starts in another way isn't protected. In"
+    " that case, start the tool's training script with `raylaunch run`\n"
+)
 #: Linux's `si_code` for a signal from the kernel, such as a terminal's SIGINT.
 _SI_KERNEL = 0x80
 

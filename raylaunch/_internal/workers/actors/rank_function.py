@@ -31,6 +31,7 @@ from raylaunch._internal.core.rank.function_rank import FunctionRank
 from raylaunch._internal.core.rank.rank_setup import replace_environ
 from raylaunch._internal.core.system.env import ray_variables
 from raylaunch._internal.core.system.linux import own_process, start_time
+from raylaunch._internal.user_env import is_rays_debugger
 from raylaunch.errors import Ending
 
 
@@ -41,11 +42,19 @@ class WorkerActor(FunctionRank):
         self._ray_log_descriptors = (os.dup(1), os.dup(2))
         self._redirect(startup_log, startup_log)
         _unbuffer_output()
+        # A local Ray passes on the driver's terminal, and reading it from another process group would stop the rank.
+        with open(os.devnull, "rb") as empty_input:
+            os.dup2(empty_input.fileno(), 0)
         config: WorkerConfig = from_pieces(pieces)
 
         # RAY_ADDRESS lets programs that train_fn starts connect to the same cluster.
         cluster_env = {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}
         replace_environ({**ray_variables(os.environ), **cluster_env, **config.worker_env()})
+        # Ray 2.60's default debugger skips a breakpoint without debugpy, and otherwise waits silently for an editor.
+        if "RAY_DEBUG" not in os.environ and is_rays_debugger(
+            "PYTHONBREAKPOINT", os.environ.get("PYTHONBREAKPOINT", "")
+        ):
+            del os.environ["PYTHONBREAKPOINT"]
 
         # Ray 2.60 blocks SIGINT, and its SIGTERM handler aborts the process after 3 s, perhaps during a checkpoint.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])

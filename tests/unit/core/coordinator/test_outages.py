@@ -112,7 +112,7 @@ def test_the_user_learns_if_ray_gives_up_a_node_after_an_outage(refused):
     stay_silent(scenario, range(1 if refused else 40), refused=refused)
     scenario.wait(15)
     scenario.send(e.NodeLost, "b")
-    assert ("clusters.md#outages" in scenario.logged()) != refused
+    assert ("RAY_health_check_timeout_ms=" in scenario.logged()) != refused
 
 
 def test_a_rendezvous_goes_on_if_the_probe_never_ends():

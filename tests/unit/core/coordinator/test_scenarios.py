@@ -614,6 +614,7 @@ def test_half_the_placement_timeout_renews_everything_once():
     finish = scenario.finish
     assert finish.outcome is Outcome.NO_ROOM
     assert "timeouts.placement" in finish.reason
+    assert "--rdzv-conf" not in finish.reason
     assert "node b was lost" in finish.reason
     assert finish.root_cause is not None
 

@@ -91,6 +91,14 @@ def test_a_traceback_of_another_rank_or_generation_is_shown_once():
     assert is_shown(2, 1, "NameError: optimizer")  # A rank may log an exception that it handles.
 
 
+def test_a_rank_that_repeats_its_traceback_is_not_compared_with_itself(caplog):
+    caplog.set_level("INFO", logger="raylaunch")
+    tracebacks = TracebackFilter(lambda source, error: None)
+    for generation in (1, 2):
+        tracebacks.feed(Source(generation, 1, "stderr"), printed("NameError: modle"))
+    assert caplog.text.count("rank 1") == 1
+
+
 def test_the_further_lines_of_a_repeated_message_are_hidden_too():
     tracebacks = TracebackFilter(lambda source, error: None)
     traceback = b'Traceback (most recent call last):\n  File "train.py", line 1\nValueError: NaN\n'

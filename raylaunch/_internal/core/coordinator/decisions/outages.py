@@ -26,6 +26,7 @@ from raylaunch._internal.core.coordinator.decisions import failures, formation, 
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol import events
 from raylaunch._internal.core.protocol.commands import Level
+from raylaunch._internal.core.system.own_ray import outage_advice
 from raylaunch._internal.options import DEFAULT_OUTAGE_SECONDS, LEASE_RETRY_SECONDS, MAX_RETRANSMISSION_SECONDS
 from raylaunch.errors import Ending, EndKind
 
@@ -147,7 +148,7 @@ def _log_wait(state: CoordinatorState, node: Node, event: events.NodeUnreachable
     problem = f"no answer from {hosts} for {event.seconds:.0f} s"
     if event.accepted:
         problem += ", although connections succeed: the host may be frozen, or a cut may have just ended"
-    condition = "" if state.spec.has_own_ray else ", unless Ray gives up first"
+    condition = "" if state.spec.has_long_ray_limits else ", unless Ray gives up first"
     state.log(f"{problem}; waiting for up to {seconds_left:.0f} s more ({_SETTING}){condition}", Level.WARNING)
 
 
@@ -169,8 +170,7 @@ def node_declared_dead(state: CoordinatorState, node_id: str) -> None:
     follows_outage = bool(consequence) or (node.occupied and may_explain_wait(state, math.inf))
     if follows_outage and state.run.first_warning(f"Ray has given up {node_id}"):  # Ray reports each worker too.
         state.log(
-            f"Ray has given up {state.cluster.name_of(node.id)} after an outage.{consequence} To raise Ray's limit,"
-            " see docs/how-to/clusters.md#outages",
+            f"Ray has given up {state.cluster.name_of(node.id)} after an outage.{consequence} {outage_advice()}",
             Level.WARNING,
         )
 
