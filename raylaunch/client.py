@@ -93,10 +93,15 @@ class Client:
             raylaunch keeps its own files there too, and deletes the directory when the node leaves the run.
         earlier_paths: The paths that earlier generations have passed to `announce`.
         interrupted_path: The path of a loop that an earlier generation began and didn't complete, or an empty string.
-        follows_exception: Whether an exception in the program has ended the previous generation.
-        may_save_in_background: Whether that exception was transient, and the run would restart with its nodes' memory
-            if the exception returned. Otherwise, write what exists only in memory to storage before training continues.
-        last_suspect_step: The last step that may have caused a divergence in an earlier generation, or None.
+        follows_exception: Whether the program has raised an exception in an earlier generation, and training has made
+            no progress since. If the exception occurs again, the run may fail and lose its `NodeMemory`. A library
+            should therefore begin by writing a checkpoint of any state that exists only in memory.
+        may_save_in_background: Whether training may continue while that checkpoint is written. This is true if the
+            exception is of a temporary kind, such as `OSError`, and the run and its `NodeMemory` would survive a second
+            occurrence. If false, wait for the checkpoint before training.
+        last_suspect_step: If an earlier generation has found NaN or infinity and announced `DIVERGED`, the last step in
+            which that value may have arisen. Otherwise None. A library can check each step up to this step to find the
+            exact origin.
     """
 
     def __init__(self) -> None:
@@ -117,7 +122,10 @@ class Client:
         return loop is not None and bool(loop.page.stops_run)
 
     def has_saving_loop(self) -> bool:
-        """Return whether a library such as State has begun a loop in this rank. That loop answers the notices."""
+        """Return whether a library such as State has begun a training loop in this rank.
+
+        Such a loop saves the state when a `Notice` arrives, so other code needn't handle notices.
+        """
         loop = self._context._loop
         return loop is not None and bool(loop.page.saves)
 
@@ -130,13 +138,20 @@ class Client:
     def between_steps(self, step: int, total: int | None, *, save: Callable[[], Any], votes: Sequence[int]) -> bool:
         """Act like `Context.between_steps`, but start no all-reduce.
 
-        `votes` is the element-wise maximum of `cast_vote` over all ranks, from this step or the previous step. If
-        `votes` is empty on all ranks, the call makes a blocking all-reduce instead.
+        `Context.between_steps` uses an all-reduce to make all ranks act on a notice at the same step. A library that
+        has its own all-reduce in each step can avoid this second collective. Append the integers from `cast_vote` to
+        the library's tensor, reduce the tensor with `ReduceOp.MAX`, and pass the reduced integers as `votes`.
+
+        The votes may come from this step or the previous step. If `votes` is empty on all ranks, the call makes a
+        blocking all-reduce instead.
         """
         return self._context._between_steps(step, total, save=save, carried=votes)
 
     def plain_shards(self) -> list[str]:
-        """Return the names of the datasets that this rank has asked for, but that have no `ResumableShard`."""
+        """Return the names of this rank's dataset shards that would be read from the beginning after a restart.
+
+        These are the shards from `Context.get_dataset_shard` that haven't been wrapped in a `ResumableShard`.
+        """
         shards = current.shards
         return [] if shards is None else sorted(shards.fetched.keys() - shards.claimed_names)
 
@@ -161,10 +176,13 @@ class Client:
         Args:
             action: What the program has done. A plain loop announces `OPENED`, `BEGAN` and `COMPLETED`, in this order.
             path: The absolute path or URL of the checkpoints. The journal records it, so remove any password.
-            details: `number` identifies a state without a path, counting from 1. `DIVERGED` takes `first_suspect_step`
-                and `last_suspect_step`. `REQUESTED_CLEANUP` takes `missing_levels`, the number of directories to be
-                created, and the regular expression `name_pattern`. A successful run deletes the subdirectories of
-                `path` whose names begin with `_raylaunch` and match that expression.
+            details: Keyword arguments that depend on the action. If the state has no path, pass `number` to identify
+                the state: 1 for the first state that the process creates, and so on. With `DIVERGED`, pass
+                `first_suspect_step` and `last_suspect_step`, the range of steps in which the NaN or infinity may have
+                arisen. With `REQUESTED_CLEANUP`, pass the regular expression `name_pattern`. When the run succeeds, it
+                deletes the subdirectories of `path` whose names begin with `_raylaunch` and match that expression. Also
+                pass `missing_levels`, the number of trailing components of `path` that don't exist yet. The run removes
+                these directories too if they are empty.
 
         Raises:
             ConnectionError: `PAUSED` wasn't delivered, so the run would mistake the pause for its completion.
@@ -231,9 +249,12 @@ class NodeMemory:
         _ask(self._directory, agent_socket.DROP_SNAPSHOTS, list(names), _MEMORY_TIMEOUT)
 
     def set_up_exceeds(self, free_bytes: float) -> bool:
-        """Return whether the node's ranks would need more than `free_bytes` to return to their peak of memory.
+        """Return whether the peak memory use of the node's ranks exceeds their current use by more than `free_bytes`.
 
-        A restart repeats the program's set-up while the files are still kept, so the files must leave that much room.
+        A program may need the most memory during its setup, for example when it builds a model on the CPU and then
+        moves the model to the GPU. A restart repeats the setup while the kept files still occupy memory. Before you
+        fill a file, pass the number of bytes that would remain free. If the result is True, a restart could run out of
+        memory.
         """
         return _ask(self._directory, agent_socket.PEAK_EXCEEDS, free_bytes, _MEMORY_TIMEOUT)
 
@@ -276,9 +297,11 @@ class ResumableShard:
         current.shards.claimed_names.add(self.name)
 
     def omit(self, ids: bytes) -> str:
-        """Split the rows whose ids aren't in a serialized `pyroaring.BitMap64`, and return the key of that split.
+        """Divide the dataset among the ranks again, leaving out some rows, and return a key for this new split.
 
-        One rank calls this method, and sends the key to the other ranks. A negative id counts as `id + 2**64`.
+        The argument is a serialized `pyroaring.BitMap64` with the ids of the rows to leave out. The bitmap holds
+        unsigned integers, so store a negative id as `id + 2**64`. One rank calls this method, and sends the key to the
+        other ranks. Each rank then passes the key to `remainder`.
         """
         return str(current.shards.ask_splitter("omit", self.name, self.id_column, ids))
 
@@ -287,7 +310,10 @@ class ResumableShard:
         return current.shards.ask_splitter("remainder", key, get_context().rank)
 
     def omitted_count(self, key: str) -> int:
-        """Return the number of rows that a split has omitted so far. With repeated ids, it exceeds that of the ids."""
+        """Return the number of rows that the split with this key has left out so far.
+
+        If the result exceeds the number of ids that were passed to `omit`, the dataset contains duplicate ids.
+        """
         return int(current.shards.ask_splitter("omitted_count", key))
 
     def id_type(self) -> Any:
@@ -365,7 +391,7 @@ class CostMeter:
         return f"A restart or a new run would continue from {checkpoint}"
 
     def record_checkpoint_duration(self, seconds: float) -> None:
-        """Record how long a checkpoint took to write. A stop must allow that much time."""
+        """Record how long a checkpoint took to write, so that raylaunch can warn if a stop would allow less time."""
         if self._loop is not None:
             self._loop.stop_warning.checkpoint_seconds = seconds
 
@@ -378,7 +404,10 @@ class CostMeter:
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[None]:
-        """Mark the `with` block as the write of a checkpoint, for which a stop waits even if the ranks seem to hang.
+        """Mark the `with` block as writing a checkpoint.
+
+        Ranks that wait for slow storage can appear hung. If the run is stopped during this block, raylaunch waits for
+        the write instead of treating the ranks as hung.
 
         The block may run in a background thread, but a rank's blocks must not overlap.
         """

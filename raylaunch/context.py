@@ -121,8 +121,8 @@ class Context:
         """Return whether this process still belongs to the current generation of the run.
 
         Call this method before you commit a checkpoint, so that a rank that has been replaced doesn't overwrite the
-        work of its successor. The call queries the coordinator, which takes a few milliseconds. During an outage,
-        the call waits.
+        work of its successor. The call queries the coordinator, the Ray actor that manages the run, which takes a few
+        milliseconds. If the coordinator can't be reached, as during a network outage, the call blocks.
 
         Example:
             Commit a checkpoint by renaming it::
@@ -132,7 +132,8 @@ class Context:
                     os.replace(temporary_path, checkpoint_path)
 
         Returns:
-            False if the generation has been replaced, or if an outage has lasted longer than the run waits.
+            False if the generation has been replaced, or if the coordinator remains unreachable for too long (see
+            `Timeouts.unreachable`). True otherwise.
         """
         return self._is_current()
 
@@ -225,8 +226,12 @@ class Context:
         """Tell raylaunch that training has made progress.
 
         If a program reports its steps, `max_restarts` counts only the failures since the run reached its highest step.
-        Occasional failures then don't exhaust the restarts of a long run. A lower step begins the program's next loop,
-        which counts as progress too. Any rank may call this method, which takes about a microsecond.
+        Occasional failures then don't exhaust the restarts of a long run. Any rank may call this method, which takes
+        about a microsecond.
+
+        A program may have several training loops that each count from zero, such as pretraining and fine-tuning. If a
+        process reports a lower step than in its previous call, raylaunch assumes that the next loop has begun. The
+        steps of that loop count as progress even though their numbers are lower.
 
         Example:
             Report each finished step::

@@ -47,9 +47,11 @@ class RunResult(Sequence[Value_co]):
         recoveries: The cause and the cost of each recovery from a failure.
         costs: The duration of the run, the total cost of its recoveries, and its goodput.
         metrics: The metrics of rank 0's last call of `Context.report` in this run, or an empty dict without a call.
-        history: A dict for each report of rank 0 in this run, with its "step", its "generation" and its metrics. If a
-            restart repeats steps, only their last reports remain. Reports without a step always remain. Beyond about
-            100,000 reports (32 MiB), the most frequent kinds of report are thinned out.
+        history: A dict for each call of `Context.report` on rank 0 in this run, with the keys "step" and "generation"
+            and the reported metrics. If steps are repeated after a restart, their new reports replace their old
+            reports. Reports without a step aren't replaced. When the history exceeds about 100,000 reports (32 MiB),
+            frequent reports, such as the loss of each step, are downsampled to leave room for rare reports, such as
+            validation results.
     """
 
     values: tuple[Value_co, ...]

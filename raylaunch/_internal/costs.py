@@ -58,8 +58,8 @@ class Costs:
         repeated_steps: The number of steps that were repeated after restarts, or None if it is unknown.
         repeated_seconds: The time spent on repeated steps, or None if it is unknown.
         goodput: The fraction of the elapsed time that was spent on new steps, from 0 to 1, or None if it is unknown.
-        outage_seconds: The time between observed steps in which a node with ranks didn't answer. An outage that has
-            caused a restart is a part of `recovery_seconds` instead.
+        outage_seconds: The time during training in which one of the ranks' nodes was unreachable, for example because
+            of a network outage. An outage that has caused a restart is a part of `recovery_seconds` instead.
 
     Example:
         Print a summary after a run::

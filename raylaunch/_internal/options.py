@@ -126,8 +126,9 @@ class Timeouts:
     """
 
     #: How long to wait for the resources of the minimum number of workers. With 0, the run fails unless the resources
-    #: are free. With None, a run waits without a limit while the cluster is large enough but busy. Otherwise it waits
-    #: for 600 s, except that a new run gives up sooner if the cluster is too small and can't grow.
+    #: are free. With None, the limit depends on the cluster. If the cluster is large enough but busy with other jobs,
+    #: the run waits indefinitely. In other cases, the run waits for 600 s, except that a new run gives up sooner if the
+    #: cluster is too small and can't grow.
     placement: float | None = None
     #: How long a worker may take to start its process and import its modules, once its resources are reserved. The same
     #: timeout applies again to loading the training function.
@@ -136,13 +137,20 @@ class Timeouts:
     rendezvous: float = 300.0
     #: How long to wait for additional workers once the minimum number is ready. torchrun waits 30 s.
     last_call: float = 1.0
-    #: The time from a stop, or from SIGTERM to a rank, until SIGKILL. With None, that time is 10 s, but a stop waits up
-    #: to 600 s for ranks that answer notices and have somewhere to save. In a Ray job, a stop waits for
-    #: RAY_JOB_STOP_WAIT_TIME_S if that is longer, and `ray job stop` never waits longer than that variable.
+    #: How long the ranks may take to exit after the run is stopped, or after raylaunch sends them SIGTERM. Ranks that
+    #: remain are then killed with SIGKILL. With None, the limit is 10 s, but a stopped run allows up to 600 s if the
+    #: program can save a checkpoint on request, for example with a `State` that has a `path`.
+    #:
+    #: In a Ray job, a stopped run allows at least the time in Ray's environment variable RAY_JOB_STOP_WAIT_TIME_S.
+    #: `ray job stop` kills the job after that time regardless of this timeout, so increase the variable if saving takes
+    #: longer.
     stop: float | None = None
-    #: How long the run waits for a node that is cut off. The node's ranks then exit, and one second later the run
-    #: treats the node as lost. With None, a run that may restart waits for 50 s, or for 9 s if it is elastic. A run
-    #: that may not restart waits for 300 s, or for 50 s on a cluster that raylaunch hasn't started.
+    #: How long the run waits for a node that can't be reached over the network. The node's ranks then exit, and one
+    #: second later the run treats the node as lost.
+    #:
+    #: With None, the timeout is 50 s, or 9 s for an elastic run, which can continue without the node. With
+    #: `max_restarts=0`, a lost node ends the run, so the default is instead 300 s on a cluster that raylaunch has
+    #: started, and 50 s on other clusters.
     unreachable: float | None = None
     #: A worker is considered failed if it sends no heartbeat for this long, although its node answers.
     unresponsive: float = 300.0

@@ -47,8 +47,10 @@ class ElasticLauncher(RankInfo):
             otherwise. If None, no process group is initialized.
         nnodes: The number of nodes, as 'N' or 'MIN:MAX'.
         rdzv_id: The run's ID. The default, 'none', generates a random ID.
-        rdzv_endpoint: The rendezvous happens in Ray instead. If `nnodes` allows several nodes, an endpoint other than
-            localhost requires RAY_ADDRESS or an open connection to Ray, because each node would otherwise train alone.
+        rdzv_endpoint: Used only to detect a mistake, because the ranks find each other through Ray. If `nnodes` allows
+            several nodes and the endpoint isn't localhost, you must select a Ray cluster with RAY_ADDRESS or
+            `ray.init`. Otherwise, a program that is started on every node, as with torchrun, would train separately on
+            each node.
         rdzv_backend: As in torch, `node_rank` and `master_addr` are read only if the backend is 'static'.
         rdzv_configs: Rendezvous settings in torchrun's format, 'key=value,...'. Only the timeouts have an effect.
         standalone: If True, `nnodes` must be 1. The parameter has no other effect.

@@ -28,8 +28,9 @@ class Loader:
     of an epoch that don't fill a whole step are dropped. The loader of a shard of Ray Data has no length, and its last
     batch of an epoch may be short.
 
-    The State's first loader defines the epochs and the steps. Read further loaders with `endless`, or put them after
-    the first loader in `zip`.
+    If a State has several loaders, the loader that was created first defines the epochs and the steps. To read a second
+    loader alongside the first, either take batches from `second.endless()` inside the loop, or iterate over
+    `zip(first, second)`, in this order.
 
     Example:
         ::
