@@ -150,10 +150,10 @@ class Client:
     def plain_shards(self) -> list[str]:
         """Return the names of this rank's dataset shards that would be read from the beginning after a restart.
 
-        These are the shards from `Context.get_dataset_shard` that haven't been wrapped in a `ResumableShard`.
+        These are the shards from `Context.get_dataset_shard` that could be wrapped in a `ResumableShard`, but aren't.
         """
         shards = current.shards
-        return [] if shards is None else sorted(shards.fetched.keys() - shards.claimed_names)
+        return [] if shards is None else sorted((shards.fetched.keys() & shards.resumable_names) - shards.claimed_names)
 
     def show_message(self, text: str, *, topic: str | None = None) -> bool:
         """Show a message on the driver's console, and return whether the run has accepted the message.
@@ -285,7 +285,7 @@ class ResumableShard:
     def __init__(self, iterator: Any, *, id_column: str) -> None:
         fetched = {} if current.shards is None else current.shards.fetched
         names = [name for name, shard in fetched.items() if shard is iterator]
-        if not names or not current.shards.ask_splitter("claim", names[0]):
+        if not names or names[0] not in current.shards.resumable_names:
             raise ConfigError(
                 f"id_column needs the result of get_dataset_shard, but this {type(iterator).__name__} isn't a shard of"
                 " an evenly split dataset. Pass the dataset to the run or the trainer in `datasets`. A trainer must"
@@ -295,6 +295,7 @@ class ResumableShard:
         self.id_column = id_column
         self.name: str = names[0]
         current.shards.claimed_names.add(self.name)
+        current.shards.ask_splitter("claim", self.name)
 
     def omit(self, ids: bytes) -> str:
         """Divide the dataset among the ranks again, leaving out some rows, and return a key for this new split.

@@ -60,7 +60,6 @@ def test_every_generation_gets_equal_shards(one_node, start, caplog):
         datasets={"train": ray.data.range(101, override_num_blocks=2)},
         num_workers=2,
         max_restarts=1,
-        spares=0,
     ).result()
     (began_at, first), (_, second) = result
     assert result.restarts == 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import threading
 
@@ -12,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 import raylaunch
+from tests.helpers.documentation import DOCS, text_of
 from tests.helpers.harness import cli
 
 pytestmark = [
@@ -190,3 +192,49 @@ def test_unusable_ids_are_refused(one_node, start, tmp_path):
     (messages,) = start(refusals, datasets=datasets, max_restarts=0).result()
     for message, fact in zip(messages, ["float", "string", "same id", "same id", "['id', 'x']"], strict=True):
         assert fact in message
+
+
+@pytest.mark.nightly
+def test_the_guides_ids_resume_beside_an_actor_pool_that_holds_the_last_cpu(one_node, start, tmp_path):
+    import pyarrow.parquet
+    import ray.data
+
+    class Same:
+        def __call__(self, rows):
+            return rows
+
+    def train_twice():
+        with pytest.raises(InterruptedError):
+            train(tmp_path / "state", after_batch=interrupt)
+        return train(tmp_path / "state", after_batch=carry_on)
+
+    ray.data.from_items([{"x": row} for row in range(ROWS)], override_num_blocks=2).write_parquet(f"{tmp_path}/raw")
+    (recipe,) = re.findall(r"```python\n([^`]*class AddIds[^`]*)```", text_of(DOCS / "how-to/ray-data.md"))
+    exec(recipe.replace("s3://bucket", str(tmp_path)), {"__name__": "__main__"})
+    rows = pyarrow.parquet.read_table(tmp_path / "numbered").to_pylist()
+    pool = {"compute": ray.data.ActorPoolStrategy(size=1), "num_cpus": 1}
+    dataset = ray.data.from_items(rows, override_num_blocks=20).map_batches(Same, **pool)
+
+    run = start(train_twice, datasets={"train": dataset}, resources_per_worker={"CPU": 3}, max_restarts=0)
+    assert run.result()[0].unique().tolist() == [1]
+
+
+@pytest.mark.nightly
+def test_each_row_is_trained_once_through_growth(changing_nodes, start, tmp_path):
+    def after_batch(state, epoch, index):
+        if (raylaunch.get_context().generation, index) == (1, 3):
+            (tmp_path / "waiting").touch()
+            raylaunch.client.wait_until(lambda: raylaunch.get_context().poll_notice() is not None)
+
+    run = start(
+        train,
+        args=(tmp_path / "state",),
+        kwargs={"after_batch": after_batch},
+        datasets={"train": numbered_rows()},
+        num_workers=(2, 3),
+        workers_per_node=1,
+        spares=1,
+    )
+    run.wait_until((tmp_path / "waiting").exists, "the first steps")
+    changing_nodes.add_node()
+    assert [counts.unique().tolist() for counts in run.result()] == [[1]] * 3

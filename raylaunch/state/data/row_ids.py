@@ -22,8 +22,8 @@ from raylaunch.client import ResumableShard
 from raylaunch.errors import StateUsageError
 
 ID_ADVICE = (
-    "Give each row its own integer, and store it with the data, as in"
-    ' `dataset.zip(ray.data.range(dataset.count())).write_parquet(path)`, which adds the column "id"'
+    "Number the rows once, for example with a counter in a single actor of `map_batches`, and store these numbers with"
+    " the data"
 )
 
 

@@ -22,6 +22,7 @@ class DatasetShards:
         self._pid = os.getpid()
         self._shards: dict[str, list[Any]] | None = None
         self._splitter: Any = None
+        self.resumable_names: set[str] = set()
         #: The shards that the program has asked for, by dataset name, and the names that a library has claimed.
         self.fetched: dict[str, Any] = {}
         self.claimed_names: set[str] = set()
@@ -39,7 +40,7 @@ class DatasetShards:
 
             # Unpickling the shards needs this slow import. Doing it now overlaps it with the splitter's startup.
             importlib.import_module("ray.data")
-            self._splitter, self._shards = ray.get(self._reference)
+            self._splitter, self._shards, self.resumable_names = ray.get(self._reference)
 
         if name not in self._shards:
             dataset_names = ", ".join(map(repr, self._shards))

@@ -67,13 +67,16 @@ class Splitter:
             if source.is_streaming and name not in self._shards:
                 self._shards[name] = source.split(source.dataset, nodes)
 
-    def split(self, nodes: list[str]) -> tuple[Any, dict[str, list[Any]]]:
-        """Return this actor's handle, and the shards by dataset and rank. `nodes` contains the node of each rank."""
+    def split(self, nodes: list[str]) -> tuple[Any, dict[str, list[Any]], set[str]]:
+        """Return this actor's handle, the shards by dataset and rank, and the datasets that can have a remainder.
+
+        `nodes` contains the node of each rank.
+        """
         self.prepare(nodes, claimed_names=())
         for name, source in self._datasets.items():
             if name not in self._shards:
                 self._shards[name] = source.split(source.dataset, nodes)
-        return self._handle, self._shards
+        return self._handle, self._shards, {name for name, source in self._datasets.items() if source.is_streaming}
 
     def claimed_names(self) -> set[str]:
         return self._claimed_names
@@ -84,11 +87,8 @@ class Splitter:
 
     # -- calls from the ranks, which `raylaunch.client.ResumableShard` describes ---------------------------------------
 
-    def claim(self, name: str) -> bool:
-        """Note that a library resumes a dataset, and return whether that is possible."""
-        if self._datasets[name].is_streaming:
-            self._claimed_names.add(name)
-        return name in self._claimed_names
+    def claim(self, name: str) -> None:
+        self._claimed_names.add(name)
 
     def column_types(self, name: str) -> dict[str, Any]:
         schema = self._datasets[name].dataset.schema()
@@ -115,15 +115,17 @@ class Splitter:
 
     def _add_remainder(self, name: str) -> str:
         from ray.data import TaskPoolStrategy
-        from ray.data.dataset import MaterializedDataset
 
         source = self._datasets[name]
         key = secrets.token_hex(8)
-        options = {}
-        if isinstance(source.dataset, MaterializedDataset):  # The run may have left no CPU for such a dataset.
-            options = {"num_cpus": 0, "compute": TaskPoolStrategy(size=len(self._nodes))}
         dataset = source.dataset.map_batches(
-            omit_trained_rows, fn_args=(self._handle, key), batch_format="pyarrow", batch_size=None, **options
+            omit_trained_rows,
+            fn_args=(self._handle, key),
+            batch_format="pyarrow",
+            batch_size=None,
+            # The workers and the dataset's actor pools may hold all CPUs, so the filter reserves none.
+            num_cpus=0,
+            compute=TaskPoolStrategy(size=len(self._nodes)),
         )
         self._remainders[key] = _Remainder(shards=source.split(dataset, self._nodes))
         return key
