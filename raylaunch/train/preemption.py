@@ -55,7 +55,7 @@ class Preemptions:
         """Return the result of `get_preemption_info`, and whether the ranks exit, given the notice of each rank."""
         # The run would take the exit of a rank that hasn't seen the request for the end of the training.
         all_may_exit = all(notice is not None and notice.should_exit for notice in notices)
-        if all_may_exit and self._info is not None and (self._has_saved or not self._info.preempted_ranks):
+        if all_may_exit and self._has_saved:
             return self._info, True
 
         if notice := max(filter(None, notices), key=lambda notice: notice.number, default=None):

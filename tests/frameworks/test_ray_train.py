@@ -179,7 +179,7 @@ def test_an_unsupported_call_is_refused_without_a_restart(fit):
     with pytest.raises(ray.train.WorkerGroupError, match="validation") as caught:
         fit(
             OURS,
-            lambda: ray.train.report({}, ray.train.Checkpoint("."), validation=True),
+            lambda: ray.train.report({}, ray.train.Checkpoint.from_directory("."), validation=True),
             max_failures=-1,
             num_workers=1,
         )
@@ -188,14 +188,15 @@ def test_an_unsupported_call_is_refused_without_a_restart(fit):
 
 @pytest.mark.nightly
 @pytest.mark.matrix
-def test_datasets_are_split_or_whole_as_under_ray_train(fit, programs, monkeypatch):
+@pytest.mark.parametrize("locality", [True, False])
+def test_datasets_are_split_or_whole_as_under_ray_train(fit, programs, monkeypatch, locality):
     import ray.data
     from ray.train import DataConfig
 
     datasets = {"train": ray.data.range(41), "validation": lambda: ray.data.range(20)}
     # Ray Train applies this setting even to the datasets that exist already.
     monkeypatch.setattr(ray.data.DataContext.get_current().execution_options, "preserve_order", True)
-    config = DataConfig(datasets_to_split=["train"], enable_shard_locality=False)
+    config = DataConfig(datasets_to_split=["train"], enable_shard_locality=locality)
     rays, ours = (
         fit(module, programs.read_datasets, datasets=datasets, dataset_config=config).metrics for module in (RAYS, OURS)
     )

@@ -120,7 +120,7 @@ def test_a_kill_and_a_lost_node_during_an_upload_leave_the_previous_checkpoint(c
 
 
 def train_until_preempted(folder):
-    """Follow Ray's recipe. The function writes no periodic checkpoints."""
+    """Follow Ray's recipe. The function writes no periodic checkpoints, and can save only after an accumulation."""
     import ray.train
 
     if resumed_step() is not None:
@@ -129,7 +129,7 @@ def train_until_preempted(folder):
     for step in range(10**9):
         info = ray.train.get_preemption_info()
         (folder / "training").touch()
-        if info is not None and not has_saved:
+        if info is not None and not has_saved and step % 8 == 0:
             (folder / "nodes").write_text(" ".join(info.preempted_node_ids))
             report(folder, step)
             has_saved = True
