@@ -56,3 +56,40 @@ def test_each_rank_has_its_own_gpus(nodes, tmp_path, num_workers, gpus, options)
     assert set(used_gpus) <= {*nodes["four"].gpus, *nodes["two"].gpus}
     assert len({(node, local_rank) for node, local_rank, _ in ranks}) == num_workers
     assert len({node for node, _, _ in ranks}) == min(2, num_workers)
+
+
+def count_waits_of_steps():
+    """Return how often an ordinary step of State's loader waits for the GPU, with and without a `collate_fn`."""
+    import ray.train
+    import simulated_kernels
+    import torch
+
+    import raylaunch
+
+    waits = []
+    for collate in (None, lambda rows: {"id": torch.tensor(rows["id"])}):
+        with raylaunch.State({"value": 0}, overhead="no_regular_snapshots") as state:
+            shard = ray.train.get_dataset_shard("train")
+            batches = state.loader(shard, global_batch_size=4, id_column="id", collate_fn=collate).endless()
+            counts = []
+            for _ in state.steps(8):
+                assert next(batches)["id"].is_cuda
+                counts.append(simulated_kernels.waits.total())
+        waits.append(counts[-1] - counts[2])
+    assert simulated_kernels.waits.total() > 0, "the counter doesn't work, because a save must fetch the ids"
+    return waits
+
+
+def test_the_ids_of_a_shard_cause_no_wait_for_the_gpu(nodes, tmp_path):
+    import ray.data
+    from ray.train import RunConfig, ScalingConfig
+
+    from raylaunch.train import TorchTrainer
+
+    trainer = TorchTrainer(
+        count_waits_of_steps,
+        datasets={"train": ray.data.range(64, override_num_blocks=1)},
+        scaling_config=ScalingConfig(use_gpu=True, label_selector={"name": "two"}),
+        run_config=RunConfig(storage_path=str(tmp_path)),
+    )
+    assert trainer.fit(spares=0).return_value == [0, 0]
