@@ -155,7 +155,7 @@ def test_another_sitecustomize_still_runs(tmp_path, monkeypatch):
     command = [sys.executable, "-c", "import sys; print(sys.color)"]
     result = subprocess.run([*WRAP, "--", *command], capture_output=True, text=True, check=True)
     assert result.stdout == "red\n"
-    assert "#wrapped-commands" in result.stderr
+    assert "no call of torchrun so far" in result.stderr
     assert len(result.stderr.splitlines()) == 1
 
 
@@ -170,6 +170,6 @@ def test_a_command_without_torchrun_gets_an_early_warning_and_ends_with_wrap(num
         grandchild = int(wrap.stdout.readline())
         warning = wrap.stderr.readline()
         wrap.send_signal(number)
-    assert "#wrapped-commands" in warning
+    assert "no call of torchrun so far" in warning
     assert wrap.returncode == code
     eventually(lambda: not runs(grandchild), "the end of the command")
