@@ -56,7 +56,7 @@ from raylaunch._internal.core.system.linux import free_memory, open_memory_file
 from raylaunch._internal.core.system.own_ray import import_ray
 from raylaunch._internal.options import Options
 from raylaunch._internal.splits import CustomSplit
-from raylaunch.context import get_context
+from raylaunch.context import Notice, get_context
 from raylaunch.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -120,6 +120,13 @@ class Client:
         """Return whether this rank's latest notice ends the whole run. The other ranks may not have the notice yet."""
         loop = self._context._loop
         return loop is not None and bool(loop.page.stops_run)
+
+    def peek_notice(self) -> Notice | None:
+        """Act like `Context.poll_notice`, but don't acknowledge a request to exit.
+
+        If the program returns afterwards, its training counts as complete. Call `poll_notice` before a planned exit.
+        """
+        return self._context._poll_notice(acknowledges=False)
 
     def has_saving_loop(self) -> bool:
         """Return whether a library such as State has begun a training loop in this rank.

@@ -202,6 +202,9 @@ class Context:
                     save_checkpoint()
                     return
         """
+        return self._poll_notice(acknowledges=True)
+
+    def _poll_notice(self, *, acknowledges: bool) -> Notice | None:
         loop = self._loop
         if loop is None:
             return None
@@ -213,8 +216,8 @@ class Context:
             return None
 
         should_exit = bool(page.leaves)
-        if should_exit:
-            page.left = 1  # Acknowledge the request to exit.
+        if should_exit and acknowledges:
+            page.left = 1
         return Notice(
             number=page.notice,
             reason=page.reason.decode(errors="replace"),

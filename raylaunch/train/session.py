@@ -304,9 +304,10 @@ class Session:
 
     def get_preemption_info(self) -> Any:
         """Return Ray Train's `PreemptionInfo` or None, or end the rank for a planned change. See preemption.py."""
-        info, should_exit = self.call_controller("get_preemption_info", self._context.poll_notice())
+        info, should_exit = self.call_controller("get_preemption_info", Client().peek_notice())
         if should_exit and not Client().has_saving_loop():
             self._wait_for_reports()
+            self._context.poll_notice()  # This tells the run that the training is incomplete.
             raise PlannedExit
         return info
 

@@ -1,4 +1,4 @@
-"""Under `raylaunch.train`, uploads run in the background, and a preemption costs no steps."""
+"""Under `raylaunch.train`, uploads run in the background, and the program saves before a preemption."""
 
 from __future__ import annotations
 
@@ -159,3 +159,24 @@ def test_rays_recipe_also_saves_before_a_stop(two_nodes, start_fit, tmp_path):
     cli(two_nodes, "stop", "fit").communicate()
     assert isinstance(future.exception(), raylaunch.RunStoppedError)
     assert len(listed_steps(ray.train.Result.from_path(tmp_path / "run"))) == 1
+
+
+@pytest.mark.nightly
+def test_a_function_that_returns_during_a_preemption_has_finished(changing_nodes, start_fit, tmp_path):
+    import ray.train
+
+    def is_asked_to_exit():
+        notice = raylaunch.client.Client().peek_notice()
+        return notice is not None and notice.should_exit
+
+    def train():
+        if raylaunch.get_context().generation == 1:
+            ray.train.get_preemption_info()
+            (tmp_path / "training").touch()
+            eventually(is_asked_to_exit, "the request to exit")
+        return ray.train.get_preemption_info() is not None
+
+    future = start_fit(train)
+    wait_for(tmp_path / "training")
+    changing_nodes.drain_node(changing_nodes.nodes[1], seconds=600)
+    assert future.result().return_value is True
