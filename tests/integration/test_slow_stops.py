@@ -60,6 +60,11 @@ def after_its_own_loop():
     wait_for("go")
     say("saved")
 
+def deadlocked_after_its_own_loop():
+    raylaunch.get_context().between_steps(0, 1, save=lambda: None)
+    say("validating")
+    time.sleep(1000)
+
 def hung_during_a_stalled_write():
     from raylaunch.state.checkpoints.storage import CheckpointStore
     write = CheckpointStore.write
@@ -159,6 +164,16 @@ def test_a_quiet_save_after_the_programs_own_loop_is_awaited(launch):
     run.signal(signal.SIGTERM)
     finish_after(run, reminders=4)
     assert (run.out / "saved").exists(), run.stderr
+
+
+@pytest.mark.nightly
+def test_a_deadlock_after_the_programs_own_loop_is_awaited_only_until_it_is_found(launch):
+    run = launch("deadlocked_after_its_own_loop")
+    run.signal(signal.SIGTERM)
+    eventually(lambda: "possible hang" in run.stderr, "the warning")
+    reminders = run.stderr.count(REMINDER)
+    run.exit_code()
+    assert run.stderr.count(REMINDER) == reminders
 
 
 @pytest.mark.nightly

@@ -80,6 +80,10 @@ class StepStatistics:
                 return False  # The program may count in other units than its optimizer does.
             if not event.is_beyond(previous_event):
                 return False
+            if not event.is_beyond(replace(previous_event, since=event.since)):
+                # The time since the last reported step mustn't count as useful, because a failure would waste it.
+                self.latest = replace(previous_event, since=event.since)
+                return False
             if event.generation > previous_event.generation:
                 self._close_generation(previous_event)
         self.latest = event

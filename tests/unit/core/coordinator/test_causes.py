@@ -8,6 +8,7 @@ import pytest
 
 from raylaunch._internal.causes import Cause
 from raylaunch._internal.classification import ending_of, watchdog_ending
+from raylaunch._internal.core.coordinator.run import StepStatistics
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import ImportEarly
@@ -98,6 +99,14 @@ def test_two_outages_in_one_reported_epoch_are_no_repetition(optimizer_steps, is
             scenario, ConnectionResetError(), seconds=40, steps=[1], source=e.StepSource.PROGRAM, since=since
         )
     assert (scenario.phase is Phase.DONE) == is_ended
+
+
+def test_the_optimizer_steps_of_an_unfinished_epoch_add_no_useful_time():
+    statistics = StepStatistics()
+    statistics.record(e.StepReached(step=1, generation=1, seconds=3600))
+    totals = statistics.totals()
+    statistics.record(e.StepReached(step=1, generation=1, seconds=6800, since=900))
+    assert (statistics.totals(), statistics.latest.since) == (totals, 900)
 
 
 @pytest.mark.parametrize("seconds", [5, 40])
