@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+from packaging.version import Version
 
 from raylaunch import ConfigError, Timeouts
 from raylaunch._internal.options import Options, check_identifier
@@ -55,6 +56,8 @@ def test_the_local_mode_runs_in_the_driver():
 
     from raylaunch.train import TorchTrainer
 
+    if Version(ray.__version__) >= Version("2.61"):
+        pytest.skip("Ray 2.61 has removed the local mode")
     scaling = ray.train.ScalingConfig(num_workers=0)
     trainer = TorchTrainer(lambda: ray.train.report({"pid": os.getpid()}), scaling_config=scaling)
     assert trainer.fit().metrics == {"pid": os.getpid()}
