@@ -64,6 +64,12 @@ SPOT_CLOUDS = ("aws", "gcp", "azure")
 ELASTIC_OUTAGE_SECONDS = 9.0
 DEFAULT_OUTAGE_SECONDS = 50.0
 LONG_OUTAGE_SECONDS = 300.0
+#: A test compares these values with `own_ray.outage_variables`, which the coordinator can't import.
+OUTAGE_ADVICE = (
+    "To raise Ray's limit, set these variables on all nodes before Ray starts: RAY_health_check_timeout_ms=86000"
+    " RAY_grpc_client_keepalive_timeout_ms=430000 RAY_gcs_rpc_server_reconnect_timeout_s=430"
+    " RAY_subscriber_timeout_ms=430000"
+)
 #: The shortest lease in seconds. A busy node may stall for many seconds, and so may the coordinator.
 MIN_LEASE_SECONDS = 50.0
 #: After its lease has expired, a worker tries for this many seconds more, because it may merely have been suspended.
@@ -548,7 +554,7 @@ class RunSpec(SharedOptions):
     has_own_ray: bool = False
     #: Whether raylaunch has started that cluster, so that Ray outlasts any outage that the run outlasts.
     has_long_ray_limits: bool = False
-    #: Whether the ranks run a script. Messages then name flags instead of the arguments of `raylaunch.run`.
+    #: Whether the ranks run a script. Messages then also name the flags of `raylaunch run`.
     runs_script: bool = False
 
     # The following options are declared again, because their resolved values have narrower types.

@@ -56,9 +56,16 @@ class Scenario:
         versions, latest = spec.pop("versions", {}), spec.pop("latest", ())
         job_stop_seconds = spec.pop("job_stop_seconds", None)
         has_own_ray = spec.pop("has_own_ray", False)
+        runs_script = spec.pop("runs_script", False)
         self.spec = make_spec(num_workers=num_workers, timeouts=timeouts, **{"run_id": "scenario", **spec})
         self.spec = replace(
-            self.spec, versions=versions, latest=latest, job_stop_seconds=job_stop_seconds, has_own_ray=has_own_ray
+            self.spec,
+            versions=versions,
+            latest=latest,
+            job_stop_seconds=job_stop_seconds,
+            has_own_ray=has_own_ray,
+            has_long_ray_limits=has_own_ray,
+            runs_script=runs_script,
         )
         #: Whether the program asks for notices. The driver answers for one that doesn't.
         self.asks = False

@@ -15,7 +15,7 @@ import pytest
 import raylaunch
 from raylaunch import errors
 from raylaunch._internal.core.system import own_ray
-from raylaunch._internal.options import DEFAULT_GRACE_SECONDS, DEFAULT_OUTAGE_SECONDS
+from raylaunch._internal.options import DEFAULT_GRACE_SECONDS, DEFAULT_OUTAGE_SECONDS, OUTAGE_ADVICE
 from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus
 from tests.helpers.documentation import DOCS, ROOT, rows, text_of
 from tests.helpers.specs import make_spec
@@ -227,6 +227,7 @@ def test_every_field_of_a_status_is_documented() -> None:
 def test_the_guide_raises_rays_limits_as_raylaunch_does() -> None:
     exported = dict(re.findall(r"^export (RAY_\w+)=(\d+)$", (DOCS / "how-to/clusters.md").read_text(), re.MULTILINE))
     assert own_ray.outage_variables(own_ray.outage_seconds(300)).items() <= exported.items()
+    assert dict(re.findall(r"(RAY_\w+)=(\d+)", OUTAGE_ADVICE)) == own_ray.outage_variables(own_ray.outage_seconds(None))
 
 
 def test_no_message_points_to_a_page_that_an_installation_lacks() -> None:

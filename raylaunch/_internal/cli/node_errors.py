@@ -10,7 +10,7 @@ def describe_node_error(error: Exception) -> str:
     if _MISSING_PACKAGE in str(error):
         return (
             f"the node can't import raylaunch ({_MISSING_PACKAGE}). If the run's job has brought raylaunch along,"
-            " submit this command with `ray job submit`, and with that job's --working-dir and --runtime-env-json"
+            " submit this command with `ray job submit`, and with that job's working directory and runtime_env"
         )
     last_line = str(error).strip().rpartition("\n")[2]
     return f"{type(error).__name__}: {last_line}"

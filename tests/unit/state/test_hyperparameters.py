@@ -64,7 +64,7 @@ def test_a_schedule_resumes_and_is_extended_only_on_request(tmp_path, caplog, na
     assert said(caplog) == []
 
     if name != "lambda":  # Code isn't compared.
-        with pytest.raises(StateError, match=r'scheduler.*"saved".*"program".*another path'):
+        with pytest.raises(StateError, match=r'scheduler.*another path.*"program".*"saved"'):
             train(path, 16, **options)
     extension = train(path, 16, fails_at=11, hyperparameters="program", **options) + train(path, 16, **options)
     assert extension == train(tmp_path / "16", 16, **options)[8:]

@@ -54,7 +54,7 @@ from raylaunch._internal.core.protocol import commands, events
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.background import Background, restart_after_errors
-from raylaunch._internal.options import MIN_LEASE_SECONDS, Options
+from raylaunch._internal.options import MIN_LEASE_SECONDS, OUTAGE_ADVICE, Options
 from raylaunch.errors import SIGTERM, ConfigError, EndKind, InternalError
 from raylaunch.result import RunResult
 
@@ -520,7 +520,7 @@ class DriverLoop:
         return None
 
     def _warn_of_silent_store(self) -> None:
-        limit = f"a minute by default. {own_ray.outage_advice()}"
+        limit = f"a minute by default. {OUTAGE_ADVICE}"
         if self._spec.has_long_ray_limits:
             limit = f"{own_ray.outage_seconds(self._spec.timeouts.unreachable):.0f} s"
         logger.warning(

@@ -69,12 +69,6 @@ def outage_variables(seconds: float) -> dict[str, str]:
     }
 
 
-def outage_advice() -> str:
-    """Return the sentence that tells the owner of a cluster how to let Ray outlast a long outage."""
-    variables = " ".join(f"{name}={value}" for name, value in outage_variables(outage_seconds(None)).items())
-    return f"To raise Ray's limit, set these variables on all nodes before Ray starts: {variables}"
-
-
 def translate_rocr_mask() -> None:
     """Replace ROCR_VISIBLE_DEVICES, which Slurm sets, by the equivalent masks that Ray reads.
 

@@ -39,7 +39,7 @@ def slow_stop(scenario: Scenario) -> None:
 
 @pytest.mark.parametrize(("name", "waits"), [("placement", no_room), ("start", slow_start), ("stop", slow_stop)])
 def test_an_expired_timeout_can_be_raised_on_the_command_line(name, waits):
-    waits(scenario := Scenario(1, max_restarts=0))
+    waits(scenario := Scenario(1, max_restarts=0, runs_script=True))
     assert scenario.phase is Phase.DONE
     shown = f"{scenario.logged()}\n{scenario.finish.reason}"
     flag = re.findall(rf"timeouts\.{name}\b.*?(--[a-z-]+(?: \w+_timeout)?)", shown)[0]

@@ -504,7 +504,7 @@ def _describe_capacity_timeout(state: CoordinatorState, elapsed: float) -> str:
         advice = "repair the nodes, or correct health_check" if state.spec.health_check else "repair the nodes"
         text += f"all nodes that it has tried are unhealthy ({advice})"
     else:
-        setting = "--rdzv-conf join_timeout" if state.spec.runs_script else "timeouts.placement"
+        setting = "timeouts.placement, --rdzv-conf join_timeout" if state.spec.runs_script else "timeouts.placement"
         text += (
             f"the cluster had no capacity for {state.spec.bounds.min_workers} workers for {elapsed:.0f} s"
             f" ({setting}): {_describe_available_bundles(state)}"

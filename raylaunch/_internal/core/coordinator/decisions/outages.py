@@ -26,8 +26,12 @@ from raylaunch._internal.core.coordinator.decisions import failures, formation, 
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol import events
 from raylaunch._internal.core.protocol.commands import Level
-from raylaunch._internal.core.system.own_ray import outage_advice
-from raylaunch._internal.options import DEFAULT_OUTAGE_SECONDS, LEASE_RETRY_SECONDS, MAX_RETRANSMISSION_SECONDS
+from raylaunch._internal.options import (
+    DEFAULT_OUTAGE_SECONDS,
+    LEASE_RETRY_SECONDS,
+    MAX_RETRANSMISSION_SECONDS,
+    OUTAGE_ADVICE,
+)
 from raylaunch.errors import Ending, EndKind
 
 #: The coordinator waits this much longer than a node that is cut off, because the two sides may notice the outage up
@@ -170,7 +174,7 @@ def node_declared_dead(state: CoordinatorState, node_id: str) -> None:
     follows_outage = bool(consequence) or (node.occupied and may_explain_wait(state, math.inf))
     if follows_outage and state.run.first_warning(f"Ray has given up {node_id}"):  # Ray reports each worker too.
         state.log(
-            f"Ray has given up {state.cluster.name_of(node.id)} after an outage.{consequence} {outage_advice()}",
+            f"Ray has given up {state.cluster.name_of(node.id)} after an outage.{consequence} {OUTAGE_ADVICE}",
             Level.WARNING,
         )
 
