@@ -73,6 +73,7 @@ def test_each_row_is_trained_once_through_a_kill_and_a_lost_node(changing_nodes,
     def after_batch(state, epoch, index):
         context = raylaunch.get_context()
         if (context.generation, context.rank, index) == (1, 1, 5):
+            (tmp_path / "killed").touch()
             os.kill(os.getpid(), signal.SIGKILL)
         if (context.generation, index) == (2, 12):
             wait_in(tmp_path / "waiting")
@@ -86,6 +87,7 @@ def test_each_row_is_trained_once_through_a_kill_and_a_lost_node(changing_nodes,
         workers_per_node=1,
         timeouts=raylaunch.Timeouts(last_call=60),
     )
+    run.wait_until((tmp_path / "killed").exists, "the first generation trains")
     run.wait_until((tmp_path / "waiting").exists, "the second generation trains")
     changing_nodes.kill_node(changing_nodes.nodes[1])
     (counts,) = run.result()
