@@ -43,8 +43,9 @@ STORAGE_VISIBILITY_SECONDS = 10.0
 UPLOAD_PAUSES = (1.0, 2.0)
 #: Rank 0 logs its metrics at most once in this many seconds. Ray Train 2.60 accepts reports at the same rate.
 METRICS_LOG_INTERVAL = 2.0
-#: A rank that has waited this long in a collective call names the missing ranks, in seconds.
-LONG_WAIT_SECONDS = 30.0
+#: A rank that has waited this long in a collective call names the missing ranks, in seconds. Ray Train 2.60 warns
+#: after the same time.
+LONG_WAIT_SECONDS = 60.0
 
 #: `LoggingConfig` applies to this logger.
 logger = logging.getLogger("ray.train")
