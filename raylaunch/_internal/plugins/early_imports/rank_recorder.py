@@ -12,7 +12,7 @@ that the user learns when imports have slowed a restart.
 
 A library keeps the values that it has read in the spare. The user may have edited a `.env` file since then, and may
 expect a restart to notice. So at its first step, a restarted rank compares the variables that its early imports have
-read by name with those of the previous generation. After a difference, the record ends before that import.
+read by name with the previous generation's values. After a difference, the record ends before that import.
 """
 
 from __future__ import annotations
