@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from raylaunch._internal.core.coordinator.cluster_state import WorkerState
@@ -11,6 +13,7 @@ from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch.errors import Ending
 from tests.helpers.scenario import CLOSED, FATAL, NODE_LOST, RAISED, SIGABRT, SIGKILL, Scenario
+from tests.unit.core.coordinator.test_repeated_errors import nan
 from tests.unit.core.coordinator.test_world_sizes import add_bundles, nodes_of_ranks, pending_groups
 
 
@@ -115,6 +118,31 @@ def test_an_error_that_returns_at_the_old_size_ends_the_run():
     scenario.fail(0)
     scenario.wait(5)
     assert scenario.finish.root_cause.ending == RAISED
+
+
+def diverge(scenario: Scenario) -> None:
+    suspect_steps, ending = nan(4, 8)
+    scenario.send(e.StateUsed, scenario.generation, e.StateAction.DIVERGED, **suspect_steps)
+    last_rank = len(scenario.ranks()) - 1
+    scenario.fail(last_rank, replace(ending, error_type="NotFiniteError", message="weight has NaN"))
+
+
+def test_a_nan_that_only_the_new_size_has_had_does_not_end_the_run():
+    scenario = grown()
+    scenario.asks = True
+    # A failure on a draining node doesn't count against the size, so the run tries that size again.
+    scenario.send(e.NodeDraining, "c", "preempted", 60.0)
+    diverge(scenario)
+    add_bundles(scenario, "d")
+    scenario.join()
+    assert nodes_of_ranks(scenario) == "abd"
+
+    diverge(scenario)
+    assert form(scenario) == "ab"
+
+    diverge(scenario)
+    scenario.wait(5)
+    assert "NaN or infinity has returned" in scenario.finish.reason
 
 
 @pytest.mark.parametrize(("seconds", "nodes"), [(1, "ab"), (60, "abc")])
