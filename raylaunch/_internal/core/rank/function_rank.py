@@ -89,8 +89,9 @@ _SECOND_JOIN = "initialize the default process group twice"
 #: pdb quits as soon as it reads the empty stdin of a function's rank.
 _DEBUGGER_ADVICE = (
     "the debugger has quit. Unless you have quit it yourself, the reason is that a function's rank has no terminal."
-    " Breakpoints work in a script under `raylaunch run`. For a function in an actor, pass env={'RAY_DEBUG': 'legacy'}"
-    " and attach with `ray debug`, or pass env={'RAY_DEBUG': '1'} for Ray's debugger in VS Code"
+    " With the default isolation, pass env={'RAY_DEBUG': 'legacy'} and run `ray debug` on the rank's node, or pass"
+    " env={'RAY_DEBUG': '1'} for Ray's debugger in VS Code. Breakpoints also work in a script that `raylaunch run` has"
+    " started in a terminal"
 )
 _SEED_WARNING = (
     "the driver has seeded torch, but train_fn hasn't, and the ranks don't inherit the seed. Each rank draws other"
