@@ -21,6 +21,7 @@ from ray.util.placement_group import placement_group, remove_placement_group
 
 import raylaunch
 from raylaunch import ConfigError, RunStoppedError, Timeouts
+from raylaunch._internal.core.coordinator.actor import coordinated_runs, start_coordinator
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity
 from raylaunch._internal.plugins.status.driver import KEPT_RUNS, _put, forget, published_statuses
 from tests.helpers.drivers import Driver
@@ -131,6 +132,19 @@ def test_a_stop_at_once_waits_for_no_rank(two_nodes, start, tmp_path):
     stopped = run.error()
     assert isinstance(stopped, RunStoppedError)
     assert "raylaunch stop" in str(stopped)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("arguments", [["stop"], ["stop", "starting-run"], ["status"]], ids=" ".join)
+def test_a_run_that_has_no_status_yet_is_named(two_nodes, arguments):
+    """A driver announces the run's id as soon as it has created the coordinator. The first status comes later."""
+    coordinator = start_coordinator("starting-run", Timeouts(), owns_job=True, launch_identity=b"", variables={})
+    try:
+        _, errors = cli(two_nodes, *arguments).communicate()
+    finally:
+        ray.kill(coordinator)
+    eventually(lambda: not coordinated_runs(), "the coordinator is gone")
+    assert "run starting-run has no status yet" in errors
 
 
 @pytest.mark.nightly

@@ -88,8 +88,8 @@ def _status(args: argparse.Namespace) -> int:
     with RunFinder() as finder:
         runs = [finder.find(args.run, ended=True)] if args.run else finder.known()
     statuses = [run.status for run in runs]
-    for problem in finder.cluster_errors:
-        _print_stderr(f"raylaunch status: {problem}")
+    for doubt in finder.doubts:
+        _print_stderr(f"raylaunch status: {doubt}")
 
     if args.json:
         # `encode` alone would omit the fields that an older status lacks: msgspec 0.23 leaves defaults in the class.

@@ -15,7 +15,7 @@ import ray
 import ray.exceptions
 
 from raylaunch._internal.cli.clusters import FoundCluster, address_from_env, connected, ended_clusters, running_clusters
-from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name
+from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name, coordinated_runs
 from raylaunch._internal.core.coordinator.journal import user_name
 from raylaunch._internal.core.driver.discovery import NO_CLUSTER, with_other_users_clusters
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, RunStatus
@@ -48,8 +48,8 @@ class RunFinder(contextlib.ExitStack):
 
     def __init__(self) -> None:
         super().__init__()
-        #: An error message for each cluster that `known` couldn't reach.
-        self.cluster_errors: list[str] = []
+        #: The reasons why `known` may have missed a run, such as a cluster that it couldn't reach.
+        self.doubts: list[str] = []
         self._address = ""
 
     def known(self) -> list[FoundRun]:
@@ -57,13 +57,18 @@ class RunFinder(contextlib.ExitStack):
         env_address = address_from_env()
         clusters = running_clusters()
         runs: list[FoundRun] = []
+        cluster_errors = []
         for cluster in clusters:
             try:
-                on_disk = cluster.reads_from_disk and cluster.address != env_address
-                statuses = cluster.runs_on_disk() if on_disk else self._query_statuses(cluster)
+                if cluster.reads_from_disk and cluster.address != env_address:
+                    statuses = cluster.runs_on_disk()
+                else:
+                    statuses = self._query_statuses(cluster)
+                    self._note_starting_runs(statuses)
                 runs += [FoundRun(status, cluster) for status in statuses]
             except (ConfigError, ConnectionError) as error:
-                self.cluster_errors.append(str(error))
+                cluster_errors.append(str(error))
+        self.doubts += cluster_errors
         if not env_address:
             # `ended_clusters` can't see the processes of other containers, so it may return a cluster that is still
             # running. Skip the runs that were already found above.
@@ -74,9 +79,9 @@ class RunFinder(contextlib.ExitStack):
                     for status in cluster.runs_on_disk()
                     if status.journal not in seen_journals
                 ]
-        if not runs and len(self.cluster_errors) == len(clusters):
-            if self.cluster_errors:
-                raise ConnectionError("; ".join(self.cluster_errors))
+        if not runs and len(cluster_errors) == len(clusters):
+            if cluster_errors:
+                raise ConnectionError("; ".join(cluster_errors))
             message = (
                 f"{NO_CLUSTER}, and none has left a run here: run this command on a node of your cluster. If the run"
                 " was started with RAY_TMPDIR or TMPDIR, set that variable to the same value. For a job of Slurm, use"
@@ -91,7 +96,7 @@ class RunFinder(contextlib.ExitStack):
         try:
             return choose(known, run, ended=ended)
         except ConfigError as error:
-            message = "; ".join([str(error), *self.cluster_errors])
+            message = "; ".join([str(error), *self.doubts])
             if not address_from_env() and not isinstance(error, WhichRunError):
                 message = with_other_users_clusters(message)
             raise type(error)(message) from None
@@ -133,6 +138,11 @@ class RunFinder(contextlib.ExitStack):
     def _query_statuses(self, cluster: FoundCluster) -> list[RunStatus]:
         self.connect(cluster.address)
         return published_statuses()
+
+    def _note_starting_runs(self, statuses: Sequence[RunStatus]) -> None:
+        """Note the runs that have announced their ids, but have no status until Ray has started their coordinators."""
+        for run_id in sorted(coordinated_runs() - {status.run for status in statuses}):
+            self.doubts.append(f"run {run_id} has no status yet, and is probably still starting, so try again shortly")
 
 
 def choose(known: Sequence[FoundRun], run: str | None, *, ended: bool = False) -> FoundRun:
@@ -182,7 +192,7 @@ def stop(run: str | None, *, at_once: bool, log: Callable[[str], None]) -> RunSt
     driver doesn't acknowledge the request within `DRIVER_TIMEOUT`.
     """
     with RunFinder() as finder:
-        target = only_run(finder.known(), finder.cluster_errors) if run is None else finder.find(run)
+        target = only_run(finder.known(), finder.doubts) if run is None else finder.find(run)
         status = target.status
         finder.ask_coordinator(target, "request_stop", at_once=at_once)
         log(f"run {status.run} is being stopped{'' if at_once else '; its ranks may save a checkpoint'}")
@@ -203,11 +213,14 @@ def stop(run: str | None, *, at_once: bool, log: Callable[[str], None]) -> RunSt
         return latest_status
 
 
-def only_run(known: Sequence[FoundRun], cluster_errors: Sequence[str]) -> FoundRun:
+def only_run(known: Sequence[FoundRun], doubts: Sequence[str]) -> FoundRun:
     """Return the run to stop when the user gave no id. Raise `ConfigError` if the choice is in any doubt."""
-    target = choose(known, None)
-    if cluster_errors:
-        doubt = f"there may be more runs ({'; '.join(cluster_errors)})"
+    try:
+        target = choose(known, None)
+    except ConfigError as error:
+        raise type(error)("; ".join([str(error), *doubts])) from None
+    if doubts:
+        doubt = f"there may be more runs ({'; '.join(doubts)})"
     elif target.status.driver_user != user_name():
         doubt = f"the only run belongs to the user {target.status.driver_user!r}"
     else:

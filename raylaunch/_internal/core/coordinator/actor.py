@@ -83,6 +83,16 @@ def actor_name(run_id: str) -> str:
     return f"raylaunch:{run_id}:coordinator"
 
 
+def coordinated_runs() -> set[str]:
+    """Return the ids of the cluster's runs that have a coordinator, including a coordinator that is still starting."""
+    run_ids = set()
+    for actor in ray.util.list_named_actors(all_namespaces=True):
+        run_id = actor["name"].removeprefix("raylaunch:").removesuffix(":coordinator")
+        if actor["name"] == actor_name(run_id):
+            run_ids.add(run_id)
+    return run_ids
+
+
 def group_name(run_id: str, group: int, *, minimum: bool) -> str:
     kind = "minimum" if minimum else "growth"
     return f"raylaunch:{run_id}:{kind}:{group}"

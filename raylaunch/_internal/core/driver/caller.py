@@ -32,7 +32,7 @@ import ray.exceptions
 from ray.util.placement_group import PlacementGroup, placement_group_table
 
 from raylaunch._internal import ray_private
-from raylaunch._internal.core.coordinator.actor import actor_name
+from raylaunch._internal.core.coordinator.actor import coordinated_runs
 from raylaunch._internal.core.driver import discovery, placement
 from raylaunch._internal.core.protocol.commands import Command, RequestBundles, StartWorker
 from raylaunch._internal.core.system.background import log_errors
@@ -304,12 +304,11 @@ def _bundles_claimed_by_others(prefix: str, run_id: str) -> set[int]:
         key: ray_private.get(key, CLAIMS_NAMESPACE) or b""
         for key in ray_private.keys(prefix.encode(), CLAIMS_NAMESPACE)
     }
-    live_actors = {actor["name"] for actor in ray.util.list_named_actors(True)}
-    live_actors.discard(actor_name(run_id))  # A claim with this run's id was left by an earlier run with the same id.
+    other_runs = coordinated_runs() - {run_id}  # A claim with this run's id was left by an earlier run with that id.
 
     claimed_indices = set()
     for key, claiming_run in claims.items():
-        if actor_name(claiming_run.decode()) in live_actors:
+        if claiming_run.decode() in other_runs:
             claimed_indices.add(int(key.removeprefix(prefix.encode())))
         else:
             ray_private.delete(key, CLAIMS_NAMESPACE)

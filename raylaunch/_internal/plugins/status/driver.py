@@ -20,7 +20,7 @@ import ray
 import ray.exceptions
 
 from raylaunch._internal import ray_private
-from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name
+from raylaunch._internal.core.coordinator.actor import NAMESPACE, coordinated_runs
 from raylaunch._internal.core.coordinator.journal import decode, encode, user_name
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.commands import Finish, Outcome
@@ -177,11 +177,11 @@ def forget(run: str) -> None:
 def published_statuses() -> list[RunStatus]:
     """Return the statuses of the cluster's active and recently ended runs, oldest first."""
     entries = [_read_status(key) for key in ray_private.keys(_KEY_PREFIX, NAMESPACE)]
-    actor_names = {actor["name"] for actor in ray.util.list_named_actors(all_namespaces=True)}
+    live_runs = coordinated_runs()
     return reconcile_statuses(
         [status for status in entries if status is not None],
         # A coordinator actor dies with its driver.
-        has_driver=lambda status: actor_name(status.run) in actor_names,
+        has_driver=lambda status: status.run in live_runs,
         reread=lambda run: _read_status(_status_key(run)),
     )
 
