@@ -11,7 +11,7 @@ import signal
 import pytest
 
 from raylaunch._internal.core.driver import placement
-from raylaunch.testing.cluster import LocalCluster, sigterm_untouched
+from raylaunch.testing.cluster import LocalCluster
 from tests.helpers.harness import eventually, offline_head, runs
 from tests.helpers.specs import make_spec
 from tests.integration.programs.steps import step_until, wait_for_more_steps
@@ -73,9 +73,7 @@ def test_a_closed_session_is_not_started_again(one_node, monkeypatch):
             placement.survey(make_spec())
         assert not ray.is_initialized()
     finally:
-        if not ray.is_initialized():
-            with sigterm_untouched():
-                ray.init(address=one_node.address, log_to_driver=False)
+        one_node.connect()
 
 
 OWN_RAY_PROGRAM = """

@@ -21,6 +21,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import raylaunch
 from raylaunch._internal.core.driver.runner import program_arguments
+from raylaunch._internal.core.system import temporary_env
 from tests.helpers.harness import CONDA, nothing_is_left
 
 #: A node with 4 CPUs and 4 GPUs, and one with 2 CPUs and 2 GPUs; lives until its stdin is closed.
@@ -43,7 +44,9 @@ def two_nodes():
         [*clean, sys.executable, "-c", CLUSTER], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
         words = next(line.split() for line in process.stdout if line.startswith("cluster "))
-        ray.init(address=words[1], log_to_driver=False)
+        # Ray 2.60's `init` sets this variable, which would redirect the breakpoints of later tests.
+        with temporary_env.environment({"PYTHONBREAKPOINT": os.environ.get("PYTHONBREAKPOINT")}):
+            ray.init(address=words[1], log_to_driver=False)
         yield SimpleNamespace(address=words[1], nodes=words[2:])
         ray.shutdown()
         process.stdin.close()
