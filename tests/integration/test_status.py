@@ -137,7 +137,7 @@ def test_a_stop_at_once_waits_for_no_rank(two_nodes, start, tmp_path):
 @pytest.mark.nightly
 @pytest.mark.parametrize("arguments", [["stop"], ["stop", "starting-run"], ["status"]], ids=" ".join)
 def test_a_run_that_has_no_status_yet_is_named(two_nodes, arguments):
-    """A driver announces the run's id as soon as it has created the coordinator. The first status comes later."""
+    """A driver advises `raylaunch status` as soon as it has created the coordinator. The first status comes later."""
     coordinator = start_coordinator("starting-run", Timeouts(), owns_job=True, launch_identity=b"", variables={})
     try:
         _, errors = cli(two_nodes, *arguments).communicate()
