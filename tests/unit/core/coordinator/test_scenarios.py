@@ -112,6 +112,19 @@ def test_last_call_waits_for_slots_above_the_minimum():
     assert scenario.coordinator.generation.world_size == 2
 
 
+@pytest.mark.parametrize(("last_call", "delay", "world_size"), [(1, 9, 2), (1, 11, 1), (0, 0.1, 1)])
+def test_a_launch_waits_for_a_node_whose_worker_starts_later(last_call: float, delay: float, world_size: int):
+    """The first worker is ready at once, because its forkserver has started before the run."""
+    scenario = Scenario((1, 2), timeouts={"last_call": last_call})
+    scenario.place(1, "a")
+    scenario.place(2, "b")
+    fast_worker, slow_worker = scenario.due()
+    scenario.start(fast_worker)
+    scenario.wait(delay)
+    scenario.start(slow_worker)
+    assert (scenario.generation, scenario.coordinator.generation.world_size) == (1, world_size)
+
+
 def test_all_slots_ready_needs_no_last_call():
     scenario = Scenario((2, 3))
     scenario.place(1, "a", "b")

@@ -10,8 +10,9 @@ stops too early, the run needs another restart to add the stragglers. If it stop
 
 2. They reach the minimum size. Workers that are still starting get a *last call*, after which the generation forms
    without them. The last call normally lasts for `timeouts.last_call`. If reaching the minimum took longer than that,
-   the last call lasts equally long, because a slow file system delays all workers alike. Only the first generation
-   also waits for bundles that Ray hasn't placed yet. Later generations add such bundles by growing (see `scaling.py`).
+   the last call lasts equally long, because a slow file system delays all workers alike. The first generation gives
+   its workers at least `FIRST_START_SECONDS`, and also waits for bundles that Ray hasn't placed yet. Later generations
+   add such bundles by growing (see `scaling.py`).
 
 3. They don't reach the minimum size. The rendezvous waits, and periodically logs the reason. If enough bundles are
    placed but their workers aren't ready, `timeouts.start` applies, after which the slow workers are replaced. If too
@@ -71,6 +72,9 @@ MAX_RENEWAL_PAUSE_SECONDS = 2.5
 MAX_LISTED_NODES = 8
 #: The first workers may take this many seconds to start and join without a message, because imports are slow.
 QUIET_LAUNCH_SECONDS = 15.0
+#: The first generation waits at least this long for workers that are starting. Agents and forkservers start before the
+#: rendezvous, so a fast first worker says nothing about the other nodes. The value is chosen, not measured.
+FIRST_START_SECONDS = 10.0
 
 
 class CapacityTimeoutError(Exception):
@@ -252,6 +256,8 @@ def _form_after_last_call(state: CoordinatorState, usable_count: int) -> None:
     else:
         seconds_to_minimum = minimum_ready_at - rendezvous.began_at
         deadline = minimum_ready_at + max(timeouts.last_call, seconds_to_minimum)
+        if state.generation.number == 0 and timeouts.last_call > 0:
+            deadline = max(deadline, rendezvous.began_at + FIRST_START_SECONDS)
     if state.generation.number == 0 and state.cluster.growth_pending > 0:
         deadline = max(deadline, rendezvous.growth_requested_at + timeouts.last_call)
 
