@@ -89,7 +89,7 @@ test: $(READY)  ## the unit tests, and the integration tests of the specificatio
 test-integration: $(READY)  ## the other tests on a local cluster: each kind of failure once
 	$(PYTEST) -m "integration and not spec and not frameworks and $(TIER)"
 
-test-all:  ## both tiers of all tests, and the examples: needs root and gcc, about two hours on 2 cores
+test-all:  ## both tiers of all tests, and the examples: needs root and gcc, over three hours on 2 cores
 	$(MAKE) --keep-going NIGHTLY=1 test test-integration test-dist test-hosts test-slurm test-cuda test-beside-gpus demo examples test-frameworks
 	$(BIN)/python -m benchmarks.scale --nodes 10 --json
 

@@ -12,7 +12,7 @@ permissions:
 jobs:
   test-all:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 350
     env:
       PIP_NO_CACHE_DIR: "1"
     steps:
