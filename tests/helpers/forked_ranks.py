@@ -48,6 +48,8 @@ PRELOAD = [
     "tests.helpers.trainings",
     "tests.helpers.forked_ranks",
 ]
+#: Gloo's errors for a peer that has died.
+LOST_PEER = ("Connection closed by peer", "Connection reset by peer", "Broken pipe")
 
 
 class Node(socketserver.ThreadingUnixStreamServer):
@@ -117,7 +119,8 @@ class Cluster:
     ) -> list[Any]:
         """Run a generation: "aab" has two ranks on one node, and one on another. When a rank dies, all are killed.
 
-        Returns each rank's value or exception; None for a killed one.
+        Return each rank's value or exception, or None for a killed rank. A rank may notice the death of its peer just
+        before its own kill. Its result is then None too, so that the results don't depend on which happens first.
         """
         self.generation, self.messages = self.generation + 1, []
         inherited_fields = self._inherited_fields()
@@ -193,6 +196,8 @@ def _rank(env: dict[str, str], store: Path, call: bytes) -> None:
         dist.barrier()
     except Exception as error:
         traceback.print_exc()
+        if any(phrase in str(error) for phrase in LOST_PEER):
+            os._exit(1)
         result = error
     unfinished = store.with_suffix(f".{env['RANK']}.part")
     unfinished.write_bytes(cloudpickle.dumps(result))
