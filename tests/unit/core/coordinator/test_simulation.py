@@ -204,6 +204,8 @@ def test_no_further_schedule_breaks_the_coordinator():
         (1798846116025999, draw(1798846116025999).faults),
         # the witness expected a charge after a failed growth, although the node began to drain (and another was lost)
         (1798883464006112, draw(1798883464006112).faults),
+        # the simulator expected a run with STRICT_PACK to leave a silent node during a backoff of 24 s
+        (1798936100047305, draw(1798936100047305).faults),
     ],
 )
 def test_schedules_that_once_broke_it(seed: int, faults: tuple[Fault, ...]):
