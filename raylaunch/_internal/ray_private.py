@@ -22,6 +22,7 @@ import socket
 import subprocess
 import tempfile
 import time
+import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
@@ -40,6 +41,8 @@ UNFORWARDED_LINE_PREFIX = ":task_name:"
 PROGRESS_BAR_UPDATE = re.compile(rb'\{"__magic_token__": "__ray_tqdm_magic_token__".*\n')
 #: How long a new raylet and its agent for runtime environments may take to start, in seconds.
 RAYLET_START_TIMEOUT = 150.0
+#: The fixed ports for the metrics of Ray 2.60's autoscaler and dashboard. Linux may also hand them out as free ports.
+_FIXED_METRICS_PORTS = (44217, 44227)
 #: The exceptions that indicate that a private API was removed, or has changed its signature or its result.
 _API_CHANGE_ERRORS = (ImportError, AttributeError, TypeError, KeyError)
 
@@ -495,6 +498,9 @@ def supervise_raylet_start() -> contextlib.AbstractContextManager[None]:
             try:
                 with _tolerate_api_change(feature):
                     _wait_for_raylet(node)
+                    # The dashboard's agent binds its ports later, and the raylet exits if another program has one.
+                    (raylet,) = raylets_of(node)
+                    weakref.finalize(raylet, reservations.pop_all().close)
             except ConnectionError:
                 node.kill_all_processes(check_alive=False, allow_graceful=False)
                 raise
@@ -514,11 +520,19 @@ def _preset_agent_ports(node: Any, reservations: contextlib.ExitStack) -> None:
     # Only a dashboard needs this service. Ray's minimal installation also marks it as absent with the port -1.
     persist_port(node.get_session_dir_path(), node.node_id, "dashboard_agent_listen_port", -1)
     for name in ("runtime_env_agent_port", "metrics_agent_port", "metrics_export_port"):
+        setattr(node._ray_params, name, getattr(node._ray_params, name) or _reserve_port(reservations))
+
+
+def _reserve_port(reservations: contextlib.ExitStack) -> int:
+    """Return a free port for one of Ray's agents, and keep the port reserved until `reservations` is closed."""
+    while True:
         # Linux gives a bound port to no other program, but an agent can share it, because it sets the same option.
         reservation = reservations.enter_context(socket.socket())
         reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reservation.bind(("", 0))
-        setattr(node._ray_params, name, getattr(node._ray_params, name) or reservation.getsockname()[1])
+        port: int = reservation.getsockname()[1]
+        if port not in _FIXED_METRICS_PORTS:
+            return port
 
 
 def _wait_for_raylet(node: Any) -> None:

@@ -146,8 +146,40 @@ if os.environ.get("AGENT_TROUBLE") == "delay" and ("agent/main.py" in program or
 """
 
 
-def test_a_start_waits_for_slow_agents_but_not_for_a_dead_raylet(tmp_path):
-    (tmp_path / "sitecustomize.py").write_text(TROUBLED_AGENTS)
-    paths = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
+def run_with_sitecustomize(program: str, *, sitecustomize: str, folder: Path) -> None:
+    (folder / "sitecustomize.py").write_text(sitecustomize)
+    paths = os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
     environ = {**os.environ, "PYTHONPATH": paths, "RAY_ADDRESS": "local"}
-    subprocess.run([sys.executable, "-c", TROUBLED_STARTS], env=environ, check=True, timeout=2 * LONGEST)
+    subprocess.run([sys.executable, "-c", program], env=environ, check=True, timeout=2 * LONGEST)
+
+
+def test_a_start_waits_for_slow_agents_but_not_for_a_dead_raylet(tmp_path):
+    run_with_sitecustomize(TROUBLED_STARTS, sitecustomize=TROUBLED_AGENTS, folder=tmp_path)
+
+
+RESERVED_PORTS = """
+import gc, psutil, pytest, re, socket
+from raylaunch.testing import LocalCluster
+
+def bind(port):
+    with socket.socket() as other_program:
+        other_program.bind(("", port))
+
+with LocalCluster():
+    commands = [" ".join(child.cmdline()) for child in psutil.Process().children()]
+    (port,) = {int(port) for port in re.findall(r"--metrics-export-port=(\\d+)", " ".join(commands))}
+    with pytest.raises(OSError, match="in use"):
+        bind(port)
+gc.collect()
+bind(port)
+"""
+#: A sitecustomize, with which the dashboard's agent never gets as far as binding its ports.
+STUCK_AGENT = """
+import signal, sys
+if "dashboard/agent.py" in " ".join(sys.orig_argv[:3]):
+    signal.pause()
+"""
+
+
+def test_the_port_of_a_late_agent_stays_reserved_until_its_node_has_ended(tmp_path):
+    run_with_sitecustomize(RESERVED_PORTS, sitecustomize=STUCK_AGENT, folder=tmp_path)
