@@ -38,6 +38,7 @@ from raylaunch._internal.core.protocol.events import StateAction, StateUsed
 from raylaunch._internal.core.rank import seeds
 from raylaunch._internal.core.system.env import rank_env
 from raylaunch._internal.plugins.snapshots.agent import SnapshotHolder
+from raylaunch.errors import RaylaunchError
 
 PRELOAD = [
     "torch._dynamo",
@@ -196,7 +197,8 @@ def _rank(env: dict[str, str], store: Path, call: bytes) -> None:
         dist.barrier()
     except Exception as error:
         traceback.print_exc()
-        if any(phrase in str(error) for phrase in LOST_PEER):
+        mentions_lost_peer = any(phrase in str(error) for phrase in LOST_PEER)
+        if mentions_lost_peer and not isinstance(error, RaylaunchError):
             os._exit(1)
         result = error
     unfinished = store.with_suffix(f".{env['RANK']}.part")
