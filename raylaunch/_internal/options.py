@@ -142,7 +142,7 @@ class Timeouts:
     #: How long the ranks may take to join the process group. Later waits in that group are limited by `collective`.
     rendezvous: float = 300.0
     #: How long to wait for additional workers once the minimum number is ready. torchrun waits 30 s. Unless the
-    #: value is 0, a launch also gives workers that are already starting at least 10 s.
+    #: value is 0, a run also waits during its first 10 s for workers that are already starting.
     last_call: float = 1.0
     #: How long the ranks may take to exit after the run is stopped, or after raylaunch sends them SIGTERM. Ranks that
     #: remain are then killed with SIGKILL. With None, the limit is 10 s, but a stopped run allows up to 600 s if the

@@ -125,6 +125,16 @@ def test_a_launch_waits_for_a_node_whose_worker_starts_later(last_call: float, d
     assert (scenario.generation, scenario.coordinator.generation.world_size) == (1, world_size)
 
 
+def test_a_launch_gives_no_extra_time_to_a_worker_that_it_could_not_use():
+    scenario = Scenario((2, 4), world_sizes=(2, 4), timeouts={"last_call": 1})
+    scenario.place(1, "a", "a")
+    scenario.place(2, "b")
+    for worker in scenario.due()[:2]:
+        scenario.start(worker)
+    scenario.wait(2)
+    assert scenario.generation == 1
+
+
 def test_all_slots_ready_needs_no_last_call():
     scenario = Scenario((2, 3))
     scenario.place(1, "a", "b")

@@ -72,7 +72,7 @@ MAX_RENEWAL_PAUSE_SECONDS = 2.5
 MAX_LISTED_NODES = 8
 #: The first workers may take this many seconds to start and join without a message, because imports are slow.
 QUIET_LAUNCH_SECONDS = 15.0
-#: The first generation waits at least this long for workers that are starting. Agents and forkservers start before the
+#: The first rendezvous lasts at least this long if workers are still starting. Agents and forkservers start before the
 #: rendezvous, so a fast first worker says nothing about the other nodes. The value is chosen, not measured.
 FIRST_START_SECONDS = 10.0
 
@@ -256,7 +256,8 @@ def _form_after_last_call(state: CoordinatorState, usable_count: int) -> None:
     else:
         seconds_to_minimum = minimum_ready_at - rendezvous.began_at
         deadline = minimum_ready_at + max(timeouts.last_call, seconds_to_minimum)
-        if state.generation.number == 0 and timeouts.last_call > 0:
+        could_be_larger = state.fitting_units(available_bundle_count(state)) > state.fitting_units(usable_count)
+        if state.generation.number == 0 and timeouts.last_call > 0 and could_be_larger:
             deadline = max(deadline, rendezvous.began_at + FIRST_START_SECONDS)
     if state.generation.number == 0 and state.cluster.growth_pending > 0:
         deadline = max(deadline, rendezvous.growth_requested_at + timeouts.last_call)
