@@ -80,7 +80,7 @@ def test_torchs_own_config_asks_for_the_same():
     assert asked.run_id == "job"
     assert asked.max_restarts == 3  # LaunchConfig's default, not the command's
     assert asked.options.timeouts.placement is None  # the timeout in rdzv_configs is torch's own
-    assert asked.options.timeouts.stop == 30
+    assert asked.options.timeouts.stop == getattr(theirs, "shutdown_timeout", None)  # torch 2.9 lacks the field
     assert asked.options.log_dir is None  # torch makes its own folder where none is named; that one is not used
     assert asked.signals == (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 
