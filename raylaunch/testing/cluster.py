@@ -68,6 +68,9 @@ STATUS_TIMEOUT = 30.0
 DISCONNECT_TIMEOUT = 10.0
 #: How long Ray may take to release the resources of processes that have exited, in seconds.
 RELEASE_TIMEOUT = 5.0
+#: Every node that this process has started. Ray 2.61 keeps an ended node only in a handler of `atexit`. Since Python
+#: 3.13, the forks of `multiprocessing` clear these handlers, and a fork can crash if it finalizes a node's connection.
+_started_nodes: list[Any] = []
 
 
 class LocalCluster:
@@ -284,6 +287,7 @@ class LocalCluster:
             node = self._cluster.add_node(num_cpus=cpus, num_gpus=gpus, env_vars=variables, **options)
         self._gpus_by_node[node.node_id] = () if variables.get(FAKE_GPUS) else device_order(variables)[:gpus]
         self.nodes.append(node)
+        _started_nodes.append(node)
         self._nodes_changed = True
         return node
 
