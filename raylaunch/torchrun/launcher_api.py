@@ -59,6 +59,8 @@ logger = logging.getLogger("raylaunch")
 #: In torch 2.13, `LaunchConfig` adds this item to `rdzv_configs` by default. It is ignored, because it isn't a choice
 #: of the user.
 _DEFAULT_RDZV_TIMEOUT = ("timeout", 900)
+#: In torch 2.13, `LaunchConfig` replaces a `shutdown_timeout` of None by this number of seconds.
+_DEFAULT_SHUTDOWN_TIMEOUT = 30
 #: torch's failure records require a rank. This value is used for a worker that failed before it was assigned a rank.
 _NO_RANK = -1
 
@@ -323,7 +325,8 @@ def _log_settings(config: torch_api.LaunchConfig) -> Logs:
 
 def _timeouts(config: torch_api.LaunchConfig) -> Timeouts:
     shutdown_timeout = _field_value(config, "shutdown_timeout")
-    is_default = shutdown_timeout == getattr(config, "_default_shutdown_timeout", None)
+    # torch's own class doesn't record whether the user has set the field. In doubt, the save gets the longer time.
+    is_default = shutdown_timeout == getattr(config, "_default_shutdown_timeout", _DEFAULT_SHUTDOWN_TIMEOUT)
     stop_timeout = shutdown_seconds(None if is_default else shutdown_timeout, os.environ)
     rdzv_configs = dict(item for item in config.rdzv_configs.items() if item != _DEFAULT_RDZV_TIMEOUT)
     unreachable_timeout = _field_value(config, "unreachable_timeout")

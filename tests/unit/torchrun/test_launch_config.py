@@ -73,6 +73,17 @@ def test_the_default_config_leaves_time_for_a_save():
     assert plan_from_config(config(), train, ()).options.timeouts.stop is None
 
 
+def test_a_shutdown_timeout_that_the_user_has_chosen_is_kept(monkeypatch):
+    assert plan_from_config(config(shutdown_timeout=30), train, ()).options.timeouts.stop == 30
+
+    monkeypatch.setenv("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "30")
+    theirs = torch_api.LaunchConfig(min_nodes=1, max_nodes=1, nproc_per_node=1)
+    assert plan_from_config(theirs, train, ()).options.timeouts.stop == 30
+
+    theirs.shutdown_timeout = 45
+    assert plan_from_config(theirs, train, ()).options.timeouts.stop == 45
+
+
 def test_torchs_own_config_asks_for_the_same():
     theirs = torch_api.LaunchConfig(min_nodes=2, max_nodes=4, nproc_per_node=8, run_id="job", rdzv_backend="etcd")
     asked = plan_from_config(theirs, train, ())
@@ -80,7 +91,7 @@ def test_torchs_own_config_asks_for_the_same():
     assert asked.run_id == "job"
     assert asked.max_restarts == 3  # LaunchConfig's default, not the command's
     assert asked.options.timeouts.placement is None  # the timeout in rdzv_configs is torch's own
-    assert asked.options.timeouts.stop == getattr(theirs, "shutdown_timeout", None)  # torch 2.9 lacks the field
+    assert asked.options.timeouts.stop is None  # torch's default doesn't limit a save
     assert asked.options.log_dir is None  # torch makes its own folder where none is named; that one is not used
     assert asked.signals == (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 
