@@ -217,7 +217,7 @@ def test_sigterm_to_all_launchers_waits_for_a_slow_save(hosts, tmp_path, line):
         signal_launcher(machines, host, signal.SIGTERM)
 
     for _ in range(4):  # The fourth reminder comes after 45 s, which is longer than all grace periods.
-        assert any("second Ctrl-C" in message for message in head.stdout)
+        assert any("raylaunch stop --now" in message for message in head.stdout)
     (tmp_path / "go").touch()
 
     codes, outputs = zip(*map(finish, (head, follower)), strict=True)

@@ -87,7 +87,7 @@ if RANK:
 else:
     raylaunch.run(train, num_workers=1, spares=0)
 """
-REMINDER = "second Ctrl-C"
+REMINDER = "raylaunch stop --now"
 
 
 @pytest.fixture

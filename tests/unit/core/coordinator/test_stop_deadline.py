@@ -45,7 +45,7 @@ def assert_ends_after(scenario: Scenario, seconds: float) -> None:
 @pytest.mark.parametrize(("timeout", "seconds"), [(None, 600), (10, 10), (900, 900)])
 def test_ranks_that_can_save_get_ten_minutes_or_the_users_timeout(timeout, seconds):
     scenario = stop(training(timeouts={"stop": timeout}))
-    assert "second Ctrl-C" in scenario.logged()
+    assert "raylaunch stop --now" in scenario.logged()
     assert [notice.seconds for notice in scenario.all(c.Notify)] == [seconds]
     assert_ends_after(scenario, seconds)
     assert f"timeouts.stop={seconds} " in scenario.logged()

@@ -104,7 +104,7 @@ def update_stop_deadline(state: CoordinatorState, busy_workers: list[Worker]) ->
     if run.save_reminder_at <= state.now:
         run.save_reminder_at = state.now + SAVE_REMINDER_INTERVAL
         state.log(
-            f"waiting for {awaited}. A second Ctrl-C or `raylaunch stop --now` quits without saving", Level.WARNING
+            f"waiting for {awaited}. To quit without saving, press Ctrl-C or run `raylaunch stop --now`", Level.WARNING
         )
     state.output.wake_at(run.save_reminder_at)
 
