@@ -115,10 +115,15 @@ def finish_after(run: CommandLine, *, reminders: int) -> None:
     assert "killing" not in run.stderr
 
 
-def test_ctrl_c_during_a_validation_saves(launch):
+def test_ctrl_c_during_a_validation_saves_despite_a_later_stop_command(launch, one_node):
     run = launch("with_state")
     os.killpg(run.process.pid, signal.SIGINT)
-    finish_after(run, reminders=2)
+    eventually(lambda: REMINDER in run.stderr, "the stop")
+    stop = cli(one_node, "stop")
+    assert "is being stopped" in stop.stdout.readline()
+    finish_after(run, reminders=run.stderr.count(REMINDER) + 1)
+    stop.communicate()
+    assert stop.returncode == 0
     assert raylaunch.State.peek(run.out / "checkpoints").step == 4
 
 
@@ -131,9 +136,11 @@ def test_the_driver_outlasts_a_slow_checkpoint(launch):
 
 
 @pytest.mark.nightly
-def test_the_stop_command_waits_for_a_script(launch, one_node):
+def test_the_stop_command_waits_for_a_script_despite_a_later_sigterm(launch, one_node):
     run = launch("with_state", module=("raylaunch", "run", "program.py"))
     stop = cli(one_node, "stop")
+    eventually(lambda: REMINDER in run.stderr, "the stop")
+    run.signal(signal.SIGTERM)
     finish_after(run, reminders=4)
     stop.communicate()
     assert stop.returncode == 0
@@ -209,4 +216,16 @@ def test_a_second_ctrl_c_quits(launch):
     eventually(lambda: run.stderr.count(REMINDER) == 2, "the second reminder")
     run.signal(signal.SIGINT)
     run.exit_code()
+    assert raylaunch.State.peek(run.out / "checkpoints") is None
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("module", [("program",), ("raylaunch", "run", "program.py")], ids=["function", "script"])
+def test_ctrl_c_quits_after_the_stop_command(launch, one_node, module):
+    run = launch("with_state", module=module)
+    stop = cli(one_node, "stop")
+    eventually(lambda: REMINDER in run.stderr, "the stop")
+    run.signal(signal.SIGINT)
+    run.exit_code()
+    stop.communicate()
     assert raylaunch.State.peek(run.out / "checkpoints") is None

@@ -106,8 +106,8 @@ def _add_stop(commands: Any) -> None:
     stop = commands.add_parser(
         "stop",
         help="stop a run",
-        description="Stops a run as Ctrl-C in its driver does, and waits for its end. Its ranks can save a checkpoint. "
-        "Works on every node of the cluster. Exit code: 0, or 2 if there is no such run.",
+        description="Stops a run, and waits for its end. Its ranks can save a checkpoint, even if you repeat the "
+        "command. Works on every node of the cluster. Exit code: 0, or 2 if there is no such run.",
     )
     stop.add_argument("run", metavar="RUN", nargs="?", help="the run's id; optional if yours is the only run")
     stop.add_argument("--now", action="store_true", help="stop the run immediately, without a checkpoint")

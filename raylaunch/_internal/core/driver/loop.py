@@ -200,12 +200,13 @@ class DriverLoop:
         """Begin the run. `function` is the `ObjectRef` of the `PickledCall`, or None if the ranks run a script."""
         self._schedule(self._post_request, function)
 
-    def stop(self, reason: str, signal: int = SIGTERM, *, by_signal: bool = False) -> None:
-        """Stop the run gracefully. A second call kills its workers.
+    def stop(self, reason: str, signal: int = SIGTERM, *, by_signal: bool = False, may_kill: bool) -> None:
+        """Stop the run gracefully. If the run is already stopping and `may_kill` is true, kill its workers.
 
         The ranks first receive a notice. Ranks that don't poll for notices receive `signal`.
         """
-        self._schedule(self._post_stop, reason, signal, by_signal)
+        request = events.StopRequested(reason=reason, signal=signal, by_signal=by_signal, may_kill=may_kill)
+        self._schedule(self._post_stop, request)
 
     def announce_preemption(self) -> None:
         """Ask the ranks to save a checkpoint, because all nodes of the run are about to be preempted."""
@@ -236,10 +237,11 @@ class DriverLoop:
         seed = secrets.randbits(48)  # The driver's program may have seeded `random`.
         self.post(events.RunRequested(spec=self._spec, ray_start_seconds=ray_start_seconds, seed=seed))
 
-    def _post_stop(self, reason: str, signal: int = SIGTERM, by_signal: bool = False) -> None:
-        self._executor.kill_immediately = self._is_stop_requested
+    def _post_stop(self, request: events.StopRequested) -> None:
+        if self._is_stop_requested and request.may_kill:
+            self._executor.kill_immediately = True
         self._is_stop_requested = True
-        self.post(events.StopRequested(reason=reason, signal=signal, by_signal=by_signal))
+        self.post(request)
 
     def _abandon(self) -> None:
         self._executor.kill_immediately = True
@@ -570,9 +572,9 @@ class DriverLoop:
                 continue
 
             reason = "`raylaunch stop` was called"
-            self._post_stop(reason)
+            self._post_stop(events.StopRequested(reason=reason, may_kill=False))
             if immediately:
-                self._post_stop(reason)  # A second request kills the workers.
+                self._post_stop(events.StopRequested(reason=reason, may_kill=True))
 
     @restart_after_errors
     async def _listen_for_missed_heartbeats(self) -> None:

@@ -255,20 +255,25 @@ def _wait_for_result(loop: DriverLoop, future: futures.Future[RunResult], stop_t
 
 
 def _stop(loop: DriverLoop, future: futures.Future[RunResult], interrupt: BaseException, timeout: float) -> None:
-    """Stop the run, giving its ranks time to save and exit. A second interrupt kills them immediately."""
+    """Stop the run, giving its ranks time to save and exit. A second interrupt kills them immediately.
+
+    If `raylaunch stop` or `State.pause` has already stopped the run, only Ctrl-C kills the ranks. SIGTERM usually comes
+    from a scheduler, whose grace period the ranks need for their save.
+    """
+    is_ctrl_c = isinstance(interrupt, KeyboardInterrupt) or signal_for_ranks(interrupt) == signal.SIGINT
     is_signal_exit = isinstance(interrupt, SystemExit) and "forwarded_signal" in vars(interrupt)
     cause = signal_name(signal_for_ranks(interrupt)) if is_signal_exit else type(interrupt).__name__
     reason = f"{cause} in the driver"
     try:
         _cancel_abort(interrupt)
-        loop.stop(reason, signal_for_ranks(interrupt), by_signal=is_from_signal(interrupt))
+        loop.stop(reason, signal_for_ranks(interrupt), by_signal=is_from_signal(interrupt), may_kill=is_ctrl_c)
         futures.wait([future], timeout)
         # The coordinator decides how long a save may take, and makes a decision at least for each of its reminders.
         while not future.done() and time.monotonic() < loop.last_decision_at + timeout:
             futures.wait([future], POLL_INTERVAL)
     except (KeyboardInterrupt, SystemExit) as second:
         _cancel_abort(second)
-        loop.stop(f"{reason}, once more")
+        loop.stop(f"{reason}, once more", may_kill=True)
         futures.wait([future], KILL_TIMEOUT)
 
     if not future.done():

@@ -436,13 +436,15 @@ class EarlierRanksRemain(Event):
 
 @dataclass(kw_only=True)
 class StopRequested(Event):
-    """The user or the driver has requested a graceful stop. A second request kills the workers."""
+    """The user or the driver has requested a graceful stop."""
 
     reason: str
     #: The signal for ranks that don't poll for notices. `raylaunch run` forwards the signal that it has received.
     signal: int = SIGTERM
     #: Whether the driver has received a signal. In a Ray job, the sender is usually `ray job stop`.
     by_signal: bool = False
+    #: Whether the request kills the workers if the run is already stopping. Otherwise, their save continues.
+    may_kill: bool = True
 
 
 @dataclass(kw_only=True)

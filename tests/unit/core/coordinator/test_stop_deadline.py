@@ -51,6 +51,16 @@ def test_ranks_that_can_save_get_ten_minutes_or_the_users_timeout(timeout, secon
     assert f"timeouts.stop={seconds} " in scenario.logged()
 
 
+def test_only_a_request_that_may_kill_interrupts_a_save():
+    scenario = stop(training())
+    scenario.send(e.StopRequested, "`raylaunch stop` was called", may_kill=False)
+    scenario.wait(100)
+    assert scenario.phase is Phase.STOPPING
+
+    scenario.send(e.StopRequested, "Ctrl-C", may_kill=True)
+    assert scenario.finish.outcome is c.Outcome.STOPPED
+
+
 def test_a_ray_job_promises_no_more_than_rays_limit():
     scenario = stop(training(job_stop_seconds=3))
     assert [notice.seconds for notice in scenario.all(c.Notify)] == [3]

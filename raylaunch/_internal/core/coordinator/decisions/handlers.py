@@ -51,13 +51,13 @@ def run_requested(state: CoordinatorState, event: events.RunRequested) -> None:
 
 
 def stop_requested(state: CoordinatorState, event: events.StopRequested) -> None:
-    """Stop the run. Live ranks get time to save a checkpoint, unless this is the second request."""
+    """Stop the run. Live ranks get time to save a checkpoint, which a further request may cut short."""
     if state.phase is Phase.SETTLING:
         assert state.run.incidents.newest is not None
         state.run.incidents.newest.close_window(state.now)
     elif state.phase in (Phase.FORMING, Phase.RUNNING):
         _begin_stopping(state, event)
-    else:
+    elif state.phase is not Phase.STOPPING or event.may_kill:
         failures.finish_run(state, Outcome.STOPPED, f"run {state.spec.run_id} was stopped: {event.reason}")
 
 
