@@ -168,7 +168,10 @@ def _wait_for_end(job: Job, board: Board, node: RayNode, *, signals: deque[int],
         if signals:
             if drain_deadline == math.inf:
                 drain_deadline = time.monotonic() + job.stop_seconds
-                log(f"{signal_name(signals[0])}; {socket.gethostname()} leaves the job when its ranks have saved")
+                log(
+                    f"{signal_name(signals[0])}; {socket.gethostname()} leaves the job when its ranks have saved."
+                    f" Unless the head receives a signal too, the ranks have {job.stop_seconds:g} s (--shutdown-timeout)"
+                )
                 _drain(job, board.address, node, log)
             is_drained = not node.is_alive() or time.monotonic() > drain_deadline
             is_signal_repeated = len(signals) > 1
