@@ -83,8 +83,9 @@ class RunFinder(contextlib.ExitStack):
             if cluster_errors:
                 raise ConnectionError("; ".join(cluster_errors))
             message = (
-                f"{NO_CLUSTER}, and none has left a run here: run this command on a node of your cluster. If the run"
-                " was started with RAY_TMPDIR or TMPDIR, set that variable to the same value. For a job of Slurm, use"
+                f"{NO_CLUSTER}, and none has left a run here. If you have just launched a run here, wait until Ray has"
+                " started. Otherwise, run this command on a node of your cluster. If the run was started with"
+                " RAY_TMPDIR or TMPDIR, set that variable to the same value. For a job of Slurm, use"
                 " `srun --jobid=JOB --overlap --nodes=1 --ntasks=1 raylaunch ...`, or afterwards `raylaunch report`"
             )
             raise ConfigError(with_other_users_clusters(message))
