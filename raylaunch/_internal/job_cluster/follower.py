@@ -170,7 +170,7 @@ def _wait_for_end(job: Job, board: Board, node: RayNode, *, signals: deque[int],
                 drain_deadline = time.monotonic() + job.stop_seconds
                 log(
                     f"{signal_name(signals[0])}; {socket.gethostname()} leaves the job when its ranks have saved."
-                    f" Unless the head receives a signal too, the ranks have {job.stop_seconds:g} s (--shutdown-timeout)"
+                    f" Unless the head is also signaled, the ranks have {job.stop_seconds:g} s (--shutdown-timeout)"
                 )
                 _drain(job, board.address, node, log)
             is_drained = not node.is_alive() or time.monotonic() > drain_deadline
