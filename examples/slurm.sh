@@ -15,7 +15,7 @@
 #SBATCH --signal=TERM@120
 #SBATCH --requeue
 #SBATCH --open-mode=append
-# --signal stops the run two minutes before the time limit, and State saves the current step. With --requeue, Slurm also
+# --signal stops the run two minutes before the time limit, and State saves its progress. With --requeue, Slurm also
 # starts the job again after the loss of a node. Give --no-kill only to srun: as an option of sbatch, it prevents that
 # requeue even if the first node is lost.
 # Each rank has 8 CPUs for itself and its loader. The contents of /dev/shm count against --mem.

@@ -1,6 +1,6 @@
 """Finds the run that the user refers to, on any cluster from `clusters.py`, and implements `raylaunch stop`.
 
-`raylaunch stop` works from any node, and has the same effect as Ctrl-C in the run's driver.
+`raylaunch stop` works from any node. The command asks the coordinator's actor to pass the request to the driver.
 """
 
 from __future__ import annotations
