@@ -151,10 +151,10 @@ docs: $(DOCS_READY)  ## the documentation as a site in build/docs; warnings are 
 	$(BIN)/sphinx-build --quiet --fail-on-warning --keep-going docs build/docs
 
 # `build` makes the wheel from the source archive, so the wheel also shows that the archive is complete.
-test-dist: $(READY)  ## build the wheel in dist/, install it, and run an example outside the source tree
+test-dist: $(READY)  ## build the wheel in dist/, run an example from it, and resolve the pins for other Pythons
 	rm -f dist/raylaunch-*
 	$(BIN)/python -m build --quiet
-	$(BIN)/pytest tests/release
+	$(BIN)/pytest -m "$(TIER)" tests/release
 
 clean:  ## remove the virtual environments, caches and build outputs
 	rm -rf $(VENV) $(CUDA_VENV) .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache build dist
