@@ -57,7 +57,7 @@ class Node(socketserver.ThreadingUnixStreamServer):
     daemon_threads = True
 
     def __init__(self, cluster: Cluster) -> None:
-        self.folder = tempfile.TemporaryDirectory(prefix="node-")  # short, for the socket
+        self.folder = tempfile.TemporaryDirectory(prefix="node-", dir="/tmp")  # TMPDIR may be too long for sockets.
         self.snapshots, self.cluster, self.lock = SnapshotHolder(self.folder.name), cluster, threading.Lock()
         super().__init__(f"{self.folder.name}/{AGENT_SOCKET}", Requests)
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()

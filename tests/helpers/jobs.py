@@ -50,7 +50,7 @@ class JobCluster:
 
     def __init__(self, *, token: bool, python: str = sys.executable, **environment: str) -> None:
         self._python = python
-        self.folder = Path(tempfile.mkdtemp(prefix="rl-jobs-"))  # short: the paths of Ray's sockets begin with it
+        self.folder = Path(tempfile.mkdtemp(prefix="rl-jobs-", dir="/tmp"))  # TMPDIR may be too long for sockets.
         self._mark = f"{MARK}={self.folder.name}/"
         ports = dict(zip(_PORTS, _free_ports(len(_PORTS)), strict=True))
         self._port = ports["port"]

@@ -76,7 +76,7 @@ def address(request, monkeypatch):
     monkeypatch.setenv("RAY_AUTH_MODE", "disabled")  # otherwise Ray 2.60 writes a token into the home folder
     env = {"RAY_FAKE_CLUSTER": "1", "AUTOSCALER_UPDATE_INTERVAL_S": "1", "RAY_enable_autoscaler_v2": request.param}
     env |= {"RAY_CLOUD_INSTANCE_ID": HEAD, "RAY_OVERRIDE_NODE_ID_FOR_TESTING": HEAD}
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:  # tmp_path is too long for Ray's sockets
+    with tempfile.TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as folder:  # Sockets need a short path.
         Path(folder, "config.json").write_text(json.dumps(config))
         words = f"start --head --block --port={port} --num-cpus=0 --include-dashboard=false --temp-dir={folder}"
         head = subprocess.Popen(

@@ -26,7 +26,7 @@ from tests.integration.programs.steps import step_and_save_until, steps_made, wa
 @pytest.fixture
 def evicted(changing_nodes):
     """Add a node as administrators do, whose Ray drains it when it gets SIGTERM. Return its process."""
-    folder = tempfile.mkdtemp(prefix="rl-node-")  # short: the paths of Ray's sockets begin with it
+    folder = tempfile.mkdtemp(prefix="rl-node-", dir="/tmp")  # TMPDIR may be too long for sockets.
     options = ["--block", f"--address={changing_nodes.address}", "--num-cpus=2", f"--temp-dir={folder}"]
     environment = {**os.environ, "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "600"}
     with Path(folder, "output.txt").open("wb") as output:

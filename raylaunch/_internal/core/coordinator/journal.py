@@ -33,6 +33,7 @@ from typing import Any, BinaryIO, TypeVar
 from raylaunch._internal.core.coordinator.hooks import load_hooks
 from raylaunch._internal.core.coordinator.machine import HANDLERS, Coordinator, Decision
 from raylaunch._internal.core.protocol.events import Event, RunRequested, WorkerFailed, WorkerLost
+from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.env import JOB_DIRECTORY
 from raylaunch._internal.core.system.masking import Secrets, fingerprints, without_secrets
 from raylaunch._internal.core.system.shared_folders import make_log_folder, opener
@@ -223,8 +224,7 @@ class JournalEntry:
 
 def ray_session_prefix() -> str:
     """Return the path prefix of Ray's session directories on this machine."""
-    directory = os.environ.get("RAY_TMPDIR", os.environ.get("TMPDIR", "/tmp"))  # noqa: S108 - as Ray 2.60 chooses it
-    return os.path.join(directory, "ray", "session_")
+    return os.path.join(own_ray.temp_root(), "ray", "session_")
 
 
 def short_name(path: str) -> str:

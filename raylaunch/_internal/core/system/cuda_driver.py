@@ -102,8 +102,9 @@ def gpu_uuids() -> dict[str, str]:
 
     try:
         pynvml.nvmlInit()
-        indices = range(pynvml.nvmlDeviceGetCount())
-        return {str(index): pynvml.nvmlDeviceGetUUID(pynvml.nvmlDeviceGetHandleByIndex(index)) for index in indices}
+        handles = [pynvml.nvmlDeviceGetHandleByIndex(index) for index in range(pynvml.nvmlDeviceGetCount())]
+        # The old distribution `pynvml` may shadow nvidia-ml-py's module. Before its release 11.5, it returns bytes.
+        return {str(index): os.fsdecode(pynvml.nvmlDeviceGetUUID(handle)) for index, handle in enumerate(handles)}
     except pynvml.NVMLError:  # For example, the host has no NVIDIA driver.
         return {}
 

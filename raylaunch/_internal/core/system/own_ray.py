@@ -41,9 +41,21 @@ VARIABLES = {
 HEAD_OPTIONS: dict[str, Any] = {"include_dashboard": False, "dashboard_port": -1}
 #: The same arguments for `ray start`.
 HEAD_FLAGS = ("--include-dashboard=false", "--dashboard-port=-1", "--disable-usage-stats")
+#: The longest directory below which Ray 2.60 can create its sockets, whose paths are limited to 107 bytes.
+MAX_TEMP_ROOT_LENGTH = 36
 #: gRPC stores its timeouts in 32 bits.
 _LONGEST_MILLISECONDS = 2**31 - 1
 _EXPECTED_MESSAGES = ("Token authentication is enabled for", "SIGTERM handler is not set")
+
+
+def temp_root() -> str:
+    """Return the directory that contains Ray's directory `ray`.
+
+    Ray 2.60 chooses in the same way, but it fails to start if TMPDIR is as long as at many Slurm sites.
+    """
+    root = os.environ.get("TMPDIR", "")
+    is_usable = 0 < len(os.fsencode(root)) <= MAX_TEMP_ROOT_LENGTH
+    return os.environ.get("RAY_TMPDIR", root if is_usable else "/tmp")  # noqa: S108 - Ray's default
 
 
 def outage_seconds(unreachable: float | None) -> float:
@@ -113,6 +125,8 @@ def starting(variables: Mapping[str, str] = VARIABLES) -> Iterator[None]:
     for name in logger_names:
         logging.getLogger(name).addFilter(is_shown)
     added_variables = {name: value for name, value in variables.items() if name not in os.environ}
+    if "TMPDIR" in os.environ:
+        added_variables["RAY_TMPDIR"] = temp_root()
     try:
         with environment(added_variables), warnings.catch_warnings():
             # Ray 2.60 doesn't close the socket with which it has tried the invalid port.
