@@ -136,7 +136,6 @@ def test_a_failed_run_reports_its_last_snapshot_and_a_refused_entry_causes_no_re
     with pytest.raises(raylaunch.RunFailedError) as failed:
         run(fail_in_step_5, max_restarts=1)
     generations = failed.value.root_cause.generation
-    assert caplog.text.count("only in memory") == 1
     assert caplog.text.count("continuing from") == generations - 1 > 0
 
     with pytest.raises(raylaunch.RunFailedError, match="arguments") as refused:

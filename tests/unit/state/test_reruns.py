@@ -1,9 +1,10 @@
-"""A user runs a program with State again, with the same path."""
+"""A user runs a program with State again, with the same path, or needs a path in order to do so."""
 
 import pytest
 import torch
 
 import raylaunch
+from raylaunch.state import loop
 
 
 def train(path, *, total=3, lr=0.1):
@@ -25,3 +26,16 @@ def test_after_a_complete_training_the_first_advice_is_a_new_path(tmp_path, capl
         train(tmp_path, lr=0.2)
     for message in (caplog.text, str(refusal.value)):
         assert message.index("another path") < message.index("total")
+
+
+def test_only_a_long_training_without_a_path_warns_and_only_once(tmp_path, caplog, monkeypatch):
+    train(None)
+    assert not caplog.records
+
+    monkeypatch.setattr(loop, "PATH_WARNING_SECONDS", 0.0)
+    train(tmp_path)
+    assert not caplog.records
+
+    train(None)
+    (warning,) = caplog.messages
+    assert "path" in warning
