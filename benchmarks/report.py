@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, field
 from importlib.metadata import version
 from pathlib import Path
 
-from benchmarks.peers import OURS, RAY_TRAIN, SPAWN, TORCHRUN
+from benchmarks.peers import OURS
 from benchmarks.scenarios import SCENARIOS
 
 RESULTS = "benchmarks/results.json"
@@ -24,30 +24,15 @@ SECTIONS = {
     "functions": ("lora-function", "function", "shard", "exact-shard", "report", "polled-report"),
     "spawn": ("spawn", "test"),
 }
-#: The tables of the project's README, by their peers: a heading, and the scenario and figure of each row.
-OVERVIEW = {
-    TORCHRUN: (
-        "A script",
-        [
-            *[("lora", figure) for figure in ("launch", "kill", "memory")],
-            *[("unshared", figure) for figure in ("launch", "memory")],
-            ("compiled", "kill"),
-            ("script", "launch"),
-            ("vanished", "replacement"),
-        ],
-    ),
-    RAY_TRAIN: (
-        "A program for Ray Train",
-        [
-            ("lora-function", "launch"),
-            ("lora-function", "kill"),
-            ("exact-shard", "kill"),
-            ("report", "report"),
-            ("polled-report", "report"),
-        ],
-    ),
-    SPAWN: ("A function", [("spawn", "launch")]),
-}
+#: The rows of the table in the project's README: a title, a scenario and a figure. Most real scripts have imports that
+#: can't be shared, so `unshared` is the typical script, and `lora` is the best case.
+OVERVIEW = (
+    ("A script's launch, s", "unshared", "launch"),
+    ("The memory of all its processes, GB", "unshared", "memory"),
+    ("The launch of the function above, s", "spawn", "launch"),
+    ("A script's recovery from a killed rank, s", "unshared", "kill"),
+    ("A function's recovery from a killed rank, s", "lora-function", "kill"),
+)
 
 
 @dataclass(frozen=True)
@@ -101,7 +86,7 @@ def section(results: dict[str, Result], names: tuple[str, ...]) -> Iterator[str]
     yield "|---|---|---|---|"
     for name in names:
         for figure in SCENARIOS[name].figures:
-            yield row(results, name, figure, with_range=True)
+            yield row(results, name, figure)
 
     measured = [results[name] for name in names if name in results]
     for machine in dict.fromkeys(result.machine for result in measured):
@@ -113,15 +98,20 @@ def section(results: dict[str, Result], names: tuple[str, ...]) -> Iterator[str]
 
 
 def overview(results: dict[str, Result]) -> Iterator[str]:
-    for peer, (heading, rows) in OVERVIEW.items():
-        yield f"| {heading} | {OURS} | {peer} | Ratio |"
-        yield "|---|---|---|---|"
-        for name, figure in rows:
-            yield row(results, name, figure, with_range=False)
-        yield ""
+    yield f"| | {OURS} | Peer | Ratio |"
+    yield "|---|---|---|---|"
+    for title, name, figure in OVERVIEW:
+        ours, theirs, ratio = compare(results, name, figure, with_range=False)
+        yield f"| {title} | {ours} | {SCENARIOS[name].peer}: {theirs} | {ratio} |"
 
 
-def row(results: dict[str, Result], name: str, figure: str, *, with_range: bool) -> str:
+def row(results: dict[str, Result], name: str, figure: str) -> str:
+    cells = compare(results, name, figure, with_range=True)
+    return f"| {SCENARIOS[name].figures[figure]} | {' | '.join(cells)} |"
+
+
+def compare(results: dict[str, Result], name: str, figure: str, *, with_range: bool) -> list[str]:
+    """Return three cells: raylaunch's median, the peer's median, and their ratio."""
     scenario = SCENARIOS[name]
     samples = results[name].samples if name in results else []
     cells = []
@@ -133,7 +123,7 @@ def row(results: dict[str, Result], name: str, figure: str, *, with_range: bool)
         if values:
             medians.append(statistics.median(values))
     ratio = rounded(medians[0] / medians[1]) if len(medians) == len(cells) else ""
-    return f"| {scenario.figures[figure]} | {' | '.join(cells)} | {ratio} |"
+    return [*cells, ratio]
 
 
 def cell(values: list[float], *, attempts: int, with_range: bool) -> str:

@@ -34,5 +34,5 @@ def readme_files() -> dict[str, str]:
 def readme_program(options: str) -> str:
     """Return the README's program with other options of the run."""
     program = readme_files()["train.py"]
-    assert "raylaunch.run(train_fn, num_workers=16, use_gpu=True)" in program
-    return program.replace("num_workers=16, use_gpu=True", options)
+    assert "raylaunch.run(train_fn, num_workers=2)" in program
+    return program.replace("num_workers=2", options)

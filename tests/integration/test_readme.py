@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.dependencies import link, with_dependencies
-from tests.helpers.documentation import DOCS, ROOT, readme_files, readme_program, text_of
+from tests.helpers.documentation import DOCS, ROOT, readme_files, text_of
 from tests.helpers.jobs import JobCluster
 
 KILLING_STEP = """optimizer.step()
@@ -39,17 +39,18 @@ def train(steps, path):
 
 
 @pytest.mark.matrix
-def test_the_program_trains_on_cpus_without_a_cluster(empty_machine, tmp_path):
-    (tmp_path / "train.py").write_text(readme_program("num_workers=2"))
-    environment = {**os.environ, "RAY_ADDRESS": "local", "LOGLEVEL": "WARNING"}
+def test_the_program_trains_as_printed_without_a_cluster_and_with_a_long_tmpdir(empty_machine, tmp_path):
+    (tmp_path / "train.py").write_text(readme_files()["train.py"])
+    scratch = tmp_path / "the-scratch-directory-of-a-slurm-job"
+    scratch.mkdir()
+    environment = {**os.environ, "RAY_ADDRESS": "local", "LOGLEVEL": "WARNING", "TMPDIR": str(scratch)}
+    del environment["RAY_TMPDIR"]
     done = subprocess.run([sys.executable, "train.py"], cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert ": 1.00" in done.stdout
     warnings = [line for line in done.stderr.splitlines() if "raylaunch:" in line]
-    # The README explains the missing path. On a busy machine, it is right to warn of a slow start.
-    assert [
-        line for line in warnings if not re.search("without a path|waiting for workers|forming generation 1", line)
-    ] == []
+    # On a busy machine, it is right to warn of a slow start.
+    assert [line for line in warnings if not re.search("waiting for workers|forming generation 1", line)] == []
 
 
 @pytest.mark.ranks(1)
@@ -83,7 +84,7 @@ def test_the_job_brings_raylaunch_along_and_recovers(python_without_raylaunch, t
     monkeypatch.chdir(project)
     monkeypatch.delenv("PYTHONPATH", raising=False)
     assert subprocess.run([python_without_raylaunch, "-c", "import raylaunch"], capture_output=True).returncode == 1
-    program = readme_program("num_workers=2")
+    program = readme_files()["train.py"]
     Path("train.py").write_text(program.replace("optimizer.step()", KILLING_STEP))
     (commands,) = re.findall(r"```bash\n(pip wheel[^`]*)\n```", text_of(DOCS / "how-to/clusters.md"))
 

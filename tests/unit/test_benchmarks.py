@@ -27,7 +27,7 @@ def kills(launcher: str, *values: float | None) -> list[Sample]:
 
 
 def cells(samples: list[Sample]) -> list[str]:
-    line = row({"script": Result(samples)}, "script", "kill", with_range=True)
+    line = row({"script": Result(samples)}, "script", "kill")
     return [cell.strip() for cell in line.split("|")[2:-1]]
 
 
@@ -54,7 +54,7 @@ def test_the_tables_show_the_stored_results(checkout: Path) -> None:
 
 
 def test_measuring_one_scenario_keeps_the_results_of_the_others(checkout: Path) -> None:
-    publish(checkout, {"compiled": Result(kills("raylaunch", 1234.5))})
+    publish(checkout, {"unshared": Result(kills("raylaunch", 1234.5))})
     publish(checkout, {"lora-function": Result(kills("Ray Train", 6789.5))})
     for name in PAGES:
         assert "1234.5" in (checkout / name).read_text()
