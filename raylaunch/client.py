@@ -96,8 +96,8 @@ class Client:
         follows_exception: Whether the program has raised an exception in an earlier generation, and training has made
             no progress since. If the exception occurs again, the run may fail and lose its `NodeMemory`. A library
             should therefore begin by writing a checkpoint of any state that exists only in memory.
-        may_save_in_background: Whether training may continue while that checkpoint is written. This is true if the
-            exception is of a temporary kind, such as `OSError`, and the run and its `NodeMemory` would survive a second
+        may_save_in_background: Whether training may continue while that checkpoint is written. This is true after
+            the first exception without progress, provided that the run and its `NodeMemory` would survive a second
             occurrence. If false, wait for the checkpoint before training.
         last_suspect_step: If an earlier generation has found NaN or infinity and announced `DIVERGED`, the last step in
             which that value may have arisen. Otherwise None. A library can check each step up to this step to find the

@@ -6,7 +6,7 @@ and stores it in the `Ending`. The coordinator then looks up three things in the
 
 - The `Origin` says whether the failure may count against a node (`decisions/exclusion.py`).
 - The `Priority` selects the root cause among the failures of a generation (`root_cause.py`).
-- The `Remedy` is the run's next action (`decisions/failures.py` and `repeated_errors.py`).
+- The `Remedy` is the run's next action. Only `decide` in `restart_policy.py` reads this column.
 
 To add a cause, add a row and its detection. A test compares the rows with the table in docs/reference/failures.md.
 """
@@ -48,13 +48,13 @@ class Priority(enum.IntEnum):
 
 
 class Remedy(enum.Enum):
-    """The action of a run after a failure. The values are the words of the reference."""
+    """The action of a run after the failure of a rank. The values are the words of the reference.
+
+    A spare that fails interrupts no training, so it ends a run only before the first generation. Later, a spare with
+    either of the last two remedies is simply started again.
+    """
 
     RESTART = "restart"
-    RESTART_UNTIL_REPEATED = "restart until it repeats"
-    #: A bad sample or an outage may cause the same exception as a typo, so a run that has trained keeps its restarts.
-    END_RUN_OR_RESTART = "end a new run, or else restart until it repeats"
-    END_RUN_OR_RESTART_ONCE = "end a new run, or else restart once"
     EXCLUDE_NODE = "exclude the node"
     #: In the first generation, the user has probably made a mistake. Later, the same setup has worked on other nodes.
     END_RUN_OR_EXCLUDE_NODE = "end a new run, or else exclude the node"
@@ -74,17 +74,16 @@ class Cause(str, enum.Enum):
     OUT_OF_MEMORY  = "out_of_memory",  Origin.PROGRAM_OR_NODE, Priority.RESOURCE_LOSS, Remedy.RESTART
     NO_RETRY       = "no_retry",       Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.END_RUN
     WRONG_STATE    = "wrong_state",    Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.END_RUN
-    TYPO           = "typo",           Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.END_RUN_OR_RESTART_ONCE
-    MISSING_VALUE  = "missing_value",  Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.END_RUN_OR_RESTART
-    DIVERGENCE     = "divergence",     Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.RESTART_UNTIL_REPEATED
+    TYPO           = "typo",           Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.RESTART
+    DIVERGENCE     = "divergence",     Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.RESTART
     STORAGE_ERROR  = "storage_error",  Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.RESTART
-    SYSTEM_ERROR   = "system_error",   Origin.PROGRAM_OR_NODE, Priority.RANK_ERROR,    Remedy.RESTART
-    EXCEPTION      = "exception",      Origin.PROGRAM_OR_NODE, Priority.RANK_ERROR,    Remedy.RESTART_UNTIL_REPEATED
+    DEVICE_ERROR   = "device_error",   Origin.PROGRAM_OR_NODE, Priority.RANK_ERROR,    Remedy.RESTART
+    EXCEPTION      = "exception",      Origin.PROGRAM_OR_NODE, Priority.RANK_ERROR,    Remedy.RESTART
     CRASH          = "crash",          Origin.PROGRAM_OR_NODE, Priority.RANK_ERROR,    Remedy.RESTART
     HANG           = "hang",           Origin.PROGRAM_OR_NODE, Priority.RANK_ERROR,    Remedy.RESTART
     KILL           = "kill",           Origin.NODE,            Priority.RANK_ERROR,    Remedy.RESTART
     FREEZE         = "freeze",         Origin.NODE,            Priority.RANK_ERROR,    Remedy.RESTART
-    MISMATCH       = "mismatch",       Origin.PROGRAM,         Priority.TERMINATED,    Remedy.RESTART_UNTIL_REPEATED
+    MISMATCH       = "mismatch",       Origin.PROGRAM,         Priority.TERMINATED,    Remedy.RESTART
     ABORT          = "abort",          Origin.PROGRAM_OR_NODE, Priority.TERMINATED,    Remedy.RESTART
     UNEXPLAINED    = "unexplained",    Origin.UNKNOWN,         Priority.TERMINATED,    Remedy.RESTART
     NETWORK_ERROR  = "network_error",  Origin.PEER_OR_NODE,    Priority.AMBIGUOUS,     Remedy.RESTART
@@ -109,11 +108,6 @@ class Cause(str, enum.Enum):
     def is_collateral(self) -> bool:
         """Whether the failure looks like the consequence of another worker's failure."""
         return self.origin in (Origin.PEER, Origin.PEER_OR_NODE)
-
-    @property
-    def is_fatal(self) -> bool:
-        """Whether the failure ends a new run at once, even with `retry_repeated_exceptions`."""
-        return self.remedy in (Remedy.END_RUN, Remedy.END_RUN_OR_EXCLUDE_NODE)
 
     @property
     def is_program_error(self) -> bool:

@@ -58,8 +58,8 @@ _PEER_DISCONNECTED = re.compile("Connection (refused|reset|closed)|connection ab
 _ECC_ERROR = "uncorrectable ECC error encountered"
 #: torch 2.13 raises the errors of cuBLAS and cuDNN as plain RuntimeErrors, whose messages begin in these ways.
 _DEVICE_ERRORS = ("CUDA error: ", "cuDNN error: ")
-#: A faulty node doesn't cause these exceptions. An ImportError isn't among them, because one node may lack a package.
-_TYPOS = (AttributeError, NameError, NotImplementedError, SyntaxError, TypeError)
+#: An ImportError isn't a typo, because one node may lack a package. Pillow raises SyntaxError for a damaged image.
+_TYPOS = (AttributeError, KeyError, NameError, NotImplementedError, TypeError)
 #: The causes of State's errors. A subclass precedes its base class.
 _STATE_CAUSES = {
     UnsharedPathError: Cause.WRONG_STATE,
@@ -140,15 +140,12 @@ def _cause_of_exception(error: BaseException, message: str, *, no_retry: tuple[t
         return Cause.NO_RETRY
     if state_cause is not None:
         return state_cause
-    # Libraries such as httpx and botocore wrap an `OSError` in their own types.
-    has_system_type = any(isinstance(exception, _system_error_types()) for exception in _chain(error))
-    if has_system_type or message.startswith(_DEVICE_ERRORS):
-        return Cause.SYSTEM_ERROR
+    has_device_type = any(isinstance(exception, _device_error_types()) for exception in _chain(error))
+    if has_device_type or message.startswith(_DEVICE_ERRORS):
+        return Cause.DEVICE_ERROR
     # Libraries such as OpenCV return None for a file that they can't read.
-    has_used_none = isinstance(error, (AttributeError, TypeError)) and "NoneType" in message
-    if has_used_none or isinstance(error, KeyError):
-        return Cause.MISSING_VALUE
-    return Cause.TYPO if isinstance(error, _TYPOS) else Cause.EXCEPTION
+    is_typo = isinstance(error, _TYPOS) and "NoneType" not in message
+    return Cause.TYPO if is_typo else Cause.EXCEPTION
 
 
 def cause_of_text(error_type: str, message: str, *, default: Cause) -> Cause:
@@ -171,15 +168,15 @@ def collateral_cause(message: str) -> Cause:
     return Cause.NETWORK_ERROR if is_ambiguous else Cause.LOST_PEER
 
 
-def _system_error_types() -> tuple[type[BaseException], ...]:
-    """Return the types that point to the system, a device or the network. This function doesn't import torch."""
+def _device_error_types() -> tuple[type[BaseException], ...]:
+    """Return the types that point to a device, or to the network between ranks. This function doesn't import torch."""
     torch_types = (
         getattr(sys.modules.get("torch"), "AcceleratorError", None),
         getattr(sys.modules.get("torch"), "OutOfMemoryError", None),
         getattr(sys.modules.get("torch.cuda"), "CudaError", None),
         getattr(sys.modules.get("torch.distributed"), "DistError", None),
     )
-    return (OSError, CheckpointError, NotFiniteError, *filter(None, torch_types))
+    return tuple(filter(None, torch_types))
 
 
 def is_collateral(error: BaseException) -> bool:

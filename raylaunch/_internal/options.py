@@ -50,6 +50,7 @@ MAX_LISTED_SIZES = 4096
 #: stop waits for ranks that can save.
 DEFAULT_GRACE_SECONDS = 10.0
 DEFAULT_SAVE_SECONDS = 600.0
+DEFAULT_MAX_RESTARTS = 3
 #: `RunSpec.spares` has this value if the user passed `spares="auto"`.
 AUTO_SPARES = -1
 PLACEMENT_STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
@@ -504,8 +505,7 @@ class SharedOptions:
     )
     exclude_nodes: Sequence[str] = option(default=(), check=_list_of_strings("['10.0.0.7', 'gpu-12']"))
     backend: str | None = option(default="auto", check=optional(_check_backend))
-    max_restarts: int = option(default=3, check=check_max_restarts)
-    retry_repeated_exceptions: bool = option(default=False, check=check_boolean)
+    max_restarts: int | None = option(default=None, check=optional(check_max_restarts))
     grow: bool = option(default=True, check=check_boolean)
     spot: str | None = option(default=None, check=optional(one_of(*SPOT_CLOUDS)))
     spares: int | str = option(
@@ -534,6 +534,8 @@ class RunSpec(SharedOptions):
     run_id: str
     #: Whether the user has given a health check.
     health_check: bool = False
+    #: Whether the user has left `max_restarts` at its default, which allows fewer restarts after some exceptions.
+    has_default_restarts: bool = False
     #: Whether the user has given `datasets`.
     has_datasets: bool = False
     #: The versions installed on the driver, by package name. Every node must have the same versions.
@@ -563,6 +565,7 @@ class RunSpec(SharedOptions):
     #: The allowed sizes in ascending order. The first and the last size equal the bounds in `num_workers`.
     world_sizes: tuple[int, ...] | None = None
     resources_per_worker: dict[str, float] = field()
+    max_restarts: int = DEFAULT_MAX_RESTARTS
     exclude_nodes: tuple[str, ...] = ()
     preload: tuple[str, ...] = ("torch",)
     placement_strategy: str = "PACK"
@@ -682,6 +685,8 @@ class Options(SharedOptions):
             run_id=run_id,
             health_check=self.health_check is not None,
             has_datasets=bool(self.datasets),
+            max_restarts=DEFAULT_MAX_RESTARTS if self.max_restarts is None else self.max_restarts,
+            has_default_restarts=self.max_restarts is None,
             num_workers=(sizes[0], sizes[-1]) if sizes else _as_bounds(self.num_workers),
             world_sizes=sizes or None,
             resources_per_worker=self._resolved_resources(),

@@ -49,7 +49,6 @@ LAUNCHER_CONTROLLED_OPTIONS = (
     "args",
     "kwargs",
     "max_restarts",
-    "retry_repeated_exceptions",
     "num_workers",
     "use_gpu",
     "workers_per_node",

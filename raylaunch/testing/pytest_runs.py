@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 
 from raylaunch import api
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.system.paths import rank_folder
 from raylaunch._internal.options import Options
 from raylaunch._internal.pytest_private import skip_at_test
@@ -101,7 +102,7 @@ def describe_failure(
 ) -> None:
     """Make a report show the test's own frames, the traceback of the failed rank, and the output of that rank."""
     summary = error.message
-    if failure.ending._cause.is_fatal and failure.ending.error_type:
+    if failure.ending._cause is Cause.NO_RETRY and failure.ending.error_type:
         summary = f"rank {failure.rank} {failure.ending.describe()}"
     rank_traceback = _PYTEST_FRAME.sub("", failure.ending.traceback)
 

@@ -129,7 +129,6 @@ def run_options(trainer: Any, user_options: Mapping[str, Any]) -> dict[str, Any]
         "label_selector": scaling.label_selector,
         "virtual_local_rank": gpus > 1,
         "max_restarts": trainer.run_config.failure_config.max_failures,
-        "retry_repeated_exceptions": True,
         "runtime_env": dict(trainer.run_config.worker_runtime_env) or None,
         # raylaunch refuses NCCL for a part of a GPU, but Ray Train doesn't. The session then creates the process group.
         "backend": None if 0 < gpus < 1 else trainer.backend_config.backend,

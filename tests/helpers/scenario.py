@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator.decisions.spares import SECONDS_AFTER_FIRST_STEP, SECONDS_WITHOUT_STEPS
 from raylaunch._internal.core.coordinator.machine import Coordinator, Decision
+from raylaunch._internal.core.coordinator.restart_policy import decide
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
@@ -31,6 +32,11 @@ NODE_LOST = Ending(EndKind.NODE_LOST)
 CLOSED = Ending(EndKind.RAISED, error_type="RuntimeError", message="Connection closed by peer", _cause=Cause.LOST_PEER)
 RAISED = Ending(EndKind.RAISED, error_type="ValueError", message="no such column")
 FATAL = Ending(EndKind.RAISED, error_type="KeyError", message="'model'", _cause=Cause.NO_RETRY)
+
+
+def is_fatal(ending: Ending) -> bool:
+    """Return whether a rank's failure ends a new run, whatever `max_restarts` is."""
+    return bool(decide(ending._cause, is_spare=False, is_first_start=True).end_reason)
 
 
 class Scenario:

@@ -15,9 +15,9 @@ from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus
 
 
-def make_spec(*, run_id: str | None = None, retry_repeated_exceptions: bool = True, **options: Any) -> RunSpec:
+def make_spec(*, run_id: str | None = None, max_restarts: int | None = 3, **options: Any) -> RunSpec:
     """Return the spec of a run with these options. By default, a test may repeat one exception in each generation."""
-    spec = Options(retry_repeated_exceptions=retry_repeated_exceptions, **options).spec(run_id or random_id())
+    spec = Options(max_restarts=max_restarts, **options).spec(run_id or random_id())
     return replace(spec, plugins=PLUGINS)
 
 

@@ -216,16 +216,16 @@ def test_every_kind_of_failed_run_pickles(kind):
     assert str(again) == str(error)
 
 
-def test_only_errors_of_the_system_the_devices_and_the_network_are_transient():
+def test_only_errors_of_the_devices_and_of_the_network_between_ranks_are_device_errors():
     import torch
 
-    transient = [ConnectionResetError, torch.OutOfMemoryError, torch.AcceleratorError]
-    for kind in [*transient, KeyError, RuntimeError]:
-        assert (ending_of(kind("text"))._cause is Cause.SYSTEM_ERROR) == (kind in transient)
-    assert ending_of(torch.distributed.DistStoreError("failed to listen"))._cause is Cause.SYSTEM_ERROR
-    wrapper = RuntimeError("no connection")
-    wrapper.__cause__ = ConnectionRefusedError()
-    assert ending_of(wrapper)._cause is Cause.SYSTEM_ERROR
+    device_errors = [torch.OutOfMemoryError, torch.AcceleratorError]
+    for kind in [*device_errors, ConnectionResetError, KeyError, RuntimeError]:
+        assert (ending_of(kind("text"))._cause is Cause.DEVICE_ERROR) == (kind in device_errors)
+    assert ending_of(torch.distributed.DistStoreError("failed to listen"))._cause is Cause.DEVICE_ERROR
+    wrapper = RuntimeError("the step has failed")
+    wrapper.__cause__ = torch.AcceleratorError("text")
+    assert ending_of(wrapper)._cause is Cause.DEVICE_ERROR
 
 
 def test_a_placement_timeout_is_a_timeout_error():

@@ -186,7 +186,6 @@ def provisional_options(
     return Options(
         world_sizes=world_sizes,
         backend=None,
-        retry_repeated_exceptions=True,  # torchrun uses all restarts.
         # As under torchrun, ranks inherit the launcher's environment, and aren't connected to Ray.
         isolation="process",
         **_size_options(bounds, request, provisional_size),

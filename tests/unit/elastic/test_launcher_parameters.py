@@ -174,7 +174,7 @@ def test_every_option_of_a_run_can_be_given():
     given_by_the_launcher = {
         *("train_fn", "args", "kwargs", "num_workers", "use_gpu", "workers_per_node", "placement_strategy", "backend"),
         *("max_restarts", "log_dir", "run_id", "virtual_local_rank"),
-        *("isolation", "retry_repeated_exceptions"),
+        "isolation",
     }
     of_run = set(inspect.signature(raylaunch.run).parameters)
     assert given_by_the_launcher <= of_run

@@ -42,16 +42,16 @@ def divergence_of(outcomes):
 @pytest.mark.nightly
 def test_a_nan_in_one_shard_is_undone_or_leaves_a_finite_checkpoint(cluster, tmp_path):
     path = tmp_path / "run"
-    history = ErrorHistory(retry_repeated_exceptions=True)
-    reasons = []
+    history = ErrorHistory()
+    has_returned = []
     for generation in (1, 2):
         error = divergence_of(cluster.run("ab", train, "fsdp", during=diverges_at(3), path=path))
         assert "model.0.weight has NaN or infinity after 4 steps" in str(error)
         history.record_suspect_steps(cluster.events[-1])
         failure = Failure(ending_of(error), generation=generation)
-        reasons.append(history.record(failure, next_generation=generation + 1))
+        has_returned.append(history.record(failure, next_generation=generation + 1, is_charged=True))
         cluster.follows_exception = history.has_unresolved_exception
-    assert [reason is not None for reason in reasons] == [False, True]
+    assert has_returned == [False, True]
     assert history.last_suspect_step == 3
 
     cluster.lose("ab")

@@ -29,6 +29,7 @@ import raylaunch
 from raylaunch._internal.classification import ending_of
 from raylaunch.errors import CheckpointError, StateError
 from raylaunch.state.checkpoints import checksums, files, storage
+from tests.helpers.scenario import is_fatal
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:TypedStorage is deprecated",  # in torch 2.9
@@ -305,7 +306,7 @@ def test_ranks_that_see_different_folders_are_an_error(cluster, tmp_path, writab
         return ending_of(raised.value)
 
     for ending in cluster.run("ab", start, agents=False):
-        assert ending._cause.is_fatal
+        assert is_fatal(ending)
         assert re.search("shared storage.*s3://", ending.describe())
 
 

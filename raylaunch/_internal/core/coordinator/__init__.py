@@ -30,7 +30,7 @@ The state machine:
 Rules that need only their own part of the state, and that the functions in `decisions/` call:
     ranks.py              the assignment of ranks
     root_cause.py         finding the failure that caused the others
-    restart_policy.py     whether to restart, and after which delay
+    restart_policy.py     what follows a failure: a restart and its delay, an exclusion, or the end
     repeated_errors.py    recognizing an error that a restart hasn't repaired
     state_history.py      the training runs that the program has opened, interrupted and completed
 

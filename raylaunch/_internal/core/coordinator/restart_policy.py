@@ -1,46 +1,106 @@
-"""Decides whether a run continues after a failure, and after which delay.
+"""Decides what follows a failure: whether the run continues, on which nodes, and after which delay.
 
-All rules depend on progress. A run makes progress when its program reports a new highest step. The step at which
-the run begins doesn't count. If the program has never reported a step, a generation that has run for
-`PROGRESS_SECONDS` counts as progress too.
+The policy uses only what the user has declared, and never guesses whether an exception is a bug (ADR 60). It has three
+parts:
 
-1. `max_restarts` limits the number of restarts. The count is reset whenever the program reports a new highest step.
-   Running time alone never resets the count.
-2. After several consecutive failures without progress, the next generation is delayed. A file system or a network that
+1. `decide` applies the remedy of the failure's cause, for a rank or for a spare. It also contains the two savings for a
+   run that has neither `max_restarts` nor a saved State, and whose function may therefore train from the beginning.
+2. `RestartPolicy.charge` counts a restart against `max_restarts`. The count is reset whenever the program reports a new
+   highest step. The step at which the run begins doesn't count.
+3. `RestartPolicy.backoff` and `RestartPolicy.outage_delay` delay the next generation. A file system or a network that
    the ranks need may be overloaded or restarting.
 
-`decisions/failures.py` calls `RestartPolicy.charge` once for each incident. Five kinds of failure never reach the
-policy:
+`decisions/failures.py` charges each incident once. Three kinds of failure aren't charged:
 
-- A failure on a draining node isn't counted, because the node's loss was announced.
-- A fatal error ends the run regardless of the limits. The exception is a node that turns out to be unable to run a
-  rank after the first generation. That node is excluded, and the incident is counted as usual.
-- A grown generation that fails before its first step makes the run return to the size that has worked.
-- An early typo ends the run at once, and an error that returns can end the run before the limit. See
-  `repeated_errors.py`.
-- A spare that fails interrupts no training. `decisions/startup_failures.py` limits how often the spare is replaced.
+- A failure on a draining node, because the node's loss was announced.
+- A grown generation that fails before its first step. The run returns to the size that has worked.
+- A spare that fails, because no training is interrupted. `decisions/startup_failures.py` limits the spare's retries.
 """
 
 from __future__ import annotations
 
 import math
 import zlib
+from typing import NamedTuple
 
-from raylaunch._internal.core.coordinator.repeated_errors import ErrorHistory
+from raylaunch._internal.causes import Cause, Origin, Remedy
+from raylaunch._internal.core.coordinator.repeated_errors import PROGRAM_EXCEPTIONS, ErrorHistory
 from raylaunch._internal.core.protocol.events import StepReached
 
-#: If the program reports no steps, a generation that has run for this many seconds counts as progress.
+#: A run counts as new for this many seconds. If the program reports no steps, a generation that has run for this long
+#: also resets the backoff.
 PROGRESS_SECONDS = 30.0
 #: If the program reports no steps, only generations shorter than this cause a backoff.
 SHORT_GENERATION_SECONDS = 2.0
 #: The longest backoff after 1, 2, 3, ... consecutive generations have failed without progress.
 BACKOFF_SECONDS = (0.0, 0.0, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0)
+#: The longer a run has trained, the more an early end costs. So a run waits out an outage for this fraction of its
+#: running time, up to a limit. The values are chosen: after an hour, they give 144 s.
+PATIENCE_FRACTION = 0.04
+MAX_PATIENCE_SECONDS = 300.0
+#: The share of that time between two starts, for the first, second and every further restart without progress.
+PATIENCE_SHARES = (0.0, 0.25, 1.0)
+
+ADVICE = "for more restarts, pass max_restarts"
+ONLY_RESTART = f"by default, a function without a saved State gets only one restart after an exception ({ADVICE})"
+
+
+class Verdict(NamedTuple):
+    """What follows a failure. By default, the run restarts, or the spare is replaced."""
+
+    #: Why the run ends, or "" if the run continues.
+    end_reason: str = ""
+    excludes_node: bool = False
+    #: Whether the next exception will end the run, unless training makes progress first.
+    is_only_restart: bool = False
+
+
+def decide(
+    cause: Cause,
+    *,
+    is_spare: bool,
+    is_first_start: bool,
+    may_repeat_training: bool = False,
+    running_seconds: float = 0.0,
+    has_returned: bool = False,
+) -> Verdict:
+    """Return what follows the failure of a rank or a spare. A restart must also fit into the budget.
+
+    Args:
+        cause: The cause of the failure.
+        is_spare: Whether the worker had no rank. The last three arguments apply only to ranks.
+        is_first_start: Whether the worker belongs to the first generation, or was started for that generation.
+        may_repeat_training: Whether the run has neither the user's `max_restarts` nor a saved State.
+        running_seconds: How long the run's generations have run so far.
+        has_returned: Whether a restart has already failed to repair this error. See `ErrorHistory.record`.
+    """
+    remedy = cause.remedy
+    if remedy is Remedy.EXCLUDE_NODE:
+        return Verdict(excludes_node=True)
+    if remedy is not Remedy.RESTART:
+        if is_spare and not is_first_start:  # The same start has worked before, so the cause is probably an outage.
+            return Verdict()
+        if remedy is Remedy.END_RUN_OR_EXCLUDE_NODE and not is_first_start:
+            return Verdict(excludes_node=True)
+        reason = "no_retry names this exception" if cause is Cause.NO_RETRY else "a restart can't help"
+        return Verdict(end_reason=reason)
+
+    if cause is Cause.DIVERGENCE and has_returned:
+        reason = "the NaN or infinity has returned after a restart from finite values, so a restart can't help"
+        return Verdict(end_reason=reason)
+
+    if is_spare or cause not in PROGRAM_EXCEPTIONS or not may_repeat_training:
+        return Verdict()
+    if cause is Cause.TYPO and running_seconds < PROGRESS_SECONDS:
+        reason = f"by default, such an error ends a run in its first {PROGRESS_SECONDS:g} s ({ADVICE})"
+        return Verdict(end_reason=reason)
+    return Verdict(end_reason=ONLY_RESTART) if has_returned else Verdict(is_only_restart=True)
 
 
 class RestartPolicy:
-    """Counts the failures and restarts of one run, and applies the rules in the module's docstring."""
+    """Counts the failures and restarts of one run, for the second and the third part of the policy."""
 
-    def __init__(self, *, max_restarts: int = 0, retry_repeated_exceptions: bool = False) -> None:
+    def __init__(self, *, max_restarts: int = 0) -> None:
         self._max_restarts = max_restarts
         #: The number of restarts in the whole run.
         self.total = 0
@@ -48,15 +108,15 @@ class RestartPolicy:
         self.before_progress = 0
         #: The number of consecutive generations that have failed without progress.
         self.failures_without_progress = 0
-        #: The time from the first step to the end, summed over the generations that have ended.
-        self.trained_seconds = 0.0
+        #: The time from the formation to the end, summed over the generations that have ended.
+        self.running_seconds = 0.0
         #: The time of the last progress.
         self.progress_at = -math.inf
         #: The event of the highest step, or None if the program hasn't reported a step.
         self._highest_event: StepReached | None = None
         #: The value of `total` when each recent generation began. Three are kept, because steps may be reported late.
         self._total_at_start: dict[int, int] = {}
-        self.errors = ErrorHistory(retry_repeated_exceptions=retry_repeated_exceptions)
+        self.errors = ErrorHistory()
 
     @property
     def used(self) -> int:
@@ -85,14 +145,11 @@ class RestartPolicy:
         self._record_progress(event.at)
         return True
 
-    def record_running_time(self, *, formed_at: float, now: float, trained_seconds: float) -> None:
-        """Record the end of a generation that has run since `formed_at`, which may count as progress."""
-        self.trained_seconds += trained_seconds
+    def record_running_time(self, *, formed_at: float, now: float) -> None:
+        """Record the end of a generation that has run since `formed_at`, which may reset the backoff."""
+        self.running_seconds += now - formed_at
         if self._highest_event is None and now >= formed_at + PROGRESS_SECONDS:
             self._record_progress(now)
-            # A program may load its model for minutes, and then meet the same bug in its first steps.
-            if trained_seconds >= PROGRESS_SECONDS:
-                self.errors.record_long_training(max(self._total_at_start, default=0))
 
     def refusal(self) -> str | None:
         """Return why a failure would end the run now, or None if a restart would follow. This changes nothing."""
@@ -115,7 +172,7 @@ class RestartPolicy:
         return refusal
 
     def backoff(self, *, promoted_at: float, now: float, seed: str) -> float:
-        """Return the delay in seconds before the next generation.
+        """Return the delay in seconds that keeps a crash loop from overloading the cluster.
 
         Args:
             promoted_at: When the ranks of the failed generation were promoted.
@@ -128,6 +185,22 @@ class RestartPolicy:
         failures = min(self.failures_without_progress, len(BACKOFF_SECONDS))
         max_delay = BACKOFF_SECONDS[failures - 1]
         return max_delay * (0.5 + jitter(seed) / 2)
+
+    def outage_delay(self, cause: Cause, *, generation_seconds: float, is_only_restart: bool) -> float:
+        """Return the delay in seconds that keeps an outage from using up the restarts of a long run.
+
+        Args:
+            cause: The cause of the failure. A killed rank or a lost node doesn't point to an outage.
+            generation_seconds: How long the failed generation has lasted. Its attempt counts as a part of the wait.
+            is_only_restart: See `Verdict`. This single restart has to outlast the whole outage.
+        """
+        if self.running_seconds < PROGRESS_SECONDS or cause.origin is Origin.NODE or not self.used:
+            return 0.0
+        patience = min(PATIENCE_FRACTION * self.running_seconds, MAX_PATIENCE_SECONDS)
+        if is_only_restart:
+            return patience
+        share = PATIENCE_SHARES[min(self.used, len(PATIENCE_SHARES)) - 1]
+        return max(0.0, share * patience - generation_seconds)
 
     def _record_progress(self, at: float) -> None:
         self.progress_at = at

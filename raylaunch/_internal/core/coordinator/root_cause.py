@@ -95,7 +95,7 @@ class RootCause(NamedTuple):
 
 @dataclass(slots=True)
 class Incident:
-    """The failures that share one root cause. `decisions/failures.py` sets the fields `charged` and `logged_cause`."""
+    """The failures that share one root cause. `decisions/failures.py` sets the fields that record its decisions."""
 
     opened_at: float
     #: The generation that the incident ended, or 0 if the incident began with a worker that failed to start.
@@ -108,6 +108,10 @@ class Incident:
     timeout_advice: str
     #: Whether a restart has been counted for the incident.
     charged: bool = False
+    #: Whether that restart is the only one that the program's exception gets. See `restart_policy.Verdict`.
+    is_only_restart: bool = False
+    #: The generation of the failure that has ended the run regardless of its budget, if there is such a failure.
+    fatal_generation: int | None = None
     #: The failures by worker id, in the order of their arrival.
     failures: dict[int, Failure] = field(default_factory=dict)
     #: All ranks of the generations that the incident has ended, by worker id.
@@ -198,7 +202,7 @@ class Incident:
 
     def _explain_by_node_loss(self, failure: Failure) -> Failure:
         """Turn a failure on a lost node into a NODE_LOST failure, unless it has an explanation of its own."""
-        if failure.node not in self.lost_nodes or failure.ending._cause.is_fatal or is_primary(failure.ending):
+        if failure.node not in self.lost_nodes or is_primary(failure.ending):
             return failure
         return replace(failure, ending=Ending(EndKind.NODE_LOST))
 
@@ -210,8 +214,8 @@ class Incident:
         """Return a failure's priority within this incident, where most failures of later generations are collateral."""
         priority = failure.ending._cause.priority
         is_from_later_generation = 0 < self.generation < failure.generation
-        cause = failure.ending._cause
-        if is_from_later_generation and cause is not Cause.LOST_NODE and not cause.is_fatal:
+        is_fatal = failure.generation == self.fatal_generation
+        if is_from_later_generation and failure.ending._cause is not Cause.LOST_NODE and not is_fatal:
             return max(priority, Priority.COLLATERAL)
         return priority
 

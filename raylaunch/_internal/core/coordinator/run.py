@@ -80,10 +80,6 @@ class StepStatistics:
                 return False  # The program may count in other units than its optimizer does.
             if not event.is_beyond(previous_event):
                 return False
-            if not event.is_beyond(replace(previous_event, since=event.since)):
-                # The time since the last reported step mustn't count as useful, because a failure would waste it.
-                self.latest = replace(previous_event, since=event.since)
-                return False
             if event.generation > previous_event.generation:
                 self._close_generation(previous_event)
         self.latest = event
@@ -194,6 +190,8 @@ class Progress:
     steps: StepStatistics = field(default_factory=StepStatistics)
     #: Whether raylaunch has observed a step in any generation.
     makes_steps: bool = False
+    #: Whether a State has ever had a snapshot or a checkpoint, so that a restart is cheap.
+    has_saved: bool = False
     #: Whether a rank has ever saved and exited because of a notice.
     exits_on_notice: bool = False
     #: The user is warned if training starts over at step 0. This is the last generation that caused a warning, if any.
@@ -326,6 +324,8 @@ class Run:
 
     def record_step(self, event: StepReached, *, from_latest_generation: bool) -> bool:
         """Record a step from any source, and return whether the program itself has reported progress."""
+        if event.saved is not None and max(event.saved.snapshot, event.saved.checkpoint) >= 0:
+            self.progress.has_saved = True
         steps = self.progress.steps
         is_new = steps.record(event)
         if is_new:

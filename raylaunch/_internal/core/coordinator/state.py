@@ -253,9 +253,7 @@ class CoordinatorState:
         self.run = Run(
             requested_at=self.now - ray_start_seconds,
             seed=seed,
-            restarts=RestartPolicy(
-                max_restarts=spec.max_restarts, retry_repeated_exceptions=spec.retry_repeated_exceptions
-            ),
+            restarts=RestartPolicy(max_restarts=spec.max_restarts),
         )
         self.request_group(spec.bounds.min_units, minimum=True)
         self.begin_rendezvous(backoff=0.0, expected_bundles=0)

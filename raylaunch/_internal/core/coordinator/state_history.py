@@ -1,7 +1,7 @@
 """Remembers what a checkpoint library, such as `raylaunch.State`, has announced through `raylaunch.client`.
 
 The history isn't part of a plugin, because the core's own decisions read it: the seeds and the environment of a new
-generation, the restart after a typo, the wait at a stop, the giving back of workers, and the run's outcome and cleanup.
+generation, the wait at a stop, the giving back of workers, and the run's outcome and cleanup.
 A plugin would need a hook for each of them.
 """
 

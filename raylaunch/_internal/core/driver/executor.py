@@ -21,7 +21,7 @@ import ray.exceptions
 from ray.util.placement_group import PlacementGroup, remove_placement_group
 
 from raylaunch._internal import ray_private
-from raylaunch._internal.causes import Cause, Remedy
+from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.driver.caller import Caller, ClaimedBundles
 from raylaunch._internal.core.driver.console import Console
@@ -447,7 +447,7 @@ class Executor:
         self._post(event)
 
     def _record_unhealthy(self, node: str, ending: Ending) -> None:
-        if ending._cause.remedy is Remedy.EXCLUDE_NODE:
+        if ending._cause is Cause.UNHEALTHY_NODE:
             self.unhealthy_nodes |= {node}
 
     def _on_agent_lost(self, node: str, ending: Ending) -> None:

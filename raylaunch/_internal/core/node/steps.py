@@ -216,7 +216,6 @@ def _step_reached(steps: RankSteps, generation: int) -> StepReached | None:
             seconds=steps.seconds,
             loaded=steps.loaded,
             answers_notices=steps.polls_for_notices,
-            since=steps.since,
         )
         event.saved = None if steps.saved is None else SaveProgress(*steps.saved)
         return event

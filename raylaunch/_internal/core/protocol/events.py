@@ -344,20 +344,18 @@ class StepReached(Event):
     loop: int = 0
     #: Whether the program polls for notices, so that a planned change loses no steps.
     answers_notices: bool = False
-    #: The number of optimizer steps since the program has reported `step`, which may be the number of an epoch.
-    since: int = 0
 
     def is_beyond(self, previous: StepReached) -> bool:
         """Return whether this event supersedes another `StepReached` event.
 
         The criteria are, in order: a later generation, a step that the program itself has reported, a later loop, a
-        higher step, a more recent save, a longer time blocked by saving, and more optimizer steps.
+        higher step, a more recent save, and a longer time blocked by saving.
         """
         return self._sort_key() > previous._sort_key()
 
-    def _sort_key(self) -> tuple[int, bool, int, int, SaveProgress, int]:
+    def _sort_key(self) -> tuple[int, bool, int, int, SaveProgress]:
         is_counted_by_program = self.source is StepSource.PROGRAM
-        return self.generation, is_counted_by_program, self.loop, self.step, self.saved or SaveProgress(), self.since
+        return self.generation, is_counted_by_program, self.loop, self.step, self.saved or SaveProgress()
 
 
 class StateAction(str, enum.Enum):

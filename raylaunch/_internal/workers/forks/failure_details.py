@@ -118,7 +118,7 @@ def _explain_from_error_file(ending: Ending, error_file: str, *, is_script: bool
 
 def _as_handled(ending: Ending) -> Ending:
     """Allow a restart after an exception that the program has handled, because the exit may have another reason."""
-    return replace(ending, _cause=Cause.EXCEPTION) if ending._cause.is_fatal else ending
+    return replace(ending, _cause=Cause.EXCEPTION) if ending._cause is Cause.WRONG_STATE else ending
 
 
 def _quote_stderr(ending: Ending, stderr: str, *, handled: Ending | None) -> Ending:

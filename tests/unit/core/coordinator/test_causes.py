@@ -8,19 +8,18 @@ import pytest
 
 from raylaunch._internal.causes import Cause
 from raylaunch._internal.classification import ending_of, watchdog_ending
-from raylaunch._internal.core.coordinator.run import StepStatistics
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import ImportEarly
 from raylaunch._internal.workers.forks.failure_details import explain_ending, write_error_file
 from raylaunch.errors import Ending, EndKind
 from tests.helpers.documentation import ROOT
-from tests.helpers.scenario import SIGABRT, Scenario
+from tests.helpers.scenario import CLOSED, SIGABRT, SIGKILL, Scenario
 
 
-def start(*, essential_nodes=(), retry_repeated_exceptions=False):
+def start(*, essential_nodes=(), max_restarts=None):
     """Start a run on the nodes "a" and "b". The run needs only one node, unless a node is essential."""
-    scenario = Scenario(2 if essential_nodes else (1, 2), retry_repeated_exceptions=retry_repeated_exceptions)
+    scenario = Scenario(2 if essential_nodes else (1, 2), max_restarts=max_restarts)
     scenario.send(e.ClusterMeasured, nodes=3, enough=True, growth=e.Growth.BY_HAND, essential_nodes=essential_nodes)
     if essential_nodes:
         return scenario.run("a", "b").warm()
@@ -29,6 +28,10 @@ def start(*, essential_nodes=(), retry_repeated_exceptions=False):
     scenario.start()
     scenario.join()
     return scenario.warm()
+
+
+def wait_for_backoff(scenario):
+    scenario.wait(max(0.0, scenario.coordinator.rendezvous.began_at - scenario.now) + 0.001)
 
 
 def count_attempts(scenario, error, *, seconds, steps=(100, 100, 100, 100), **step_fields):
@@ -41,10 +44,12 @@ def count_attempts(scenario, error, *, seconds, steps=(100, 100, 100, 100), **st
         scenario.wait(seconds)
         for command in scenario.all(ImportEarly):
             scenario.send(e.WorkerReady, command.worker, port=1)
-        scenario.fail(0, ending_of(error))
+        scenario.fail(0, error if isinstance(error, Ending) else ending_of(error))
         scenario.wait(5)
         if scenario.phase is Phase.DONE:
             break
+        scenario.start()
+        wait_for_backoff(scenario)
         scenario.join()
         scenario.warm()
     return scenario.generation
@@ -59,79 +64,111 @@ def test_the_reference_has_the_same_table():
     ]
 
 
+CUDA_ERROR = RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED")
+UNREAD_IMAGE = AttributeError("'NoneType' object has no attribute 'shape'")
+SAVED = {"source": e.StepSource.PROGRAM, "saved": e.SaveProgress(snapshot=100)}
+
+
 @pytest.mark.parametrize(
-    ("error", "seconds", "steps", "attempts"),
+    ("error", "seconds", "attempts"),
     [
-        pytest.param(NameError(), 5, [9] * 4, 1, id="an early typo"),
-        pytest.param(TypeError(), 300, [0] * 4, 1, id="a typo after a long setup"),
-        pytest.param(AttributeError(), 40, [90, 95, 99, 80], 2, id="a typo after a training with a time limit"),
-        pytest.param(RuntimeError(), 40, [100] * 4, 2, id="torch.save without a directory"),
-        pytest.param(PermissionError(), 40, [100] * 4, 2, id="a file that can't be written"),
-        pytest.param(RuntimeError(), 40, [90, 70, 99, 80], 4, id="an exception at varying steps"),
-        pytest.param(KeyError("lr"), 5, [9] * 4, 1, id="a misspelled key"),
-        pytest.param(KeyError("path"), 40, [100] * 4, 2, id="a misspelled key after the training"),
-        pytest.param(KeyError("label"), 40, [90, 70, 99, 80], 4, id="a bad sample"),
-        pytest.param(TypeError("'NoneType' object is not iterable"), 40, [90, 70, 99, 80], 4, id="an unread image"),
-        pytest.param(OSError(), 5, [9] * 4, 4, id="an outage"),
+        pytest.param(NameError(), 5, 1, id="an early typo"),
+        pytest.param(KeyError("lr"), 5, 1, id="a misspelled key"),
+        pytest.param(TypeError(), 40, 2, id="a later typo"),
+        pytest.param(UNREAD_IMAGE, 5, 2, id="an operation on None"),
+        pytest.param(SyntaxError("broken PNG file"), 5, 2, id="a damaged image"),
+        pytest.param(RuntimeError(), 40, 2, id="torch.save without a directory"),
+        pytest.param(OSError(), 5, 2, id="an outage"),
+        pytest.param(CUDA_ERROR, 5, 4, id="an error of the device"),
+        pytest.param(CLOSED, 5, 4, id="an error of the network"),
+        pytest.param(SIGKILL, 5, 4, id="a kill"),
     ],
 )
-def test_how_often_a_plain_function_trains(error, seconds, steps, attempts):
-    scenario = start()
-    assert count_attempts(scenario, error, seconds=seconds, steps=steps) == attempts
-    if attempts <= 2:
-        assert "excluded" not in scenario.logged()
-
-
-@pytest.mark.parametrize(("starts", "is_ended"), [([0, 100, 100], False), ([100, 100], True)])
-@pytest.mark.parametrize("error", [AttributeError(), OSError()])
-def test_a_function_keeps_its_restarts_only_if_it_resumes_from_a_newer_checkpoint(error, starts, is_ended):
-    scenario = start()
-    for loaded in starts:
-        count_attempts(scenario, error, seconds=40, steps=[200], source=e.StepSource.OPTIMIZER, loaded=loaded)
-    assert (scenario.phase is Phase.DONE) == is_ended
-
-
-@pytest.mark.parametrize(("optimizer_steps", "is_ended"), [([700, 900], False), ([700, 700], True)])
-def test_two_outages_in_one_reported_epoch_are_no_repetition(optimizer_steps, is_ended):
-    scenario = start()
-    for since in optimizer_steps:
-        count_attempts(
-            scenario, ConnectionResetError(), seconds=40, steps=[1], source=e.StepSource.PROGRAM, since=since
-        )
-    assert (scenario.phase is Phase.DONE) == is_ended
-
-
-def test_the_optimizer_steps_of_an_unfinished_epoch_add_no_useful_time():
-    statistics = StepStatistics()
-    statistics.record(e.StepReached(step=1, generation=1, seconds=3600))
-    totals = statistics.totals()
-    statistics.record(e.StepReached(step=1, generation=1, seconds=6800, since=900))
-    assert (statistics.totals(), statistics.latest.since) == (totals, 900)
-
-
-@pytest.mark.parametrize("seconds", [5, 40])
-def test_torchruns_policy_uses_all_restarts_for_a_typo_and_blames_no_node(seconds):
-    scenario = start(retry_repeated_exceptions=True)
-    assert count_attempts(scenario, NameError(), seconds=seconds) == 4
+@pytest.mark.parametrize("declared", ["nothing", "max_restarts", "State"])
+def test_how_often_a_function_trains(error, seconds, attempts, declared):
+    scenario = start(essential_nodes=("a", "b"), max_restarts=3 if declared == "max_restarts" else None)
+    step_fields = SAVED if declared == "State" else {}
+    expected = attempts if declared == "nothing" else 4
+    assert count_attempts(scenario, error, seconds=seconds, **step_fields) == expected
+    assert scenario.phase is Phase.DONE
     assert "excluded" not in scenario.logged()
+    assert ("pass max_restarts" in scenario.logged()) == (expected == 2)
+    assert ("pass max_restarts" in scenario.finish.reason) == (expected <= 2)
 
 
-@pytest.mark.parametrize(("path", "checkpoint", "attempts"), [("/ckpt", -1, 2), ("/ckpt", 100, 1), ("", -1, 1)])
-def test_an_early_typo_restarts_only_to_rescue_the_steps_of_state(path, checkpoint, attempts):
+def test_a_state_that_has_saved_nothing_makes_no_restart_cheap():
+    unsaved = {"source": e.StepSource.PROGRAM, "saved": e.SaveProgress()}
+    assert count_attempts(start(), ValueError(), seconds=5, **unsaved) == 2
+
+
+def test_progress_renews_the_only_restart():
+    scenario = start(essential_nodes=("a", "b"))
+    steps = [100, 200, 300, 400, 500, 500, 500]
+    assert count_attempts(scenario, OSError(), seconds=5, steps=steps, source=e.StepSource.PROGRAM) == 6
+
+
+def test_an_exception_that_follows_from_a_kill_keeps_the_only_restart():
+    scenario = start(essential_nodes=("a", "b"))
+    for generation in (1, 2):
+        survivor = scenario.rank(0)
+        scenario.fail(1, SIGKILL)
+        scenario.send(e.WorkerFailed, survivor, generation, ending_of(KeyError("rank 1")))
+        scenario.join()
+        scenario.warm()
+    assert count_attempts(scenario, ValueError(), seconds=1, steps=[1]) == 4
+
+
+def test_a_node_that_has_lost_its_mount_is_left():
     scenario = start()
-    scenario.send(e.StateUsed, 1, e.StateAction.BEGAN, path=path)
-    saved = e.SaveProgress(snapshot=100, checkpoint=checkpoint)
-    assert count_attempts(scenario, NameError(), seconds=5, source=e.StepSource.PROGRAM, saved=saved) == attempts
-    assert "excluded" not in scenario.logged()
+    for _ in range(2):
+        scenario.send(e.StepReached, 100, scenario.generation, **SAVED)
+        scenario.fail(0, ending_of(UNREAD_IMAGE))
+        scenario.wait(5)
+        scenario.join()
+        scenario.warm()
+    assert [node for node, *_ in scenario.ranks()] == ["b"]
+
+
+def outlasted_seconds(scenario, error, *, trained_seconds, **step_fields):
+    """Let all generations fail at once after a training. Return the time from the first failure to the last start."""
+    count_attempts(scenario, error, seconds=trained_seconds, steps=[100], **step_fields)
+    first_failure_at = scenario.coordinator.run.incidents.recoveries[0].failed_at
+    count_attempts(scenario, error, seconds=0, steps=[0] * 4)
+    assert scenario.phase is Phase.DONE
+    return scenario.coordinator.generation.promoted_at - first_failure_at
 
 
 @pytest.mark.parametrize(
-    ("error", "attempts"), [(ValueError(), 2), (RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED"), 4)]
+    ("max_restarts", "step_fields"),
+    [
+        pytest.param(None, SAVED, id="State"),
+        pytest.param(None, {}, id="the only restart"),
+        pytest.param(3, {}, id="a script without steps"),
+    ],
 )
-def test_a_node_that_the_run_needs_is_not_suspected(error, attempts):
+def test_the_longer_a_run_has_trained_the_longer_an_outage_may_last(max_restarts, step_fields):
+    def outlasted(trained_seconds):
+        scenario = start(essential_nodes=("a", "b"), max_restarts=max_restarts)
+        return outlasted_seconds(scenario, OSError(), trained_seconds=trained_seconds, **step_fields)
+
+    assert 120 < outlasted(3600) < outlasted(7 * 86_400) < 600
+
+
+@pytest.mark.parametrize(
+    ("error", "trained_seconds", "failures"),
+    [
+        pytest.param(OSError(), 3600, 1, id="the first failure"),
+        pytest.param(SIGKILL, 3600, 3, id="kills"),
+        pytest.param(OSError(), 1, 3, id="a short run"),
+    ],
+)
+def test_other_restarts_do_not_wait_for_an_outage(error, trained_seconds, failures):
     scenario = start(essential_nodes=("a", "b"))
-    assert count_attempts(scenario, error, seconds=1) == attempts
-    assert "excluded" not in scenario.logged()
+    count_attempts(scenario, error, seconds=trained_seconds, steps=[100], **SAVED)
+    count_attempts(scenario, error, seconds=0, steps=[0] * (failures - 1))
+    delays = [recovery.formed_at - recovery.failed_at for recovery in scenario.coordinator.run.incidents.recoveries]
+    assert len(delays) == failures
+    assert max(delays) < 6
 
 
 def script_ending(error, folder):

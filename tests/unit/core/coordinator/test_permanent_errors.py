@@ -11,7 +11,7 @@ from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.workers.forks.failure_details import explain_ending, write_error_file
 from raylaunch.errors import Ending, EndKind
-from tests.helpers.scenario import CLOSED, Scenario
+from tests.helpers.scenario import CLOSED, Scenario, is_fatal
 
 EXITED = Ending(EndKind.EXITED, exit_code=1)
 LOST_PEER = RuntimeError("[/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:553] Connection closed by peer")
@@ -77,7 +77,7 @@ def test_only_errors_that_would_recur_are_fatal(report, tmp_path):
     fatal = set()
     for name, error in {**permanent, **curable}.items():
         (tmp_path / name).mkdir()
-        if report(error, tmp_path / name)._cause.is_fatal:
+        if is_fatal(report(error, tmp_path / name)):
             fatal.add(name)
     assert fatal == set(permanent)
     assert report(curable["NaN"], tmp_path)._cause is Cause.DIVERGENCE
@@ -87,13 +87,13 @@ def test_only_errors_that_would_recur_are_fatal(report, tmp_path):
 def test_a_script_is_restarted_if_it_has_handled_the_recorded_error(tmp_path):
     from_torchs_error_file(raised(errors.StateError("there are no earlier weights")), tmp_path)
     ending = explain_ending(EXITED, str(tmp_path / "error.json"), str(tmp_path / "stderr.log"), is_script=True)
-    assert not ending._cause.is_fatal
+    assert not is_fatal(ending)
 
 
 @pytest.mark.parametrize("report", [from_a_function, from_our_error_file])
 def test_a_subclass_is_as_permanent_as_its_base(report, tmp_path):
-    assert report(raised(type("Refused", (errors.StateError,), {})()), tmp_path)._cause.is_fatal
-    assert not report(raised(type("Outage", (errors.CheckpointError,), {})()), tmp_path)._cause.is_fatal
+    assert is_fatal(report(raised(type("Refused", (errors.StateError,), {})()), tmp_path))
+    assert not is_fatal(report(raised(type("Outage", (errors.CheckpointError,), {})()), tmp_path))
 
 
 @pytest.mark.parametrize("report", [from_a_function, from_our_error_file])

@@ -1,8 +1,6 @@
-"""A bug or a NaN that returns after a restart ends the run, and the generation in between is told to save."""
+"""An exception or a NaN that returns after a restart may end the run, so the generation in between is told to save."""
 
 from __future__ import annotations
-
-from dataclasses import replace
 
 import pytest
 
@@ -13,14 +11,10 @@ from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import CLOSED, SIGKILL, Scenario
 
-
-def bug(line=7, error_type="ValueError", message="no such column"):
-    frames = f'  File "train.py", line {line}, in train\n  File "module.py", line 1962, in __getattr__\n'
-    return Ending(EndKind.RAISED, error_type=error_type, message=message, traceback=frames)
-
-
-def mismatch(line=7):
-    return replace(bug(line, ""), kind=EndKind.SIGNALED, signal=6, _cause=Cause.MISMATCH)
+BUG = Ending(EndKind.RAISED, error_type="ValueError", message="no such column")
+OUTAGE = Ending(EndKind.RAISED, error_type="OSError")
+MISMATCH = Ending(EndKind.SIGNALED, signal=6, _cause=Cause.MISMATCH)
+CUDA_ERROR = Ending(EndKind.RAISED, error_type="torch.AcceleratorError", _cause=Cause.DEVICE_ERROR)
 
 
 def nan(finite_step, step, cause=Cause.DIVERGENCE):
@@ -29,8 +23,8 @@ def nan(finite_step, step, cause=Cause.DIVERGENCE):
     return steps, Ending(EndKind.RAISED, _cause=cause)
 
 
-def start(nodes="aa", *, retry_repeated_exceptions=False, **options):
-    scenario = Scenario(2, retry_repeated_exceptions=retry_repeated_exceptions, **options)
+def start(nodes="aa", *, max_restarts=None):
+    scenario = Scenario(2, max_restarts=max_restarts)
     scenario.send(e.ClusterMeasured, nodes=len(set(nodes)), enough=True, growth=e.Growth.BY_HAND)
     return scenario.run(*nodes).warm()
 
@@ -57,16 +51,13 @@ def fail(scenario, ending, *, step):
 @pytest.mark.parametrize(
     ("first", "second", "second_step", "restarts"),
     [
-        pytest.param(bug(), bug(), 10, False, id="the same bug"),
-        pytest.param(bug(message="<A at 0x7f01>"), bug(message="<A at 0x7fa2>"), 10, False, id="another address"),
-        pytest.param(mismatch(), mismatch(line=8), 10, False, id="gloo's abort"),
-        pytest.param(mismatch(), mismatch(), 11, True, id="gloo's abort after progress"),
-        pytest.param(bug(), bug(), 11, True, id="progress"),
-        pytest.param(bug(), bug(line=8), 10, True, id="another line"),
-        pytest.param(*[replace(bug(), _cause=Cause.SYSTEM_ERROR)] * 2, 10, True, id="not a bug"),
-        pytest.param(*[bug(error_type="KeyError")] * 2, 10, False, id="any other type"),
+        pytest.param(BUG, OUTAGE, 10, False, id="any second exception"),
+        pytest.param(BUG, BUG, 11, True, id="progress"),
+        pytest.param(MISMATCH, MISMATCH, 10, False, id="gloo's abort"),
+        pytest.param(MISMATCH, MISMATCH, 11, True, id="gloo's abort after progress"),
+        pytest.param(CUDA_ERROR, BUG, 10, True, id="after an error of the device"),
         pytest.param(nan(4, 8), nan(6, 20), 30, False, id="the same NaN, found later"),
-        pytest.param(*[nan(4, 8, Cause.SYSTEM_ERROR)] * 2, 10, True, id="a caught NaN, and another error"),
+        pytest.param(*[nan(4, 8, Cause.DEVICE_ERROR)] * 2, 10, True, id="a caught NaN, and another error"),
         pytest.param(nan(0, 0), nan(0, 0), 10, False, id="NaN from the start"),
         pytest.param(nan(4, 8), nan(8, 9), 10, True, id="a later NaN"),
         pytest.param(nan(4, 8), nan(1, 3), 10, True, id="a NaN in the next loop"),
@@ -78,7 +69,7 @@ def test_only_an_error_that_returns_ends_the_run(first, second, second_step, res
     assert fail(scenario, second, step=second_step) == restarts
 
 
-@pytest.mark.parametrize("ending", [bug(), nan(4, 8)])
+@pytest.mark.parametrize("ending", [BUG, nan(4, 8)])
 def test_neither_a_late_step_nor_another_failure_hides_the_repetition(ending):
     scenario = start()
     assert fail(scenario, ending, step=10)
@@ -91,7 +82,7 @@ def test_neither_a_late_step_nor_another_failure_hides_the_repetition(ending):
 def test_ranks_are_told_to_save_only_between_an_exception_and_the_next_progress():
     scenario = start()
     told = []
-    for step, ending in enumerate([SIGKILL, CLOSED, bug(), SIGKILL]):
+    for step, ending in enumerate([SIGKILL, CLOSED, BUG, SIGKILL]):
         scenario.send(e.StepReached, step, scenario.generation)
         scenario.fail(0, ending)
         scenario.wait(60)
@@ -102,19 +93,16 @@ def test_ranks_are_told_to_save_only_between_an_exception_and_the_next_progress(
     assert told == [False, False, True, False]
 
 
-CUDA_ERROR = replace(bug(error_type="torch.AcceleratorError"), _cause=Cause.SYSTEM_ERROR)
-
-
 @pytest.mark.parametrize(
     ("failures", "max_restarts", "is_in_background"),
     [
-        pytest.param([(CUDA_ERROR, 10)], 2, True, id="a transient error"),
+        pytest.param([(CUDA_ERROR, 10)], 2, True, id="the first error"),
         pytest.param([(CUDA_ERROR, 10)], 1, False, id="the last restart"),
         pytest.param([(CUDA_ERROR, 10), (SIGKILL, 10)], 2, False, id="a kill uses the last restart"),
         pytest.param([(CUDA_ERROR, 10), (CUDA_ERROR, 10)], -1, False, id="the error returns"),
         pytest.param([(CUDA_ERROR, 10), (CUDA_ERROR, 11)], 2, True, id="the error returns after progress"),
-        pytest.param([(bug(), 10)], -1, False, id="a bug"),
-        pytest.param([(bug(), 10), (CUDA_ERROR, 10)], -1, False, id="an earlier bug"),
+        pytest.param([(BUG, 10)], -1, True, id="a bug"),
+        pytest.param([(BUG, 10), (CUDA_ERROR, 10)], -1, False, id="an earlier bug"),
         pytest.param([(nan(4, 8), 10)], -1, False, id="a NaN"),
     ],
 )
@@ -136,15 +124,17 @@ def test_training_waits_for_the_save_if_the_run_could_leave_its_only_node(nodes,
 
 def test_the_run_does_not_end_before_a_generation_was_told_to_save():
     scenario = start()
+    steps, ending = nan(4, 8)
     late_worker = scenario.rank(1)
     scenario.fail(0, SIGKILL)
-    scenario.send(e.WorkerFailed, late_worker, 1, bug())
+    scenario.send(e.StateUsed, 1, e.StateAction.DIVERGED, **steps)
+    scenario.send(e.WorkerFailed, late_worker, 1, ending)
     scenario.join()
     scenario.warm()
     assert not scenario.assignment(0).follows_exception
-    assert fail(scenario, bug(), step=0)
+    assert fail(scenario, nan(4, 8), step=0)
     assert scenario.assignment(0).follows_exception
-    assert not fail(scenario, bug(), step=0)
+    assert not fail(scenario, nan(4, 8), step=0)
 
 
 def test_the_generation_after_a_nan_checks_the_suspect_steps():
@@ -161,42 +151,20 @@ def test_a_nan_at_the_same_steps_of_a_later_loop_is_a_new_nan():
         assert fail(scenario, nan(4, 8), step=8) == restarts
 
 
-@pytest.mark.parametrize(("ending", "restarts"), [(bug(), 3), (nan(4, 8), 1)])
-def test_torchruns_policy_uses_all_restarts_except_for_a_nan(ending, restarts):
-    scenario = start(retry_repeated_exceptions=True)
+@pytest.mark.parametrize(("ending", "restarts"), [(BUG, 5), (nan(4, 8), 1)])
+def test_max_restarts_is_obeyed_except_for_a_nan(ending, restarts):
+    scenario = start(max_restarts=5)
     for _ in range(restarts):
         assert fail(scenario, ending, step=10)
     assert not fail(scenario, ending, step=10)
 
 
-@pytest.mark.parametrize("has_stepped", [False, True])
-def test_a_long_generation_is_progress_only_if_it_has_made_a_step(has_stepped):
-    scenario = start()
-    scenario.fail(0, bug())
-    scenario.join()
-    scenario.warm()
-    if has_stepped:
-        scenario.send(e.FirstStep, scenario.generation)
-    scenario.wait(60)
-    scenario.fail(0, bug())
-    scenario.wait(5)
-    assert (scenario.phase is not Phase.DONE) == has_stepped
-
-
-@pytest.mark.parametrize("max_restarts", [3, 10, -1])
-@pytest.mark.parametrize("nodes", ["aa", "ab"])
-def test_a_bug_on_all_nodes_is_tried_twice_whatever_the_limit(nodes, max_restarts):
-    scenario = start(nodes, max_restarts=max_restarts)
-    assert fail(scenario, bug(), step=10)
-    assert not fail(scenario, bug(), step=10)
-
-
 def fail_twice_on_one_node():
     scenario = start("ab", max_restarts=-1)
-    scenario.fail(1, bug(error_type="RuntimeError"))
+    scenario.fail(1, BUG)
     scenario.join()
     scenario.warm()
-    scenario.fail(1, bug(error_type="RuntimeError"))
+    scenario.fail(1, BUG)
     return scenario
 
 
@@ -207,9 +175,9 @@ def test_an_exception_that_only_one_node_repeats_excludes_that_node():
     assert "the node is excluded" in scenario.logged()
 
 
-def test_the_exception_is_a_bug_once_a_slower_node_has_raised_it_too():
+def test_no_node_is_excluded_once_a_slower_node_has_raised_the_exception_too():
     scenario = fail_twice_on_one_node()
-    scenario.fail(0, bug(error_type="RuntimeError"), after=1.0)
+    scenario.fail(0, BUG, after=1.0)
     scenario.wait(5)
-    assert scenario.finish.outcome is Outcome.FAILED
+    assert scenario.generation == 3
     assert "excluded" not in scenario.logged()

@@ -64,10 +64,10 @@ def test_the_backoff_grows_until_there_is_progress():
 def test_running_time_is_progress_only_without_steps_and_renews_no_restart():
     policy = RestartPolicy(max_restarts=5)
     fail(policy, 1)
-    policy.record_running_time(formed_at=200.0, now=201.0, trained_seconds=0.0)
+    policy.record_running_time(formed_at=200.0, now=201.0)
     assert policy.failures_without_progress == 1
-    policy.record_running_time(formed_at=200.0, now=200.0 + PROGRESS_SECONDS, trained_seconds=0.0)
+    policy.record_running_time(formed_at=200.0, now=200.0 + PROGRESS_SECONDS)
     assert (policy.failures_without_progress, policy.used) == (0, 1)
     fail(policy, 3, step=10)
-    policy.record_running_time(formed_at=400.0, now=400.0 + PROGRESS_SECONDS, trained_seconds=0.0)
+    policy.record_running_time(formed_at=400.0, now=400.0 + PROGRESS_SECONDS)
     assert policy.progress_at < 400.0

@@ -13,6 +13,7 @@ import threading
 import pytest
 import ray.cloudpickle
 
+from raylaunch._internal.causes import Cause, Remedy
 from raylaunch._internal.core.pickling.pickled_call import PayloadError, dump, load
 from raylaunch._internal.core.rank.function_rank import run_function
 from raylaunch._internal.exception_pickling import EXCEPTION_LIMIT
@@ -213,7 +214,7 @@ def test_an_exception_arrives_with_the_users_frames_only():
     ending, value, sent = run(raising(ValueError("no such column")))
     assert (ending.kind, ending.error_type, ending.message) == (EndKind.RAISED, "ValueError", "no such column")
     assert not ending._cause.is_collateral
-    assert not ending._cause.is_fatal
+    assert ending._cause.remedy is Remedy.RESTART
     assert value is None
     assert "train_fn" in ending.traceback
     assert "raylaunch/_internal/core/rank" not in ending.traceback
@@ -221,8 +222,8 @@ def test_an_exception_arrives_with_the_users_frames_only():
 
 
 def test_no_retry_includes_subclasses():
-    assert run(raising(FileNotFoundError("data")), no_retry=(KeyError, OSError))[0]._cause.is_fatal
-    assert not run(raising(ValueError()), no_retry=(KeyError, OSError))[0]._cause.is_fatal
+    assert run(raising(FileNotFoundError("data")), no_retry=(KeyError, OSError))[0]._cause is Cause.NO_RETRY
+    assert run(raising(ValueError()), no_retry=(KeyError, OSError))[0]._cause is Cause.EXCEPTION
 
 
 @pytest.mark.parametrize(

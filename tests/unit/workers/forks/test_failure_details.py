@@ -13,6 +13,7 @@ from raylaunch._internal.classification import is_collateral
 from raylaunch._internal.workers.forks import failure_details
 from raylaunch._internal.workers.forks.failure_details import explain_ending
 from raylaunch.errors import Ending, EndKind
+from tests.helpers.scenario import is_fatal
 
 EXITED = Ending(EndKind.EXITED, exit_code=1)
 GLOO = "RuntimeError: [/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:553] Connection closed by peer [10.0.0.1]:1"
@@ -44,10 +45,10 @@ def test_what_torch_records_comes_first(told):
     assert not ending._cause.is_collateral
 
 
-@pytest.mark.parametrize(("error", "is_transient"), [(OSError(), True), (NameError(), False)])
-def test_a_script_records_whether_its_exception_is_transient(told, tmp_path, error, is_transient):
+@pytest.mark.parametrize(("error", "cause"), [(OSError(), Cause.EXCEPTION), (NameError(), Cause.TYPO)])
+def test_a_script_records_the_cause_of_its_exception(told, tmp_path, error, cause):
     failure_details.write_error_file(error, str(tmp_path / "error.json"), skip_frames=0)
-    assert (told()._cause is Cause.SYSTEM_ERROR) == is_transient
+    assert told()._cause is cause
 
 
 def test_a_fork_records_its_exception(told, tmp_path):
@@ -70,7 +71,7 @@ def test_a_traceback_in_stderr_is_shown_and_decides_nothing(told, ending, error)
     trace = f'Traceback (most recent call last):\n  File "a.py", line 1, in <module>\n{error}'
     explained = told(ending, printed=trace)
     assert explained.traceback == trace
-    assert (explained.error_type, explained._cause.is_fatal, explained._cause.is_collateral) == ("", False, False)
+    assert (explained.error_type, is_fatal(explained), explained._cause.is_collateral) == ("", False, False)
 
 
 def test_a_recorded_exception_explains_a_crash_only_if_it_was_uncaught(told, tmp_path):

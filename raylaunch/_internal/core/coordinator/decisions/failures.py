@@ -24,13 +24,12 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from raylaunch._internal.causes import Cause, Origin, Remedy
-from raylaunch._internal.core.coordinator import repeated_errors, restart_policy, root_cause
+from raylaunch._internal.causes import Origin
+from raylaunch._internal.core.coordinator import restart_policy, root_cause
 from raylaunch._internal.core.coordinator.cluster_state import MEMBER_STATES, Worker, WorkerState
 from raylaunch._internal.core.coordinator.decisions import exclusion, formation, graceful_exit
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import CollectResult, Finish, Level, Log, Outcome
-from raylaunch._internal.core.protocol.events import StepReached
 from raylaunch.errors import SIGTERM, Ending, EndKind, Failure
 
 
@@ -38,8 +37,7 @@ def end_generation(state: CoordinatorState, *, cause: Ending | None = None, kill
     """Fence the live generation and kill its ranks. If a failure ends the generation, `cause` is that failure."""
     formed_at = state.generation.formed_at
     if state.phase is Phase.RUNNING and formed_at is not None:
-        trained_seconds = _trained_seconds(state)
-        state.run.restarts.record_running_time(formed_at=formed_at, now=state.now, trained_seconds=trained_seconds)
+        state.run.restarts.record_running_time(formed_at=formed_at, now=state.now)
     if state.generation.members and _has_trained(state):
         sizes = state.run.sizes
         sizes.working.add(state.generation.world_size)
@@ -64,21 +62,16 @@ def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float 
 
     if _is_unproven_growth(state, incident) and ending._cause.origin is not Origin.NODE:
         state.run.sizes.undecided = incident
-    elif _handle_if_fatal(state, failure) or not charge_restart(state, incident, worker):
+    elif not _apply_verdict(state, incident, failure) or not charge_restart(state, incident, worker):
         return  # The run has failed.
 
     state.run.incidents.begin_recovery(incident)
     incident.logged_cause = incident.describe()
     cause = incident.logged_cause if incident.generation == state.generation.number else failure.describe()
-    state.log(f"generation {state.generation.number} ended: {cause}; re-forming", Level.WARNING)
+    state.log(f"generation {state.generation.number} ended: {cause}; re-forming{_advice(incident)}", Level.WARNING)
     formation.begin_rendezvous(state)
     if root_cause.may_be_lost_node(ending):
         state.rendezvous.require_probe(state.now)
-
-
-def _trained_seconds(state: CoordinatorState) -> float:
-    first_step_at = state.generation.first_step_at
-    return 0.0 if first_step_at is None else state.now - first_step_at
 
 
 def _has_trained(state: CoordinatorState) -> bool:
@@ -133,7 +126,8 @@ def review_failed_growth(state: CoordinatorState) -> bool:
     worker_id, cause = incident.cause()
     has_stepped = state.generation.first_step_at is not None  # The event of the step may have been late.
     if has_stepped or incident.lost_nodes or not cause.ending._cause.is_program_error:
-        if _handle_if_fatal(state, cause) or not charge_restart(state, incident, incident.members[worker_id].worker):
+        worker = incident.members[worker_id].worker
+        if not _apply_verdict(state, incident, cause) or not charge_restart(state, incident, worker):
             return False
         exclusion.blame(state, incident)
         return True
@@ -163,47 +157,31 @@ def _failure_time(state: CoordinatorState, ago: float) -> float:
     return max(state.now - ago, generation.first_step_at or 0, started_at)
 
 
-def _handle_if_fatal(state: CoordinatorState, failure: Failure) -> bool:
-    """Apply the remedy of a failure's cause, unless that is a plain restart. Return whether the run has failed."""
-    remedy = failure.ending._cause.remedy
-    if remedy is Remedy.END_RUN_OR_EXCLUDE_NODE:
-        remedy = Remedy.EXCLUDE_NODE if failure.generation > 1 else Remedy.END_RUN
-    if remedy is Remedy.EXCLUDE_NODE:
+def _apply_verdict(state: CoordinatorState, incident: root_cause.Incident, failure: Failure) -> bool:
+    """Carry out what the restart policy decides about a rank's failure. Return whether the run continues."""
+    restarts = state.run.restarts
+    # An exception may be a mere consequence of a killed rank, or of a drain.
+    is_charged = incident.cause().failure == failure and failure.node not in state.cluster.draining_nodes
+    has_returned = restarts.errors.record(failure, next_generation=state.generation.number + 1, is_charged=is_charged)
+    verdict = restart_policy.decide(
+        failure.ending._cause,
+        is_spare=False,
+        is_first_start=failure.generation <= 1,
+        may_repeat_training=is_charged and state.spec.has_default_restarts and not state.run.progress.has_saved,
+        running_seconds=restarts.running_seconds,
+        has_returned=has_returned,
+    )
+    incident.is_only_restart |= verdict.is_only_restart
+    if verdict.excludes_node:
         exclusion.exclude(state, state.cluster.node(failure.node), reason="can't run a rank")
-
-    reason: str | None
-    if remedy is Remedy.END_RUN:
-        reason = fatal_reason(failure.ending)
-    elif remedy in (Remedy.END_RUN_OR_RESTART, Remedy.END_RUN_OR_RESTART_ONCE) and not _is_worth_a_restart(state):
-        reason = f"a restart wouldn't repair this error in the code ({repeated_errors.RETRY_ADVICE})"
-    else:
-        reason = state.run.restarts.errors.record(
-            failure,
-            next_generation=state.generation.number + 1,
-            can_replace_node=exclusion.can_do_without(state, failure.node),
-            long_training=_long_training(state, failure),
-        )
-    if reason is not None:
-        fail_run(state, reason)
-    return reason is not None
+    if verdict.end_reason:
+        incident.fatal_generation = failure.generation
+        fail_run(state, verdict.end_reason)
+    return not verdict.end_reason
 
 
-def _is_worth_a_restart(state: CoordinatorState) -> bool:
-    """Return whether a typo gets a restart. The restarted State writes the steps in its snapshot as a checkpoint."""
-    saved = state.run.progress.steps.saved()
-    has_unwritten_steps = saved is not None and saved.steps_since_checkpoint > 0
-    has_steps_to_rescue = has_unwritten_steps and bool(state.run.state_history.paths)
-    has_trained_long = state.run.restarts.trained_seconds >= restart_policy.PROGRESS_SECONDS
-    return state.spec.retry_repeated_exceptions or has_steps_to_rescue or has_trained_long
-
-
-def _long_training(state: CoordinatorState, failure: Failure) -> StepReached | None:
-    """Return the last step of a failed generation, if that generation has trained for long, and without State."""
-    last_step = state.run.progress.steps.latest
-    if last_step is None or not last_step.generation == failure.generation == state.generation.number:
-        return None
-    is_long = _trained_seconds(state) >= restart_policy.PROGRESS_SECONDS
-    return last_step if is_long and last_step.saved is None else None
+def _advice(incident: root_cause.Incident) -> str:
+    return f"; {restart_policy.ONLY_RESTART}" if incident.is_only_restart else ""
 
 
 def _require_health_check(state: CoordinatorState, worker: Worker, ending: Ending) -> None:
@@ -334,7 +312,7 @@ def settle(state: CoordinatorState, incident: root_cause.Incident) -> None:
     state.run.incidents.settle(incident)
     text = incident.describe()
     if incident.logged_cause and text != incident.logged_cause:
-        state.log(f"generation {incident.generation} ended because {text}", Level.WARNING)
+        state.log(f"generation {incident.generation} ended because {text}{_advice(incident)}", Level.WARNING)
 
     # The console hides collateral exceptions. If the incident ends the run, the run's error shows the traceback.
     cause = incident.cause().failure
@@ -411,11 +389,7 @@ def record_late_failure(state: CoordinatorState, worker_id: int, ending: Ending)
     if incident is state.run.sizes.undecided:
         return  # `review_failed_growth` handles the root cause.
     if state.phase in (Phase.RENDEZVOUS, Phase.FORMING, Phase.RUNNING):
-        _handle_if_fatal(state, failure)
-
-
-def fatal_reason(ending: Ending) -> str:
-    return "no_retry names this exception" if ending._cause is Cause.NO_RETRY else "a restart can't help"
+        _apply_verdict(state, incident, failure)
 
 
 def collect_early_results(state: CoordinatorState) -> None:

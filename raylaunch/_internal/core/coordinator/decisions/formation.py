@@ -114,9 +114,19 @@ def _choose_backoff(state: CoordinatorState) -> float:
     policy = state.run.restarts
     seed = f"{state.spec.run_id} {state.generation.number}"
     delay = policy.backoff(promoted_at=state.generation.promoted_at, now=state.now, seed=seed)
+    reason = f"{policy.failures_without_progress} generations in a row have failed without progress"
+
+    incident = state.run.incidents.recovering[-1]
+    outage_delay = policy.outage_delay(
+        incident.cause().failure.ending._cause,
+        generation_seconds=state.now - state.generation.promoted_at,
+        is_only_restart=incident.is_only_restart,
+    )
+    if incident.charged and outage_delay > delay:
+        delay = outage_delay
+        reason = "the cause may be an outage that will pass"
     if delay > 1:
-        reason = f"{policy.failures_without_progress} generations in a row have failed without progress"
-        state.log(f"{reason}: the next one starts in {delay:.0f} s", Level.WARNING)
+        state.log(f"{reason}: the next generation starts in {delay:.0f} s", Level.WARNING)
     return delay
 
 
@@ -206,7 +216,7 @@ def _may_save_in_background(state: CoordinatorState, *, node_count: int) -> bool
     has_restart_left = restarts.refusal() is None
     # A second failure excludes its node, and the snapshots of a single node have no mirrors.
     may_leave_only_node = node_count == 1 and exclusion.can_replace_nodes(state)
-    return restarts.errors.is_first_transient_exception and has_restart_left and not may_leave_only_node
+    return restarts.errors.is_first_exception and has_restart_left and not may_leave_only_node
 
 
 def _form_generation(state: CoordinatorState) -> None:

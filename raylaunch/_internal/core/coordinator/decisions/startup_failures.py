@@ -15,7 +15,7 @@ The handlers call this module when a spare fails, and `transitions.py` calls it 
 
 from __future__ import annotations
 
-from raylaunch._internal.causes import Remedy
+from raylaunch._internal.core.coordinator import restart_policy
 from raylaunch._internal.core.coordinator.cluster_state import MAX_FAILED_STARTS, BundleState, Node, Worker, WorkerState
 from raylaunch._internal.core.coordinator.decisions import exclusion, failures, spares
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
@@ -84,10 +84,10 @@ def handle_spare_failure(state: CoordinatorState, worker: Worker, ending: Ending
     spares.log_failed_import(state, worker, ending)
     state.kill([worker])
 
-    is_rejection = ending._cause.remedy is Remedy.EXCLUDE_NODE
-    if ending._cause.is_fatal and state.generation.number == 0:
-        _fail_before_first_generation(state, worker, failure, failures.fatal_reason(ending))
-    elif is_rejection and failure.node:  # The node may be unknown if Ray has moved the bundle.
+    verdict = restart_policy.decide(ending._cause, is_spare=True, is_first_start=state.generation.number == 0)
+    if verdict.end_reason:
+        _fail_before_first_generation(state, worker, failure, verdict.end_reason)
+    elif verdict.excludes_node and failure.node:  # The node may be unknown if Ray has moved the bundle.
         node = state.cluster.node(failure.node)
         exclusion.reject(state, node, ending.describe())
         retry_at = node.unhealthy_until if state.phase is Phase.RUNNING else state.now + RECHECK_SECONDS
