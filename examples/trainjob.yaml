@@ -1,4 +1,4 @@
-# A script for torchrun as a TrainJob of Kubeflow Trainer 2. The Pods' launchers form a Ray cluster for the job.
+# A script for torchrun as a TrainJob of Kubeflow Trainer 2.2 or newer. The Pods' launchers form a Ray cluster.
 #
 #     kubectl create secret generic raylaunch --from-literal=token="$(openssl rand -hex 32)"
 #     kubectl apply -f trainjob.yaml
@@ -24,3 +24,22 @@ spec:
       - name: RAY_AUTH_TOKEN
         valueFrom:
           secretKeyRef: { name: raylaunch, key: token }
+  # The runtime leaves /dev/shm at 64 MB, which is too little for NCCL and data loaders with 8 ranks. The contents of
+  # this volume count against the Pod's memory. `node` is the runtime's name for both its job and its container.
+  runtimePatches:
+    - manager: example.com/shared-memory
+      trainingRuntimeSpec:
+        template:
+          spec:
+            replicatedJobs:
+              - name: node
+                template:
+                  spec:
+                    template:
+                      spec:
+                        volumes:
+                          - name: shared-memory
+                            emptyDir: { medium: Memory }
+                        containers:
+                          - name: node
+                            volumeMounts: [{ name: shared-memory, mountPath: /dev/shm }]

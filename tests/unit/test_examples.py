@@ -91,6 +91,29 @@ def test_the_ray_job_has_only_kuberays_fields(ray_job: Any) -> None:
             assert {mount["name"] for mount in container["volumeMounts"]} == volumes
 
 
+def assert_has_shared_memory(pod: Any) -> None:
+    volumes = {volume["name"]: volume for volume in pod["volumes"]}
+    for container in pod["containers"]:
+        mounts = {mount["mountPath"]: volumes[mount["name"]] for mount in container["volumeMounts"]}
+        assert mounts["/dev/shm"]["emptyDir"] == {"medium": "Memory"}
+
+
+def test_the_ray_job_mounts_shared_memory(ray_job: Any) -> None:
+    cluster = ray_job["spec"]["rayClusterSpec"]
+    for group in (cluster["headGroupSpec"], *cluster["workerGroupSpecs"]):
+        assert_has_shared_memory(group["template"]["spec"])
+
+
+def test_the_train_job_mounts_shared_memory() -> None:
+    train_job = yaml.safe_load((EXAMPLES / "trainjob.yaml").read_text(encoding="utf-8"))
+    (patch,) = train_job["spec"]["runtimePatches"]
+    (job,) = patch["trainingRuntimeSpec"]["template"]["spec"]["replicatedJobs"]
+    pod = job["template"]["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    assert job["name"] == container["name"] == "node"  # The runtime torch-distributed has these names.
+    assert_has_shared_memory(pod)
+
+
 def test_ranks_may_save_before_their_pod_ends(ray_job: Any) -> None:
     job_limit = int(yaml.safe_load(ray_job["spec"]["runtimeEnvYAML"])["env_vars"]["RAY_JOB_STOP_WAIT_TIME_S"])
     cluster = ray_job["spec"]["rayClusterSpec"]
