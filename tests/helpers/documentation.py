@@ -25,6 +25,13 @@ def rows(path: Path, heading: str) -> dict[str, list[str]]:
     return {first.strip("`"): others for first, *others in lines}
 
 
+def stoppable_entry_point(command: str) -> str:
+    """Return the guide's entry point for a job that `raylaunch stop` may end, with another command in it."""
+    (entry_point,) = re.findall(r"entry point as `(.*?)`", text_of(DOCS / "how-to" / "clusters.md"))
+    assert "raylaunch run train.py" in entry_point
+    return entry_point.replace("raylaunch run train.py", command)
+
+
 def readme_files() -> dict[str, str]:
     """Return the README's Python files as printed, by the name in their first line."""
     blocks = re.findall(r"```python\n(# (\w+\.py)\n.*?)```", text_of(ROOT / "README.md"), flags=re.DOTALL)

@@ -11,6 +11,7 @@ import json
 import os
 import random
 import secrets
+import shlex
 import shutil
 import signal
 import socket
@@ -173,9 +174,17 @@ class Job:
 
     def submit_by_cli(self) -> subprocess.CompletedProcess[str]:
         """Run `ray job submit`, which follows the log until the job is over."""
+        return self.cluster.cli("submit", *self._submit_options(), "--", *self.entrypoint)
+
+    def submit_by_shell(self) -> None:
+        """Paste the entry point into a command for bash, without quoting it, as KubeRay 1.4 to 1.7 does."""
+        options = ["--address", self.cluster.http, "--no-wait", *self._submit_options()]
+        line = " ".join([shlex.join(ray_command("job", "submit", *options)), "--", *self.entrypoint])
+        subprocess.run(["bash", "-ce", "--", line], env=self.cluster.environment, check=True, timeout=LONGEST)
+
+    def _submit_options(self) -> list[str]:
         runtime_env = json.dumps(self.runtime_env)
-        options = ["--submission-id", self.id, "--working-dir", str(self.code), "--runtime-env-json", runtime_env]
-        return self.cluster.cli("submit", *options, "--", *self.entrypoint)
+        return ["--submission-id", self.id, "--working-dir", str(self.code), "--runtime-env-json", runtime_env]
 
     def submit_by_sdk(self, **options: Any) -> Any:
         """Submit with Ray's SDK; return its client."""

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.documentation import stoppable_entry_point
 from tests.helpers.harness import LONGEST, eventually, journal_lines
 from tests.helpers.jobs import Job, JobCluster
 
@@ -212,6 +213,26 @@ def command_job(cluster: JobCluster, folder: Path, command: str, script: str) ->
     job = Job(cluster, folder, script)
     job.entrypoint[:1] = [sys.executable, "-m", "raylaunch", command]
     return job
+
+
+def submit_documented_entry_point(cluster: JobCluster, folder: Path, script: str) -> Job:
+    """Submit the script through a shell, with the entry point that the guide advises for `raylaunch stop`."""
+    job = command_job(cluster, folder, "run --spares=0 --max-restarts=0", script)
+    job.entrypoint = [stoppable_entry_point(" ".join(job.entrypoint))]
+    job.submit_by_shell()
+    return job
+
+
+def test_the_documented_entry_point_succeeds_after_a_stop_but_not_after_a_failure(cluster, tmp_path):
+    stopped = submit_documented_entry_point(cluster, tmp_path / "stopped", "say('started'); wait_for('never')")
+    stopped.wait_for("started")
+    stopping = cluster.cli("submit", "--", sys.executable, "-m", "raylaunch", "stop")
+    assert stopping.returncode == 0, stopping
+    assert stopped.ended()["status"] == "SUCCEEDED", stopped.log()
+
+    failed = submit_documented_entry_point(cluster, tmp_path / "failed", "raise ValueError('no such column')")
+    assert failed.ended()["status"] == "FAILED"
+    assert "ValueError: no such column" in failed.log()
 
 
 def test_a_second_job_with_the_same_command_and_id_is_refused(cluster, tmp_path):

@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 import yaml  # Ray depends on it
 
+from tests.helpers.documentation import stoppable_entry_point
 from tests.helpers.harness import offline_head
 from tests.helpers.specs import make_spec
 
@@ -142,6 +143,21 @@ def test_the_ray_job_starts_an_example(ray_job: Any, monkeypatch: pytest.MonkeyP
     (workers,) = spec["rayClusterSpec"]["workerGroupSpecs"]
     limits = workers["template"]["spec"]["containers"][0]["resources"]["limits"]
     assert_fills_the_nodes(chosen, nodes=workers["replicas"], gpus=limits["nvidia.com/gpu"], cpus=int(limits["cpu"]))
+
+
+@pytest.mark.parametrize(("code", "succeeds"), [(0, True), (130, True), (1, False), (143, False)])
+def test_the_guides_entry_point_works_however_it_is_submitted(code: int, succeeds: bool) -> None:
+    """tests/integration/test_jobs.py submits the entry point to a real job server, but only with one release of Ray."""
+    entry_point = stoppable_entry_point(f"(exit {code})")
+    words = shlex.split(entry_point)
+    lines = {
+        "Ray's SDK and KubeRay's HTTPMode": entry_point,
+        "`ray job submit` of Ray 2.55": subprocess.list2cmdline(words),
+        "`ray job submit` of Ray 2.60": shlex.join(words),
+    }
+    for submitter, line in lines.items():
+        job = subprocess.run(["sh", "-c", line], check=False)
+        assert (job.returncode == 0) == succeeds, submitter
 
 
 def test_the_slurm_script_starts_an_example(monkeypatch: pytest.MonkeyPatch) -> None:
