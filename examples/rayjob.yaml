@@ -15,6 +15,8 @@ kind: RayJob
 metadata:
   name: digits
 spec:
+  # KubeRay pastes this line into a shell command. For a script that `raylaunch run` starts, see "Stop a job" in
+  # docs/how-to/clusters.md.
   entrypoint: python /app/cluster_job.py --workers 16 --per-node 8 --cpus-per-worker 8 --checkpoints /shared/digits
   # Deleting the RayJob stops the job and deletes its Pods at the same time. Three limits then apply, and each must be
   # longer than the previous one:
@@ -25,9 +27,13 @@ spec:
   runtimeEnvYAML: |
     env_vars:
       RAY_JOB_STOP_WAIT_TIME_S: "90"
-  # raylaunch can't replace the head node, where the driver runs. Each retry creates a new cluster, and continues from
-  # the last checkpoint. After `raylaunch stop`, the entry point exits with the code 0, so no retry follows.
+  # If the job fails, each retry creates a new cluster, and continues from the last checkpoint. After `raylaunch stop`,
+  # cluster_job.py exits with the code 0, so no retry follows.
   backoffLimit: 3
+  # backoffLimit doesn't cover a head that vanishes, so keep the head on a node that can't be preempted. KubeRay 1.7
+  # fails the job without a retry if the head doesn't answer for 300 s. To survive that loss, enable the following line,
+  # and raise the operator's RAYJOB_STATUS_CHECK_TIMEOUT_SECONDS. See "Kubernetes" in docs/how-to/clusters.md.
+  # submissionMode: HTTPMode
   shutdownAfterJobFinishes: true
   # Keep the cluster for a while, so that you can fetch the run's journal and logs.
   ttlSecondsAfterFinished: 600
