@@ -28,7 +28,7 @@ import ray
 from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.driver import executor, nodes, placement
 from raylaunch._internal.core.driver.loop import DriverLoop
-from raylaunch._internal.core.driver.runner import execute_run
+from raylaunch._internal.core.driver.runner import execute_run, find_stop_limits
 from raylaunch._internal.core.node.driver_link import DriverLink
 from raylaunch._internal.core.node.rank_requests import HeartbeatForwarder
 from raylaunch._internal.core.pickling.serialization import pack
@@ -310,7 +310,14 @@ def measure(count: int) -> dict[str, float]:
 
     mock.patch.object(DriverLoop, "request_run", request_when_measured).start()
     run = threading.Thread(
-        target=lambda: execute_run(options, "scale", pickled_call=pack(options), workers=ACTORS, plugins=PLUGINS),
+        target=lambda: execute_run(
+            options,
+            "scale",
+            pickled_call=pack(options),
+            workers=ACTORS,
+            plugins=PLUGINS,
+            stop_limits=find_stop_limits(options),
+        ),
         daemon=True,
     )
     run.start()

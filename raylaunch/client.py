@@ -197,7 +197,7 @@ class Client:
         loop = self._context._loop
         if loop is not None and action in (StateAction.COMPLETED, StateAction.RAISED, StateAction.PAUSED):
             # The library's loop has ended, so a stop has no save to wait for until another loop begins.
-            loop.page.can_save = False
+            loop.expect_save(is_expected=False)
             loop.has_storage = True
 
         # Every rank announces these actions, so that the coordinator learns of them before the exit of any rank.
@@ -376,7 +376,7 @@ class CostMeter:
         if self._loop is not None and self._loop.is_rank_process:
             self._loop.loaded(step, total)
             self._loop.has_storage = has_storage
-            self._page.can_save = has_storage
+            self._loop.expect_save(is_expected=True)
 
     def record_snapshot(self, step: int) -> None:
         """Record the step of the last committed snapshot, or `NOT_SAVED`."""

@@ -209,9 +209,8 @@ class Context:
         if loop is None:
             return None
 
+        loop.record_poll()
         page = loop.page
-        page.polls_for_notices = 1
-        page.can_save = loop.has_storage
         if not page.notice:
             return None
 

@@ -46,10 +46,12 @@ LONGEST_TIMEOUT = 1e8
 LARGEST_MINIMUM = 100_000
 #: The maximum length of `world_sizes`. The list must fit into an environment variable.
 MAX_LISTED_SIZES = 4096
-#: The defaults of `timeouts.stop` in seconds: the grace period between SIGTERM and SIGKILL, and the time for which a
-#: stop waits for ranks that can save.
+#: The defaults of `timeouts.stop` in seconds: the grace period between SIGTERM and SIGKILL, and the time that ranks
+#: get for a requested save.
 DEFAULT_GRACE_SECONDS = 10.0
 DEFAULT_SAVE_SECONDS = 600.0
+#: A further limit for the stops of this process's runs if `timeouts.stop` is None. The pytest plugin lowers it.
+default_stop_seconds = math.inf
 DEFAULT_MAX_RESTARTS = 3
 #: `RunSpec.spares` has this value if the user passed `spares="auto"`.
 AUTO_SPARES = -1
@@ -188,6 +190,45 @@ class Timeouts:
 
 
 Timeouts.__init__ = with_argument_hints(Timeouts.__init__)  # type: ignore[method-assign]
+
+
+@dataclass(frozen=True, kw_only=True)
+class StopLimits:
+    """How long ranks may take to save and exit, in seconds. The entry point of a run resolves `timeouts.stop` once."""
+
+    #: The time between SIGTERM and SIGKILL.
+    grace_seconds: float
+    #: How long a stop waits for ranks that won't save. In a Ray job, that is never less than Ray would wait.
+    exit_seconds: float
+    #: How long a requested save may take.
+    save_seconds: float
+    #: How long a stop may last. This equals `save_seconds`, except in a test.
+    longest_stop_seconds: float
+    #: The time from the signal of `ray job stop` until Ray kills the driver, or None outside a Ray job.
+    job_seconds: int | None
+
+    @classmethod
+    def resolve(
+        cls,
+        timeouts: Timeouts | None,
+        *,
+        default_grace_seconds: float = DEFAULT_GRACE_SECONDS,
+        default_save_seconds: float = DEFAULT_SAVE_SECONDS,
+        default_stop_seconds: float = math.inf,
+        job_seconds: int | None = None,
+    ) -> StopLimits:
+        """Return the limits for `timeouts.stop`. If the user has set that timeout, it replaces all defaults."""
+        timeout = None if timeouts is None else timeouts.stop
+        grace_seconds = default_grace_seconds if timeout is None else timeout
+        exit_seconds = max(grace_seconds, job_seconds or 0)
+        save_seconds = max(default_save_seconds, exit_seconds) if timeout is None else exit_seconds
+        return cls(
+            grace_seconds=grace_seconds,
+            exit_seconds=exit_seconds,
+            save_seconds=save_seconds,
+            longest_stop_seconds=max(exit_seconds, min(save_seconds, default_stop_seconds)),
+            job_seconds=job_seconds,
+        )
 
 
 def silent_worker_seconds(timeouts: Timeouts) -> float:
@@ -547,12 +588,7 @@ class RunSpec(SharedOptions):
     claimed_bundles: tuple[int, ...] = ()
     #: The names of the plugins that each process of the run loads.
     plugins: tuple[str, ...] = ()
-    #: The time from the signal of `ray job stop` until Ray kills the driver, or None outside a Ray job.
-    job_stop_seconds: int | None = None
-    #: The grace period if `timeouts.stop` is None. The replacements for torchrun have torch's default instead.
-    default_grace_seconds: float = DEFAULT_GRACE_SECONDS
-    #: How long a stop waits for a save if `timeouts.stop` is None. `raylaunch cluster --shutdown-timeout` changes it.
-    default_save_seconds: float = DEFAULT_SAVE_SECONDS
+    stop_limits: StopLimits
     #: Whether the Ray cluster exists for this run or job.
     has_own_ray: bool = False
     #: Whether raylaunch has started that cluster, so that Ray outlasts any outage that the run outlasts.
@@ -583,21 +619,6 @@ class RunSpec(SharedOptions):
     def placement_seconds(self) -> float:
         """The timeout for resources, where one applies, which is `timeouts.placement` or its default."""
         return 600.0 if self.timeouts.placement is None else self.timeouts.placement
-
-    @property
-    def grace_seconds(self) -> float:
-        """The time between SIGTERM and SIGKILL, which is `timeouts.stop` or its default."""
-        return self.default_grace_seconds if self.timeouts.stop is None else self.timeouts.stop
-
-    @property
-    def stop_seconds(self) -> float:
-        """How long a stop waits for ranks that can't save. In a Ray job, that is never less than Ray would wait."""
-        return max(self.grace_seconds, self.job_stop_seconds or 0)
-
-    @property
-    def save_seconds(self) -> float:
-        """How long a stop waits for ranks that can save. No stop waits longer."""
-        return max(self.default_save_seconds, self.stop_seconds) if self.timeouts.stop is None else self.stop_seconds
 
     @property
     def unreachable_seconds(self) -> float:
@@ -697,7 +718,7 @@ class Options(SharedOptions):
             spares=AUTO_SPARES if self.spares == "auto" else self.spares,
             timeouts=self.timeouts or Timeouts(),
         )
-        return RunSpec(**plain(values))
+        return RunSpec(**plain(values), stop_limits=StopLimits.resolve(self.timeouts))
 
     def threads_per_worker(self) -> int:
         """Return the default of OMP_NUM_THREADS, which is the number of CPUs that a worker reserves."""

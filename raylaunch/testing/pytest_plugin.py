@@ -26,6 +26,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from raylaunch._internal import options
+
 if TYPE_CHECKING:
     from raylaunch.testing.cluster import ClusterCache, LocalCluster
 
@@ -46,7 +48,10 @@ def _skip_unless_linux() -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the marker."""
+    """Register the marker, and shorten the stops of runs, so that a test that has timed out awaits no checkpoint."""
+    patch = pytest.MonkeyPatch()
+    patch.setattr(options, "default_stop_seconds", 0.0)
+    config.add_cleanup(patch.undo)
     config.addinivalue_line(
         "markers",
         "ranks(*sizes, backend='auto', use_gpu=False, timeout=300): run the test on several ranks (raylaunch)",

@@ -98,12 +98,20 @@ class CommandRun(Run):
         super().__init__(cluster, lambda: command, arguments)
 
     def _run(self, train_fn: Callable[..., Any], arguments: dict[str, Any]) -> Any:
-        from raylaunch._internal.core.driver.runner import execute_run
+        from raylaunch._internal.core.driver.runner import execute_run, find_stop_limits
 
         run_id = arguments.pop("run_id", random_id())
         logs = arguments.pop("logs", Logs())
         options = Options(backend=None, **arguments)
-        return execute_run(options, run_id, command=train_fn(), logs=logs, workers=FORKS, plugins=PLUGINS)
+        return execute_run(
+            options,
+            run_id,
+            command=train_fn(),
+            logs=logs,
+            workers=FORKS,
+            plugins=PLUGINS,
+            stop_limits=find_stop_limits(options),
+        )
 
 
 def pids_of(status: Any) -> set[int]:

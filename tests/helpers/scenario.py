@@ -16,7 +16,7 @@ from raylaunch._internal.core.coordinator.restart_policy import decide
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
-from raylaunch._internal.options import Timeouts
+from raylaunch._internal.options import StopLimits, Timeouts
 from raylaunch.errors import Ending, EndKind
 from tests.helpers.specs import make_event, make_spec
 from tests.simulator.invariants import check
@@ -68,7 +68,7 @@ class Scenario:
             self.spec,
             versions=versions,
             latest=latest,
-            job_stop_seconds=job_stop_seconds,
+            stop_limits=StopLimits.resolve(timeouts, job_seconds=job_stop_seconds),
             has_own_ray=has_own_ray,
             has_long_ray_limits=has_own_ray,
             runs_script=runs_script,

@@ -25,7 +25,7 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system.env import CUDA, JOB_DIRECTORY, NO_GPU_MASKS, THREADS
 from raylaunch._internal.core.system.inheritance import Inheritance
 from raylaunch._internal.job_cluster import slurm
-from raylaunch._internal.options import Options
+from raylaunch._internal.options import Options, StopLimits
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.torchrun.plan import DEFAULT_SHUTDOWN_SECONDS, Plan, Size, most_gpus, size_for
 from raylaunch._internal.workers import FORKS
@@ -191,7 +191,7 @@ def forkserver_config(plan: Plan) -> WorkerConfig | None:
         options.spec(plan.run_id or "early"),
         plugins=PLUGINS,
         resources_per_worker={"GPU": float(use_gpu)},
-        default_grace_seconds=DEFAULT_SHUTDOWN_SECONDS,
+        stop_limits=StopLimits.resolve(options.timeouts, default_grace_seconds=DEFAULT_SHUTDOWN_SECONDS),
     )
     config = WorkerConfig(
         spec=spec,
@@ -234,7 +234,7 @@ def cli_connection(plan: Plan) -> Iterator[None]:
 
 def run_command(plan: Plan, options: Options, run_id: str) -> RunResult:
     """Run the plan's script, module or executable on every rank, and wait for the result."""
-    from raylaunch._internal.core.driver.runner import execute_run
+    from raylaunch._internal.core.driver.runner import execute_run, find_stop_limits
 
     command = plan.command
     if "working_dir" in (options.runtime_env or {}):  # The ranks run in Ray's copy of that directory.
@@ -246,14 +246,14 @@ def run_command(plan: Plan, options: Options, run_id: str) -> RunResult:
         logs=plan.logs,
         workers=FORKS,
         plugins=PLUGINS,
-        default_grace_seconds=DEFAULT_SHUTDOWN_SECONDS,
+        stop_limits=find_stop_limits(options, default_grace_seconds=DEFAULT_SHUTDOWN_SECONDS),
     )
 
 
 def run_function(
     plan: Plan, function: Callable[..., Any], args: Sequence[Any], options: Options, run_id: str
 ) -> RunResult:
-    from raylaunch._internal.core.driver.runner import execute_run
+    from raylaunch._internal.core.driver.runner import execute_run, find_stop_limits
     from raylaunch._internal.core.pickling.serialization import pack
 
     options = replace(options, train_fn=function, args=tuple(args))
@@ -265,5 +265,5 @@ def run_function(
         plugins=PLUGINS,
         command=plan.command,
         logs=plan.logs,
-        default_grace_seconds=DEFAULT_SHUTDOWN_SECONDS,
+        stop_limits=find_stop_limits(options, default_grace_seconds=DEFAULT_SHUTDOWN_SECONDS),
     )

@@ -167,6 +167,23 @@ class PlannedChange:
     deadline: float
 
 
+@dataclass(slots=True, eq=False, kw_only=True)
+class Deadline:
+    """When ranks that were asked to exit are killed. `decisions/graceful_exit.py` modifies the fields."""
+
+    at: float
+    #: The latest time to which a save can postpone `at`.
+    latest: float
+    #: How long the ranks may still take once no save is to be expected.
+    exit_seconds: float
+    #: When the user is next told that the run waits for a save.
+    reminder_at: float = 0.0
+
+    @classmethod
+    def after(cls, now: float, *, exit_seconds: float, save_seconds: float = 0.0) -> Deadline:
+        return cls(at=now + exit_seconds, latest=now + max(exit_seconds, save_seconds), exit_seconds=exit_seconds)
+
+
 @dataclass(slots=True, eq=False)
 class ExitRequest:
     """A request that the ranks save a checkpoint and exit. `decisions/graceful_exit.py` modifies it."""
@@ -175,7 +192,7 @@ class ExitRequest:
     #: The time between SIGTERM and SIGKILL, if the program ignores notices.
     grace_seconds: float
     #: When the remaining ranks are killed. This is None until a rank has exited or has ignored the notice.
-    deadline: float | None = None
+    deadline: Deadline | None = None
 
 
 @dataclass(slots=True, eq=False)

@@ -58,6 +58,7 @@ from raylaunch._internal.core.coordinator.decisions import (
     latest_checkpoint,
     outages,
     recovery,
+    stopping,
     transitions,
 )
 from raylaunch._internal.core.coordinator.hooks import Handler
@@ -223,7 +224,7 @@ HANDLERS: dict[type[events.Event], Handler[CoordinatorState]] = {
     events.EarlierRanksRemain: recovery.earlier_ranks_remain,
     events.StepReached: handlers.step_reached,
     events.StateUsed: handlers.state_used,
-    events.StopRequested: handlers.stop_requested,
+    events.StopRequested: stopping.stop_requested,
     events.Tick: handlers.tick,
 }
 
@@ -237,6 +238,6 @@ TABLE: dict[Phase, PhaseRule] = {
     Phase.FORMING: PhaseRule(transitions.forming, _END_PHASES | {Phase.RUNNING, Phase.RENDEZVOUS, Phase.STOPPING}),
     Phase.RUNNING: PhaseRule(transitions.running, _END_PHASES | {Phase.RENDEZVOUS, Phase.STOPPING}),
     Phase.SETTLING: PhaseRule(transitions.settling, frozenset({Phase.DONE})),
-    Phase.STOPPING: PhaseRule(transitions.stopping, frozenset({Phase.DONE})),
+    Phase.STOPPING: PhaseRule(stopping.wait_for_ranks, frozenset({Phase.DONE})),
     Phase.DONE: PhaseRule(transitions.stay, frozenset()),
 }

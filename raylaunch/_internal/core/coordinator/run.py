@@ -19,14 +19,14 @@ from collections import deque
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from raylaunch._internal.core.coordinator.generation import Deadline
 from raylaunch._internal.core.coordinator.hooks import PluginState
 from raylaunch._internal.core.coordinator.ranks import Layout
 from raylaunch._internal.core.coordinator.restart_policy import RestartPolicy
 from raylaunch._internal.core.coordinator.root_cause import Incident, Incidents, RecoveryRecord
 from raylaunch._internal.core.coordinator.state_history import StateHistory
-from raylaunch._internal.core.protocol.events import Match, StepReached, StepSource
+from raylaunch._internal.core.protocol.events import Match, StepReached, StepSource, StopSource
 from raylaunch._internal.costs import Costs, Recovery, Saved
-from raylaunch.errors import SIGTERM
 
 #: A save request expires this many seconds after its first delivery. Until then, it is sent to every new generation,
 #: because the previous generation may have failed before it could save.
@@ -234,6 +234,20 @@ class SaveRequest:
         self.expires_at = min(self.expires_at, now + SAVE_SECONDS)
 
 
+@dataclass(slots=True, eq=False, kw_only=True)
+class Stop:
+    """The state of a stop, from its first request. `decisions/stopping.py` creates the object, and modifies it."""
+
+    reason: str
+    #: The signal that the ranks receive if they ignore the request to exit.
+    signal: int
+    deadline: Deadline
+    #: The sources of all requests so far.
+    sources: set[StopSource] = field(default_factory=set)
+    #: Whether a request has ended the wait for the ranks.
+    kills_at_once: bool = False
+
+
 @dataclass(slots=True, eq=False)
 class CheckpointChoice:
     """The paths that `decisions/latest_checkpoint.py` has chosen last, and how often training has failed with them."""
@@ -304,16 +318,9 @@ class Run:
     save_request: SaveRequest | None = None
     #: The newest log messages with their times, for the run's status.
     messages: deque[tuple[float, str]] = field(default_factory=lambda: deque(maxlen=10))
-    #: Why the run ends, once that is decided.
+    #: Why the run isn't restarted, once it has failed.
     end_reason: str = ""
-    is_paused: bool = False
-    #: When the ranks of a stopped run are killed, and the latest time to which a save can postpone that.
-    stop_deadline: float = 0.0
-    save_deadline: float = 0.0
-    #: When the user is next told that the stop waits for a save.
-    save_reminder_at: float = 0.0
-    #: The signal that the ranks receive if they ignore a request to exit.
-    stop_signal: int = SIGTERM
+    stop: Stop | None = None
     _warned_topics: set[str] = field(default_factory=set)
 
     def first_warning(self, topic: str) -> bool:
@@ -359,18 +366,8 @@ class Run:
         """
         return self.seed + (self.state_history.first_generation or generation)
 
-    def record_pause(self) -> None:
-        """Record that the program itself stops the run."""
-        self.is_paused = True
-
     def request_save(self, reason: str) -> None:
         self.save_request = SaveRequest(reason)
-
-    def stop(self, reason: str, *, deadline: float, save_deadline: float, signal: int) -> None:
-        self.end_reason = reason
-        self.stop_deadline = deadline
-        self.save_deadline = save_deadline
-        self.stop_signal = signal
 
     def fail(self, reason: str) -> None:
         """Record that the run fails. `reason` explains why it isn't restarted."""

@@ -82,7 +82,7 @@ class Phase(str, enum.Enum):
     FORMING = "forming"  # The promoted workers load train_fn and join the process group.
     RUNNING = "running"  # Every rank is executing train_fn, or has returned from it.
     SETTLING = "settling"  # The run has failed, and waits until the root cause is known.
-    STOPPING = "stopping"  # A stop was requested, and the ranks must exit within `RunSpec.save_seconds`.
+    STOPPING = "stopping"  # A stop was requested, and the ranks must exit within `RunSpec.stop_limits`.
     DONE = "done"  # All resources are released.
 
 

@@ -153,7 +153,6 @@ class DriverLoop:
         #: A description of the missing resources, for the error message of a run that couldn't be placed.
         self._shortage: str | None = None
 
-        self._is_stop_requested = False
         self._phase = Phase.NEW
         #: When the coordinator last made a decision about a run that hasn't ended. The user's thread reads this time.
         self.last_decision_at = 0.0
@@ -200,13 +199,9 @@ class DriverLoop:
         """Begin the run. `function` is the `ObjectRef` of the `PickledCall`, or None if the ranks run a script."""
         self._schedule(self._post_request, function)
 
-    def stop(self, reason: str, signal: int = SIGTERM, *, by_signal: bool = False, may_kill: bool) -> None:
-        """Stop the run gracefully. If the run is already stopping and `may_kill` is true, kill its workers.
-
-        The ranks first receive a notice. Ranks that don't poll for notices receive `signal`.
-        """
-        request = events.StopRequested(reason=reason, signal=signal, by_signal=by_signal, may_kill=may_kill)
-        self._schedule(self._post_stop, request)
+    def stop(self, reason: str, *, source: events.StopSource, signal: int = SIGTERM) -> None:
+        """Request a stop. The ranks first receive a notice, and ranks that don't poll for notices receive `signal`."""
+        self._schedule(self.post, events.StopRequested(reason=reason, signal=signal, source=source))
 
     def announce_preemption(self) -> None:
         """Ask the ranks to save a checkpoint, because all nodes of the run are about to be preempted."""
@@ -237,17 +232,12 @@ class DriverLoop:
         seed = secrets.randbits(48)  # The driver's program may have seeded `random`.
         self.post(events.RunRequested(spec=self._spec, ray_start_seconds=ray_start_seconds, seed=seed))
 
-    def _post_stop(self, request: events.StopRequested) -> None:
-        if self._is_stop_requested and request.may_kill:
-            self._executor.kill_immediately = True
-        self._is_stop_requested = True
-        self.post(request)
-
     def _abandon(self) -> None:
         self._executor.kill_immediately = True
         self._main_task.cancel()
 
     def _finish_run(self, finish: commands.Finish) -> None:
+        self._executor.kill_immediately |= finish.kills_at_once
         self._delivery_timeout += DELETION_TIMEOUT * len(finish.directories_to_clean)
         self._deliveries.start(self._deliver_outcome(finish))
         if finish.outcome is not commands.Outcome.SUCCEEDED or finish.recoveries:
@@ -571,10 +561,8 @@ class DriverLoop:
                 await asyncio.sleep(0.5)  # Ray is restarting the coordinator.
                 continue
 
-            reason = "`raylaunch stop` was called"
-            self._post_stop(events.StopRequested(reason=reason, may_kill=False))
-            if immediately:
-                self._post_stop(events.StopRequested(reason=reason, may_kill=True))
+            source = events.StopSource.COMMAND_NOW if immediately else events.StopSource.COMMAND
+            self.post(events.StopRequested(reason="`raylaunch stop` was called", source=source))
 
     @restart_after_errors
     async def _listen_for_missed_heartbeats(self) -> None:

@@ -35,6 +35,7 @@ import ray
 from ray.runtime_env import RuntimeEnv
 from ray.util.placement_group import validate_placement_group
 
+from raylaunch._internal import options as options_module
 from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.actor import start_coordinator
 from raylaunch._internal.core.coordinator.decisions.graceful_exit import SAVE_REMINDER_INTERVAL
@@ -64,6 +65,7 @@ from raylaunch._internal.core.driver.signals import (
 from raylaunch._internal.core.pickling.pickled_call import PickledCall
 from raylaunch._internal.core.plugin_loader import WorkerPackage
 from raylaunch._internal.core.protocol.config import WorkerConfig
+from raylaunch._internal.core.protocol.events import StopSource
 from raylaunch._internal.core.protocol.rank_command import Entry, Logs, RankCommand
 from raylaunch._internal.core.rank import current, seeds, spawn_settings, torch_settings
 from raylaunch._internal.core.rank.log_settings import current_log_settings
@@ -77,7 +79,7 @@ from raylaunch._internal.core.system.paths import (
     make_as_rays_user,
     ray_session_directory,
 )
-from raylaunch._internal.options import DEFAULT_GRACE_SECONDS, Options, RunSpec, plain
+from raylaunch._internal.options import DEFAULT_GRACE_SECONDS, DEFAULT_SAVE_SECONDS, Options, RunSpec, StopLimits, plain
 from raylaunch.errors import ConfigError, signal_name
 from raylaunch.result import RunResult
 from raylaunch.version import versions
@@ -87,7 +89,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raylaunch")
 
-#: How long the coordinator may be silent during a stop, in addition to `RunSpec.stop_seconds`, in seconds.
+#: How long the coordinator may be silent during a stop, in addition to `StopLimits.exit_seconds`, in seconds.
 STOP_SLACK_SECONDS = SAVE_REMINDER_INTERVAL + 5.0
 #: How long the driver waits for a run to finish after a second interrupt, in seconds.
 KILL_TIMEOUT = 5.0
@@ -98,17 +100,28 @@ LAST_OUTPUT_SECONDS = 10.0
 POLL_INTERVAL = 0.2
 
 
+def find_stop_limits(options: Options, *, default_grace_seconds: float = DEFAULT_GRACE_SECONDS) -> StopLimits:
+    """Return the limits of a run that this process starts. The replacements for torchrun pass torch's grace period."""
+    return StopLimits.resolve(
+        options.timeouts,
+        default_grace_seconds=default_grace_seconds,
+        default_save_seconds=float(os.environ.get(JOB_SAVE_SECONDS, DEFAULT_SAVE_SECONDS)),
+        default_stop_seconds=options_module.default_stop_seconds,
+        job_seconds=ray_private.job_stop_seconds(),
+    )
+
+
 def execute_run(
     options: Options,
     run_id: str,
     *,
     workers: WorkerPackage,
     plugins: tuple[str, ...],
+    stop_limits: StopLimits,
     pickled_call: PickledCall | None = None,
     command: RankCommand | None = None,
     logs: Logs | None = None,
     environment: DriverEnvironment | None = None,
-    default_grace_seconds: float = DEFAULT_GRACE_SECONDS,
 ) -> RunResult:
     """Execute a run, and release its resources however the run ends. See `raylaunch.run` for the exceptions.
 
@@ -117,12 +130,12 @@ def execute_run(
         run_id: The id of the run.
         workers: The kind of worker.
         plugins: The names of the plugins to load.
+        stop_limits: The result of `find_stop_limits`.
         pickled_call: The function that each rank calls and its arguments, or None if the ranks run `command`.
         command: The script or program that each rank runs. With `Entry.FUNCTION`, the command only configures the
             processes that call the function.
         logs: Selects the rank output that the console shows.
         environment: The driver's environment at the user's call. The default is the current environment.
-        default_grace_seconds: The time between SIGTERM and SIGKILL if `timeouts.stop` is None.
     """
     environment = environment or DriverEnvironment.capture()
     check_with_ray(options, plugins=plugins)
@@ -131,18 +144,12 @@ def execute_run(
 
     spec = replace(fit_private_ray(options.spec(run_id)), versions=versions(), plugins=plugins)
     has_own_ray = ray_private.has_private_ray() or JOB_DIRECTORY in os.environ
-    # A test that has timed out must not wait for a checkpoint. A test's child process also has pytest's variable, but
-    # hasn't imported pytest, and keeps the long limit.
-    is_in_test = "PYTEST_CURRENT_TEST" in os.environ and "pytest" in sys.modules
-    save_seconds = default_grace_seconds if is_in_test else spec.default_save_seconds
     spec = replace(
         spec,
-        job_stop_seconds=ray_private.job_stop_seconds(),
+        stop_limits=stop_limits,
         has_own_ray=has_own_ray,
         has_long_ray_limits=(has_own_ray and is_own_connection()) or JOB_DIRECTORY in os.environ,
         runs_script=command is not None and command.entry is not Entry.FUNCTION,
-        default_grace_seconds=default_grace_seconds,
-        default_save_seconds=float(os.environ.get(JOB_SAVE_SECONDS, save_seconds)),
     )
     placement.check_topology_label(spec)
     for node in placement.unknown_node_names(spec.exclude_nodes):
@@ -191,7 +198,7 @@ def execute_run(
 
         future: futures.Future[RunResult] = futures.Future()
         loop = DriverLoop(config, options, journal, caller, future=future)
-        stop_timeout = spec.stop_seconds + STOP_SLACK_SECONDS
+        stop_timeout = spec.stop_limits.exit_seconds + STOP_SLACK_SECONDS
         is_interrupted = False
         loop.start()
         try:
@@ -255,29 +262,33 @@ def _wait_for_result(loop: DriverLoop, future: futures.Future[RunResult], stop_t
 
 
 def _stop(loop: DriverLoop, future: futures.Future[RunResult], interrupt: BaseException, timeout: float) -> None:
-    """Stop the run, giving its ranks time to save and exit. A second interrupt kills them immediately.
+    """Report the driver's interrupts to the coordinator, and wait for the stop while the coordinator makes decisions.
 
-    If `raylaunch stop` or `State.pause` has already stopped the run, only Ctrl-C kills the ranks. SIGTERM usually comes
-    from a scheduler, whose grace period the ranks need for their save.
+    After a second interrupt, the driver waits only briefly, because the coordinator may be the process that hangs.
     """
-    is_ctrl_c = isinstance(interrupt, KeyboardInterrupt) or signal_for_ranks(interrupt) == signal.SIGINT
     is_signal_exit = isinstance(interrupt, SystemExit) and "forwarded_signal" in vars(interrupt)
     cause = signal_name(signal_for_ranks(interrupt)) if is_signal_exit else type(interrupt).__name__
     reason = f"{cause} in the driver"
     try:
         _cancel_abort(interrupt)
-        loop.stop(reason, signal_for_ranks(interrupt), by_signal=is_from_signal(interrupt), may_kill=is_ctrl_c)
+        loop.stop(reason, source=_source_of(interrupt), signal=signal_for_ranks(interrupt))
         futures.wait([future], timeout)
         # The coordinator decides how long a save may take, and makes a decision at least for each of its reminders.
         while not future.done() and time.monotonic() < loop.last_decision_at + timeout:
             futures.wait([future], POLL_INTERVAL)
     except (KeyboardInterrupt, SystemExit) as second:
         _cancel_abort(second)
-        loop.stop(f"{reason}, once more", may_kill=True)
+        loop.stop(f"{reason}, once more", source=_source_of(second))
         futures.wait([future], KILL_TIMEOUT)
 
     if not future.done():
         logger.error("the run did not stop in time; killing its workers")
+
+
+def _source_of(interrupt: BaseException) -> StopSource:
+    if isinstance(interrupt, KeyboardInterrupt) or signal_for_ranks(interrupt) == signal.SIGINT:
+        return StopSource.CTRL_C
+    return StopSource.SIGNAL if is_from_signal(interrupt) else StopSource.EXCEPTION
 
 
 def _wait_for_shutdown(loop: DriverLoop, timeout: float, *, is_interrupted: bool) -> None:

@@ -398,7 +398,7 @@ class NodeAgent:
         """Wait until the processes of earlier incarnations are gone. All callers share one cleanup task."""
         if self._earlier_agents_cleanup is None:
             # A script may be saving after SIGTERM. Its forkserver outlives the agent for up to `timeouts.stop`.
-            grace_seconds = 0.0 if self._config.calls_function else self._config.spec.grace_seconds
+            grace_seconds = 0.0 if self._config.calls_function else self._config.spec.stop_limits.grace_seconds
             cleanup = asyncio.to_thread(kill_earlier_agents, self._earlier_directories, grace_seconds)
             self._earlier_agents_cleanup = asyncio.get_running_loop().create_task(cleanup)
         await asyncio.shield(self._earlier_agents_cleanup)
@@ -649,7 +649,7 @@ class NodeAgent:
                 worker.close()
             elif not self._config.calls_function:
                 # A script runs in a separate process. Terminate it now, without waiting for the worker to exit.
-                worker.stop(self._config.spec.grace_seconds)
+                worker.stop(self._config.spec.stop_limits.grace_seconds)
         self._background.start(self._kill_processes(workers, collect_errors=collect_errors))
 
     async def _kill_processes(self, workers: list[int], *, collect_errors: bool) -> None:

@@ -284,6 +284,8 @@ class Finish(Command):
     reason: str
     #: Whether the program itself has stopped the run, with `State.pause`.
     is_paused: bool = False
+    #: Whether the remaining scripts are killed without their grace period, because the user has insisted on the stop.
+    kills_at_once: bool = False
     root_cause: Failure | None = None
     #: All failures of the incident that ended the run. An incident groups the failures that share a root cause.
     failures: tuple[Failure, ...] = ()

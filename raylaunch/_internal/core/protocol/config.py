@@ -143,9 +143,9 @@ class WorkerConfig:
         environ = self.process_env()
         environ["RAYLAUNCH_AGENT"] = self.directory
         environ["RAYLAUNCH_LEASE"] = str(self.spec.lease_seconds)
-        environ["RAYLAUNCH_STOP_SECONDS"] = str(self.spec.save_seconds)
-        if self.spec.job_stop_seconds is not None:
-            environ["RAYLAUNCH_JOB_STOP_SECONDS"] = str(self.spec.job_stop_seconds)
+        environ["RAYLAUNCH_STOP_SECONDS"] = str(self.spec.stop_limits.longest_stop_seconds)
+        if self.spec.stop_limits.job_seconds is not None:
+            environ["RAYLAUNCH_JOB_STOP_SECONDS"] = str(self.spec.stop_limits.job_seconds)
         environ["RAYLAUNCH_WORLD_SIZES"] = encode_world_sizes(self.spec.bounds.sizes)
         if self.use_gpu:
             environ[USES_GPU] = "1"

@@ -432,17 +432,25 @@ class EarlierRanksRemain(Event):
     seconds: float
 
 
+class StopSource(str, enum.Enum):
+    """Where a request to stop comes from. `decisions/stopping.py` decides which requests interrupt a save."""
+
+    CTRL_C = "ctrl_c"
+    SIGNAL = "signal"  #: another signal to the driver; in a Ray job, the sender is usually `ray job stop`
+    EXCEPTION = "exception"  #: an exception in the driver, for example from `on_report`
+    COMMAND = "command"  #: `raylaunch stop`
+    COMMAND_NOW = "command_now"  #: `raylaunch stop --now`
+    PAUSE = "pause"  #: `State.pause`
+
+
 @dataclass(kw_only=True)
 class StopRequested(Event):
-    """The user or the driver has requested a graceful stop."""
+    """The user, the driver or the program has requested a stop."""
 
     reason: str
     #: The signal for ranks that don't poll for notices. `raylaunch run` forwards the signal that it has received.
     signal: int = SIGTERM
-    #: Whether the driver has received a signal. In a Ray job, the sender is usually `ray job stop`.
-    by_signal: bool = False
-    #: Whether the request kills the workers if the run is already stopping. Otherwise, their save continues.
-    may_kill: bool = True
+    source: StopSource = StopSource.CTRL_C
 
 
 @dataclass(kw_only=True)

@@ -234,6 +234,15 @@ class StepLoop:
             self.page.loaded = step
             self._first_update = None
 
+    def record_poll(self) -> None:
+        """Record that the program polls for notices, and is therefore expected to save on request."""
+        self.page.polls_for_notices = 1
+        self.expect_save(is_expected=True)
+
+    def expect_save(self, *, is_expected: bool) -> None:
+        """Tell the agent whether a request to exit should wait for this rank. No other code writes `can_save`."""
+        self.page.can_save = is_expected and self.has_storage
+
     def cast_vote(self, step: int, rank: int, world_size: int) -> Sequence[int]:
         position = step * world_size + rank
         return _Vote(position, -position, notice_code=int(2 * self.page.notice + self.page.leaves))
@@ -248,8 +257,7 @@ class StepLoop:
         """
         if self._has_exited_loop:
             return False
-        self.page.polls_for_notices = 1
-        self.page.can_save = self.has_storage
+        self.record_poll()
         cast_vote = functools.partial(self.cast_vote, step, rank, world_size)
 
         # Use the vote of the previous step. The first call has to vote now.
@@ -275,7 +283,7 @@ class StepLoop:
             maxima = self._reducer.reduce(cast_vote)
             if result.requests_exit:
                 self.page.left = 1
-                self.page.can_save = save is None  # Such a program may save after its loop.
+                self.expect_save(is_expected=save is None)  # Such a program may save after its loop.
                 self._has_exited_loop = True
                 return False
 

@@ -46,7 +46,7 @@ class Forks(WorkerKind):
         self._emit_exiting = agent.emit_exiting
         self._terminals = NodeTerminals(agent.config, output=agent.output, emit=agent.emit)
         self._sessions = RankSessions(
-            stop_seconds=self._config.spec.grace_seconds, kill_timeout=self._config.slot_seconds
+            stop_seconds=self._config.spec.stop_limits.grace_seconds, kill_timeout=self._config.slot_seconds
         )
         #: The forkserver of the workers, followed by that of a script's ranks if they need another forkserver.
         self._forkservers = start_forkservers(self._config, give_up=lambda: os._exit(1))
@@ -106,7 +106,7 @@ class Forks(WorkerKind):
 
         Unless `at_once` is set, the ranks have `timeouts.stop` seconds to exit after SIGTERM.
         """
-        timeout = 0.0 if at_once else self._config.spec.grace_seconds
+        timeout = 0.0 if at_once else self._config.spec.stop_limits.grace_seconds
         with contextlib.suppress(asyncio.TimeoutError):  # the agent kills the remaining processes
             await asyncio.wait_for(self._sessions.terminate_older(), timeout)
 

@@ -210,7 +210,7 @@ class CommandWorker(ForkWorker):
         else:
             # Close the connection last. While it is open, the forkserver doesn't reap the rank, so the session id can't
             # be reused.
-            termination = self._sessions.terminate(self._session, self._config.spec.grace_seconds)
+            termination = self._sessions.terminate(self._session, self._config.spec.stop_limits.grace_seconds)
             termination.add_done_callback(lambda _: self._rank_client.close())
             termination.add_done_callback(lambda _: self._terminal.release())
 

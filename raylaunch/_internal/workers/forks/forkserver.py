@@ -242,7 +242,7 @@ class Forkserver:
         """
         if not self._forks:
             return
-        sessions = RankSessions(self._config.spec.grace_seconds, kill_timeout=1.0)
+        sessions = RankSessions(self._config.spec.stop_limits.grace_seconds, kill_timeout=1.0)
         for fork in self._forks:
             sessions.add(fork.process, generation=0)
         asyncio.get_running_loop().add_reader(self._raylet, sessions.kill_all)

@@ -245,7 +245,7 @@ def test_a_stop_in_a_ray_job_announces_rays_limit_and_never_kills_sooner(
     scenario = Scenario(2, timeouts={"stop": 30}, job_stop_seconds=job_limit)
     scenario.asks = asks
     scenario.run("a", "a")
-    scenario.send(e.StopRequested, "stop", by_signal=by_signal)
+    scenario.send(e.StopRequested, "stop", source=e.StopSource.SIGNAL if by_signal else e.StopSource.COMMAND)
     scenario.wait(killed_after - 1)
     assert f" {announced} s " in scenario.logged()
     assert [notice.seconds for notice in scenario.all(c.Notify)] == [announced]

@@ -19,7 +19,7 @@ from raylaunch._internal.core.coordinator.machine import Coordinator, Decision
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
-from raylaunch._internal.options import RunSpec, Timeouts
+from raylaunch._internal.options import RunSpec, StopLimits, Timeouts
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import CLOSED, FATAL, KILLED, NODE_LOST, OUT_OF_MEMORY, RAISED, SIGKILL
@@ -50,6 +50,7 @@ def specs(draw: st.DrawFn) -> RunSpec:
     unit = draw(st.sampled_from([1, 1, 2]))
     low = draw(st.integers(1, 3))
     high = low + draw(st.integers(0, 2))
+    timeouts = draw(TIMEOUTS)
     return RunSpec(
         run_id="stateful",
         plugins=PLUGINS,
@@ -61,7 +62,8 @@ def specs(draw: st.DrawFn) -> RunSpec:
         health_check=draw(st.booleans()),
         grow=draw(st.booleans()),
         spares=draw(st.sampled_from([-1, 0, 1])),
-        timeouts=draw(TIMEOUTS),
+        timeouts=timeouts,
+        stop_limits=StopLimits.resolve(timeouts),
     )
 
 

@@ -992,7 +992,7 @@ def test_a_draining_node_is_left_early():
     scenario.join()
     scenario.warm()
     scenario.send(e.NodeDraining, "c", "spot instance reclaimed")
-    scenario.wait(3 + scenario.spec.grace_seconds)
+    scenario.wait(3 + scenario.spec.stop_limits.grace_seconds)
     assert [node for node, *_ in scenario.ranks()] == ["a", "b"]
     scenario.join()
     assert 2 in [group for release in scenario.all(c.ReleaseBundles) for group in release.groups]  # so the node can end
@@ -1011,7 +1011,7 @@ def test_spares_on_a_draining_node_are_not_awaited():
     scenario.send(e.NodeDraining, "b")
     (staying,) = [worker for worker in scenario.due() if scenario.starts[worker].node == "a"]
     scenario.start(staying)
-    scenario.wait(3 + scenario.spec.grace_seconds)
+    scenario.wait(3 + scenario.spec.stop_limits.grace_seconds)
     assert scenario.generation == 2
     assert [node for node, *_ in scenario.ranks()] == ["a"]
 
@@ -1291,7 +1291,7 @@ LIVE = [p for p in Phase if p not in (Phase.NEW, Phase.DONE)]
 def test_a_stop_ends_the_run_in_every_phase(phase: Phase):
     scenario = in_phase(phase)
     scenario.send(e.StopRequested, "Ctrl-C")
-    scenario.wait(scenario.spec.grace_seconds + 1)
+    scenario.wait(scenario.spec.stop_limits.grace_seconds + 1)
     expected = Outcome.FAILED if phase is Phase.SETTLING else Outcome.STOPPED
     assert scenario.finish.outcome is expected
     assert not scenario.send(e.StopRequested, "again").commands
@@ -1402,7 +1402,9 @@ def test_a_rank_that_joins_during_a_stop_stops():
     late = scenario.rank(1)
     scenario.mark()
     scenario.send(e.WorkerJoined, late, 1, after=2)
-    assert scenario.new(c.StopWorkers) == [c.StopWorkers(workers=(late,), seconds=scenario.spec.grace_seconds - 2)]
+    assert scenario.new(c.StopWorkers) == [
+        c.StopWorkers(workers=(late,), seconds=scenario.spec.stop_limits.grace_seconds - 2)
+    ]
 
 
 def test_a_spare_that_keeps_dying_is_replaced_slowly():

@@ -59,7 +59,7 @@ def test_a_pause_does_not_replace_the_users_stop():
     scenario = Scenario(2).run("a", "b")
     scenario.send(e.StopRequested, "enough")
     scenario.send(e.StateUsed, 1, StateAction.PAUSED)
-    scenario.wait(scenario.spec.stop_seconds + 1)
+    scenario.wait(scenario.spec.stop_limits.exit_seconds + 1)
     assert not scenario.finish.is_paused
 
 
@@ -116,6 +116,6 @@ def test_only_a_successful_run_cleans_the_directories_of_all_generations(succeed
             scenario.send(e.ResultCollected, worker, scenario.generation)
     else:
         scenario.send(e.StopRequested, "enough")
-        scenario.wait(scenario.spec.stop_seconds + 1)
+        scenario.wait(scenario.spec.stop_limits.exit_seconds + 1)
     paths = [directory.path for directory in scenario.finish.directories_to_clean]
     assert paths == (["/run", "/other"] if succeeds else [])

@@ -25,7 +25,7 @@ def check_saves(scenario: Scenario, *, can_save: bool) -> None:
 
 
 def stop(scenario: Scenario) -> Scenario:
-    scenario.send(e.StopRequested, "Ctrl-C", by_signal=True)
+    scenario.send(e.StopRequested, "Ctrl-C")
     check_saves(scenario, can_save=True)
     return scenario
 
@@ -51,14 +51,28 @@ def test_ranks_that_can_save_get_ten_minutes_or_the_users_timeout(timeout, secon
     assert f"timeouts.stop={seconds} " in scenario.logged()
 
 
-def test_only_a_request_that_may_kill_interrupts_a_save():
-    scenario = stop(training())
-    scenario.send(e.StopRequested, "`raylaunch stop` was called", may_kill=False)
-    scenario.wait(100)
-    assert scenario.phase is Phase.STOPPING
-
-    scenario.send(e.StopRequested, "Ctrl-C", may_kill=True)
-    assert scenario.finish.outcome is c.Outcome.STOPPED
+@pytest.mark.parametrize(
+    ("sources", "kills"),
+    [
+        ("ctrl_c ctrl_c", True),
+        ("command ctrl_c", True),
+        ("signal signal", True),
+        ("pause signal signal", True),
+        ("command_now", True),
+        ("signal command_now", True),
+        ("ctrl_c command command", False),
+        ("command signal", False),
+        ("pause signal", False),
+        ("command exception", False),
+    ],
+)
+def test_only_a_request_that_insists_interrupts_a_save(sources, kills):
+    scenario = training()
+    for source in sources.split():
+        assert scenario.phase is not Phase.DONE
+        scenario.send(e.StopRequested, source, source=e.StopSource(source))
+    assert scenario.phase is (Phase.DONE if kills else Phase.STOPPING)
+    assert [finish.kills_at_once for finish in scenario.all(c.Finish)] == [True] * kills
 
 
 def test_a_ray_job_promises_no_more_than_rays_limit():
@@ -116,13 +130,6 @@ def test_a_stop_waits_for_a_write_that_already_looks_like_a_hang():
     scenario = training()
     become_idle(scenario, is_saving=True)
     assert_ends_after(stop(scenario), 600)
-
-
-def test_a_second_request_ends_the_wait():
-    scenario = stop(training())
-    scenario.wait(100)
-    scenario.send(e.StopRequested, "Ctrl-C")
-    assert scenario.finish.outcome is c.Outcome.STOPPED
 
 
 @pytest.mark.parametrize("has_formed", [True, False])

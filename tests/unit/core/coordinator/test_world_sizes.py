@@ -46,7 +46,7 @@ def nodes_of_ranks(scenario: Scenario) -> str:
 def settle(scenario: Scenario) -> None:
     """Give a recovery or a planned change the time and the workers that it needs."""
     for _ in range(3):
-        scenario.wait(scenario.spec.grace_seconds)
+        scenario.wait(scenario.spec.stop_limits.grace_seconds)
         scenario.start()
 
 

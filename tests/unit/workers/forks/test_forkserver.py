@@ -108,7 +108,7 @@ class Node:
         self.exit_record.touch()
         self.clients: list[Client] = []
         self.orders = 0
-        self.sessions = RankSessions(self.settings.spec.grace_seconds, 10.0)
+        self.sessions = RankSessions(self.settings.spec.stop_limits.grace_seconds, 10.0)
         self.loop = asyncio.new_event_loop()
         self.thread = threading.Thread(target=self.loop.run_forever, daemon=True)
         self.thread.start()

@@ -20,8 +20,9 @@ Failures:
     exclusion.py          avoiding nodes that fail repeatedly
     recovery.py           log messages about the progress of a recovery
 
-Planned changes:
+Planned changes and stops:
     scaling.py            growing, and moving off nodes that are being drained
     sharing.py            releasing resources for other jobs
     graceful_exit.py      asking the ranks to save and exit
+    stopping.py           the whole of a stop
 """

@@ -30,6 +30,7 @@ from raylaunch._internal.core.coordinator.cluster_state import MEMBER_STATES, Wo
 from raylaunch._internal.core.coordinator.decisions import exclusion, formation, graceful_exit
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import CollectResult, Finish, Level, Log, Outcome
+from raylaunch._internal.core.protocol.events import StopSource
 from raylaunch.errors import SIGTERM, Ending, EndKind, Failure
 
 
@@ -258,8 +259,6 @@ def finish_run(
         failures = tuple(incident.failures.values())
     workers = tuple(state.generation.members[rank] for rank in sorted(state.generation.members))
 
-    if outcome is Outcome.STOPPED:
-        graceful_exit.log_stop(state)
     end_generation(state)
     state.release_all()
     state.run.incidents.end_run()
@@ -277,11 +276,13 @@ def finish_run(
     recoveries = tuple(state.run.recovery(record, state.now) for record in state.run.incidents.recoveries)
     # After any other outcome, the next run needs the saved states, including those that are complete.
     cleanup_directories = state.run.state_history.cleanup_directories if outcome is Outcome.SUCCEEDED else {}
+    stop = state.run.stop
     state.output.add(
         Finish(
             outcome=outcome,
             reason=reason,
-            is_paused=state.run.is_paused,
+            is_paused=stop is not None and StopSource.PAUSE in stop.sources,
+            kills_at_once=stop is not None and stop.kills_at_once,
             root_cause=cause,
             failures=failures,
             culprit=culprit,

@@ -349,7 +349,7 @@ def _has_stuck_bundles(state: CoordinatorState, node: Node) -> bool:
     """
     if not node.bundles:
         return False
-    tolerance = max(TERMINATION_TOLERANCE_SECONDS, state.spec.grace_seconds)
+    tolerance = max(TERMINATION_TOLERANCE_SECONDS, state.spec.stop_limits.grace_seconds)
     return node.terminates_at is None or abs(node.terminates_at - state.now) > tolerance
 
 

@@ -8,20 +8,22 @@
   then receive SIGTERM, on which many frameworks save a checkpoint. If the stop was caused by a signal to the driver,
   the ranks receive that signal instead. If the reason is growth, the ranks are killed immediately.
 
-A stop waits up to `RunSpec.save_seconds` while a save is to be expected, and `RunSpec.stop_seconds` otherwise.
+`poll_exit` waits for the ranks, and postpones their deadline while a save is to be expected.
 
 A notice can also ask the ranks to save a checkpoint and keep training.
 
 State itself reports a checkpoint that fails with an error. This module reports the saves that the ranks couldn't
-finish, and the outcome of a stop.
+finish. `stopping.py` has the decisions that concern only a stop.
 """
 
 from __future__ import annotations
 
 from raylaunch._internal.core.coordinator import root_cause
-from raylaunch._internal.core.coordinator.cluster_state import BUSY_STATES, Worker, WorkerState
+from raylaunch._internal.core.coordinator.cluster_state import BUSY_STATES, WorkerState
+from raylaunch._internal.core.coordinator.generation import Deadline
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Level, Notify, StopWorkers
+from raylaunch.errors import SIGTERM
 
 #: How long the remaining ranks may take to exit after the first rank has exited. All ranks have saved by then.
 EXIT_SECONDS = 10.0
@@ -69,7 +71,7 @@ def request_exit(state: CoordinatorState, reason: str, *, signal_first: bool, se
     """
     grace_seconds = 0.0
     if signal_first:
-        grace_seconds = seconds or state.spec.grace_seconds
+        grace_seconds = seconds or state.spec.stop_limits.grace_seconds
     state.generation.record_exit_request(reason, grace_seconds=grace_seconds)
     send_notice(state, reason, then_exit=True, seconds=seconds)
 
@@ -86,35 +88,45 @@ def handle_ignored_request(state: CoordinatorState) -> None:
         return
 
     state.generation.is_broken = True
-    request.deadline = state.now + request.grace_seconds
+    request.deadline = Deadline.after(state.now, exit_seconds=request.grace_seconds)
     if request.grace_seconds:
-        worker_ids = _running_worker_ids(state)
-        state.output.add(StopWorkers(workers=worker_ids, seconds=request.grace_seconds, signal=state.run.stop_signal))
+        signal = SIGTERM if state.run.stop is None else state.run.stop.signal
+        state.output.add(StopWorkers(workers=_running_worker_ids(state), seconds=request.grace_seconds, signal=signal))
 
 
-def update_stop_deadline(state: CoordinatorState, busy_workers: list[Worker]) -> None:
-    """Postpone the end of a stop while a save is to be expected. After that, the ranks have the usual time to exit."""
-    run = state.run
-    awaited = _awaited_save(state, busy_workers)
+def poll_exit(state: CoordinatorState, deadline: Deadline, *, advice: str = "") -> bool:
+    """Return whether all ranks have exited or their deadline has passed. If not, request a `Tick`.
+
+    The deadline is postponed while a save is to be expected. After that, the ranks have the usual time to exit.
+    """
+    if not busy_ranks(state):
+        return True
+
+    awaited = _awaited_save(state) if state.phase is Phase.STOPPING else None
     if awaited is None:
-        run.stop_deadline = min(run.stop_deadline, state.now + state.spec.stop_seconds)
-        return
+        deadline.at = min(deadline.at, state.now + deadline.exit_seconds)
+    else:
+        deadline.at = deadline.latest
+        if deadline.reminder_at <= state.now:
+            deadline.reminder_at = state.now + SAVE_REMINDER_INTERVAL
+            state.log(f"waiting for {awaited}{advice}", Level.WARNING)
+        state.output.wake_at(deadline.reminder_at)
 
-    run.stop_deadline = run.save_deadline
-    if run.save_reminder_at <= state.now:
-        run.save_reminder_at = state.now + SAVE_REMINDER_INTERVAL
-        state.log(
-            f"waiting for {awaited}. To quit without saving, press Ctrl-C or run `raylaunch stop --now`", Level.WARNING
-        )
-    state.output.wake_at(run.save_reminder_at)
+    if state.now < deadline.at:
+        state.output.wake_at(deadline.at)
+    return state.now >= deadline.at
 
 
-def _awaited_save(state: CoordinatorState, busy_workers: list[Worker]) -> str | None:
-    """Describe what a stop waits for, or return None if waiting wouldn't save anything."""
+def busy_ranks(state: CoordinatorState) -> list[int]:
+    return [worker.rank for worker in state.members() if worker.state in BUSY_STATES and worker.rank is not None]
+
+
+def _awaited_save(state: CoordinatorState) -> str | None:
+    """Describe what the run waits for, or return None if waiting wouldn't save anything."""
     generation = state.generation
     if generation.is_broken or generation.is_hung:
         return None
-    if any(generation.can_save.get(worker.id) for worker in busy_workers):
+    if any(generation.can_save.get(worker.id) for worker in state.members() if worker.state in BUSY_STATES):
         return "the ranks to finish their current work and write a checkpoint"
 
     # The ranks of a restarted program don't know yet that their State has a snapshot to write to storage.
@@ -127,22 +139,6 @@ def _awaited_save(state: CoordinatorState, busy_workers: list[Worker]) -> str | 
     return None
 
 
-def log_stop(state: CoordinatorState) -> None:
-    """Tell the user from which step the next run continues, if the stopped program uses State."""
-    steps = state.run.progress.steps
-    saved = steps.saved()
-    if saved is None or steps.latest is None:
-        return
-    if saved.steps_since_checkpoint:
-        state.log(
-            f"step {steps.latest.step} wasn't saved to storage, so the next run continues from"
-            f" {_describe_checkpoint(saved.checkpoint_step)}",
-            Level.WARNING,
-        )
-    elif saved.checkpoint_step is not None:
-        state.log(f"saved step {saved.checkpoint_step}, from which the next run continues", Level.WARNING)
-
-
 def log_interrupted_save(state: CoordinatorState) -> None:
     """Tell the user if the live generation fails before its State has written a checkpoint that a notice requested."""
     request = state.generation.requested_save
@@ -153,7 +149,7 @@ def log_interrupted_save(state: CoordinatorState) -> None:
     if state.generation.exit_request is not None or saved.checkpoint_step == request.earlier_checkpoint_step:
         state.log(
             f"the ranks failed before they had written the requested checkpoint ({request.reason}). Unless a snapshot"
-            f" has survived, training continues from {_describe_checkpoint(saved.checkpoint_step)}",
+            f" has survived, training continues from {describe_checkpoint(saved.checkpoint_step)}",
             Level.WARNING,
         )
 
@@ -162,7 +158,7 @@ def log_late_ranks(state: CoordinatorState) -> None:
     """Tell the user if a planned change kills ranks that had been given time to save."""
     request = state.generation.exit_request
     assert request is not None
-    ranks = [worker.rank for worker in state.members() if worker.state in BUSY_STATES and worker.rank is not None]
+    ranks = busy_ranks(state)
     had_time_to_save = request.grace_seconds > 0 or state.run.progress.exits_on_notice
     # State's ranks exit only when all of them have saved.
     uses_state = state.run.progress.steps.saved() is not None
@@ -174,21 +170,8 @@ def log_late_ranks(state: CoordinatorState) -> None:
         )
 
 
-def _describe_checkpoint(step: int | None) -> str:
+def describe_checkpoint(step: int | None) -> str:
     return "step 0" if step is None else f"the checkpoint of step {step}"
-
-
-def stop_late_rank(state: CoordinatorState, worker: Worker) -> None:
-    """Stop a rank that has joined the process group after the stop began, and so has missed the notice.
-
-    The notice is repeated, unless the other ranks are already exiting. In that case, the rank receives a signal.
-    """
-    seconds_left = max(0.0, state.run.stop_deadline - state.now)
-    request = state.generation.exit_request
-    if request is not None and request.deadline is None:
-        send_notice(state, request.reason, then_exit=True, seconds=seconds_left)
-    else:
-        state.output.add(StopWorkers(workers=(worker.id,), seconds=seconds_left, signal=state.run.stop_signal))
 
 
 def record_rank_exit(state: CoordinatorState) -> None:
@@ -196,22 +179,8 @@ def record_rank_exit(state: CoordinatorState) -> None:
     request = state.generation.exit_request
     if request is None:  # The request was cancelled, but the ranks had already received its notice.
         request = state.generation.record_exit_request("the ranks have exited", grace_seconds=0.0)
-    if not request.deadline:
-        request.deadline = state.now + EXIT_SECONDS
-
-
-def poll_completion(state: CoordinatorState) -> bool:
-    """Return whether all ranks have exited or their deadline has passed. Request a `Tick` for a future deadline."""
-    request = state.generation.exit_request
-    assert request is not None
     if request.deadline is None:
-        # No rank has reacted to the request yet. If ranks have returned, they did so because training is complete.
-        return False
-    ranks_remain = any(worker.state in BUSY_STATES for worker in state.members())
-    if ranks_remain and state.now < request.deadline:
-        state.output.wake_at(request.deadline)
-        return False
-    return True
+        request.deadline = Deadline.after(state.now, exit_seconds=EXIT_SECONDS)
 
 
 def _running_worker_ids(state: CoordinatorState) -> tuple[int, ...]:

@@ -29,10 +29,11 @@ from raylaunch._internal.core.coordinator.decisions import (
     scaling,
     spares,
     startup_failures,
+    stopping,
 )
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol import events
-from raylaunch._internal.core.protocol.commands import CollectResult, Level, Outcome, Process
+from raylaunch._internal.core.protocol.commands import CollectResult, Level, Process
 from raylaunch._internal.options import RunSpec, silent_worker_seconds
 from raylaunch._internal.text import plural
 from raylaunch.errors import Ending, EndKind
@@ -48,48 +49,6 @@ def run_requested(state: CoordinatorState, event: events.RunRequested) -> None:
     """Begin the run, and request its resources."""
     state.output.explain(f"a run of {_describe_size(event.spec)} workers was requested")
     state.begin_run(event.spec, ray_start_seconds=event.ray_start_seconds, seed=event.seed)
-
-
-def stop_requested(state: CoordinatorState, event: events.StopRequested) -> None:
-    """Stop the run. Live ranks get time to save a checkpoint, which a further request may cut short."""
-    if state.phase is Phase.SETTLING:
-        assert state.run.incidents.newest is not None
-        state.run.incidents.newest.close_window(state.now)
-    elif state.phase in (Phase.FORMING, Phase.RUNNING):
-        _begin_stopping(state, event)
-    elif state.phase is not Phase.STOPPING or event.may_kill:
-        failures.finish_run(state, Outcome.STOPPED, f"run {state.spec.run_id} was stopped: {event.reason}")
-
-
-def _begin_stopping(state: CoordinatorState, event: events.StopRequested) -> None:
-    """Enter `Phase.STOPPING`, and ask the ranks to exit."""
-    timeout = state.spec.stop_seconds
-    if state.phase is Phase.FORMING:
-        failures.collect_early_results(state)
-    state.enter(Phase.STOPPING)
-    state.run.stop(
-        event.reason,
-        deadline=state.now + timeout,
-        save_deadline=state.now + state.spec.save_seconds,
-        signal=event.signal,
-    )
-    failures.kill_spares(state)
-
-    # Ray enforces the limit of `ray job stop` itself. A shorter deadline here would only harm a stop by `kill`.
-    seconds_left = state.spec.save_seconds
-    limit = f"{timeout:g} s to exit"
-    if event.by_signal and state.spec.job_stop_seconds is not None:
-        seconds_left = state.spec.job_stop_seconds
-        limit = f"{seconds_left:g} s to exit after `ray job stop` (RAY_JOB_STOP_WAIT_TIME_S)"
-    elif seconds_left > timeout:
-        limit += f", or {seconds_left:g} s if they save with State or between_steps"
-    state.log(f"stopping: {event.reason}; the workers have {limit}", Level.WARNING)
-
-    # Ranks that are already exiting must not receive a second SIGTERM while they save.
-    if not state.generation.exiting:
-        reason = f"the run is stopped: {event.reason}"
-        state.generation.record_exit_request(reason, grace_seconds=timeout)
-        graceful_exit.send_notice(state, reason, then_exit=True, seconds=seconds_left)
 
 
 def _describe_size(spec: RunSpec) -> str:
@@ -269,7 +228,7 @@ def worker_joined(state: CoordinatorState, event: events.WorkerJoined) -> None:
     worker.slot.failed_starts = 0
     state.generation.record_joined()
     if state.phase is Phase.STOPPING:
-        graceful_exit.stop_late_rank(state, worker)
+        stopping.stop_late_rank(state, worker)
 
 
 def worker_returned(state: CoordinatorState, event: events.WorkerReturned) -> None:
@@ -525,8 +484,10 @@ def state_used(state: CoordinatorState, event: events.StateUsed) -> None:
         state.output.ignore("the run is about to end")
     elif event.action is events.StateAction.PAUSED:
         # The checkpoint exists, so the pause holds even if its generation has failed in the meantime.
-        state.run.record_pause()
-        stop_requested(state, events.StopRequested(at=state.now, reason="the program has called state.pause()"))
+        reason = "the program has called state.pause()"
+        stopping.stop_requested(
+            state, events.StopRequested(at=state.now, reason=reason, source=events.StopSource.PAUSE)
+        )
     elif event.action is events.StateAction.DIVERGED:
         state.run.restarts.errors.record_suspect_steps(event)
     else:

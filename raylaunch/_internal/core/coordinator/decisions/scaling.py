@@ -662,7 +662,7 @@ def _save_before_termination(state: CoordinatorState) -> None:
     for node in _draining_nodes_with_ranks(state):
         due_saves = 1
         if node.terminates_at is not None:
-            final_save_at = node.terminates_at - state.spec.grace_seconds
+            final_save_at = node.terminates_at - state.spec.stop_limits.grace_seconds
             if state.now < final_save_at:
                 state.output.wake_at(final_save_at)
             elif state.generation.ignores_notices and not state.generation.has_finished_rank:

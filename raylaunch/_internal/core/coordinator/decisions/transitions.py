@@ -1,14 +1,14 @@
 """The transition functions, which decide what the coordinator does next.
 
-Each function is named after its phase. `Coordinator.handle` calls the function of the current phase after a handler has
-recorded an event. The function does any work that has become due, and then either enters another phase or requests a
-`Tick` for its next deadline. It runs after almost every event, so it must be cheap when there is nothing to do.
+Each function is named after its phase, and `stopping.py` has the function of `Phase.STOPPING`. `Coordinator.handle`
+calls the function of the current phase after a handler has recorded an event. The function does any work that has
+become due, and then either enters another phase or requests a `Tick` for its next deadline. It runs after almost every
+event, so it must be cheap when there is nothing to do.
 """
 
 from __future__ import annotations
 
-from raylaunch._internal.core.coordinator import root_cause
-from raylaunch._internal.core.coordinator.cluster_state import BUSY_STATES, BundleState, WorkerState
+from raylaunch._internal.core.coordinator.cluster_state import BundleState, WorkerState
 from raylaunch._internal.core.coordinator.decisions import (
     failures,
     formation,
@@ -67,7 +67,9 @@ def forming(state: CoordinatorState) -> None:
 
     # The ranks of a script first wait up to `timeouts.stop` for the previous generation to exit.
     timeouts = state.spec.timeouts
-    deadline = state.generation.promoted_at + max(timeouts.start, state.spec.grace_seconds) + timeouts.rendezvous
+    deadline = (
+        state.generation.promoted_at + max(timeouts.start, state.spec.stop_limits.grace_seconds) + timeouts.rendezvous
+    )
     if state.now < deadline:
         formation.log_forming(state)
         state.output.wake_at(deadline)
@@ -93,9 +95,11 @@ def running(state: CoordinatorState) -> None:
     scaling.update_placement_groups(state)
     spares.prepare_gradually(state)
 
-    if state.generation.exit_request is None:
+    # Without a deadline, no rank has reacted yet. If ranks have returned, they did so because training is complete.
+    request = state.generation.exit_request
+    if request is None:
         scaling.advance_planned_change(state)
-    elif graceful_exit.poll_completion(state):
+    elif request.deadline is not None and graceful_exit.poll_exit(state, request.deadline):
         graceful_exit.log_late_ranks(state)
         scaling.restart(state)
 
@@ -113,26 +117,6 @@ def settling(state: CoordinatorState) -> None:
         message += f"; {state.run.end_reason}"
     message += failures.advice_on_unequal_nodes(state, incident)
     failures.finish_run(state, Outcome.FAILED, message, incident)
-
-
-def stopping(state: CoordinatorState) -> None:
-    """Finish a stopped run when all ranks have exited, or when their deadline has passed."""
-    busy_workers = [worker for worker in state.members() if worker.state in BUSY_STATES]
-    if busy_workers:
-        graceful_exit.update_stop_deadline(state, busy_workers)
-        if state.now < state.run.stop_deadline:
-            state.output.wake_at(state.run.stop_deadline)
-            return
-        ranks = root_cause.format_ranks([worker.rank for worker in busy_workers if worker.rank is not None])
-        seconds = state.spec.stop_seconds if state.now < state.run.save_deadline else state.spec.save_seconds
-        limit = f"timeouts.stop={seconds:g} s (in `raylaunch run`: --shutdown-timeout)"
-        if seconds == state.spec.job_stop_seconds:
-            limit = f"RAY_JOB_STOP_WAIT_TIME_S={state.spec.job_stop_seconds} s"
-        state.log(
-            f"{ranks} did not exit within {limit}, and will be killed. If saving takes longer, increase this timeout",
-            Level.WARNING,
-        )
-    failures.finish_run(state, Outcome.STOPPED, f"run {state.spec.run_id} was stopped: {state.run.end_reason}")
 
 
 def _finish(state: CoordinatorState) -> None:
