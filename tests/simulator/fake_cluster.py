@@ -287,7 +287,7 @@ class FakeCluster:
             self.say(worker, e.WorkerReturned, worker.id, generation.number)
 
     def _notify(self, command: c.Notify) -> None:
-        if command.stops_run and self.asks:
+        if command.leaves and self.asks:
             for worker_id in command.workers:
                 self.clock.post(0.001, e.SaveChecked, worker_id, True)
         if command.leaves and self.asks:

@@ -605,8 +605,6 @@ class NodeAgent:
         pages = [control_page_path(record) for record in exit_records if record is not None]
         delivered = [write_notice(page, command) for page in pages]
         self._steps.watch_save(until_exit=command.leaves)
-        if command.stops_run:
-            self._steps.watch_stop()
         if not all(delivered):
             self._emit(NoticeIgnored(generation=command.generation, leaves=command.leaves))
 

@@ -3,7 +3,7 @@
 A rank writes its step count to its control page, a small memory-mapped file, so that counting costs no system call. The
 agent polls these pages and emits two kinds of event. `FirstStep` marks the completion of a start or a recovery.
 `StepReached` reports further progress, which the coordinator uses, for example, to renew the restart budget.
-During a stop, the agent also emits `SaveChecked`, which tells the coordinator whether to wait for a rank.
+After a request to exit, the agent also emits `SaveChecked`, which tells the coordinator whether to wait for a rank.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class StepMonitor:
         #: The task that polls for the generation's first step, or None once that step has been reported.
         self._first_step_task: asyncio.Task[None] | None = None
         self._save_task: asyncio.Task[None] | None = None
-        self._stop_task: asyncio.Task[None] | None = None
+        self._exit_task: asyncio.Task[None] | None = None
 
     def watch(self, worker: int, exit_record: Path, *, generation: int, node_rank: int = 0) -> None:
         self._ranks[worker] = _MonitoredRank(generation=generation, node_rank=node_rank, exit_record=exit_record)
@@ -87,8 +87,9 @@ class StepMonitor:
             self._generation = generation
             self._latest_step = None
             self._emitted_step = None
-            if self._first_step_task is not None:
-                self._first_step_task.cancel()
+            for task in filter(None, (self._first_step_task, self._exit_task)):
+                task.cancel()
+            self._exit_task = None
             self._first_step_task = asyncio.get_running_loop().create_task(self._poll_first_step())
         if self._poll_task is None:
             self._poll_task = asyncio.get_running_loop().create_task(self._poll_loop())
@@ -113,6 +114,8 @@ class StepMonitor:
         if self._save_task is not None:
             self._save_task.cancel()
         self._save_task = asyncio.get_running_loop().create_task(self._poll_save(until_exit=until_exit))
+        if until_exit and self._exit_task is None:
+            self._exit_task = asyncio.get_running_loop().create_task(self._poll_exit())
 
     @restart_after_errors
     async def _poll_save(self, *, until_exit: bool) -> None:
@@ -132,12 +135,9 @@ class StepMonitor:
                 return
             await asyncio.sleep(SAVE_POLL_INTERVAL)
 
-    def watch_stop(self) -> None:
-        """Report which ranks can save, from now until the agent ends with the stopped run."""
-        self._stop_task = self._stop_task or asyncio.get_running_loop().create_task(self._poll_stop())
-
     @restart_after_errors
-    async def _poll_stop(self) -> None:
+    async def _poll_exit(self) -> None:
+        """Report which ranks can save, until the next generation begins."""
         reported: dict[int, bool] = {}
         while True:
             for worker, rank in self._ranks.items():

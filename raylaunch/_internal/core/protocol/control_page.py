@@ -88,7 +88,7 @@ class RankSteps:
     saved: SaveStatistics | None = None
     #: Whether the program polls for notices.
     polls_for_notices: bool = False
-    #: Whether a stop should wait for the rank: it polls for notices, has somewhere to save, and isn't done with saving.
+    #: Whether an exit should wait for the rank: it polls for notices, has somewhere to save, and hasn't saved yet.
     can_save: bool = False
     #: Whether the rank is known to have begun a save, so that it may be idle because it waits for storage.
     is_saving: bool = False

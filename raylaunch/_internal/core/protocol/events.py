@@ -221,7 +221,7 @@ class NoticeIgnored(Event):
 
 @dataclass(kw_only=True)
 class SaveChecked(Event):
-    """During a stop, an agent has found that a rank can save, or no longer can. See `RankSteps.can_save`."""
+    """After a request to exit, a rank can save, or no longer can. See `RankSteps.can_save`."""
 
     worker: int
     can_save: bool

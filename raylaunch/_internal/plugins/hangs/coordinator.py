@@ -103,8 +103,7 @@ def rank_idle(state: CoordinatorState, event: RankIdle) -> None:
     idle_events = state.generation.plugins.get(Idleness).idle_events
     idle_events[event.worker] = event
 
-    is_training = state.phase is Phase.RUNNING and not state.generation.exiting
-    if not is_training and state.phase is not Phase.STOPPING:
+    if state.phase not in (Phase.RUNNING, Phase.STOPPING):
         return
     running_members = [member for member in state.members() if member.state is WorkerState.RUNNING]
     if all(member.id in idle_events for member in running_members):
@@ -273,7 +272,7 @@ def _handle_hang(state: CoordinatorState, hang: Hang) -> None:
     """Ignore a hang, warn about it, or fail the generation, by the rules at the top of this module."""
     if outages.may_explain_wait(state, hang.seconds):
         return  # The agents repeat their events if the ranks stay idle.
-    if state.phase is Phase.STOPPING:
+    if state.phase is Phase.STOPPING or state.generation.exiting:
         _warn_once(state, hang, "The ranks may be unable to save")
         state.generation.is_hung = _prevents_save(state, hang)
         return

@@ -1,4 +1,4 @@
-"""How long a stop waits: for ten minutes while the ranks can save, and for the grace period otherwise."""
+"""How long a stop or a planned change waits: ten minutes while the ranks can save, and the grace period otherwise."""
 
 from __future__ import annotations
 
@@ -143,3 +143,57 @@ def test_the_setup_after_a_restart_is_awaited_if_a_snapshot_can_be_written(has_f
         scenario.join()
     scenario.send(e.StopRequested, "Ctrl-C")
     assert_ends_after(scenario, seconds)
+
+
+def begin_change(change: str) -> Scenario:
+    """Return a run whose ranks were asked to exit, and whose rank 0 saves alone after rank 1 has returned."""
+    scenario = Scenario((1, 3))
+    scenario.asks = True
+    scenario.place(1, "a")
+    scenario.place(2, "b")
+    scenario.start()
+    scenario.wait(3)
+    scenario.join()
+    scenario.warm()
+    scenario.send(e.StepReached, 10, 1, answers_notices=True)
+    if change == "drain":
+        scenario.send(e.NodeDraining, "b", "spot", 300.0)
+    elif change == "growth":
+        scenario.place(scenario.all(c.RequestBundles)[-1].group, "c")
+        scenario.start()
+    else:
+        scenario.send(e.OthersWaiting, True, (e.WaitingRequest(name="their job", needed_groups=(2,)),))
+    scenario.wait(70)
+    assert scenario.all(c.Notify)[-1].leaves
+    check_saves(scenario, can_save=True)
+    scenario.send(e.WorkerReturned, scenario.rank(1), 1, True)
+    return scenario
+
+
+def assert_is_killed_after(scenario: Scenario, seconds: float) -> None:
+    saving_worker = scenario.rank(0)
+    scenario.wait(seconds - 1)
+    assert saving_worker not in scenario.killed()
+    scenario.wait(2)
+    assert saving_worker in scenario.killed()
+    assert scenario.coordinator.run.restarts.total == 0
+
+
+@pytest.mark.parametrize("change", ["drain", "growth", "giving back"])
+def test_a_planned_change_gives_a_save_the_same_time_as_a_stop(change):
+    assert_is_killed_after(begin_change(change), 600)
+
+
+@pytest.mark.parametrize(
+    ("happen", "seconds"),
+    [
+        pytest.param(lambda run: check_saves(run, can_save=False), 10, id="the rank saves and lingers"),
+        pytest.param(lambda run: run.send(RankIdle, run.rank(0), 1, 60.0, "", stopped=True), 10, id="a certain hang"),
+        pytest.param(lambda run: run.send(e.NodeLost, "b"), 500, id="the drained node terminates"),
+    ],
+)
+def test_a_planned_change_waits_only_while_a_save_can_come(happen, seconds):
+    scenario = begin_change("drain")
+    scenario.wait(100)
+    happen(scenario)
+    assert_is_killed_after(scenario, seconds)

@@ -8,7 +8,8 @@
   then receive SIGTERM, on which many frameworks save a checkpoint. If the stop was caused by a signal to the driver,
   the ranks receive that signal instead. If the reason is growth, the ranks are killed immediately.
 
-`poll_exit` waits for the ranks, and postpones their deadline while a save is to be expected.
+Rank 0 may save after the other ranks have returned. So `poll_exit` postpones the ranks' deadline while a save is to be
+expected, for a stop and for a planned change alike.
 
 A notice can also ask the ranks to save a checkpoint and keep training.
 
@@ -25,9 +26,9 @@ from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Level, Notify, StopWorkers
 from raylaunch.errors import SIGTERM
 
-#: How long the remaining ranks may take to exit after the first rank has exited. All ranks have saved by then.
+#: How long the remaining ranks may take to exit after the first rank has exited, unless they may still be saving.
 EXIT_SECONDS = 10.0
-#: How often a stop says that it waits for a save, in seconds. The driver gives up on a coordinator that stays silent.
+#: How often a run says that it waits for a save, in seconds. The driver gives up on a coordinator that stays silent.
 SAVE_REMINDER_INTERVAL = 15.0
 
 
@@ -102,7 +103,7 @@ def poll_exit(state: CoordinatorState, deadline: Deadline, *, advice: str = "") 
     if not busy_ranks(state):
         return True
 
-    awaited = _awaited_save(state) if state.phase is Phase.STOPPING else None
+    awaited = _awaited_save(state)
     if awaited is None:
         deadline.at = min(deadline.at, state.now + deadline.exit_seconds)
     else:
@@ -180,7 +181,9 @@ def record_rank_exit(state: CoordinatorState) -> None:
     if request is None:  # The request was cancelled, but the ranks had already received its notice.
         request = state.generation.record_exit_request("the ranks have exited", grace_seconds=0.0)
     if request.deadline is None:
-        request.deadline = Deadline.after(state.now, exit_seconds=EXIT_SECONDS)
+        save_seconds = state.spec.stop_limits.save_seconds
+        request.deadline = Deadline.after(state.now, exit_seconds=EXIT_SECONDS, save_seconds=save_seconds)
+        request.deadline.reminder_at = state.now + EXIT_SECONDS  # The ranks usually exit together.
 
 
 def _running_worker_ids(state: CoordinatorState) -> tuple[int, ...]:

@@ -453,7 +453,11 @@ def notice_ignored(state: CoordinatorState, event: events.NoticeIgnored) -> None
 
 
 def save_checked(state: CoordinatorState, event: events.SaveChecked) -> None:
-    state.generation.can_save[event.worker] = event.can_save
+    worker = state.cluster.workers.get(event.worker)
+    if worker is None or worker.state not in MEMBER_STATES:
+        state.output.ignore("the worker's generation is over")
+    else:
+        state.generation.can_save[worker.id] = event.can_save
 
 
 def first_step(state: CoordinatorState, event: events.FirstStep) -> None:
