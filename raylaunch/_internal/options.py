@@ -148,8 +148,8 @@ class Timeouts:
     #: value is 0, a run also waits during its first 10 s for workers that are already starting.
     last_call: float = 1.0
     #: How long the ranks may take to exit after the run is stopped, or after raylaunch sends them SIGTERM. Ranks that
-    #: remain are then killed with SIGKILL. With None, the limit is 10 s, but a stopped run allows up to 600 s if the
-    #: program can save a checkpoint on request, for example with a `State` that has a `path`.
+    #: remain are then killed with SIGKILL. With None, the limit is 10 s, but a stop or a planned change allows up to
+    #: 600 s if the program can save a checkpoint on request, for example with a `State` that has a `path`.
     #:
     #: In a Ray job, a stopped run allows at least the time in Ray's environment variable RAY_JOB_STOP_WAIT_TIME_S.
     #: `ray job stop` kills the job after that time regardless of this timeout, so increase the variable if saving takes

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import signal
 import subprocess
 
 import pytest
 
+from raylaunch._internal.torchrun.plan import DEFAULT_SHUTDOWN_SECONDS
 from tests.helpers import counted_steps
 from tests.helpers.counted_steps import Progress
 from tests.helpers.harness import eventually
@@ -223,6 +225,27 @@ def test_sigterm_to_all_launchers_waits_for_a_slow_save(hosts, tmp_path, line):
     codes, outputs = zip(*map(finish, (head, follower)), strict=True)
     assert codes == (143, 143), outputs
     assert len(list(tmp_path.glob("saved-*"))) == 2, outputs
+
+
+def test_a_signaled_follower_stays_for_a_slow_save_and_is_then_replaced_at_once(hosts, tmp_path):
+    machines = hosts(3)
+    (tmp_path / "train.py").write_text(SAVES_SLOWLY)
+    line = ("run", "--nnodes=2", "--rdzv-endpoint=h1:29400", "train.py")
+    head, follower = (start(machines, host, *line, cwd=str(tmp_path)) for host in (1, 2))
+    eventually(lambda: len(list(tmp_path.glob("started-*"))) == 2, "the first steps", 180)
+    signal_launcher(machines, 2, signal.SIGTERM)
+    with pytest.raises(subprocess.TimeoutExpired):
+        follower.wait(timeout=DEFAULT_SHUTDOWN_SECONDS + 5)
+
+    (tmp_path / "go").touch()
+    assert follower.wait(timeout=DEFAULT_SHUTDOWN_SECONDS - 5) == 143
+    assert len(list(tmp_path.glob("saved-*"))) == 2
+
+    machines.cut(2)  # Kubernetes removes an evicted Pod's network.
+    start(machines, 3, *line, cwd=str(tmp_path))
+    messages = list(itertools.takewhile(lambda message: "(generation 2)" not in message, head.stdout))
+    assert head.poll() is None, messages
+    assert not any("no answer" in message for message in messages)
 
 
 def test_launchers_that_find_a_stopping_job_run_the_next_job(hosts, tmp_path):

@@ -1,7 +1,8 @@
 """A follower: a launcher that adds its node to the head's cluster, and exits with the job's exit code.
 
 A stop signal means that the follower's machine is about to go away. The follower drains its node, so the run saves and
-continues elsewhere. If the head has received a stop signal too, as after `scancel`, the follower stays until the end.
+continues elsewhere. The follower leaves as soon as its ranks have exited, because the machine may soon vanish without a
+word. If the head has received a stop signal too, as after `scancel`, the follower stays until the end.
 """
 
 from __future__ import annotations
@@ -143,7 +144,7 @@ def _start_node(job: Job, board: Board, node: RayNode, wait: Wait) -> int | None
 
 def _wait_for_end(job: Job, board: Board, node: RayNode, *, signals: deque[int], log: Callable[[str], None]) -> int:
     """Wait until the job has ended, or until this node has left after a stop signal. Return the exit code."""
-    drain_deadline = math.inf
+    departure: _Departure | None = None
     silence_deadline = math.inf
     is_job_stopping = False
     while True:
@@ -166,16 +167,13 @@ def _wait_for_end(job: Job, board: Board, node: RayNode, *, signals: deque[int],
             is_listening(board.address) is False or time.monotonic() > silence_deadline or not node.is_alive()
         )
         if signals:
-            if drain_deadline == math.inf:
-                drain_deadline = time.monotonic() + job.stop_seconds
-                log(
-                    f"{signal_name(signals[0])}; {socket.gethostname()} leaves the job when its ranks have saved."
-                    f" Unless the head is also signaled, the ranks have {job.stop_seconds:g} s (--shutdown-timeout)"
-                )
+            if departure is None:
+                departure = _Departure(job, node)
+                log(f"{signal_name(signals[0])}; {departure.describe()}")
                 _drain(job, board.address, node, log)
-            is_drained = not node.is_alive() or time.monotonic() > drain_deadline
             is_signal_repeated = len(signals) > 1
-            if is_head_gone or is_signal_repeated or (is_drained and not is_job_stopping):
+            if is_head_gone or is_signal_repeated or (departure.is_due() and not is_job_stopping):
+                node.leave_cluster()
                 return 128 + signals[0]
         elif is_head_gone:
             log(f"error: the job's head at {job.endpoint} was killed or is unreachable. Start the job again")
@@ -185,6 +183,32 @@ def _wait_for_end(job: Job, board: Board, node: RayNode, *, signals: deque[int],
                 board.remove_follower()
             raise node.failure("has ended before the job")
         time.sleep(POLL_INTERVAL)
+
+
+class _Departure:
+    """Decides when a follower that has received a stop signal leaves."""
+
+    def __init__(self, job: Job, node: RayNode) -> None:
+        self._job = job
+        self._node = node
+        self._deadline = time.monotonic() + job.stop_seconds
+        self._latest_deadline = time.monotonic() + job.save_seconds
+        self._has_seen_ranks = False
+
+    def describe(self) -> str:
+        limit = f"{self._job.stop_seconds:g} s (--shutdown-timeout)"
+        if self._job.save_seconds > self._job.stop_seconds:
+            limit += f", or {self._job.save_seconds:g} s if they save with State or between_steps"
+        return f"{socket.gethostname()} leaves the job when its ranks have saved. The ranks have {limit}"
+
+    def is_due(self) -> bool:
+        """Return whether the ranks have exited, or their time is up. A node without ranks may have Ray's tasks."""
+        ranks = self._node.read_ranks()
+        if any(rank.can_save for rank in ranks):
+            self._deadline = min(self._latest_deadline, time.monotonic() + self._job.stop_seconds)
+        self._has_seen_ranks |= bool(ranks)
+        have_ranks_exited = self._has_seen_ranks and not ranks
+        return have_ranks_exited or not self._node.is_alive() or time.monotonic() > self._deadline
 
 
 def _drain(job: Job, cluster_address: Endpoint, node: RayNode, log: Callable[[str], None]) -> None:

@@ -99,9 +99,9 @@ class Job:
     expected_nodes: int | None
     #: How long the launchers wait for each other, in seconds.
     join_seconds: float
-    #: How long a follower stays after a stop signal that the head hasn't received, in seconds.
+    #: How long a follower stays after a stop signal that the head hasn't received, unless its ranks can save.
     stop_seconds: float
-    #: How long the ranks may take to save when the whole job stops, in seconds.
+    #: How long the ranks may take to save after a stop signal, in seconds.
     save_seconds: float
     #: How long the launchers and their Ray nodes wait for a host that is silent, in seconds.
     outage_seconds: float

@@ -13,18 +13,24 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import psutil
+
 from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.node.helper_process import HelperError, read_log_tail
 from raylaunch._internal.core.node.processes import ProcessHandle
+from raylaunch._internal.core.protocol.control_page import CONTROL_PAGE_SUFFIX, RankSteps, read_steps
 from raylaunch._internal.core.protocol.rank_command import NODE_COMMAND_FILE
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.env import JOB_DIRECTORY, NODE_RANK_REQUEST
 from raylaunch._internal.core.system.linux import own_process, usable_cpus
+from raylaunch._internal.core.system.paths import AGENT_DIRECTORY_PREFIX
 from raylaunch._internal.job_cluster import keeper, slurm
 from raylaunch._internal.job_cluster.job import Job, NodeEndedError
 
 #: How long `ray start` may take, in seconds. Importing Ray from a busy network file system can take a minute.
 START_TIMEOUT = 180.0
+#: How long a raylet may take to sign off, in seconds.
+LEAVE_TIMEOUT = 3.0
 #: The share of the memory that Ray's object store may use, and the bounds of its size. All three are Ray 2.60's own.
 _OBJECT_STORE_SHARE = 0.3
 _MIN_OBJECT_STORE_BYTES = 75 << 20
@@ -70,10 +76,26 @@ class RayNode:
 
     def node_id(self) -> str:
         """Return the node's id in Ray, or "" if the raylet isn't running."""
+        raylet = self._raylet()
+        return "" if raylet is None else raylet.node_id
+
+    def read_ranks(self) -> list[RankSteps]:
+        """Return the control pages of the node's ranks. A page exists from a notice until its worker has exited."""
+        pages = Path(self.directory).glob(f"{AGENT_DIRECTORY_PREFIX}*/*{CONTROL_PAGE_SUFFIX}")
+        return [read_steps(page) for page in pages]
+
+    def leave_cluster(self) -> None:
+        """Let the raylet sign off. Otherwise Ray 2.60 would wait for minutes if the host then vanished."""
+        if raylet := self._raylet():
+            with contextlib.suppress(psutil.Error):
+                raylet.process.terminate()
+            self._keeper.wait(LEAVE_TIMEOUT)
+
+    def _raylet(self) -> discovery.Raylet | None:
         for raylet in discovery.raylets():
             if raylet.is_own and raylet.has_ray_session_under(self.directory):
-                return raylet.node_id
-        return ""
+                return raylet
+        return None
 
     def failure(self, problem: str) -> ConnectionError:
         """Return the error for a node that has failed. `problem` completes the sentence "Ray ..."."""

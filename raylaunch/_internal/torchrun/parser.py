@@ -284,7 +284,7 @@ _CLUSTER_OPTIONS = {
     "--rdzv-conf": "join_timeout=SECONDS limits the wait for other launchers. is_host=1 makes this launcher the head",
     "--rdzv-backend": "c10d, static and ray are accepted",
     "--shutdown-timeout": "seconds for which a node stays after SIGTERM, so that its ranks can save (default: 30,"
-    " or up to 600 if the head also receives the signal)",
+    " or up to 600 while State or between_steps saves)",
     "--unreachable-timeout": "the program's timeouts.unreachable, if that is above 300. The cluster then waits as long",
 }
 

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 FIRST_STEPS = 5
 #: Maximum length of a notice's reason, in bytes.
 REASON_BYTES = 200
+CONTROL_PAGE_SUFFIX = ".steps"
 
 
 class SaveStatistics(NamedTuple):
@@ -245,7 +246,7 @@ def open_control_page(path: Path) -> ControlPage:
 
 
 def control_page_path(exit_record: Path) -> Path:
-    return exit_record.with_suffix(".steps")
+    return exit_record.with_suffix(CONTROL_PAGE_SUFFIX)
 
 
 def inspector_path(exit_record: Path) -> Path:

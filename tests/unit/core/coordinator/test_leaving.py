@@ -107,6 +107,23 @@ def test_a_needed_node_is_saved_before():
     assert scenario.coordinator.run.restarts.total == 0
 
 
+def test_the_ranks_of_a_job_exit_before_a_needed_node_vanishes():
+    scenario = Scenario(2, max_restarts=0, has_own_ray=True)
+    scenario.asks = True
+    scenario.run("a", "b").warm()
+    ranks = [scenario.rank(0), scenario.rank(1)]
+    scenario.send(e.NodeDraining, "b", "SIGTERM", 29.5)
+    assert [notice.leaves for notice in scenario.new(c.Notify)] == [True]
+    leave(scenario)
+    for worker in ranks:
+        scenario.send(e.WorkerLost, worker, SIGKILL, killed=True)
+
+    scenario.send(e.NodeUnreachable, "b", 5.0)
+    scenario.place(scenario.all(c.RequestBundles)[-1].group, "c")
+    scenario.start()
+    assert (scenario.generation, scenario.coordinator.run.restarts.total) == (2, 0)
+
+
 def test_two_nodes_are_drained_at_once():
     """Without one of them the run would go on, but not without both."""
     scenario = on_three_nodes(asks=True)

@@ -77,6 +77,8 @@ GROWTH_REASON = "new resources are available"
 SURPLUS_REASON = "the run has reserved more resources than it can use"
 #: An autoscaler is given time to add a node only if a drain's warning is at least this long. The value is chosen.
 LONG_WARNING_SECONDS = 60.0
+#: In a job's cluster, the ranks exit this long before a needed node terminates. It is Kubernetes's grace period.
+JOB_EXIT_SECONDS = 30.0
 
 
 # -- requesting resources --------------------------------------------------------------------------------------------
@@ -658,14 +660,22 @@ def _save_before_termination(state: CoordinatorState) -> None:
 
     The ranks are asked to save immediately, and again when the node has only `timeouts.stop` seconds left. A program
     that ignores notices receives SIGTERM instead of the second request.
+
+    In a job's cluster, the second request comes earlier, and asks the ranks to exit. The node's launcher then leaves,
+    before a scheduler kills it. A node that vanished with live ranks would look like an outage.
     """
+    final_seconds = state.spec.stop_limits.grace_seconds
+    if state.spec.has_own_ray:
+        final_seconds = max(final_seconds, JOB_EXIT_SECONDS)
+    must_exit = state.spec.has_own_ray or state.generation.ignores_notices
+
     for node in _draining_nodes_with_ranks(state):
         due_saves = 1
         if node.terminates_at is not None:
-            final_save_at = node.terminates_at - state.spec.stop_limits.grace_seconds
+            final_save_at = node.terminates_at - final_seconds
             if state.now < final_save_at:
                 state.output.wake_at(final_save_at)
-            elif state.generation.ignores_notices and not state.generation.has_finished_rank:
+            elif must_exit and not state.generation.has_finished_rank:
                 reason = f"node {state.cluster.name_of(node.id)} is being drained"
                 graceful_exit.request_exit(state, reason, signal_first=True, seconds=_seconds_until_termination(state))
                 return
