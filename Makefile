@@ -12,12 +12,14 @@ BENCH_READY := $(VENV)/.ready-bench
 FRAMEWORKS_READY := $(VENV)/.ready-frameworks
 DOCS_READY := $(VENV)/.ready-docs
 CUDA_VENV := .venv-cuda
+GPU_READY := $(CUDA_VENV)/.ready-gpu
 CUDA_READY := $(CUDA_VENV)/.ready
 # Runs a command as on a machine with the given number of GPUs, which are simulated.
 WORKSTATION := $(CUDA_VENV)/bin/python -m tests.cuda.workstation
 
 # A newcomer sees pip's progress. Compiling the modules that nothing imports would take minutes.
 SHOWN_INSTALLATION := $(BIN)/pip install --disable-pip-version-check --no-compile -c constraints.txt
+CUDA_INSTALLATION := $(CUDA_VENV)/bin/pip install --disable-pip-version-check --no-compile -c $(CUDA_VENV)/constraints.txt
 
 # Two test files run at a time, in the order of tests/conftest.py, which lets them share clusters.
 # After the crash of a test process, pytest-xdist 3.8 would start another process, and then wait forever.
@@ -26,10 +28,10 @@ PYTEST := $(BIN)/pytest $(PARALLEL)
 # Each target runs its tests of the first tier. With NIGHTLY=1, the target also runs its tests with the mark `nightly`.
 TIER := $(if $(NIGHTLY),(nightly or not nightly),not nightly)
 
-.PHONY: help demo examples test test-integration test-all test-hosts test-slurm slurm-packages test-cuda test-gpu test-beside-gpus soak test-frameworks matrix bench lint types docs test-dist clean
+.PHONY: help demo examples test test-integration test-all test-hosts test-slurm slurm-packages test-cuda test-gpu install-gpu-tests test-beside-gpus soak test-frameworks matrix bench lint types docs test-dist clean
 
 help:
-	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 18
+	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 19
 
 # Updated when one of these files has changed, or after a failed installation.
 $(DEMO_READY): pyproject.toml constraints.txt
@@ -58,12 +60,17 @@ $(DOCS_READY): $(READY)
 	$(BIN)/pip install -q --disable-pip-version-check -c constraints.txt -e ".[docs]"
 	@touch $@
 
-# torch's CUDA build, about 6 GB, in an environment of its own. The extra pins its release, instead of constraints.txt.
-$(CUDA_READY): pyproject.toml constraints.txt
+# torch's CUDA build, about 6 GB, in an environment of its own. An extra pins its release, instead of constraints.txt.
+$(GPU_READY): pyproject.toml constraints.txt
 	@echo "Installing torch's CUDA build into $(CUDA_VENV). This takes 6 GB and a few minutes, and only happens once."
 	$(PYTHON) -m venv $(CUDA_VENV)
 	grep -v '^torch==' constraints.txt > $(CUDA_VENV)/constraints.txt
-	$(CUDA_VENV)/bin/pip install -q --disable-pip-version-check -c $(CUDA_VENV)/constraints.txt -e ".[test,test-cuda]"
+	$(CUDA_INSTALLATION) -e ".[torch-cuda,test-gpu]"
+	@touch $@
+
+# The headers for the simulated GPUs, and the libraries that train on them. tests/gpu doesn't need them.
+$(CUDA_READY): $(GPU_READY)
+	$(CUDA_INSTALLATION) -q -e ".[torch-cuda,test,test-cuda]"
 	@touch $@
 
 demo: $(DEMO_READY)  ## a training run on a local cluster loses a rank, loses a node and gains a node
@@ -111,11 +118,13 @@ test-cuda: $(CUDA_READY)  ## torch's CUDA build on simulated GPUs: needs gcc and
 	$(CUDA_VENV)/bin/pytest $(PARALLEL) -m "$(TIER)" tests/cuda
 	env -u CUDA_VISIBLE_DEVICES $(WORKSTATION) 2 $(CUDA_VENV)/bin/pytest $(PARALLEL) --dist load tests/gpu
 
-# The GPUs are counted first, so that a machine without them needn't install 6 GB.
+# The GPUs and their driver are checked first, so that a machine that can't run the tests needn't install 6 GB.
 test-gpu:  ## train, kill and resume on two real GPUs, and print a table for a bug report
 	@$(PYTHON) tests/gpu/devices.py
-	@$(MAKE) --no-print-directory --silent $(CUDA_READY)
+	@$(MAKE) --no-print-directory --silent $(GPU_READY)
 	$(CUDA_VENV)/bin/pytest tests/gpu
+
+install-gpu-tests: $(GPU_READY)  ## only install what test-gpu needs, for example on a login node without GPUs
 
 # A part of test-all. These targets run in the CUDA environment instead of their own.
 WITH_CUDA_BUILD := BIN=$(CUDA_VENV)/bin NIGHTLY= --old-file=$(READY) --old-file=$(DEMO_READY)

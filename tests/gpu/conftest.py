@@ -38,16 +38,13 @@ def _without_gpus():
 @pytest.fixture(scope="session")
 def machine():
     """The rows of the final table that describe the machine."""
-    check = subprocess.run([sys.executable, devices.__file__], capture_output=True, text=True)
+    # This environment may have the user's own torch, so only the probe can tell whether the driver is too old.
+    check = subprocess.run([sys.executable, devices.__file__, "--any-driver"], capture_output=True, text=True)
     if check.returncode:
         pytest.exit(check.stderr.strip(), returncode=1)
     probe = subprocess.run([sys.executable, "-c", DESCRIBE_MACHINE], capture_output=True, text=True)
     if probe.returncode:
-        pytest.exit(
-            f"torch can't use this machine's GPUs:\n{probe.stderr}\nInstall a build of torch that fits your driver"
-            " into another environment. There, run `pip install -e '.[test,train]'` and `pytest tests/gpu`",
-            returncode=1,
-        )
+        pytest.exit(f"torch can't use this machine's GPUs:\n{probe.stderr}\n{devices.OWN_TORCH_ADVICE}", returncode=1)
 
     return {
         "GPUs": "simulated, so the times mean nothing" if "SIMULATED_GPU_FAULTS" in os.environ else "real",
