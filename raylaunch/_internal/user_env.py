@@ -40,6 +40,7 @@ NEVER_COPIED = (
     "RAY_EXPERIMENTAL_NOSET_*",  # Ray 2.60 sets these variables for a job's driver.
     "RAY_[a-z]*",  # These are the settings of Ray's C++ core.
     "HOSTNAME",  # Each node has its own hostname.
+    "NCCL_HOSTID",  # With one value on all nodes, NCCL 2.30 would take them for a single host.
 )
 #: These variables describe a host and its user, so they reach other machines only if `copy_env` has their names.
 #: Variables such as PYTHONPATH and LD_PRELOAD aren't listed, because users set them for all ranks.

@@ -41,7 +41,7 @@ from raylaunch._internal.core.protocol.exit_record import exit_record_path
 from raylaunch._internal.core.rank.progress import wait_until
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.cuda_driver import gpu_uuids
-from raylaunch._internal.core.system.env import CUDA, FAKE_GPUS, NO_GPU_MASKS, device_order
+from raylaunch._internal.core.system.env import CUDA, FAKE_GPUS, NCCL_HOST_ID, NO_GPU_MASKS, device_order
 from raylaunch._internal.core.system.linux import open_files, own_process
 from raylaunch._internal.core.system.paths import log_root
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
@@ -78,6 +78,9 @@ class LocalCluster:
 
     Create the cluster on the main thread, in a process that isn't connected to Ray. The cluster's processes are
     terminated when this process exits, even if it is killed.
+
+    Each node has its own NCCL_HOSTID, so that NCCL treats the nodes as separate hosts. This follows from NCCL's source,
+    and has never run on real GPUs.
 
     Args:
         nodes: The number of nodes.
@@ -274,7 +277,13 @@ class LocalCluster:
         gpus = self.gpus if gpus is None else check_integer("gpus", gpus, minimum=0)
 
         given_variables = options.pop("env_vars", None) or {}
-        variables = {**self._gpu_variables(gpus, mask=given_variables.get(CUDA)), **given_variables}
+        variables = {
+            # Within a host, NCCL 2.30 connects ranks through P2P or shared memory instead of the network. On GPUs
+            # without P2P, that has failed between ranks with different masks (nccl#1838, ray#64109).
+            NCCL_HOST_ID: f"local-cluster-{uuid.uuid4().hex}",
+            **self._gpu_variables(gpus, mask=given_variables.get(CUDA)),
+            **given_variables,
+        }
         with (
             own_ray.starting(),
             ray_private.supervise_raylet_start(),

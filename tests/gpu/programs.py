@@ -27,6 +27,7 @@ def describe_ranks() -> list[dict]:
         "total": total.item(),
         "gpu": str(torch.cuda.get_device_properties(total.device).uuid),
         "pid": os.getpid(),
+        "nccl_host": os.environ.get("NCCL_HOSTID"),
     }
     ranks = [None] * dist.get_world_size()
     dist.all_gather_object(ranks, description)

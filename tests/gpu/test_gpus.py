@@ -108,6 +108,7 @@ def test_actors_survive_a_kill_and_shrink_and_grow(two_nodes, tmp_path, record_p
         first_step = reports[-1].metrics
         reports.clear()
         assert_nccl_on_distinct_gpus(first_step["ranks"], world_size=world_size)
+        assert len({rank["nccl_host"] for rank in first_step["ranks"]}) == world_size
         return first_step
 
     options = {

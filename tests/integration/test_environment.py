@@ -22,6 +22,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 import raylaunch
 from raylaunch._internal.core.driver.runner import program_arguments
 from raylaunch._internal.core.system import temporary_env
+from tests.helpers.command_lines import PRELUDE, SEES, CommandLine, said
 from tests.helpers.harness import CONDA, nothing_is_left
 
 #: A node with 4 CPUs and 4 GPUs, and one with 2 CPUs and 2 GPUs; lives until its stdin is closed.
@@ -39,7 +40,7 @@ with LocalCluster(nodes=1, cpus=4, gpus=4) as cluster:
 def two_nodes():
     """The cluster, with this process as its driver."""
     clean = ["env", "-i", f"PATH={os.environ['PATH']}", f"PYTHONPATH={CONDA}", "RAYLAUNCH_FAKE_GPUS=1"]
-    clean += ["CUDA_VISIBLE_DEVICES=0,1,2,3", f"RAY_TMPDIR={os.environ['RAY_TMPDIR']}"]
+    clean += ["CUDA_VISIBLE_DEVICES=0,1,2,3", f"RAY_TMPDIR={os.environ['RAY_TMPDIR']}", "NCCL_HOSTID=shell"]
     with subprocess.Popen(
         [*clean, sys.executable, "-c", CLUSTER], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
@@ -55,6 +56,7 @@ def two_nodes():
 
 DRIVER_ENV = {
     "NCCL_DEBUG": "INFO",
+    "NCCL_HOSTID": "driver",
     "HF_HOME": "/data/hf",
     "OMP_NUM_THREADS": "2",
     "MY_FLAG": "on",
@@ -169,6 +171,23 @@ def test_ranks_are_contiguous_on_uneven_nodes(two_nodes, ranks):
     assert column(ranks, "LOCAL_WORLD_SIZE") == (["2", "2", "1"] if bigger_first else ["1", "2", "2"])
     assert column(ranks, "NODE_RANK") == (["0", "0", "1"] if bigger_first else ["0", "1", "1"])
     assert column(ranks, "GROUP_RANK") == column(ranks, "NODE_RANK")
+
+
+def test_each_node_of_a_local_cluster_is_a_host_for_nccl(ranks):
+    hosts_of_nodes = {(rank.node, rank.env["NCCL_HOSTID"]) for rank in ranks}
+    assert len(hosts_of_nodes) == len(set(column(ranks, "NCCL_HOSTID"))) == 2
+
+
+@pytest.mark.nightly
+def test_each_node_is_a_host_for_the_nccl_of_a_script(request, two_nodes, tmp_path, monkeypatch):
+    monkeypatch.setenv("NCCL_HOSTID", "driver")
+    (tmp_path / "train.py").write_text(PRELUDE + SEES)
+    line = ["--nnodes=2", "--nproc-per-node=2", "--no-use-gpu", "--spares=0", "train.py"]
+    run = CommandLine(two_nodes, tmp_path, line)
+    request.addfinalizer(run.end)
+    assert run.exit_code() == 0, run.stderr
+    hosts = [said(run, f"sees-{rank}")["env"]["NCCL_HOSTID"] for rank in range(4)]
+    assert hosts[0] == hosts[1] != hosts[2] == hosts[3]
 
 
 def test_ranks_have_torchruns_variables(ranks):

@@ -19,6 +19,8 @@ if TYPE_CHECKING:  # keeps `import raylaunch` fast
 
 #: `raylaunch.testing` sets this variable on nodes with fake GPUs. Ranks on such nodes don't use CUDA.
 FAKE_GPUS = "RAYLAUNCH_FAKE_GPUS"
+#: NCCL 2.30 identifies a host by this variable if it is set, and otherwise by the hostname and the kernel's boot id.
+NCCL_HOST_ID = "NCCL_HOSTID"
 #: A worker has this variable if its run uses GPUs. CUDA_VISIBLE_DEVICES can't tell, because a rank may have no mask.
 USES_GPU = "RAYLAUNCH_USES_GPU"
 #: The launcher of a job's cluster sets this variable to its node's directory, for Ray and for the job's program.
@@ -117,7 +119,7 @@ def process_env(
         # Without this variable, accelerate treats each CPU rank as an independent job.
         environ.setdefault("ACCELERATE_USE_CPU", "true")
 
-    always_inherited = ("HOSTNAME", FAKE_GPUS, *_SLURM_JOB_VARIABLES)
+    always_inherited = ("HOSTNAME", NCCL_HOST_ID, FAKE_GPUS, *_SLURM_JOB_VARIABLES)
     for name, value in {**node, **inherited.changes}.items():
         reserved_names = SET_BY_RAYLAUNCH if name in inherited.passed_names else NEVER_COPIED
         is_reserved = matches(name, reserved_names) and not matches(name, always_inherited)

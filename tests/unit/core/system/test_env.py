@@ -295,6 +295,19 @@ def test_a_command_has_the_drivers_whole_environment():
     assert command({}, {})["RAYLAUNCH_RUN_ID"] == "abc"  # a cluster that was started under `env -i`
 
 
+def test_the_driver_does_not_make_its_nodes_one_host_for_nccl():
+    node = {"NCCL_HOSTID": "node"}
+    driver = {"NCCL_HOSTID": "driver"}
+    assert command(node, driver)["NCCL_HOSTID"] == "node"
+    assert "NCCL_HOSTID" not in command({}, driver)
+    assert command(node, driver, env={"NCCL_HOSTID": "mine"})["NCCL_HOSTID"] == "mine"
+
+    # The driver of a Ray job has the head's value, and may delete it.
+    for current in (driver, {}):
+        job = DriverVariables(current=current, node=driver, earlier_names=driver, descends_from_node=True)
+        assert worker(node, job.inheritance(("*",), is_local=True))["NCCL_HOSTID"] == "node"
+
+
 def test_machine_variables_come_from_the_node():
     names = "PATH LD_LIBRARY_PATH TMPDIR HOME USER XDG_RUNTIME_DIR SSH_AUTH_SOCK POD_NAME KUBERNETES_PORT CONDA_PREFIX"
     node, driver = (dict.fromkeys(names.split(), whose) for whose in ("node", "driver"))
