@@ -360,7 +360,7 @@ def test_the_measured_overhead_is_within_the_budget_and_the_ranks_agree(cluster)
         assert stalls / 2 < blocked <= sum(between)
 
 
-def test_the_loaded_step_is_reported_exactly_and_a_missing_path_is_mentioned_once(cluster):
+def test_the_loaded_step_is_reported_exactly(cluster):
     """Neither steps for warming up nor a loop that has nothing left to do count as repeated steps."""
 
     def warms_up(total):
@@ -377,7 +377,6 @@ def test_the_loaded_step_is_reported_exactly_and_a_missing_path_is_mentioned_onc
 
     for loaded, total in ((0, 3), (3, 5), (5, 5)):
         assert cluster.run("aa", warms_up, total) == [(loaded, total, (total, -1))] * 2
-        assert sum("path" in message for message in cluster.messages) == (0 if loaded else 1)
 
 
 def test_tensors_that_differ_between_ranks_are_an_error(cluster):

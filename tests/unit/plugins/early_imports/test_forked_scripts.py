@@ -76,6 +76,8 @@ class Project:
             path.write_text(as_frameworks(textwrap.dedent(text)) + note)
         self.env = {**os.environ, "PYTHONPATH": str(folder / "site-packages"), "RAYLAUNCH_RUN_ID": "r"}
         self.env["CUDA_VISIBLE_DEVICES"] = ""
+        # If the old distribution pynvml 13 is installed, each import of torch adds this warning to the output.
+        self.env["PYTHONWARNINGS"] = "ignore:The pynvml package is deprecated"
         self.env |= {"RAYLAUNCH_AGENT": str(folder / "agent"), "RAYLAUNCH_LEASE": "60"}
         command = RankCommand(Entry.SCRIPT, "train.py", ("--lr=1",), cwd=str(self.folder))
         if module:
