@@ -206,6 +206,8 @@ def test_no_further_schedule_breaks_the_coordinator():
         (1798883464006112, draw(1798883464006112).faults),
         # the simulator expected a run with STRICT_PACK to leave a silent node during a backoff of 24 s
         (1798936100047305, draw(1798936100047305).faults),
+        # the ranks of a job left a needed node at once, and the run shrank although the replacements were starting
+        (1798982058002426, draw(1798982058002426).faults),
     ],
 )
 def test_schedules_that_once_broke_it(seed: int, faults: tuple[Fault, ...]):

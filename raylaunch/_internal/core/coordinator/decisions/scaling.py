@@ -458,6 +458,7 @@ def restart(state: CoordinatorState) -> None:
     """Complete a planned change after the ranks have exited, by ending the generation and beginning a rendezvous."""
     assert state.generation.exit_request is not None
     reason = state.generation.exit_request.reason
+    was_planned = state.generation.plan is not None
     owed = sharing.poll_owed_groups(state, have_ranks_exited=True)
     failures.end_generation(state)
     if owed or reason.startswith(sharing.REASON):  # Even if nothing can be released, the next attempt has to wait.
@@ -471,6 +472,9 @@ def restart(state: CoordinatorState) -> None:
         state.release_groups([bundle.group for bundle in state.cluster.growth_bundles()[-surplus:]])
     state.log(message, Level.WARNING)
     formation.begin_rendezvous(state, expected_bundles=expected_bundles)
+    if not was_planned:  # A short warning has left no time to wait for a node's replacements, so wait for them now.
+        available_count = state.fitting_units(formation.available_bundle_count(state))
+        state.rendezvous.expect(min(available_count, _current_bundle_count(state)))
 
 
 def _describe_restart(state: CoordinatorState, reason: str, expected_bundles: int) -> str:
