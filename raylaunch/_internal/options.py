@@ -560,6 +560,7 @@ class SharedOptions:
     timeouts: Timeouts | None = option(
         default=None, check=optional(must("be a raylaunch.Timeouts", lambda value: isinstance(value, Timeouts)))
     )
+    apply_edits: bool = option(default=False, check=check_boolean)
     virtual_local_rank: bool = option(default=False, check=check_boolean)
     numa_binding: str | None = option(default=None, check=optional(one_of(*AFFINITY_MODES)))
     isolation: str = option(default="actor", check=one_of("actor", "process"))

@@ -21,6 +21,7 @@ PLUGINS: tuple[str, ...] = (
     "gpu_mask_warning",
     "hangs",
     "health_check",
+    "kept_sources",
     "ray_data",
     "reports",
     "snapshots",

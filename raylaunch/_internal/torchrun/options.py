@@ -408,6 +408,14 @@ RAY = (
         parse=None,
     ),
     Option(
+        ("--apply-edits",),
+        help="let a restart use the program's Python files as they are by then. By default, the run keeps each of these"
+        " files as it has first read the file",
+        default=False,
+        parse=None,
+        passed_on=True,
+    ),
+    Option(
         ("--spares",),
         help="number of processes to start in advance on each node, for fast restarts. The default, 'auto', starts"
         " one spare for each rank",

@@ -14,7 +14,6 @@ import dataclasses
 import functools
 import importlib
 import linecache
-import os
 import sys
 import typing
 from collections.abc import Callable
@@ -96,9 +95,10 @@ def _make_code(
 ) -> CodeType:
     """Rebuild a code object with its original file name, which tracebacks need and cloudpickle 3.1.3 replaces.
 
-    A notebook's cell has no file, and another node may lack the driver's script. Tracebacks then use `source_lines`.
+    Tracebacks and TorchScript use `source_lines`, because a notebook's cell has no file, another node may lack the
+    driver's script, and the user may edit the script.
     """
-    if source_lines and not os.path.exists(filename):
+    if source_lines:
         # Without a modification time, `linecache.checkcache` keeps the entry. IPython stores its cells in the same way.
         linecache.cache.setdefault(filename, (0, None, source_lines, filename))
     return constructor(*arguments).replace(co_filename=filename)

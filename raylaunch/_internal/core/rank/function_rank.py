@@ -55,6 +55,7 @@ from raylaunch._internal.core.protocol.worker_calls import (
 from raylaunch._internal.core.rank import (
     cpu_pickler,
     current,
+    kept_sources,
     log_settings,
     process_group,
     rank_setup,
@@ -114,6 +115,7 @@ class FunctionRank(WorkerProcess):
         self._pickler = pickler
         self._hooks = load_rank_hooks(config.spec.plugins)
         set_import_path(config.import_path())
+        kept_sources.install(config.directory)
         self._exit_record.serve_exit_requests(self._pending_error)
 
         #: train_fn with its arguments bound, or None until the worker has joined the process group.

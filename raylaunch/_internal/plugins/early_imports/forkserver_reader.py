@@ -27,6 +27,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
+from raylaunch._internal.core.rank.kept_sources import kept_text
 from raylaunch._internal.plugins.early_imports.rank_effects import Owner, owner_of
 
 #: A module may assign the result of these functions to a name, because their calls can't affect a later import.
@@ -287,7 +288,9 @@ def script_directory(path: str) -> str:
 
 
 def _read_file(path: str) -> bytes:
-    """Return a file's contents, which are empty if the file doesn't exist."""
+    """Return a file's contents as a rank would see them. They are empty if the file doesn't exist."""
+    if (text := kept_text(path)) is not None:
+        return text
     if os.path.isfile(path):
         return Path(path).read_bytes()
     if os.path.exists(path) and not os.path.isdir(path):

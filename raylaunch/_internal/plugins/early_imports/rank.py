@@ -20,6 +20,7 @@ from raylaunch._internal.classification import ending_of
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.rank.hooks import RankHooks
 from raylaunch._internal.core.rank.import_hooks import when_imported
+from raylaunch._internal.core.rank.kept_sources import kept_text
 from raylaunch._internal.core.rank.preload import gc_paused, watch_environ
 from raylaunch._internal.core.rank.progress import after_each_step
 from raylaunch._internal.core.rank.step_loop import step_listeners
@@ -171,10 +172,10 @@ class EarlyImports:
         return tuple(sorted(pinned))
 
     def is_outdated(self) -> bool:
-        """Return whether the user has edited a file that ran before one of the replayed imports."""
+        """Return whether the user has edited a file that ran before a replayed import, and that isn't kept."""
         for entry in self._replayed.imports:
             for path, recorded_mtime in entry.source_mtimes.items():
-                if modified_at(path) != recorded_mtime:
+                if modified_at(path) != recorded_mtime and kept_text(path) is None:
                     return True
         return False
 

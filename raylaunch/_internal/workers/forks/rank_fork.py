@@ -9,7 +9,7 @@ has inherited: the environment, the standard streams, signal handlers, random se
 `__main__` module. When the script returns or raises an exception, the fork exits like any Python program:
 the interpreter itself joins threads, runs exit handlers, flushes files and sets the exit code.
 
-With `--no-preload`, or if the user has edited the program since its libraries were imported, the fork discards its
+With `--no-preload`, or if the libraries were imported for another version of the program, the fork discards its
 imports by executing a new interpreter first.
 """
 
@@ -32,14 +32,14 @@ import types
 import zipfile
 from collections.abc import Callable
 from pathlib import Path
-from traceback import walk_tb
+from traceback import print_exception, walk_tb
 from types import TracebackType
 from typing import Any, NoReturn
 
 from raylaunch._internal.core.protocol.agent_socket import show_message
 from raylaunch._internal.core.protocol.exit_record import crash_dump_path, record_session
 from raylaunch._internal.core.protocol.rank_command import Entry
-from raylaunch._internal.core.rank import rank_setup, seeds
+from raylaunch._internal.core.rank import kept_sources, rank_setup, seeds
 from raylaunch._internal.core.rank.function_rank import ending_from_setup_error
 from raylaunch._internal.core.rank.hooks import load_rank_hooks
 from raylaunch._internal.core.rank.preload import forget_modules, shadowed_modules
@@ -171,6 +171,7 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
         # Do this before changing `sys.path`, because it imports modules that the user's files could shadow.
         rank_setup.publish_progress(Path(request.exit_record), load_rank_hooks(request.plugins))
         seeds.seed_rank()
+        kept_sources.install(os.path.dirname(request.exit_record))
         _set_import_path(request)
         if request.client_setup:
             pkgutil.resolve_name(request.client_setup)()
@@ -331,8 +332,11 @@ def _run_script(target: str, main: types.ModuleType) -> None:
     main.__file__ = path
     main.__loader__ = importlib.machinery.SourceFileLoader("__main__", path)
     vars(main)["__cached__"] = None
-    with io.open_code(path) as file:
-        code = compile(file.read(), path, "exec", dont_inherit=True)
+    text = kept_sources.use(path)
+    if text is None:
+        with io.open_code(path) as file:
+            text = file.read()
+    code = compile(text, path, "exec", dont_inherit=True)
     exec(code, vars(main))  # noqa: S102 - runs the user's script
 
 
@@ -344,6 +348,7 @@ def _run_module(target: str, _main: types.ModuleType) -> None:
 
 def _run_path(target: str, _main: types.ModuleType) -> None:
     """Run a script, as `torchrun --run-path` does."""
+    kept_sources.prepare_run_path(target)
     runpy.run_path(target, run_name="__main__")
 
 
@@ -387,6 +392,9 @@ def _hide_raylaunch_frames(hook: ExceptHook) -> ExceptHook:
         for _ in range(_count_raylaunch_frames(trace)):
             assert trace is not None, "the traceback has at least as many frames as were counted"
             trace = trace.tb_next
-        hook(error_type, error.with_traceback(trace), trace)
+        # Before Python 3.13, the default hook reads the files themselves instead of `linecache`.
+        would_show_edits = hook is sys.__excepthook__ and bool(kept_sources.edited_paths)
+        show = print_exception if would_show_edits else hook
+        show(error_type, error.with_traceback(trace), trace)
 
     return trimming_hook

@@ -14,6 +14,7 @@ import time
 from raylaunch._internal.core.protocol.events import Match
 from raylaunch._internal.core.protocol.rank_command import Entry
 from raylaunch._internal.core.protocol.worker_calls import RankSettings, unhealthy_node_ending
+from raylaunch._internal.core.rank.kept_sources import kept_text
 from raylaunch._internal.core.rank.rank_setup import enter_driver_directory
 from raylaunch._internal.core.rank.worker_process import WorkerProcess
 from raylaunch._internal.core.system.env import rank_title
@@ -37,7 +38,10 @@ class StoreProcess(WorkerProcess):
         try:
             command.check_target(cwd, os.environ)
         except FileNotFoundError as error:
-            return unhealthy_node_ending(self._config.host, str(error))
+            # If the script's directory is missing too, the file server may be down, and the program needs its data.
+            script = os.path.join(cwd, command.target)
+            if kept_text(script) is None or not os.path.isdir(os.path.dirname(script)):
+                return unhealthy_node_ending(self._config.host, str(error))
 
         try:
             port = self._open_store()

@@ -793,7 +793,7 @@ def test_an_import_that_fails_in_a_spare_costs_only_itself_and_the_later_imports
 
 
 @pytest.mark.parametrize("edited", ["train", "own"])
-def test_an_edit_takes_effect_in_the_next_generation(project, edited):
+def test_an_edit_takes_effect_in_the_next_generation_if_the_run_keeps_no_sources(project, edited):
     made = project(
         {"train": "import lib\nimport own\nimport lib_b\nprint(lib.VALUE, lib_b.VALUE)", "own": ""}
         | dict.fromkeys(("lib", "lib_b"), SETTING)

@@ -1,0 +1,172 @@
+"""Makes a worker import each of the program's own modules as the run has first read it (ADR 62).
+
+`install` adds a meta path finder, which lets Python's other finders locate a module, and then consults the node's
+`SourceStore`. An unedited module keeps its usual loader and its cached bytecode. For an edited or deleted module, the
+loader reads the store's copy instead of the file. The module's path is the same in both cases.
+
+Tracebacks, `inspect`, TorchScript and Triton get a module's text from `linecache`, so the copy goes there too.
+
+A child that `multiprocessing` spawns imports the program again, so the child installs the same finder.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import io
+import linecache
+import multiprocessing.process
+import multiprocessing.reduction
+import operator
+import os
+import sys
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from pathlib import Path
+from types import ModuleType
+from typing import Any, NoReturn
+
+from raylaunch._internal.core.protocol.source_store import SOURCE_EDITED, SourceStore, is_own_code, read_file
+from raylaunch._internal.core.rank.import_hooks import SpecObserver
+
+#: A spawned child runs this program before it gets its parent's `sys.path`, which may be the only way to raylaunch.
+_CHILD_PROGRAM = """
+import sys
+path = list(sys.path)
+sys.path[:] = filter(None, path if package_parent in path else [package_parent, *path])
+from raylaunch._internal.core.rank import kept_sources
+sys.path[:] = path
+kept_sources.install(agent_directory)
+kept_sources.prepare_run_path(script)
+"""
+
+#: The store of this process, or None if the run keeps no sources.
+_store: SourceStore | None = None
+#: The files for which this process has used a copy that differs from the file.
+edited_paths: set[str] = set()
+
+
+def install(agent_directory: str) -> None:
+    """Import the program's modules through the store in an agent's directory, if there is a store."""
+    global _store  # noqa: PLW0603 - The import system belongs to the whole process.
+    store = SourceStore(agent_directory)
+    if _store is None and store.directory.is_dir():
+        _store = store
+        _Finder(store)
+        # A spawned child unpickles its parent's key before it imports anything. Python has no hook for that moment.
+        multiprocessing.reduction.register(type(multiprocessing.process.current_process().authkey), _reduce_key)
+
+
+def kept_text(path: str) -> bytes | None:
+    """Return the copy that takes the place of a file in the run of this worker, or None. Nothing new is kept."""
+    agent_directory = os.environ.get("RAYLAUNCH_AGENT")
+    return SourceStore(agent_directory).look_up(path) if agent_directory else None
+
+
+def use(path: str) -> bytes | None:
+    """Keep a file that is about to run. Return the run's version if the file differs from it, and otherwise None."""
+    text = _store.keep(path) if _store is not None and is_own_code(path) else None
+    if _store is None or text is None:
+        return None
+    with contextlib.suppress(SyntaxError, ValueError):  # Python reports a wrong encoding when it compiles the text.
+        lines = io.StringIO(importlib.util.decode_source(text)).readlines()
+        # Without a modification time, `linecache.checkcache` keeps the entry.
+        linecache.cache[path] = (len(text), None, lines, path)
+    if text == read_file(path):
+        return None
+    edited_paths.add(path)
+    _store.tell_agent(SOURCE_EDITED, path)
+    return text
+
+
+def prepare_run_path(script: str) -> None:
+    """Make `runpy.run_path` run the kept version of a script. `multiprocessing` runs a child's main script that way."""
+    if script.endswith(".py") and (text := use(script)) is not None:
+        # `run_path` asks the finder of its argument for `__main__`, as it would for a directory.
+        sys.path_importer_cache[script] = _ScriptFinder(script, text)
+
+
+class _Finder(SpecObserver):
+    """The meta path finder. The constructor installs it."""
+
+    def __init__(self, store: SourceStore) -> None:
+        super().__init__(self._use_kept_text)
+        self._store = store
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if target is not None:  # With `importlib.reload`, the program asks for the current text.
+            linecache.cache.pop(getattr(target, "__file__", ""), None)
+            return None
+        spec = self._find_deleted(name, sys.path if path is None else path)
+        if spec is None:
+            return super().find_spec(name, path, target)
+        self._use_kept_text(spec)
+        return spec
+
+    def _find_deleted(self, name: str, entries: Sequence[str]) -> ModuleSpec | None:
+        """Return the spec of a module that the run has read, and that has since been deleted or moved."""
+        last_name = name.rpartition(".")[2]
+        for entry in entries:
+            if isinstance(entry, str) and is_own_code(entry):
+                for path in (os.path.join(entry, last_name, "__init__.py"), os.path.join(entry, f"{last_name}.py")):
+                    if self._store.look_up(path) is not None and not os.path.exists(path):
+                        return importlib.util.spec_from_file_location(name, path)
+        return None
+
+    def _use_kept_text(self, spec: ModuleSpec) -> None:
+        if isinstance(spec.loader, SourceFileLoader) and (text := use(spec.loader.path)) is not None:
+            _replace_text(spec.loader, text)
+
+
+class _ScriptFinder:
+    """A path entry finder whose only module is a script's kept version, under the name `__main__`."""
+
+    def __init__(self, script: str, text: bytes) -> None:
+        self._script = script
+        self._text = text
+
+    def find_spec(self, name: str, target: ModuleType | None = None) -> ModuleSpec | None:  # noqa: ARG002
+        if name != "__main__":
+            return None
+        loader = SourceFileLoader(name, self._script)
+        _replace_text(loader, self._text)
+        return importlib.util.spec_from_file_location(name, self._script, loader=loader)
+
+
+def _replace_text(loader: SourceFileLoader, text: bytes) -> None:
+    """Make the loader of one module read `text`. The loader keeps its class, which libraries inspect (ADR 22)."""
+    read_data = loader.get_data
+
+    def get_data(path: str) -> bytes:
+        return text if path == loader.path else read_data(path)
+
+    def path_stats(path: str) -> NoReturn:
+        """Keep the loader from reading or writing the cached bytecode, which belongs to the edited file."""
+        raise OSError(f"{path} has been edited")
+
+    vars(loader).update(get_data=get_data, path_stats=path_stats)
+
+
+def _reduce_key(key: Any) -> tuple[Any, ...]:
+    """Reduce the authentication key of `multiprocessing`, so that the child installs the finder while it unpickles."""
+    return operator.getitem, ((_Reduced(key.__reduce__()), _Reduced((exec, (_CHILD_PROGRAM, _child_globals())))), 0)
+
+
+def _child_globals() -> dict[str, str]:
+    assert _store is not None, "only `install` registers the reducer"
+    script = getattr(sys.modules["__main__"], "__file__", None)
+    return {
+        "package_parent": str(Path(__file__).parents[4]),
+        "agent_directory": _store.agent_directory,
+        "script": os.path.abspath(script) if script else "",
+    }
+
+
+class _Reduced:
+    """An object that is pickled as the given reduce tuple."""
+
+    def __init__(self, reduction: Any) -> None:
+        self._reduction = reduction
+
+    def __reduce__(self) -> Any:
+        return self._reduction

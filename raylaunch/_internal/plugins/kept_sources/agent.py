@@ -1,0 +1,64 @@
+"""Creates the node's store, forwards new copies, and names the edited files. See the package's docstring."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+
+from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices
+from raylaunch._internal.core.protocol.messages import UserMessage
+from raylaunch._internal.core.protocol.source_store import SOURCE_EDITED, SOURCE_KEPT, SourceStore, read_file
+from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources, SourceKept
+
+#: The maximum number of files that the message names.
+MAX_LISTED_FILES = 10
+
+
+def hooks(agent: AgentServices) -> AgentHooks:
+    store = SourceStore(agent.config.directory)
+    known_paths: set[str] = set()
+    edited_paths: set[str] = set()
+
+    def receive(command: ReceiveSources) -> None:
+        store.set_times(started_at=command.started_at, first_generation_at=command.first_generation_at)
+        known_paths.update(command.texts)
+        for path, text in command.texts.items():
+            store.receive(path, text)
+
+    def forward(path: str) -> bool:
+        if path not in known_paths and (text := store.own_copy(path)) is not None:
+            known_paths.add(path)
+            agent.emit(SourceKept(node=agent.node, path=path, text=text))
+        return True
+
+    def notice_edit(path: str) -> bool:
+        if path not in edited_paths:
+            edited_paths.add(path)
+            arguments = (sorted(known_paths), asyncio.get_running_loop())
+            threading.Thread(target=name_edits, args=arguments, name="raylaunch-sources", daemon=True).start()
+        return True
+
+    def name_edits(paths: list[str], loop: asyncio.AbstractEventLoop) -> None:
+        """Compare all files, so that one line names all edits. This runs in a thread, because a mount may hang."""
+        edits = [path for path in paths if store.look_up(path) not in (None, read_file(path))]
+        edited_paths.update(edits)
+        if edits:
+            text = _describe(edits)
+            loop.call_soon_threadsafe(agent.emit, UserMessage(text, topic=text))
+
+    if (settings := agent.take_settings("kept_sources")) is not None:
+        with contextlib.suppress(OSError):  # The disk may be full.
+            store.directory.mkdir()
+        receive(settings)
+    return AgentHooks(commands={ReceiveSources: receive}, requests={SOURCE_KEPT: forward, SOURCE_EDITED: notice_edit})
+
+
+def _describe(paths: list[str]) -> str:
+    files = ", ".join(paths[:MAX_LISTED_FILES])
+    if len(paths) > MAX_LISTED_FILES:
+        files += f" and {len(paths) - MAX_LISTED_FILES} more files"
+    return (
+        f"the run keeps its first version of {files}, although the code there has been edited or deleted. To let a"
+        " restart use such edits, start the run with apply_edits=True (--apply-edits)"
+    )

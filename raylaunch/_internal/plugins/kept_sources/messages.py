@@ -1,0 +1,27 @@
+"""The messages that carry the copies between the agents and the driver."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from raylaunch._internal.core.protocol.commands import Command
+
+
+@dataclass(frozen=True, kw_only=True)
+class SourceKept:
+    """A worker on `node` has read one of the program's files."""
+
+    node: str
+    path: str
+    text: bytes
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReceiveSources(Command):
+    """Gives an agent the run's copies, by path. A new agent gets this command as the plugin's settings."""
+
+    texts: dict[str, bytes]
+    #: See `SourceStore.set_times`.
+    started_at: float
+    first_generation_at: float = math.inf

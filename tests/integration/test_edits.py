@@ -1,0 +1,63 @@
+"""The owner of a run edits its code, and the run then moves to a node that has never read that code.
+
+tests/unit/plugins/test_kept_sources.py has the kinds of program and of edit.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
+from tests.helpers.harness import eventually
+
+OBJECTIVE = """
+import torch
+
+@torch.jit.script
+def target():
+    return {target}
+"""
+PROGRAM = """
+import pathlib, signal
+import raylaunch
+import objective
+
+context = raylaunch.get_context()
+result = pathlib.Path(objective.__file__).with_name(f"result-{context.generation}-{context.rank}")
+result.with_suffix(".part").write_text(str(objective.target()))
+result.with_suffix(".part").rename(result)
+while context.generation == 1:
+    signal.pause()
+"""
+
+
+@pytest.mark.parametrize(
+    ("kind", "apply_edits"),
+    [
+        ("function", False),
+        pytest.param("script", False, marks=pytest.mark.nightly),
+        pytest.param("script", True, marks=pytest.mark.nightly),
+    ],
+)
+def test_a_new_node_runs_the_first_version(
+    changing_nodes, start, start_command, tmp_path, *, caplog, kind, apply_edits
+):
+    module = tmp_path / "objective.py"
+    module.write_text(OBJECTIVE.format(target=1))
+    (tmp_path / "train.py").write_text(PROGRAM)
+    options = {"env": {"PYTHONPATH": str(tmp_path)}, "apply_edits": apply_edits, "max_restarts": 1, "spares": 0}
+    options["resources_per_worker"] = {"edits": 1}
+    first_node = changing_nodes.add_node(resources={"edits": 1})
+    if kind == "function":
+        run = start(exec, args=(PROGRAM, {}), **options)
+    else:
+        run = start_command(RankCommand(Entry.SCRIPT, str(tmp_path / "train.py")), **options)
+    eventually((tmp_path / "result-1-0").exists, "the first generation's result")
+
+    module.write_text(OBJECTIVE.format(target=20))
+    changing_nodes.add_node(resources={"edits": 1})
+    changing_nodes.drain_node(first_node, seconds=1)
+    run.result()
+
+    assert (tmp_path / "result-2-0").read_text() == ("20" if apply_edits else "1")
+    assert caplog.text.count(str(module)) == (0 if apply_edits else 1)

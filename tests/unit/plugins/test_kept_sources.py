@@ -1,0 +1,135 @@
+"""A run keeps the program's Python files. These tests use a real forkserver and a real store, but no Ray."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from raylaunch._internal.core.protocol.source_store import SourceStore
+from tests.unit.plugins.early_imports.test_forked_scripts import project  # noqa: F401 - a fixture
+
+SHOWS_VALUES = """
+import inspect
+import app
+
+def value():
+    return "old script"
+
+if __name__ == "__main__":
+    print(value(), app.value(), inspect.getsource(value), inspect.getsource(app.value), app.__file__)
+"""
+MODULE = """
+def value():
+    return "old module"
+"""
+SPAWNS = """
+import multiprocessing
+import app
+
+def show():
+    print("old script", app.value())
+
+if __name__ == "__main__":
+    child = multiprocessing.get_context("METHOD").Process(target=show)
+    child.start()
+    child.join()
+"""
+
+
+@pytest.fixture
+def kept_project(project):  # noqa: F811
+    """Return a function that makes a project whose run keeps its sources, and whose first generation has begun."""
+
+    def make(files, **options):
+        made = project(files, **options)
+        store = SourceStore(made.config.directory)
+        store.directory.mkdir()
+        store.set_times(started_at=time.time(), first_generation_at=time.time())
+        return made
+
+    return make
+
+
+def edit_all_files(folder):
+    for path in folder.rglob("*.py"):
+        path.write_text(f"\n\n{path.read_text().replace('old', 'edited')}")
+
+
+def break_all_files(folder):
+    for path in folder.rglob("*.py"):
+        path.write_text("def half_finished(")
+
+
+def delete_all_files(folder):
+    for path in folder.rglob("*.py"):
+        path.unlink()
+
+
+@pytest.mark.parametrize("change", [edit_all_files, break_all_files, delete_all_files])
+@pytest.mark.parametrize("module", ["", "train"], ids=["script", "-m"])
+def test_a_restart_runs_and_shows_the_first_text(kept_project, module, change):
+    made = kept_project({"train": SHOWS_VALUES, "app": MODULE}, module=module)
+    expected = made.python(0, 1)
+    assert made.fork(0, 1)[0] == expected
+    assert made.fork(0, 2, lambda: change(made.folder))[0] == expected
+
+
+def test_another_program_sees_the_edit_although_the_run_has_imported_the_module_since(kept_project, monkeypatch):
+    """The kept text must not get into the cached bytecode."""
+    monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
+    made = kept_project({"train": "import app\nprint(app.value())", "app": MODULE})
+    made.fork(0, 1)
+    assert made.fork(0, 2, lambda: edit_all_files(made.folder))[0] == "old module\n"
+    assert made.python(0, 1) == "edited module\n"
+
+
+def test_a_traceback_shows_the_kept_lines(kept_project):
+    made = kept_project({"train": "import app\napp.fail('old')", "app": "def fail(_):\n    raise KeyError('old')"})
+    first_output, _ = made.fork(0, 1)
+    output, _ = made.fork(0, 2, lambda: edit_all_files(made.folder))
+    for line in ("app.fail('old')", "raise KeyError('old')"):
+        assert line in first_output
+        assert line in output
+
+
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+@pytest.mark.parametrize("module", ["", "train"], ids=["script", "-m"])
+def test_a_new_child_process_gets_the_first_text(kept_project, module, method):
+    made = kept_project({"train": SPAWNS.replace("METHOD", method), "app": MODULE}, module=module)
+    assert made.fork(0, 1)[0] == "old script old module\n"
+    assert made.fork(0, 2, lambda: edit_all_files(made.folder))[0] == "old script old module\n"
+
+
+def test_a_generated_module_stays_current(kept_project):
+    train = """
+        import os, pathlib
+        pathlib.Path("app.py").write_text(f"VALUE = '{'x' * int(os.environ['RAYLAUNCH_GENERATION'])}'")
+        import app
+        print(app.VALUE)
+    """
+    made = kept_project({"train": train, "app": "VALUE = 'from an earlier run'"})
+    assert [made.fork(0, generation)[0] for generation in (1, 2)] == ["x\n", "xx\n"]
+
+
+def test_a_reload_reads_the_current_file(kept_project):
+    train = """
+        import importlib, pathlib
+        import app
+        pathlib.Path("app.py").write_text("VALUE = 'written'")
+        print(app.VALUE, importlib.reload(app).VALUE)
+    """
+    made = kept_project({"train": train, "app": "VALUE = 'old'"})
+    assert made.fork(0, 1)[0] == "old written\n"
+
+
+@pytest.mark.parametrize("is_edited_during_run", [False, True])
+def test_another_nodes_text_replaces_only_a_file_that_has_changed_during_the_run(tmp_path, is_edited_during_run):
+    """Machines may deliberately have different files at one path, such as `local_settings.py`."""
+    module = tmp_path / "local_settings.py"
+    module.write_text("of this node")
+    store = SourceStore(str(tmp_path))
+    store.directory.mkdir()
+    store.set_times(started_at=module.stat().st_ctime + (-1 if is_edited_during_run else 1))
+    store.receive(str(module), b"of another node")
+    assert store.keep(str(module)) == (b"of another node" if is_edited_during_run else b"of this node")
