@@ -26,7 +26,7 @@ call, no_retry = pickled_call.load(sys.stdin.buffer)
 dumps = lambda value: cpu_pickler.dumps(importlib.import_module(sys.argv[1]), value)
 ending, value, error = function_rank.run_function(call, no_retry=no_retry, dumps=dumps)
 print(ending.traceback, file=sys.stderr)
-sys.stdout.buffer.write(dumps("fatal") if ending._cause.value == "wrong_setup" else error or dumps(value))
+sys.stdout.buffer.write(dumps("fatal") if ending._cause.value == "no_retry" else error or dumps(value))
 """
 
 
