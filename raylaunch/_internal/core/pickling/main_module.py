@@ -23,6 +23,7 @@ from types import FunctionType
 from typing import Any, NoReturn
 
 from raylaunch._internal.core.pickling.by_value import ByValueMixin, CachedFunction, look_up_name
+from raylaunch._internal.core.pickling.imported_objects import ImportedObjectsMixin
 
 #: The script's definitions that this process has received, by qualified name.
 bound_definitions: dict[str, Any] = {}
@@ -34,7 +35,7 @@ _received_classes: dict[str, type] = {}
 _sent_classes: weakref.WeakValueDictionary[str, type] = weakref.WeakValueDictionary()
 
 
-class ScriptMixin(ByValueMixin):
+class ScriptMixin(ByValueMixin, ImportedObjectsMixin):
     """A pickler mixin that records the definitions that it pickles by value."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -52,13 +53,15 @@ class ScriptMixin(ByValueMixin):
             self.definitions.setdefault(value.__qualname__, value)
         return reduce_tuple
 
-    def dump_call(self, call: Any) -> None:
-        """Pickle a call in such a way that loading it also binds the script's definitions in `__main__`."""
+    def dump_call(self, call: Any) -> bytes:
+        """Pickle a call so that loading it also binds the script's definitions in `__main__`. Return the header."""
         # The pickler fills the two dictionaries while it pickles `call`, so they are complete when it reaches them.
         self.dump(_CallWithScript((call, self.classes, self.definitions, script_names())))  # type: ignore[attr-defined]
+        header = self.finish()
         # Break a reference cycle, which would delay the release of Ray's references.
         self.clear_memo()  # type: ignore[attr-defined]
         _sent_classes.update(self.classes)
+        return header
 
 
 class ReturnValueMixin(ByValueMixin):

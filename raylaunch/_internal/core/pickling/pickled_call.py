@@ -8,12 +8,14 @@ are plain processes instead of Ray actors.
 from __future__ import annotations
 
 import functools
+import inspect
 import pickle
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import IO, Any
 
 from raylaunch._internal.core.pickling import child_processes
+from raylaunch._internal.core.pickling.imported_objects import Unpickler, is_picklable
 from raylaunch._internal.text import function_name
 from raylaunch.errors import ConfigError, RaylaunchError
 
@@ -60,13 +62,10 @@ def load(
 
     Returns train_fn with its arguments bound, and the `no_retry` types. Raises `PayloadError` if loading fails.
     """
-
-    class Unpickler(pickle.Unpickler):
-        def persistent_load(self, index: Any) -> Any:
-            return references[index]
-
     try:
-        fn, args, kwargs, no_retry = Unpickler(file, buffers=buffers).load()
+        unpickler = Unpickler(file, references=references, buffers=buffers)
+        fn, args, kwargs, no_retry = unpickler.load()
+        unpickler.finish()
     except ModuleNotFoundError as error:
         raise PayloadError(
             f"train_fn can't be loaded: {error}. Install {error.name!r} on every node, or ship it "
@@ -97,20 +96,32 @@ def _safe_str(error: BaseException) -> str:
 
 
 def dump(
-    fn: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any] | None, dumps: Dumps, no_retry: NoRetry = ()
+    fn: Callable[..., Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any] | None,
+    dumps: Dumps,
+    no_retry: NoRetry = (),
+    *,
+    global_variables: Sequence[tuple[str, Any]] = (),
 ) -> bytes:
-    """Pickle a call for `load`. On failure, raise a `ConfigError` that names the unpicklable argument.
+    """Pickle a call for `load`. On failure, raise a `ConfigError` that names the unpicklable argument or variable.
 
-    The `no_retry` types are part of the same pickle, because they may be classes of the user's script.
+    The `no_retry` types are part of the same pickle, because they may be classes of the user's script. `dumps`
+    appends the names and values of the global variables that it meets to `global_variables`.
     """
     kwargs = dict(kwargs or {})
     try:
         return dumps((fn, tuple(args), kwargs, no_retry))
     except Exception as error:  # a pickler may raise anything
+        # A function fails if one of its variables does, so begin with the innermost variables that aren't functions.
+        innermost_first = reversed(global_variables)
+        suspects = sorted(innermost_first, key=lambda variable: inspect.isfunction(variable[1]))
+        name = next((name for name, value in suspects if not is_picklable(value, dumps)), None)
         culprit = _find_unpicklable(fn, args, kwargs, dumps)
+        detail = f", because it uses the global variable {name!r}" if name else ""
         raise ConfigError(
-            f"{culprit}: can't be sent to the workers ({type(error).__name__}: {error}). Create or obtain that"
-            " object inside train_fn"
+            f"{culprit}: can't be sent to the workers{detail} ({type(error).__name__}: {error}). Create or obtain"
+            " that object inside train_fn"
         ) from error
 
 
@@ -120,14 +131,6 @@ def _find_unpicklable(fn: Callable[..., Any], args: Sequence[Any], kwargs: Mappi
     parts += [(f"args[{index}]", arg) for index, arg in enumerate(args)]
     parts += [(f"kwargs[{key!r}]", value) for key, value in kwargs.items()]
     for label, part in parts:
-        if not _is_picklable(part, dumps):
+        if not is_picklable(part, dumps):
             return label
     return "train_fn and its arguments"
-
-
-def _is_picklable(part: Any, dumps: Dumps) -> bool:
-    try:
-        dumps(part)
-    except Exception:
-        return False
-    return True

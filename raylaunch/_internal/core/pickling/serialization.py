@@ -75,6 +75,7 @@ def pack(options: Options, *, share_arrays: bool = True) -> PickledCall:
     references: list[Any] = []
     buffers: list[memoryview] = []
     definitions: dict[str, Any] = {}
+    global_variables: list[tuple[str, Any]] = []
     if uses_actors and "RAY_ENABLE_ZERO_COPY_TORCH_TENSORS" in os.environ:
         # Ray 2.60 applies this variable when its serializers are first used. Trigger that with a harmless call.
         ray.util.deregister_serializer(_ActorPickler)
@@ -90,16 +91,24 @@ def pack(options: Options, *, share_arrays: bool = True) -> PickledCall:
         file = io.BytesIO()
         pickler = pickler_class(file, protocol=5, buffer_callback=in_band)
         pickler.references = references
-        pickler.dump_call(value)
+        pickler.global_variables = global_variables
+        header = pickler.dump_call(value)
         definitions.update(pickler.classes)
         if pickler.has_shared_memory:
             logging.getLogger("raylaunch").warning(
                 "the call contains a tensor in shared memory, but each rank gets its own copy. If the driver needs the"
                 " ranks' changes, return the tensor from train_fn. Otherwise, pass a clone to avoid this warning"
             )
-        return file.getvalue()
+        return header + file.getbuffer()
 
-    data = dump(options.train_fn, options.args, options.kwargs, dumps, tuple(options.no_retry))
+    data = dump(
+        options.train_fn,
+        options.args,
+        options.kwargs,
+        dumps,
+        tuple(options.no_retry),
+        global_variables=global_variables,
+    )
     if references and not uses_actors:
         raise ConfigError(
             f"train_fn, args, kwargs: contain an {type(references[0]).__name__}, but Ray isn't available with"
@@ -156,9 +165,9 @@ class _RayReferenceMixin(_RefusingMixin):
 
     references: list[Any]
 
-    def persistent_id(self, value: Any) -> int | None:
+    def persistent_id(self, value: Any) -> Any:
         if not isinstance(value, (ray.ObjectRef, ray.actor.ActorHandle)):
-            return None
+            return super().persistent_id(value)
         self.references.append(value)
         return len(self.references) - 1
 

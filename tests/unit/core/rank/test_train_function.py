@@ -14,6 +14,7 @@ import pytest
 import ray.cloudpickle
 
 from raylaunch._internal.causes import Cause, Remedy
+from raylaunch._internal.core.pickling import serialization
 from raylaunch._internal.core.pickling.pickled_call import PayloadError, dump, load
 from raylaunch._internal.core.rank.function_rank import run_function
 from raylaunch._internal.exception_pickling import EXCEPTION_LIMIT
@@ -104,7 +105,7 @@ def test_what_was_packed_is_called_with_its_arguments():
     class Mine(Exception):
         pass
 
-    data = dump(lambda a, b: (a, b), (1,), {"b": 2}, dumps, (Mine,))
+    data = serialization.pack(Options(lambda a, b: (a, b), args=(1,), kwargs={"b": 2}, no_retry=(Mine,))).data
     call, no_retry = load(io.BytesIO(data))
     assert call() == (1, 2)
     assert [kind.__name__ for kind in no_retry] == ["Mine"]
@@ -143,7 +144,7 @@ def packed_elsewhere(tmp_path, monkeypatch):
         monkeypatch.setattr(sys, "dont_write_bytecode", True)
         import only_here
 
-        data = dump(only_here.train, (), None, dumps)
+        data = serialization.pack(Options(only_here.train)).data
         del sys.modules["only_here"]
         module.unlink()
         if then is not None:

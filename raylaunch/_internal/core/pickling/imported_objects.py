@@ -1,0 +1,227 @@
+"""Keeps an object that a module holds, such as the `cfg` of `from config import cfg`, one object in the receiver.
+
+A pickle holds copies. So train_fn would change its copy of `cfg`, while all modules use the original that their import
+has created. Instead, the sender pickles each copy together with its address (see `module_objects.py`). The receiver
+fills the original with the copy's values, and uses the original. If it has no original, it uses the copy.
+
+The global variables of a module's local function, such as a decorator's wrapper, are the exception: the function gets
+the module's real variables, with the receiver's values. A message has three parts:
+
+    the `Header`      tells the receiver what to import, before any object is filled
+    the pickles       hold a persistent id for each object with an address
+    the fallback      has the global variables of those functions, and is read only if a module can't be imported
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import pickle
+import sys
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from types import CodeType, FunctionType, ModuleType
+from typing import IO, Any, NamedTuple
+
+import cloudpickle
+
+from raylaunch._internal.core.pickling.module_objects import Address, Namespaces, fill, find_objects, origin_of
+
+#: The objects that this process has received, by id. Its `__main__` doesn't hold them as the driver's does.
+_received_objects: dict[int, Any] = {}
+
+
+class Header(NamedTuple):
+    """What the receiver must know to find its originals."""
+
+    #: The modules that the pickles need.
+    imports: list[str]
+    #: The modules that hold any objects, in the order in which the sender has searched them.
+    searched: list[str]
+    #: The address of each object that was sent, with all variables of the project that refer to the object.
+    variables: dict[Address, list[tuple[str, str]]]
+
+
+class ImportedObjectsMixin:
+    """A pickler mixin that sends objects with their addresses. It needs cloudpickle's unchanged reduce tuples."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        callers = [(frame.f_code, frame.f_globals) for frame, _ in traceback.walk_stack(None)]
+        #: The code of the sender's callers, and of the functions that they define. It counts as part of the script.
+        self._callers_code = {id(nested) for code, _ in callers for nested in _with_nested_code(code)}
+        # Importing a module whose top level is still running would start the run again.
+        self._namespaces = _importable_namespaces(
+            excluded_ids={id(namespace) for code, namespace in callers if code.co_name == "<module>"}
+        )
+        used_ids = {*map(id, list(vars(sys.modules["__main__"]).values())), *_received_objects}
+        self._objects = find_objects(self._namespaces, used_ids=used_ids)
+        self._addresses = {id(value): address for address, value in self._objects.items()}
+        self._sent: dict[int, Address] = {}
+        self._left_out: set[Address] = set()
+        self._imports: list[str] = []
+        self._fallback: list[tuple[dict[str, Any], dict[str, Any]]] = []
+        self._is_copy_next = False
+        #: The global variables that were pickled with functions, in order, for messages about errors.
+        self.global_variables: list[tuple[str, Any]] = []
+
+    def persistent_id(self, value: Any) -> Any:
+        """Return the copy, its address and whether it is new. Unlike a reducer, this method sees dicts and lists."""
+        address = self._addresses.get(id(value))
+        if address is None or self._is_copy_next:
+            self._is_copy_next = False
+            if type(value) is ModuleType:
+                self._imports.append(value.__name__)
+            return None
+        is_first = id(value) not in self._sent
+        self._sent[id(value)] = address
+        self._imports.append(address[0])
+        if is_first and not self.sends_copy(value, address=address):
+            self._left_out.add(address)
+        if address in self._left_out:
+            return None, address, False
+        self._is_copy_next = True  # The pickler asks about the first item of the tuple next.
+        return value, address, is_first
+
+    def sends_copy(self, value: Any, address: Address) -> bool:  # noqa: ARG002
+        """Return False if the receiver should use its original as it is."""
+        return True
+
+    def reducer_override(self, value: Any) -> Any:
+        reduce_tuple = super().reducer_override(value)  # type: ignore[misc]
+        is_function = type(value) is FunctionType
+        if reduce_tuple is NotImplemented and (is_function or issubclass(type(value), type)):
+            self._imports.append(value.__module__)
+        elif is_function:
+            # cloudpickle 3.1 creates the function with `namespace`, and later adds the variables in its state.
+            constructor, (code, namespace, *arguments), (_, state), *_ = reduce_tuple
+            module = value.__globals__.get("__name__")
+            if self._namespaces.get(module) is value.__globals__ and id(code) not in self._callers_code:
+                # A caller's function from the same module must keep `namespace`, or it would change the real variables.
+                namespace = self._objects.setdefault((module,), dict(namespace))
+                self._addresses[id(namespace)] = (module,)
+                self._fallback.append((namespace, state["__globals__"]))
+                state["__globals__"] = {}
+                reduce_tuple = constructor, (code, namespace, *arguments), *reduce_tuple[2:]
+            self.global_variables += state["__globals__"].items()
+        return reduce_tuple
+
+    def finish(self) -> bytes:
+        """Append the fallback, and return the pickled header, which must be put before all pickles."""
+        variables: dict[Address, list[tuple[str, str]]] = {address: [] for address in self._sent.values()}
+        for module, namespace in self._namespaces.items():
+            if variables and origin_of(namespace) == "project":
+                for name, value in namespace.copy().items():
+                    if id(value) in self._sent:
+                        variables[self._sent[id(value)]].append((module, name))
+        header = Header(
+            imports=[name for name in dict.fromkeys(self._imports) if name in self._namespaces],
+            searched=list(dict.fromkeys(address[0] for address in self._objects if variables)),
+            variables=variables,
+        )
+        # An unpicklable variable matters only to a receiver without the module. A failure would end the message.
+        with contextlib.suppress(Exception):
+            while self._fallback:
+                namespace, values = self._fallback.pop()
+                self.dump((namespace, values if is_picklable(values) else None))  # type: ignore[attr-defined]
+            self.dump(None)  # type: ignore[attr-defined]
+        return pickle.dumps(header)
+
+
+class Unpickler(pickle.Unpickler):
+    """Loads a message of `ImportedObjectsMixin`. A persistent id that is a number is an index into `references`."""
+
+    def __init__(self, file: IO[bytes], references: Sequence[Any] = (), buffers: Sequence[Any] = ()) -> None:
+        self._header: Header = pickle.load(file)  # noqa: S301 - sent by the driver or the parent
+        super().__init__(file, buffers=buffers)
+        self._references = references
+        self._import_errors: dict[str, BaseException] = {}
+        self._lacking_module: str | None = None
+        self._namespaces: Namespaces = {}
+        self._originals: dict[Address, Any] = {}
+
+    def _find_originals(self) -> None:
+        # A module may register itself in an object, which must happen before the object gets the sender's values.
+        for name in self._header.imports:
+            try:
+                importlib.import_module(name)
+            except (Exception, SystemExit) as error:  # For example, the node lacks the module, or a file that it reads.
+                self._import_errors[name] = error
+        self._namespaces = _importable_namespaces(excluded_ids=set())
+        searched = {name: self._namespaces[name] for name in self._header.searched if name in self._namespaces}
+        roots = {address[:2] for address in self._header.variables if address[0] in searched and len(address) > 1}
+        self._originals = find_objects(searched, used_ids={id(searched[module].get(name)) for module, name in roots})
+
+    def persistent_load(self, persistent_id: Any) -> Any:
+        if isinstance(persistent_id, int):
+            return self._references[persistent_id]
+        # Not earlier, because the first objects of a pickle may prepare the imports, as those of the pytest plugin do.
+        if not self._namespaces:
+            self._find_originals()
+        copy, address, is_first = persistent_id
+        module, *path = address
+        if not path:
+            if module not in self._namespaces:
+                self._lacking_module = module
+            return self._namespaces.get(module, copy)
+        if copy is None:
+            return self._originals[address]
+
+        original = self._originals.get(address)
+        value = original if type(original) is type(copy) else copy
+        # The fallback's objects aren't in the header, and keep their values.
+        if is_first and address in self._header.variables:
+            # The objects of the standard library, such as `os.environ`, describe this process.
+            if value is not copy and origin_of(self._namespaces[module]) != "standard":
+                fill(value, copy)
+            for holder, name in self._header.variables[address]:
+                self._namespaces.get(holder, {})[name] = value  # The sender may have assigned the variable.
+            if len(path) == 1:
+                _received_objects[id(value)] = value
+        return value
+
+    def finish(self) -> None:
+        """Give the functions of the modules that couldn't be imported the sender's global variables."""
+        if self._lacking_module is None:
+            return
+        import_error = self._import_errors.get(self._lacking_module, ModuleNotFoundError(name=self._lacking_module))
+        try:
+            for namespace, variables in iter(self.load, None):
+                if namespace["__name__"] not in self._namespaces:
+                    namespace.update(variables)  # fails for None
+        except Exception as error:  # The sender couldn't pickle a variable, or a variable needs the module too.
+            raise import_error from error
+
+
+def is_picklable(value: Any, dumps: Callable[[Any], Any] = cloudpickle.dumps) -> bool:
+    try:
+        dumps(value)
+    except Exception:  # a pickler may raise anything
+        return False
+    return True
+
+
+def _importable_namespaces(excluded_ids: set[int]) -> Namespaces:
+    """Return the variables of the modules, by name. Python lists a module after the modules that it has imported."""
+    modules = sys.modules.copy()
+    copies = [modules.get(name) for name in ("cloudpickle.cloudpickle", "ray.cloudpickle.cloudpickle")]
+    by_value = [name for copy in copies if copy for name in copy.list_registry_pickle_by_value()]
+    # raylaunch's own variables describe the process that they are in.
+    excluded_prefixes = tuple(f"{name}." for name in ("raylaunch", *by_value))
+    namespaces = {
+        name: object.__getattribute__(module, "__dict__")  # `vars` would execute a lazily imported module
+        for name, module in modules.items()
+        if issubclass(type(module), ModuleType) and module is not modules["__main__"]
+    }
+    return {
+        name: namespace
+        for name, namespace in namespaces.items()
+        if id(namespace) not in excluded_ids and not f"{name}.".startswith(excluded_prefixes)
+    }
+
+
+def _with_nested_code(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _with_nested_code(constant)

@@ -1,0 +1,27 @@
+"""An object that the driver has imported exists only once in a rank. Without a cluster."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.matrix
+
+SCRIPT = Path(__file__).with_name("imported_object_cases.py")
+CASES = re.findall(r"^def (case_\w+)", SCRIPT.read_text(), re.MULTILINE)
+
+
+@pytest.fixture(scope="module")
+def errors(tmp_path_factory):
+    command = [sys.executable, SCRIPT, tmp_path_factory.mktemp("project"), *CASES]
+    return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_the_script(errors, case):
+    assert errors[case] is None, errors[case]
