@@ -41,6 +41,7 @@ from raylaunch._internal.plugins.early_imports.forkserver_reader import (
 )
 from raylaunch._internal.plugins.early_imports.rank import EarlyImports
 from raylaunch._internal.plugins.early_imports.rank_effects import (
+    DOTENV_SWITCH,
     EnvChanges,
     Owner,
     copy_environ,
@@ -181,8 +182,8 @@ class ScriptPreamble:
         return action.overrides, {name: values[name] for name in values.keys() & self._names_read}
 
     def _check_environ_reads(self, reads: EnvironReads) -> None:
-        """Raise `UnshareableError` if the import has read a variable whose value is known only in a rank."""
-        if any(map(reads.includes, self._unknown_variables)):
+        """Raise `UnshareableError` if the import has read a variable, or a `.env` file, that only a rank knows."""
+        if any(map(reads.includes, (*self._unknown_variables, DOTENV_SWITCH))):
             raise UnshareableError
 
     def _on_module_found(self, reads: EnvironReads, spec: ModuleSpec) -> None:

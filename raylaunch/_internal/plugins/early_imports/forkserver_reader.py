@@ -94,8 +94,9 @@ class PreambleReader:
     """Reads the preamble of the script that a command runs."""
 
     def __init__(self, command: RankCommand) -> None:
-        self._cwd = Path(command.cwd)
-        self._script = os.path.join(command.cwd, command.target)
+        self._cwd = Path(os.path.realpath(command.cwd))  # `os.getcwd` has no links, so its parents may differ.
+        self._script = os.path.join(self._cwd, command.target)
+        self._is_run_path = command.entry is Entry.RUN_PATH
         #: The name that follows `-m`, or "".
         self._main_module = command.target if command.entry is Entry.MODULE else ""
         #: The entry that Python puts first on `sys.path`, or "".
@@ -269,14 +270,25 @@ class PreambleReader:
             raise _EndOfPreambleError
 
         if path_argument is None:
-            candidates = [directory / ".env" for directory in Path(os.path.abspath(module.path)).parents]
+            contents = self._search_dotenv(Path(os.path.abspath(module.path)).parent)
+            # python-dotenv 1.2 starts at the working directory instead if there is a trace function, or if `__main__`
+            # has no `__file__`, as while `python -m` imports the parent packages. Then both searches must agree.
+            may_start_at_cwd = bool(self._main_module) or sys.gettrace() is not None
+            if may_start_at_cwd and self._search_dotenv(self._cwd) != contents:
+                raise _EndOfPreambleError
+        elif self._is_run_path:  # `runpy.run_path` leaves `__file__` relative, so it has fewer parents.
+            raise _EndOfPreambleError
         else:
-            candidates = [self._cwd / _evaluate_path(path_argument, module)]
-        for path in candidates:
-            contents = self._read(str(path))
-            if path.is_file():
-                break
+            contents = self._read(str(self._cwd / _evaluate_path(path_argument, module)))
         return LoadDotenv(contents=contents.decode(), overrides=bool(overrides.value))
+
+    def _search_dotenv(self, start: Path) -> bytes:
+        """Return the contents of the nearest `.env` file in a directory or above it."""
+        for directory in (start, *start.parents):
+            contents = self._read(str(directory / ".env"))
+            if (directory / ".env").is_file():
+                break
+        return contents
 
 
 def script_directory(path: str) -> str:

@@ -61,6 +61,9 @@ FRAMEWORKS = frozenset(
 #: These packages search the whole environment at their import, but only for variables of their own (tqdm 4.70, fsspec
 #: 2026.9, Numba 0.68 and NetworkX 3.6).
 _HARMLESS_SEARCHERS = frozenset({"tqdm", "fsspec", "numba", "networkx"})
+#: Each call of `load_dotenv` reads this variable (python-dotenv 1.2), which reveals a library that makes such a call.
+#: An early import of that library could find another file, because the search depends on the program's `__main__`.
+DOTENV_SWITCH = "PYTHON_DOTENV_DISABLED"
 #: The modules in `preload`, each with a final dot. They, their parents and their submodules count as frameworks.
 _named_prefixes: set[str] = set()
 #: torch 2.9 writes this module to a temporary directory and imports it, during the import of `torch._dynamo`.

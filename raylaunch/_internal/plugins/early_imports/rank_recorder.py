@@ -53,6 +53,7 @@ from raylaunch._internal.plugins.early_imports.rank_timing import ImportTimer, e
 _CHANGED_VARIABLE = "which reads {name}, a variable that has changed. If it keeps its value, later restarts are fast"
 _SEARCH = "because {name} searches all variables, including those of a generation. Import it last, or don't preload it"
 _GENERATION_VARIABLE = "which reads {name}. Import the other libraries first"
+_DOTENV = "which calls load_dotenv. Import the other libraries first"
 _NATIVE_VARIABLE = "because {name} was set without os.environ. Set that variable before the launch"
 _OVERWRITTEN_VARIABLE = "which overwrites the program's {name}. Set that variable before the launch"
 _CHANGED_STATE = "which changes the state of {name}. Import it below the other libraries, and above any seed"
@@ -298,6 +299,7 @@ class ImportRecorder:
         culprits_by_obstacle = {
             _SEARCH: effects.unknown_searchers(reads.searchers, packages=new_packages & loaded_modules),
             _GENERATION_VARIABLE: reads.names() & GENERATION_VARIABLES,
+            _DOTENV: reads.names() & {effects.DOTENV_SWITCH},
             _NATIVE_VARIABLE: native_changes.keys(),
             _OVERWRITTEN_VARIABLE: library_changes.keys() & program_changes.keys(),
             _CHANGED_STATE: effects.changed_parts(state_before, self._state) - self._unused_generators,

@@ -27,6 +27,7 @@ from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES, rank_env
 from raylaunch._internal.plugins import PLUGINS
+from raylaunch._internal.plugins.early_imports.forkserver_reader import LoadDotenv, PreambleReader
 from raylaunch._internal.plugins.early_imports.rank_record import modified_at, record_path
 from raylaunch._internal.workers.forks.agent_forkserver import (
     SCRIPT_FORKSERVER,
@@ -835,3 +836,74 @@ def test_a_module_shares_its_imports_up_to_its_main_block(project, module, main_
     output, _ = made.fork(0, 1)
     assert made.early() == ["lib"]
     assert output == made.python(0, 1) == "package main\n"
+
+
+LOADS = "import dotenv\ndotenv.load_dotenv()"
+
+
+def write_two_dotenvs(made: Project) -> None:
+    """Write one file for a search from the working directory, and another for a search from the package `app`."""
+    (made.folder / ".env").write_text("SETTING=working-directory")
+    (made.folder / "app" / ".env").write_text("SETTING=package")
+
+
+@pytest.mark.parametrize(
+    ("module", "files"),
+    [
+        pytest.param("app.main", {"app/__init__": LOADS, "app/main": SHOW}, id="in a parent"),
+        pytest.param("app", {"app/__init__": LOADS, "app/__main__": SHOW}, id="in the package itself"),
+        pytest.param(
+            "app.main", {"app/__init__": "import app.part", "app/part": LOADS, "app/main": SHOW}, id="below a parent"
+        ),
+        pytest.param("app.main", {"app/main": LOADS + SHOW}, id="in the main module"),
+        pytest.param("", {"train": f"import app{SHOW}", "app/__init__": LOADS}, id="below a script"),
+    ],
+)
+def test_a_library_sees_the_dotenv_file_that_the_program_loads(project, module, files):
+    made = project({**files, "lib": SETTING}, module=module)
+    write_two_dotenvs(made)
+    assert made.fork(0, 1)[0] == made.python(0, 1)
+    assert made.fork(0, 2)[0] == made.python(0, 2)
+
+
+def test_a_module_shares_its_imports_if_only_one_dotenv_file_can_be_found(project, tmp_path):
+    (tmp_path / ".env").write_text("SETTING=above")
+    made = project({"app/__init__": LOADS, "app/main": SHOW, "lib": SETTING}, module="app.main")
+    assert made.fork(0, 1)[0] == "above\n"
+    assert made.early() == ["lib"]
+
+
+def test_a_traced_script_loads_the_dotenv_file_of_its_working_directory(project, tmp_path):
+    """Debuggers and coverage.py set a trace function."""
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages" / "sitecustomize.py").write_text("import sys; sys.settrace(lambda *_: None)")
+    made = project({"train": f"import app{SHOW}", "app/__init__": LOADS, "lib": SETTING})
+    write_two_dotenvs(made)
+    assert made.fork(0, 1)[0] == made.python(0, 1)
+
+
+@pytest.mark.parametrize("directory", ["project", "site-packages"])
+def test_a_library_loads_the_same_dotenv_file_as_under_python(project, tmp_path, directory):
+    made = project({"train": SHOW, "lib": f"{LOADS}\n{SETTING}"})
+    (tmp_path / directory / ".env").write_text("SETTING=file")
+    assert made.fork(0, 1)[0] == made.python(0, 1)
+    assert made.fork(0, 2)[0] == made.python(0, 2)
+
+
+@pytest.mark.parametrize(
+    ("entry", "cwd", "argument", "expected"),
+    [
+        pytest.param(Entry.SCRIPT, "link", "", "above", id="the working directory is a link"),
+        pytest.param(Entry.RUN_PATH, "real/project", "Path(__file__).parent.parent / 'own.env'", "own", id="run-path"),
+    ],
+)
+def test_the_preamble_never_has_a_dotenv_file_from_another_directory(tmp_path, entry, cwd, argument, expected):
+    folder = tmp_path / "real" / "project"
+    folder.mkdir(parents=True)
+    (tmp_path / "link").symlink_to(folder)
+    (folder / "train.py").write_text(f"import dotenv\nfrom pathlib import Path\ndotenv.load_dotenv({argument})")
+    (folder / "own.env").write_text("own")
+    (folder.parent / ".env").write_text("above")
+
+    reader = PreambleReader(RankCommand(entry, "train.py", (), cwd=str(tmp_path / cwd)))
+    assert {action.contents for action in reader.actions() if isinstance(action, LoadDotenv)} <= {expected}
