@@ -53,6 +53,8 @@ MACHINE_VARIABLES = (
     *("XDG_RUNTIME_DIR", "XDG_SESSION_*", "DBUS_*", "DISPLAY", "WAYLAND_DISPLAY", "XAUTHORITY"),
     *("SSH_AUTH_SOCK", "SSH_AGENT_PID", "SSH_CLIENT", "SSH_CONNECTION", "SSH_TTY"),
     *("POD_NAME", "POD_NAMESPACE", "POD_IP", "POD_UID", "KUBERNETES_*"),
+    # `wandb.init` stores the socket of its helper process here, and fails if that socket is missing (W&B 0.32).
+    "WANDB_SERVICE",
 )
 
 

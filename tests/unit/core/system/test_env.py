@@ -317,6 +317,13 @@ def test_machine_variables_come_from_the_node():
     assert command(node, driver, {"PATH": "mine"})["PATH"] == "mine"
 
 
+def test_the_socket_of_wandb_stays_on_the_drivers_machine():
+    driver = {"WANDB_SERVICE": "3-41-unix-/tmp/wandb-41-42/socket", "WANDB_PROJECT": "digits"}
+    for patterns in (("*",), ("WANDB_*",)):
+        assert copied_env(driver, patterns) == {"WANDB_PROJECT": "digits"}
+    assert DriverVariables(current=driver, node={}).inheritance(("*",), is_local=True).changes == driver
+
+
 @pytest.mark.parametrize("where", ["node", "driver"])
 def test_no_command_gets_other_launchers_variables(where):
     others = {
