@@ -14,7 +14,7 @@ import functools
 import json
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
@@ -242,3 +242,17 @@ def with_dtype(storage: torch.UntypedStorage | torch.TypedStorage, dtype: torch.
 
     untyped_storage = getattr(storage, "_untyped_storage", storage)
     return torch.TypedStorage(wrap_storage=untyped_storage, dtype=dtype, _internal=True)
+
+
+def default_cache_variables(environ: Mapping[str, str]) -> list[str]:
+    """Return the variables that name a compiler's cache which torch has chosen, as opposed to the user.
+
+    The import of `torch._dynamo` stores the default, which lies in this machine's TMPDIR, in the environment
+    (torch 2.13). On a machine where that directory can't be created, the first optimizer would fail.
+    """
+    try:
+        default = sys.modules["torch._inductor.runtime.cache_dir_utils"].default_cache_dir()
+    except (KeyError, OSError):  # The module isn't imported, or there is no default, as for a user without a name.
+        return []
+    names = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
+    return [name for name in names if f"{environ.get(name)}/".startswith(f"{default}/")]

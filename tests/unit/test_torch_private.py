@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -114,3 +115,27 @@ def test_a_copy_of_a_loader_starts_its_own_persistent_workers():
     assert iter(duplicate) is iterator
     torch_private.forget_persistent_workers(duplicate)
     assert iter(duplicate) is not iterator
+
+
+COPIES_CACHES = """
+import os
+from unittest import mock
+from torch._inductor.runtime.cache_dir_utils import cache_dir, triton_cache_dir
+from raylaunch._internal.core.driver import environment
+from raylaunch._internal.options import Options
+
+environment.raylets = list
+environment.ray = mock.Mock(get_runtime_context=lambda: mock.Mock(runtime_env={}))
+defaults = {"TORCHINDUCTOR_CACHE_DIR": cache_dir(), "TRITON_CACHE_DIR": triton_cache_dir(0)}
+settings = dict.fromkeys(defaults, f"{cache_dir()}-shared")
+for variables in (defaults, settings):
+    os.environ.update(variables)
+    remote, _ = environment.inheritances(environment.DriverEnvironment.capture(), Options(), is_per_node=False)
+    print(len(variables.keys() & remote.changes.keys()))
+"""
+
+
+def test_other_machines_get_the_users_compiler_caches_but_not_torchs_defaults(tmp_path):
+    env = {name: value for name, value in os.environ.items() if not name.endswith("_CACHE_DIR")}
+    line = [sys.executable, "-c", COPIES_CACHES]
+    assert subprocess.check_output(line, env={**env, "TMPDIR": str(tmp_path)}, text=True).split() == ["0", "2"]

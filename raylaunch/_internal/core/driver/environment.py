@@ -13,7 +13,7 @@ from dataclasses import replace
 import psutil
 import ray
 
-from raylaunch._internal import ray_private
+from raylaunch._internal import ray_private, torch_private
 from raylaunch._internal.core.driver.discovery import raylets
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system.env import THREADS
@@ -104,6 +104,9 @@ def _trace_variables(current: dict[str, str], options: Options) -> DriverVariabl
     if THREADS in current and THREADS not in node and current[THREADS] == _threads_chosen_by_ray():
         del current[THREADS]
         earlier_names.discard(THREADS)
+    for name in torch_private.default_cache_variables(current):  # Each rank finds the default of its own machine.
+        del current[name]
+        earlier_names.discard(name)
     return DriverVariables(
         current=current,
         node=node,
