@@ -222,3 +222,23 @@ def test_a_slow_start_says_that_it_waits_for_ray_and_for_the_coordinator(machine
 
 def test_a_slow_connection_names_the_clusters_address(one_node):
     assert one_node.address in waits_of_a_slow_start(RAY_ADDRESS=one_node.address)
+
+
+STARTS_RUN = """
+import raylaunch
+
+raylaunch.run(say, args=(f"trained-{RANK}",), spares=0)
+"""
+
+
+def test_the_command_says_once_that_each_rank_starts_a_run(machine, tmp_path):
+    (tmp_path / "train.py").write_text(PRELUDE + STARTS_RUN)
+    line = ["--standalone", "--spares=0", "--nproc-per-node=3", "--resources-per-worker=CPU=0.1", "train.py"]
+    run = CommandLine(None, tmp_path, line)
+    try:
+        assert run.exit_code() == 0, run.stderr
+    finally:
+        run.end()
+    (message,) = (text for text in run.stderr.splitlines() if "raylaunch.run" in text)
+    assert "python" in message
+    assert len(list(run.out.glob("trained-*"))) == 3

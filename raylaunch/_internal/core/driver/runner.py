@@ -64,13 +64,14 @@ from raylaunch._internal.core.driver.signals import (
 )
 from raylaunch._internal.core.pickling.pickled_call import PickledCall
 from raylaunch._internal.core.plugin_loader import WorkerPackage
+from raylaunch._internal.core.protocol.agent_socket import show_message
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.events import StopSource
 from raylaunch._internal.core.protocol.rank_command import Entry, Logs, RankCommand
 from raylaunch._internal.core.rank import current, seeds, spawn_settings, torch_settings
 from raylaunch._internal.core.rank.log_settings import current_log_settings
 from raylaunch._internal.core.system import shared_folders
-from raylaunch._internal.core.system.env import JOB_DIRECTORY, JOB_SAVE_SECONDS
+from raylaunch._internal.core.system.env import JOB_DIRECTORY, JOB_SAVE_SECONDS, RUNS_SCRIPT
 from raylaunch._internal.core.system.inheritance import DriverEnvironment, is_upload
 from raylaunch._internal.core.system.masking import find_secrets, without_values
 from raylaunch._internal.core.system.paths import (
@@ -98,6 +99,11 @@ KILL_TIMEOUT = 5.0
 LAST_OUTPUT_SECONDS = 10.0
 #: How often the thread that waits for the result checks whether it was cancelled, in seconds.
 POLL_INTERVAL = 0.2
+_RUN_IN_EACH_RANK = (
+    "each rank runs the whole program, so each rank that reaches raylaunch.run (or another launcher, such as"
+    " TorchTrainer.fit) starts a run of its own. To train once, start the program with `python` instead of"
+    " `raylaunch run`"
+)
 
 
 def find_stop_limits(options: Options, *, default_grace_seconds: float = DEFAULT_GRACE_SECONDS) -> StopLimits:
@@ -140,6 +146,8 @@ def execute_run(
     environment = environment or DriverEnvironment.capture()
     check_with_ray(options, plugins=plugins)
     warn_of_misspelt_keys(options.runtime_env or {})
+    if pickled_call is not None:
+        _warn_of_run_in_each_rank(environment.variables)
     connect(options)
 
     spec = replace(fit_private_ray(options.spec(run_id)), versions=versions(), plugins=plugins)
@@ -416,6 +424,17 @@ def check_with_ray(options: Options, *, plugins: tuple[str, ...]) -> None:
         if variables and isinstance(variables, dict):
             runtime_env["env_vars"] = {name: type(value) for name, value in variables.items()}
         raise ConfigError(f"runtime_env={runtime_env!r}: Ray refuses it: {message}") from None
+
+
+def _warn_of_run_in_each_rank(environ: Mapping[str, str]) -> None:
+    """If this driver is itself a rank of `raylaunch run`, tell the user, on the console of that command."""
+    is_task = ray.is_initialized() and ray_private.in_worker()  # `in_worker` alone would initialize Ray (Ray 2.60).
+    # A Ray instance that a rank has started passes the rank's variables on to its tasks and Tune trials.
+    is_scripts_rank = RUNS_SCRIPT in environ and not is_task
+    # Rank 0 may be the only rank that starts a run, on purpose. Otherwise, the other ranks send the message.
+    is_first_of_several = environ.get("RANK") == "0" and environ.get("WORLD_SIZE") != "1"
+    if is_scripts_rank and not is_first_of_several:
+        show_message(environ.get("RAYLAUNCH_AGENT", ""), _RUN_IN_EACH_RANK, topic=_RUN_IN_EACH_RANK)
 
 
 def warn_of_misspelt_keys(runtime_env: Mapping[str, Any]) -> None:

@@ -10,7 +10,14 @@ from typing import Any
 
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.rank_command import Entry, Logs, RankCommand, TerminalStreams
-from raylaunch._internal.core.system.env import THREADS, USES_GPU, encode_world_sizes, import_env, process_env
+from raylaunch._internal.core.system.env import (
+    RUNS_SCRIPT,
+    THREADS,
+    USES_GPU,
+    encode_world_sizes,
+    import_env,
+    process_env,
+)
 from raylaunch._internal.core.system.inheritance import Inheritance, pythonpath_entries
 from raylaunch._internal.core.system.paths import can_enter, working_directory
 from raylaunch._internal.options import RunSpec
@@ -151,6 +158,8 @@ class WorkerConfig:
             environ[USES_GPU] = "1"
         if self.calls_function:
             environ.update(import_env(use_gpu=self.use_gpu))
+        else:
+            environ[RUNS_SCRIPT] = "1"
         return environ
 
 

@@ -23,6 +23,8 @@ FAKE_GPUS = "RAYLAUNCH_FAKE_GPUS"
 NCCL_HOST_ID = "NCCL_HOSTID"
 #: A worker has this variable if its run uses GPUs. CUDA_VISIBLE_DEVICES can't tell, because a rank may have no mask.
 USES_GPU = "RAYLAUNCH_USES_GPU"
+#: A rank has this variable if it runs a script or a program, as opposed to a function.
+RUNS_SCRIPT = "RAYLAUNCH_RUNS_SCRIPT"
 #: The launcher of a job's cluster sets this variable to its node's directory, for Ray and for the job's program.
 JOB_DIRECTORY = "RAYLAUNCH_JOB_DIRECTORY"
 #: The head of a job's cluster sets this variable for the job's program. It is the default of `StopLimits.save_seconds`.
