@@ -46,7 +46,7 @@ ONLY_RESTART = f"by default, a function without a saved State gets only one rest
 
 
 class Verdict(NamedTuple):
-    """What follows a failure. By default, the run restarts, or the spare is replaced."""
+    """The consequence of a failure. By default, the run restarts, or the spare is replaced."""
 
     #: Why the run ends, or "" if the run continues.
     end_reason: str = ""

@@ -32,7 +32,7 @@ _received_objects: dict[int, Any] = {}
 
 
 class Header(NamedTuple):
-    """What the receiver must know to find its originals."""
+    """The information with which the receiver finds its originals."""
 
     #: The modules that the pickles need.
     imports: list[str]
