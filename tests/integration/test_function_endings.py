@@ -129,7 +129,7 @@ asyncio.run(cell())
 def test_an_uncaught_error_shows_the_ranks_traceback_once(one_node, python, logs):
     _, errors = python(UNCAUGHT, str(logs), RAY_ADDRESS=one_node.address).communicate()
     assert errors.count("KeyError: 'euros'") == 1, errors
-    assert errors.count("twice without progress") == 1, errors
+    assert errors.count("is used up") == 1, errors
     lines = errors.splitlines()
     assert "no such column" in "".join(lines[-10:])
     assert "line 9, in read_prices" in "".join(lines[-10:])
@@ -171,20 +171,20 @@ def test_a_thread_or_an_exit_handler_that_never_ends_is_killed_with_a_warning(on
 
 
 @pytest.mark.nightly
-def test_mismatched_collectives_show_their_line_and_are_tried_twice(actors):
+def test_mismatched_collectives_show_their_line_and_are_tried_twice_by_default(actors):
     def train():
         import torch
 
         torch.distributed.all_reduce(torch.zeros(1 if is_last_rank() else 100))
 
-    error = error_of(actors, train, max_restarts=3, spares=0)
+    error = error_of(actors, train, max_restarts=None, spares=0)
     assert "op.nbytes" in error.message
     assert __file__ in error.message
     assert "all_reduce(torch.zeros(" in str(error)
     assert error.root_cause.generation == 2
 
 
-@pytest.mark.parametrize(("bug", "attempts"), [(lambda: {}["typo"], 1), (lambda: 1 / 0, 2)], ids=["typo", "other"])
-def test_a_typo_is_tried_once_and_another_bug_twice_whatever_the_limit(forks, bug, attempts):
-    error = error_of(forks, bug, max_restarts=5, backend=None, preload=())
+@pytest.mark.parametrize(("max_restarts", "attempts"), [(None, 1), (2, 3)])
+def test_a_typo_is_tried_once_unless_the_caller_passes_max_restarts(forks, max_restarts, attempts):
+    error = error_of(forks, lambda: {}["typo"], max_restarts=max_restarts, backend=None, preload=())
     assert error.root_cause.generation == attempts
