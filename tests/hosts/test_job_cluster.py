@@ -245,7 +245,7 @@ def test_a_signaled_follower_stays_for_a_slow_save_and_is_then_replaced_at_once(
     start(machines, 3, *line, cwd=str(tmp_path))
     messages = list(itertools.takewhile(lambda message: "(generation 2)" not in message, head.stdout))
     assert head.poll() is None, messages
-    assert not any("no answer" in message for message in messages)
+    assert not any("no answer" in message for message in messages), "".join(messages)
 
 
 def test_launchers_that_find_a_stopping_job_run_the_next_job(hosts, tmp_path):

@@ -118,7 +118,10 @@ def test_the_ranks_of_a_job_exit_before_a_needed_node_vanishes():
     for worker in ranks:
         scenario.send(e.WorkerLost, worker, SIGKILL, killed=True)
 
-    scenario.send(e.NodeUnreachable, "b", 5.0)
+    for seconds in range(1, 15):
+        scenario.send(e.NodeUnreachable, "b", seconds, after=1.0)
+    assert "waiting for" in scenario.logged()
+    assert "no answer" not in scenario.logged()
     scenario.place(scenario.all(c.RequestBundles)[-1].group, "c")
     scenario.start()
     assert (scenario.generation, scenario.coordinator.run.restarts.total) == (2, 0)

@@ -422,7 +422,9 @@ def _log_waiting(state: CoordinatorState, *, seconds_left: float) -> None:
         message = _describe_small_cluster(state)
     else:
         message = f"waiting for capacity: {_describe_available_bundles(state)}"
-    if silent_nodes := sorted(map(state.cluster.name_of, state.cluster.outages)):
+    # A draining node is expected to fall silent, so its silence is no outage.
+    nodes = [state.cluster.nodes[node_id] for node_id in state.cluster.outages]
+    if silent_nodes := sorted(state.cluster.name_of(node.id) for node in nodes if not node.draining):
         message += f"; no answer from {', '.join(silent_nodes[:MAX_LISTED_NODES])}"
     if state.rendezvous.is_queued:
         message += "; the cluster is large enough, but its resources are in use (timeouts.placement can limit the wait)"
