@@ -148,7 +148,7 @@ def _reduce_process(child: Any) -> tuple[Any, ...]:
 
 def _load_process(script: _Script, pickled_process: bytes) -> Any:
     """Bind the definitions in the child, and then unpickle the process object."""
-    unpickler = Unpickler(io.BytesIO(script.data))
+    unpickler = Unpickler(io.BytesIO(script.data), is_from_driver=False)
     definitions = {}
     problem = script.problem
     for index, name in enumerate(script.sent_names):

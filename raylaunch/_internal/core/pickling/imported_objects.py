@@ -19,16 +19,28 @@ import importlib
 import pickle
 import sys
 import traceback
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from types import CodeType, FunctionType, ModuleType
 from typing import IO, Any, NamedTuple
 
 import cloudpickle
 
-from raylaunch._internal.core.pickling.module_objects import Address, Namespaces, fill, find_objects, origin_of
+from raylaunch._internal.core.pickling.module_objects import (
+    Address,
+    Namespaces,
+    differing_keys,
+    fill,
+    find_objects,
+    origin_of,
+)
+from raylaunch._internal.core.system.environ_reads import RankReads, watch_environ
 
+_MAX_LISTED_KEYS = 5
 #: The objects that this process has received, by id. Its `__main__` doesn't hold them as the driver's does.
 _received_objects: dict[int, Any] = {}
+#: The copies whose finalizers must not run, because they would close a file that the original now uses.
+_kept_copies: list[Any] = []
 
 
 class Header(NamedTuple):
@@ -131,7 +143,9 @@ class ImportedObjectsMixin:
 class Unpickler(pickle.Unpickler):
     """Loads a message of `ImportedObjectsMixin`. A persistent id that is a number is an index into `references`."""
 
-    def __init__(self, file: IO[bytes], references: Sequence[Any] = (), buffers: Sequence[Any] = ()) -> None:
+    def __init__(
+        self, file: IO[bytes], references: Sequence[Any] = (), buffers: Sequence[Any] = (), *, is_from_driver: bool
+    ) -> None:
         self._header: Header = pickle.load(file)  # noqa: S301 - sent by the driver or the parent
         super().__init__(file, buffers=buffers)
         self._references = references
@@ -139,6 +153,16 @@ class Unpickler(pickle.Unpickler):
         self._lacking_module: str | None = None
         self._namespaces: Namespaces = {}
         self._originals: dict[Address, Any] = {}
+        self._is_from_driver = is_from_driver
+        self._reads = RankReads()
+        #: The modules during whose import the project's code has read a variable such as RANK.
+        self._rank_readers: set[str] = set()
+        #: The objects of those modules that keep this rank's values, while the call uses copies.
+        self._separate_addresses: set[Address] = set()
+
+    def load(self) -> Any:
+        with watch_environ(self._reads):  # The pickle itself imports modules too.
+            return super().load()
 
     def _find_originals(self) -> None:
         # A module may register itself in an object, which must happen before the object gets the sender's values.
@@ -148,6 +172,9 @@ class Unpickler(pickle.Unpickler):
             except (Exception, SystemExit) as error:  # For example, the node lacks the module, or a file that it reads.
                 self._import_errors[name] = error
         self._namespaces = _importable_namespaces(excluded_ids=set())
+        for stack in self._reads.stacks():
+            if self._is_from_driver and origin_of(self._namespaces.get(stack[0], {})) == "project":
+                self._rank_readers.update(stack)
         searched = {name: self._namespaces[name] for name in self._header.searched if name in self._namespaces}
         roots = {address[:2] for address in self._header.variables if address[0] in searched and len(address) > 1}
         self._originals = find_objects(searched, used_ids={id(searched[module].get(name)) for module, name in roots})
@@ -168,17 +195,37 @@ class Unpickler(pickle.Unpickler):
             return self._originals[address]
 
         original = self._originals.get(address)
+        if is_first and module in self._rank_readers and type(original) is type(copy):
+            self._separate_if_different(address, copy)
+        if address in self._separate_addresses:
+            return copy
         value = original if type(original) is type(copy) else copy
         # The fallback's objects aren't in the header, and keep their values.
         if is_first and address in self._header.variables:
             # The objects of the standard library, such as `os.environ`, describe this process.
             if value is not copy and origin_of(self._namespaces[module]) != "standard":
                 fill(value, copy)
+                if hasattr(type(copy), "__del__"):
+                    _kept_copies.append(copy)
             for holder, name in self._header.variables[address]:
                 self._namespaces.get(holder, {})[name] = value  # The sender may have assigned the variable.
             if len(path) == 1:
                 _received_objects[id(value)] = value
         return value
+
+    def _separate_if_different(self, address: Address, copy: Any) -> None:
+        """Keep the driver's rank out of a module's object. Nobody can tell that rank from a change by the driver."""
+        keys = differing_keys(self._originals[address], copy)
+        if not keys or address not in self._header.variables:
+            return
+        self._separate_addresses.add(address)
+        name = ".".join(map(str, address))
+        warnings.warn(
+            f"the import of {address[0]} reads a variable such as RANK, and {name} differs from the driver's object in"
+            f" {keys[:_MAX_LISTED_KEYS]}. So the modules use this rank's object, but train_fn has a copy with the"
+            " driver's values. To use one object, import it only inside train_fn, and set its values there",
+            stacklevel=1,
+        )
 
     def finish(self) -> None:
         """Give the functions of the modules that couldn't be imported the sender's global variables."""

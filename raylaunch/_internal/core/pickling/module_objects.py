@@ -49,32 +49,54 @@ def find_objects(namespaces: Namespaces, used_ids: Collection[int]) -> dict[Addr
     is_supported: Callable[[type], bool] = functools.cache(_can_fill)
     found: dict[int, tuple[Address, Any]] = {}
     entered_ids = set(used_ids)
+    classes: list[tuple[Address, Any]] = []
     for module, namespace in namespaces.items():
         for name, value in namespace.copy().items():
             if is_supported(type(value)) and name not in _SET_BY_PYTHON:
                 found.setdefault(id(value), ((module, name), value))
         if origin_of(namespace) == "project":
             entered_ids.update(map(id, list(namespace.values())))
+            classes += [((module, name), _class_attributes(value, module)) for name, value in namespace.copy().items()]
 
-    queue = deque(entry for key, entry in found.items() if key in entered_ids)
-    while queue:
-        address, value = queue.popleft()
-        if len(address) == _MAX_DEPTH or origin_of(namespaces[address[0]]) == "standard":
-            continue
-        for key, part in _parts_of(value):
-            if is_supported(type(part)) and id(part) not in found and type(key) in (str, int):
-                found[id(part)] = ((*address, key), part)
-                queue.append(found[id(part)])
+    # The variables come in the order of their definition, so a preset gets its address before a `cfg` that uses it.
+    roots = [entry for key, entry in found.items() if key in entered_ids]
+    for root in [*classes, *roots]:
+        queue = deque([root])
+        while queue:
+            address, value = queue.popleft()
+            if len(address) == _MAX_DEPTH or origin_of(namespaces[address[0]]) == "standard":
+                continue
+            for key, part in _parts_of(value):
+                if is_supported(type(part)) and id(part) not in found and type(key) in (str, int):
+                    found[id(part)] = ((*address, key), part)
+                    queue.append(found[id(part)])
     return dict(found.values())
+
+
+def _class_attributes(value: Any, module: str) -> dict[str, Any]:
+    """Return the attributes of a class that the module defines, without those of Python. Other values have none."""
+    if not issubclass(type(value), type) or vars(value).get("__module__") != module:
+        return {}
+    return {name: attribute for name, attribute in vars(value).items() if not name.startswith("_")}
+
+
+def differing_keys(original: Any, copy: Any) -> list[Any]:
+    """Return the keys of the numbers, strings and devices that differ between two objects, without their parts."""
+    torch = sys.modules.get("torch")
+    simple_types = (bool, int, float, str, *([torch.device] if torch else []))
+    first, second = ({k: repr(v) for k, v in _parts_of(one) if type(v) in simple_types} for one in (original, copy))
+    return [key for key in first | second if first.get(key) != second.get(key)]
 
 
 def fill(original: Any, copy: Any) -> None:
     """Give `original` the attributes and items of `copy`, even if the class forbids changes, as a frozen one does."""
     cls = type(original)
     attributes = dict(_dict_of(copy))  # The two objects may share this dictionary.
-    # An attribute that `__getstate__` has left out, such as a lock, wasn't deleted by the sender.
+    present = set(_dict_of(original))
     if getattr(cls, "__getstate__", None) is getattr(object, "__getstate__", None):
         _dict_of(original).clear()
+    else:  # An attribute that `__getstate__` has left out or set to None, such as a file, wasn't changed by the sender.
+        attributes = {name: value for name, value in attributes.items() if value is not None or name not in present}
     _dict_of(original).update(attributes)
     for name, value in _slots_of(copy).items():
         object.__setattr__(original, name, value)
@@ -94,9 +116,10 @@ def fill(original: Any, copy: Any) -> None:
 
 def _can_fill(cls: Any) -> bool:
     # A class with its own `__new__` may be immutable, or may keep a part of its value outside of its attributes.
+    # A logger is pickled by its name, which may contain the rank.
     # An ElasticLauncher must reach a rank before any module is imported, so raylaunch's objects have no address.
     package = str(cls.__module__).partition(".")[0]
-    is_plain = cls.__new__ is object.__new__ and package not in ("builtins", "raylaunch")
+    is_plain = cls.__new__ is object.__new__ and package not in ("builtins", "logging", "raylaunch")
     return is_plain or cls is object or issubclass(cls, (*_CONTAINERS, SimpleNamespace)) or _is_tensor(cls)
 
 

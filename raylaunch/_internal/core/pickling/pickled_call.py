@@ -63,7 +63,7 @@ def load(
     Returns train_fn with its arguments bound, and the `no_retry` types. Raises `PayloadError` if loading fails.
     """
     try:
-        unpickler = Unpickler(file, references=references, buffers=buffers)
+        unpickler = Unpickler(file, references=references, buffers=buffers, is_from_driver=True)
         fn, args, kwargs, no_retry = unpickler.load()
         unpickler.finish()
     except ModuleNotFoundError as error:

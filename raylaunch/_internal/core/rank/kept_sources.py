@@ -69,7 +69,7 @@ def use(path: str) -> bytes | None:
     if _store is None or text is None:
         return None
     with contextlib.suppress(SyntaxError, ValueError):  # Python reports a wrong encoding when it compiles the text.
-        lines = io.StringIO(importlib.util.decode_source(text)).readlines()
+        lines = io.StringIO(importlib.util.decode_source(text).removesuffix("\n") + "\n").readlines()
         # Without a modification time, `linecache.checkcache` keeps the entry.
         linecache.cache[path] = (len(text), None, lines, path)
     if text == read_file(path):

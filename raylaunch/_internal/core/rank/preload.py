@@ -11,21 +11,12 @@ import gc
 import importlib
 import os
 import sys
-from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from importlib.machinery import PathFinder
-from traceback import walk_stack
-from typing import Any, ClassVar
 
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
+from raylaunch._internal.core.system.environ_reads import watch_environ
 
-#: Every worker has this variable, but no library looks it up. Its read count therefore equals the number of times that
-#: the whole environment was copied.
-_CANARY = "RAYLAUNCH_RUN_ID"
-#: The original `os.environ` and `os.environb`. A program may replace these attributes, for example with `mock.patch`.
-_ENVIRON = os.environ
-_BYTES_ENVIRON = os.environb
-_ENVIRON_CLASS: type[Any] = type(os.environ)
 #: Every worker of a function needs these packages.
 _WORKER_PACKAGES = ("torch", "raylaunch")
 #: The variables that the other modules in `preload` have read at the start of this process, each with such a module.
@@ -116,62 +107,3 @@ def import_without_rank(name: str) -> str | None:
             return "all variables"
     rank_specific_variables = GENERATION_VARIABLES.union(RANK_VARIABLES) - {"CUDA_VISIBLE_DEVICES"}
     return min(reads.names() & rank_specific_variables, default=None)
-
-
-class EnvironReads:
-    """The reads of the environment in one block of `watch_environ`."""
-
-    def __init__(self) -> None:
-        self.counts: Counter[str] = Counter()
-        #: The top-level packages whose import has copied the environment, or has iterated over it.
-        self.searchers: set[str] = set()
-        # An enclosing block must not count this iteration.
-        self._existing_names = set(_ENVIRON_CLASS.__iter__(_ENVIRON))
-
-    def add_lookup(self, name: str | bytes) -> None:
-        self.counts[os.fsdecode(name)] += 1
-
-    def add_search(self) -> None:
-        """Note an iteration over the environment."""
-        stack = walk_stack(sys._getframe())  # noqa: SLF001 - a documented function
-        modules = (frame.f_globals.get("__name__") for frame, _ in stack if frame.f_code.co_name == "<module>")
-        self.searchers.add(str(next(modules, None)).partition(".")[0])
-
-    def includes(self, name: str) -> bool:
-        """Return whether a variable was looked up by name, and not merely copied together with all other variables."""
-        copies = self.counts[_CANARY] if name in self._existing_names else 0
-        return self.counts[name] > copies
-
-    def names(self) -> set[str]:
-        # Iterate over a copy, because other threads may still be adding to the counter.
-        return set(filter(self.includes, list(self.counts)))
-
-
-class _WatchedEnviron(_ENVIRON_CLASS):  # type: ignore[misc]
-    """The class of `os.environ` while reads are counted (ADR 22). `get`, `in` and `os.getenv` use `__getitem__` too."""
-
-    watchers: ClassVar[list[EnvironReads]] = []
-
-    def __getitem__(self, name: Any) -> Any:
-        for reads in self.watchers:
-            reads.add_lookup(name)
-        return super().__getitem__(name)
-
-    def __iter__(self) -> Any:
-        for reads in self.watchers:
-            reads.add_search()
-        return super().__iter__()
-
-
-@contextlib.contextmanager
-def watch_environ() -> Iterator[EnvironReads]:
-    """Count the reads of `os.environ` and `os.environb` in the block. Blocks may be nested."""
-    reads = EnvironReads()
-    _WatchedEnviron.watchers.append(reads)
-    _ENVIRON.__class__ = _BYTES_ENVIRON.__class__ = _WatchedEnviron
-    try:
-        yield reads
-    finally:
-        _WatchedEnviron.watchers.remove(reads)
-        if not _WatchedEnviron.watchers:
-            _ENVIRON.__class__ = _BYTES_ENVIRON.__class__ = _ENVIRON_CLASS

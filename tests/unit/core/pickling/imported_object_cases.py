@@ -95,6 +95,41 @@ def counted(function):
         return function()
     return wrapper
 """,
+    "shards.py": """
+import os, types
+cfg = types.SimpleNamespace(rate=1, rank=int(os.environ.get("RANK", 0)))
+settings = {"width": 4}
+""",
+    "presets.py": """
+class Presets:
+    SMALL = {"width": 8}
+    LARGE = {"width": 64}
+
+ZOO = {"gpt": {"small": {"width": 8}, "large": {"width": 64}}}
+choices = {"first": Presets.SMALL, "second": ZOO["gpt"]["small"]}
+""",
+    "handles.py": """
+import logging, os
+
+class Reopens:
+    def __init__(self):
+        self.file = open(__file__)
+    def __getstate__(self):
+        return True
+    def __setstate__(self, _):
+        self.__init__()
+    def __del__(self):
+        self.file.close()
+
+class Forgets:
+    def __init__(self):
+        self.file = open(__file__)
+    def __getstate__(self):
+        return {"file": None}
+
+reopens, forgets = Reopens(), Forgets()
+log = logging.getLogger(f"rank {os.getpid()}")
+""",
     "by_value.py": "TABLE = {}\nSCALE = 1\ndef look():\n    return TABLE, SCALE",
     "entry_point.py": """
 RATE = 1
@@ -142,9 +177,12 @@ sys.path[:0] = FOLDERS
 import by_value
 import config
 import entry_point
+import handles
 import journal
 import network
+import presets
 import reports  # noqa: F401 - only the driver needs this module
+import shards
 import zoo
 from config import NAMES, UNSET, cfg, containers, node
 from config import cfg as renamed
@@ -355,6 +393,32 @@ def case_an_optimizer_keeps_the_parameters_of_an_imported_model():
         return net.bias.item()
 
     assert in_rank(train, weights.net) == 4
+
+
+def case_a_module_keeps_the_rank_that_it_has_read():
+    def train(copy, settings):
+        return copy.rate, shards.cfg.rank, settings is shards.settings
+
+    shards.cfg.rate = 2
+    assert in_rank(train, shards.cfg, shards.settings) == (2, 3, True)
+
+
+def case_choosing_a_preset_leaves_the_default_preset_alone():
+    def train(choices):
+        return choices, presets.Presets.SMALL, presets.ZOO["gpt"]["small"]
+
+    presets.choices.update(first=presets.Presets.LARGE, second=presets.ZOO["gpt"]["large"])
+    assert in_rank(train, presets.choices) == (presets.choices, {"width": 8}, {"width": 8})
+
+
+def case_a_modules_files_stay_open_and_its_logger_stays_its_own():
+    def train(*_):
+        import gc
+
+        gc.collect()
+        return handles.reopens.file.closed, handles.forgets.file.closed, handles.log.name == f"rank {os.getpid()}"
+
+    assert in_rank(train, handles.reopens, handles.forgets, handles.log) == (False, False, True)
 
 
 GUARD = threading.Lock()
