@@ -47,16 +47,16 @@ def test_a_node_is_left_only_if_it_fails_its_check(two_nodes, start, tmp_path):
 
 
 def test_a_run_restarts_after_its_spare_has_missed_the_script(two_nodes, command, tmp_path):
-    """The script is gone for a while, as during the restart of a file server."""
+    """The script is gone for a while, as during the restart of a file server. The run has no copy to use instead."""
     script = """
-import torch
 if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
-    os.rename("train.py", "hidden.py")
+    os.rename("train.py", "hidden.py")  # A spare may start during the slow import.
+    import torch
     torch.optim.SGD([torch.nn.Parameter(torch.ones(1))]).step()
     say("pid", os.getpid())
     time.sleep(600)
 """
-    run = command("LOGS --max-restarts=1 train.py", script)
+    run = command("LOGS --max-restarts=1 --apply-edits train.py", script)
     pid = int(run.wait_for("pid"))
     eventually(lambda: os.strerror(errno.ENOENT) in run.stderr, "the warning about the spare")
     (tmp_path / "hidden.py").rename(tmp_path / "train.py")
