@@ -214,7 +214,7 @@ class Unpickler(pickle.Unpickler):
         return value
 
     def _separate_if_different(self, address: Address, copy: Any) -> None:
-        """Keep the driver's rank out of a module's object. Nobody can tell that rank from a change by the driver."""
+        """Leave a module's object unchanged if the driver's copy differs, because the copy may hold another rank."""
         keys = differing_keys(self._originals[address], copy)
         if not keys or address not in self._header.variables:
             return

@@ -74,7 +74,7 @@ def find_objects(namespaces: Namespaces, used_ids: Collection[int]) -> dict[Addr
 
 
 def _class_attributes(value: Any, module: str) -> dict[str, Any]:
-    """Return the attributes of a class that the module defines, without those of Python. Other values have none."""
+    """Return the public attributes of `value` if the module defines that class, and otherwise an empty dictionary."""
     if not issubclass(type(value), type) or vars(value).get("__module__") != module:
         return {}
     return {name: attribute for name, attribute in vars(value).items() if not name.startswith("_")}
@@ -82,10 +82,16 @@ def _class_attributes(value: Any, module: str) -> dict[str, Any]:
 
 def differing_keys(original: Any, copy: Any) -> list[Any]:
     """Return the keys of the numbers, strings and devices that differ between two objects, without their parts."""
+    original_values = _simple_values(original)
+    copied_values = _simple_values(copy)
+    return [key for key in original_values | copied_values if original_values.get(key) != copied_values.get(key)]
+
+
+def _simple_values(value: Any) -> dict[Any, str]:
+    """Return an object's numbers, strings and devices by key. They are given as text, so that NaN equals NaN."""
     torch = sys.modules.get("torch")
     simple_types = (bool, int, float, str, *([torch.device] if torch else []))
-    first, second = ({k: repr(v) for k, v in _parts_of(one) if type(v) in simple_types} for one in (original, copy))
-    return [key for key in first | second if first.get(key) != second.get(key)]
+    return {key: repr(part) for key, part in _parts_of(value) if type(part) in simple_types}
 
 
 def fill(original: Any, copy: Any) -> None:

@@ -80,7 +80,7 @@ def _ask_ranks_to_exit(state: CoordinatorState, event: StopRequested) -> None:
 
 
 def stop_late_rank(state: CoordinatorState, worker: Worker) -> None:
-    """Stop a rank that has joined the process group after the stop began, and so has missed the notice.
+    """Stop a rank that missed the notice because it joined the process group after the stop began.
 
     The notice is repeated, unless the other ranks are already exiting. In that case, the rank receives a signal.
     """
