@@ -15,6 +15,7 @@ the module's real variables, with the receiver's values. A message has three par
 from __future__ import annotations
 
 import contextlib
+import dis
 import importlib
 import pickle
 import sys
@@ -72,6 +73,8 @@ class ImportedObjectsMixin:
         self._sent: dict[int, Address] = {}
         self._left_out: set[Address] = set()
         self._imports: list[str] = []
+        #: The code of the functions that are pickled by value.
+        self._code: list[CodeType] = []
         self._fallback: list[tuple[dict[str, Any], dict[str, Any]]] = []
         self._is_copy_next = False
         #: The global variables that were pickled with functions, in order, for messages about errors.
@@ -107,6 +110,7 @@ class ImportedObjectsMixin:
         elif is_function:
             # cloudpickle 3.1 creates the function with `namespace`, and later adds the variables in its state.
             constructor, (code, namespace, *arguments), (_, state), *_ = reduce_tuple
+            self._code.append(code)
             module = value.__globals__.get("__name__")
             if self._namespaces.get(module) is value.__globals__ and id(code) not in self._callers_code:
                 # A caller's function from the same module must keep `namespace`, or it would change the real variables.
@@ -126,6 +130,11 @@ class ImportedObjectsMixin:
                 for name, value in namespace.copy().items():
                     if id(value) in self._sent:
                         variables[self._sent[id(value)]].append((module, name))
+        if any(variables.values()):
+            # The sender's values include the effects of the sender's imports, such as the entries of a registry. If a
+            # function imported such a module after the values have arrived, the module would register itself again.
+            names = (name for code in self._code for name in _imported_names(code))
+            self._imports += [name for name in names if origin_of(self._namespaces.get(name, {})) == "project"]
         header = Header(
             imports=[name for name in dict.fromkeys(self._imports) if name in self._namespaces],
             searched=list(dict.fromkeys(address[0] for address in self._objects if variables)),
@@ -272,3 +281,15 @@ def _with_nested_code(code: CodeType) -> Iterator[CodeType]:
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _with_nested_code(constant)
+
+
+def _imported_names(code: CodeType) -> Iterator[str]:
+    """Yield the names in a function's import statements. For `from a import b`, these are "a" and "a.b"."""
+    module = ""
+    for nested in _with_nested_code(code):
+        for instruction in dis.get_instructions(nested):
+            if instruction.opname == "IMPORT_NAME":
+                module = instruction.argval
+                yield module
+            elif instruction.opname == "IMPORT_FROM":
+                yield f"{module}.{instruction.argval}"

@@ -269,6 +269,15 @@ def case_a_module_that_registers_itself_does_so_once():
     assert found == (["zoo", "driver"], {"sizes": [1, 2], "zoo": 1}), found
 
 
+def case_a_module_that_both_the_driver_and_the_function_import_registers_itself_once():
+    def train():
+        import zoo  # noqa: F401
+
+        return NAMES.count("zoo")
+
+    assert in_rank(train) == 1
+
+
 def case_a_variable_that_the_driver_has_assigned():
     config.preset = {"size": 2}
     config.arguments = {"rate": 2}
