@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import time
 
 import pytest
@@ -99,6 +100,38 @@ def test_a_new_child_process_gets_the_first_text(kept_project, module, method):
     made = kept_project({"train": SPAWNS.replace("METHOD", method), "app": MODULE}, module=module)
     assert made.fork(0, 1)[0] == "old script old module\n"
     assert made.fork(0, 2, lambda: edit_all_files(made.folder))[0] == "old script old module\n"
+
+
+def test_a_deleted_package_without_init_file_is_still_found(kept_project):
+    made = kept_project({"train": "from apps.nets import app\nprint(app.value())", "apps/nets/app": MODULE})
+    made.fork(0, 1)
+    assert made.fork(0, 2, lambda: shutil.rmtree(made.folder / "apps"))[0] == "old module\n"
+
+
+def test_a_module_behind_another_import_hook_is_kept(kept_project):
+    """The hook works as those of jaxtyping and typeguard do."""
+    train = """
+        import sys
+        from importlib.machinery import PathFinder, SourceFileLoader
+
+        class Loader(SourceFileLoader):
+            def source_to_code(self, data, path):
+                return super().source_to_code(data.replace(b"module", b"checked module"), path)
+
+        class Finder:
+            def find_spec(self, name, path, target=None):
+                if name == "app":
+                    spec = PathFinder.find_spec(name, path, target)
+                    spec.loader = Loader(name, spec.origin)
+                    return spec
+
+        sys.meta_path.insert(0, Finder())
+        import app
+        print(app.value())
+    """
+    made = kept_project({"train": train, "app": MODULE})
+    made.fork(0, 1)
+    assert made.fork(0, 2, lambda: edit_all_files(made.folder))[0] == "old checked module\n"
 
 
 def test_a_generated_module_stays_current(kept_project):

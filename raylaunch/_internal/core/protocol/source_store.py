@@ -59,7 +59,11 @@ class SourceStore:
             temporary.replace(self.directory / "times")
 
     def receive(self, path: str, text: bytes) -> None:
-        self._add(self._copy(path, kind="received"), text)
+        self._add(path, text, kind="received")
+
+    def has_copies_in(self, folder: str) -> bool:
+        """Return whether the store has a copy of any file below a folder."""
+        return os.path.exists(self._copy(folder, kind="folder"))
 
     def own_copy(self, path: str) -> bytes | None:
         return read_file(self._copy(path, kind="own"))
@@ -86,7 +90,7 @@ class SourceStore:
             _, first_generation_at = self._times()
             if text is None or _changed_at(path) > first_generation_at:
                 return None
-        if self._add(self._copy(path, kind="own"), text):
+        if self._add(path, text, kind="own"):
             self.tell_agent(SOURCE_KEPT, path)
         return self.own_copy(path)  # Another rank may have been faster.
 
@@ -99,13 +103,15 @@ class SourceStore:
     def _times(self) -> list[float]:
         return list(json.loads(read_file(self.directory / "times") or b"[Infinity, Infinity]"))
 
-    def _add(self, copy: Path, text: bytes) -> bool:
+    def _add(self, path: str, text: bytes, *, kind: str) -> bool:
         """Create a copy atomically, unless it exists. Return whether this call has created the copy."""
         temporary = self.directory / f"new-{threading.get_native_id()}"
         with contextlib.suppress(OSError):
+            for folder in Path(path).absolute().parents:
+                self._copy(str(folder), kind="folder").touch()
             try:
                 temporary.write_bytes(text)
-                os.link(temporary, copy)
+                os.link(temporary, self._copy(path, kind=kind))
             finally:
                 temporary.unlink()
             return True

@@ -53,6 +53,7 @@ def install(agent_directory: str) -> None:
     if _store is None and store.directory.is_dir():
         _store = store
         _Finder(store)
+        _cover_derived_loaders()
         # A spawned child unpickles its parent's key before it imports anything. Python has no hook for that moment.
         multiprocessing.reduction.register(type(multiprocessing.process.current_process().authkey), _reduce_key)
 
@@ -90,17 +91,18 @@ class _Finder(SpecObserver):
     """The meta path finder. The constructor installs it."""
 
     def __init__(self, store: SourceStore) -> None:
-        super().__init__(self._use_kept_text)
+        super().__init__(lambda spec: _use_kept_text(spec.loader))
         self._store = store
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if target is not None:  # With `importlib.reload`, the program asks for the current text.
             linecache.cache.pop(getattr(target, "__file__", ""), None)
             return None
-        spec = self._find_deleted(name, sys.path if path is None else path)
+        entries = sys.path if path is None else path
+        spec = self._find_deleted(name, entries)
         if spec is None:
-            return super().find_spec(name, path, target)
-        self._use_kept_text(spec)
+            return super().find_spec(name, path, target) or self._find_deleted_namespace(name, entries)
+        _use_kept_text(spec.loader)
         return spec
 
     def _find_deleted(self, name: str, entries: Sequence[str]) -> ModuleSpec | None:
@@ -113,9 +115,12 @@ class _Finder(SpecObserver):
                         return importlib.util.spec_from_file_location(name, path)
         return None
 
-    def _use_kept_text(self, spec: ModuleSpec) -> None:
-        if isinstance(spec.loader, SourceFileLoader) and (text := use(spec.loader.path)) is not None:
-            _replace_text(spec.loader, text)
+    def _find_deleted_namespace(self, name: str, entries: Sequence[str]) -> ModuleSpec | None:
+        """Return the spec of a deleted or moved package that had no `__init__.py`."""
+        spec = ModuleSpec(name, loader=None)
+        folders = [os.path.join(entry, name.rpartition(".")[2]) for entry in entries if isinstance(entry, str)]
+        spec.submodule_search_locations = [folder for folder in folders if self._store.has_copies_in(folder)]
+        return spec if spec.submodule_search_locations else None
 
 
 class _ScriptFinder:
@@ -131,6 +136,26 @@ class _ScriptFinder:
         loader = SourceFileLoader(name, self._script)
         _replace_text(loader, self._text)
         return importlib.util.spec_from_file_location(name, self._script, loader=loader)
+
+
+def _cover_derived_loaders() -> None:
+    """Make the subclasses of `SourceFileLoader` read the kept text too.
+
+    The import hooks of jaxtyping and typeguard put their finders before all others, and use such subclasses.
+    """
+    initialize = SourceFileLoader.__init__
+
+    def initialize_and_keep(loader: SourceFileLoader, fullname: str, path: str) -> None:
+        initialize(loader, fullname, path)
+        if type(loader) is not SourceFileLoader:
+            _use_kept_text(loader)
+
+    SourceFileLoader.__init__ = initialize_and_keep  # type: ignore[method-assign, assignment]
+
+
+def _use_kept_text(loader: Any) -> None:
+    if isinstance(loader, SourceFileLoader) and (text := use(os.fsdecode(loader.path))) is not None:
+        _replace_text(loader, text)
 
 
 def _replace_text(loader: SourceFileLoader, text: bytes) -> None:
