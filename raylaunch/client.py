@@ -48,10 +48,10 @@ from raylaunch._internal.core.protocol import agent_socket
 from raylaunch._internal.core.protocol.control_page import ControlPage
 from raylaunch._internal.core.protocol.events import StateAction
 from raylaunch._internal.core.rank import current
-from raylaunch._internal.core.rank.import_hooks import when_imported
 from raylaunch._internal.core.rank.progress import wait_until
 from raylaunch._internal.core.rank.step_loop import AGREEMENT_GROUP
 from raylaunch._internal.core.system import env
+from raylaunch._internal.core.system.import_hooks import when_imported
 from raylaunch._internal.core.system.linux import free_memory, open_memory_file
 from raylaunch._internal.core.system.own_ray import import_ray
 from raylaunch._internal.options import Options

@@ -15,13 +15,13 @@ the module's real variables, with the receiver's values. A message has three par
 from __future__ import annotations
 
 import contextlib
-import dis
 import importlib
 import pickle
 import sys
 import traceback
 import warnings
 from collections.abc import Callable, Iterator, Sequence
+from importlib.machinery import ModuleSpec
 from types import CodeType, FunctionType, ModuleType
 from typing import IO, Any, NamedTuple
 
@@ -36,6 +36,7 @@ from raylaunch._internal.core.pickling.module_objects import (
     origin_of,
 )
 from raylaunch._internal.core.system.environ_reads import RankReads, watch_environ
+from raylaunch._internal.core.system.import_hooks import SpecObserver, load_within
 
 _MAX_LISTED_KEYS = 5
 #: The objects that this process has received, by id. Its `__main__` doesn't hold them as the driver's does.
@@ -53,6 +54,8 @@ class Header(NamedTuple):
     searched: list[str]
     #: The address of each object that was sent, with all variables of the project that refer to the object.
     variables: dict[Address, list[tuple[str, str]]]
+    #: All modules of the project that the sender has imported.
+    project_modules: set[str]
 
 
 class ImportedObjectsMixin:
@@ -73,8 +76,6 @@ class ImportedObjectsMixin:
         self._sent: dict[int, Address] = {}
         self._left_out: set[Address] = set()
         self._imports: list[str] = []
-        #: The code of the functions that are pickled by value.
-        self._code: list[CodeType] = []
         self._fallback: list[tuple[dict[str, Any], dict[str, Any]]] = []
         self._is_copy_next = False
         #: The global variables that were pickled with functions, in order, for messages about errors.
@@ -110,7 +111,6 @@ class ImportedObjectsMixin:
         elif is_function:
             # cloudpickle 3.1 creates the function with `namespace`, and later adds the variables in its state.
             constructor, (code, namespace, *arguments), (_, state), *_ = reduce_tuple
-            self._code.append(code)
             module = value.__globals__.get("__name__")
             if self._namespaces.get(module) is value.__globals__ and id(code) not in self._callers_code:
                 # A caller's function from the same module must keep `namespace`, or it would change the real variables.
@@ -125,20 +125,18 @@ class ImportedObjectsMixin:
     def finish(self) -> bytes:
         """Append the fallback, and return the pickled header, which must be put before all pickles."""
         variables: dict[Address, list[tuple[str, str]]] = {address: [] for address in self._sent.values()}
+        project_modules = set()
         for module, namespace in self._namespaces.items():
             if variables and origin_of(namespace) == "project":
+                project_modules.add(module)
                 for name, value in namespace.copy().items():
                     if id(value) in self._sent:
                         variables[self._sent[id(value)]].append((module, name))
-        if any(variables.values()):
-            # The sender's values include the effects of the sender's imports, such as the entries of a registry. If a
-            # function imported such a module after the values have arrived, the module would register itself again.
-            names = (name for code in self._code for name in _imported_names(code))
-            self._imports += [name for name in names if origin_of(self._namespaces.get(name, {})) == "project"]
         header = Header(
             imports=[name for name in dict.fromkeys(self._imports) if name in self._namespaces],
             searched=list(dict.fromkeys(address[0] for address in self._objects if variables)),
             variables=variables,
+            project_modules=project_modules,
         )
         # An unpicklable variable matters only to a receiver without the module. A failure would end the message.
         with contextlib.suppress(Exception):
@@ -168,6 +166,7 @@ class Unpickler(pickle.Unpickler):
         self._rank_readers: set[str] = set()
         #: The objects of those modules that keep this rank's values, while the call uses copies.
         self._separate_addresses: set[Address] = set()
+        self._filled_lists: list[list[Any]] = []
 
     def load(self) -> Any:
         with watch_environ(self._reads):  # The pickle itself imports modules too.
@@ -214,6 +213,8 @@ class Unpickler(pickle.Unpickler):
             # The objects of the standard library, such as `os.environ`, describe this process.
             if value is not copy and origin_of(self._namespaces[module]) != "standard":
                 fill(value, copy)
+                if type(value) is list:
+                    self._filled_lists.append(value)
                 if hasattr(type(copy), "__del__"):
                     _kept_copies.append(copy)
             for holder, name in self._header.variables[address]:
@@ -237,7 +238,9 @@ class Unpickler(pickle.Unpickler):
         )
 
     def finish(self) -> None:
-        """Give the functions of the modules that couldn't be imported the sender's global variables."""
+        """Prepare for later imports, and give the functions of the lacking modules the sender's global variables."""
+        if self._filled_lists:
+            _prevent_double_entries(self._filled_lists, modules=self._header.project_modules)
         if self._lacking_module is None:
             return
         import_error = self._import_errors.get(self._lacking_module, ModuleNotFoundError(name=self._lacking_module))
@@ -247,6 +250,27 @@ class Unpickler(pickle.Unpickler):
                     namespace.update(variables)  # fails for None
         except Exception as error:  # The sender couldn't pickle a variable, or a variable needs the module too.
             raise import_error from error
+
+
+def _prevent_double_entries(lists: Sequence[list[Any]], *, modules: set[str]) -> None:
+    """Keep modules from registering themselves again, in lists that already show the sender's import of these modules.
+
+    Importing the modules in advance would be wrong, because the function may first set values that they read.
+    """
+
+    @contextlib.contextmanager
+    def drop_double_entries() -> Iterator[None]:
+        lengths = [len(entries) for entries in lists]
+        yield
+        for entries, length in zip(lists, lengths, strict=True):
+            with contextlib.suppress(Exception):  # Some entries, such as tensors, can't be compared.
+                entries[length:] = [entry for entry in entries[length:] if entry not in entries[:length]]
+
+    def on_spec(spec: ModuleSpec) -> None:
+        if spec.name in modules:
+            load_within(spec, drop_double_entries)
+
+    SpecObserver(on_spec)
 
 
 def is_picklable(value: Any, dumps: Callable[[Any], Any] = cloudpickle.dumps) -> bool:
@@ -281,15 +305,3 @@ def _with_nested_code(code: CodeType) -> Iterator[CodeType]:
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _with_nested_code(constant)
-
-
-def _imported_names(code: CodeType) -> Iterator[str]:
-    """Yield the names in a function's import statements. For `from a import b`, these are "a" and "a.b"."""
-    module = ""
-    for nested in _with_nested_code(code):
-        for instruction in dis.get_instructions(nested):
-            if instruction.opname == "IMPORT_NAME":
-                module = instruction.argval
-                yield module
-            elif instruction.opname == "IMPORT_FROM":
-                yield f"{module}.{instruction.argval}"

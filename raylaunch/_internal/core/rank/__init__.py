@@ -22,7 +22,7 @@ The other modules can be read in any order:
 - `kept_sources.py` imports the program's modules as the run has first read them.
 - `network_interface.py` chooses the network interface for gloo.
 - `output_relay.py` writes a rank's log files, so that a full disk can't fail the rank.
-- `preload.py` imports modules ahead of the promotion, and `import_hooks.py` observes imports.
+- `preload.py` imports modules ahead of the promotion.
 - `seeds.py` seeds the global random generators.
 - `stop_warning.py` warns if a stop would leave too little time to save.
 - `hooks.py` lists the points at which a worker calls plugins.

@@ -27,7 +27,7 @@ from types import ModuleType
 from typing import Any, NoReturn
 
 from raylaunch._internal.core.protocol.source_store import SOURCE_EDITED, SourceStore, is_own_code, read_file
-from raylaunch._internal.core.rank.import_hooks import SpecObserver
+from raylaunch._internal.core.system.import_hooks import SpecObserver
 
 #: A spawned child runs this program before it gets its parent's `sys.path`, which may be the only way to raylaunch.
 _CHILD_PROGRAM = """

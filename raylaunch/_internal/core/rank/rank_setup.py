@@ -25,9 +25,9 @@ from raylaunch._internal.core.protocol.worker_calls import RankSettings
 from raylaunch._internal.core.rank import output_relay
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.rank.hooks import RankHooks
-from raylaunch._internal.core.rank.import_hooks import when_imported
 from raylaunch._internal.core.rank.progress import count_steps
 from raylaunch._internal.core.system import env, shared_folders
+from raylaunch._internal.core.system.import_hooks import when_imported
 from raylaunch._internal.core.system.paths import RankFiles, can_enter, make_rank_directory
 
 

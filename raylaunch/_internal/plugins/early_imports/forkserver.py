@@ -28,10 +28,10 @@ from typing import Any
 
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.rank_command import RankCommand
-from raylaunch._internal.core.rank.import_hooks import SpecObserver, load_within
 from raylaunch._internal.core.rank.preload import shadowed_modules
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
 from raylaunch._internal.core.system.environ_reads import EnvironReads, watch_environ
+from raylaunch._internal.core.system.import_hooks import SpecObserver, load_within
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
 from raylaunch._internal.plugins.early_imports.forkserver_reader import (
     Action,

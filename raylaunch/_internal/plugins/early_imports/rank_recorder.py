@@ -33,10 +33,10 @@ from pathlib import Path
 
 from raylaunch._internal.core.protocol.agent_socket import show_message
 from raylaunch._internal.core.rank import seeds
-from raylaunch._internal.core.rank.import_hooks import SpecObserver, load_within
 from raylaunch._internal.core.rank.preload import preload_readers
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
 from raylaunch._internal.core.system.environ_reads import watch_environ
+from raylaunch._internal.core.system.import_hooks import SpecObserver, load_within
 from raylaunch._internal.core.system.temporary_env import set_environment
 from raylaunch._internal.plugins.early_imports import rank_effects as effects
 from raylaunch._internal.plugins.early_imports.rank_effects import EnvChanges, Owner, owner_of

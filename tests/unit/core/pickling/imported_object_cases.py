@@ -66,7 +66,7 @@ def is_unset(value=UNSET):
     "network.py": "from config import cfg\nclass Net:\n    settings = cfg",
     "late.py": "from config import cfg as settings",
     "zoo.py": "from config import NAMES, node\nNAMES.append('zoo')\nnode['zoo'] = 1",
-    "reports.py": "from config import cfg",
+    "reports.py": "from config import cfg\nWIDTH = cfg.width",
     "weights.py": "import torch\nnet = torch.nn.Linear(1, 1)\noptimizer = torch.optim.SGD(net.parameters(), lr=1)",
     "decorators.py": """
 import functools, os, threading
@@ -271,11 +271,20 @@ def case_a_module_that_registers_itself_does_so_once():
 
 def case_a_module_that_both_the_driver_and_the_function_import_registers_itself_once():
     def train():
-        import zoo  # noqa: F401
-
+        importlib.import_module("zoo")
         return NAMES.count("zoo")
 
     assert in_rank(train) == 1
+
+
+def case_an_import_in_the_function_sees_the_lines_above_it():
+    def train():
+        cfg.width = 128
+        from reports import WIDTH
+
+        return WIDTH
+
+    assert in_rank(train) == 128
 
 
 def case_a_variable_that_the_driver_has_assigned():
