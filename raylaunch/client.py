@@ -121,6 +121,11 @@ class Client:
         loop = self._context._loop
         return loop is not None and bool(loop.page.stops_run)
 
+    def is_terminating(self) -> bool:
+        """Return whether a signal such as SIGTERM stops the run. Schedulers preempt a whole job in that way."""
+        loop = self._context._loop
+        return loop is not None and bool(loop.page.is_terminating)
+
     def peek_notice(self) -> Notice | None:
         """Act like `Context.poll_notice`, but don't acknowledge a request to exit.
 

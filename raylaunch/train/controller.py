@@ -29,9 +29,8 @@ import ray.cloudpickle
 import ray.train
 from ray.train import Checkpoint, ControllerError
 
-from raylaunch.context import Notice
 from raylaunch.errors import ConfigError
-from raylaunch.train.preemption import Preemptions
+from raylaunch.train.preemption import Preemptions, RankNotice
 from raylaunch.train.ray_train_private import CheckpointList, dead_worker_error
 
 #: The name of the call with which a rank says that its function has returned. The rank doesn't wait for its peers.
@@ -121,15 +120,16 @@ class Records:
     def broadcast_from_rank_zero(self, values: Sequence[bytes]) -> bytes:
         return values[0]
 
-    def get_preemption_info(self, notices: Sequence[Notice | None]) -> tuple[Any, bool]:
+    def get_preemption_info(self, notices: Sequence[RankNotice]) -> tuple[Any, bool]:
         return self._preemptions.answer(notices)
 
-    def report(self, uploads: Sequence[Upload]) -> Upload:
-        """Begin a report, and choose the directory for its upload.
+    def report(self, values: Sequence[tuple[Upload, RankNotice]]) -> tuple[Upload, bool]:
+        """Begin a report. Choose the directory for its upload, and decide whether the ranks exit afterwards.
 
         An upload into a listed checkpoint could be interrupted, and would then leave a mixture of two checkpoints. So
         the ranks upload to a staging directory if the name is listed, or if an earlier report is about to list it.
         """
+        uploads, notices = zip(*values, strict=True)
         name = str(PurePosixPath(uploads[0].directory or self._storage.make_default_checkpoint_dir_name()))
         directory = name
         if name in self._pending_names or self._checkpoints.has_path(self._checkpoint(name).path):
@@ -138,10 +138,9 @@ class Records:
         self._pending_names.append(name)
 
         has_checkpoint = any(upload.has_checkpoint for upload in uploads)
-        if has_checkpoint:
-            self._preemptions.record_checkpoint()
+        should_exit = self._preemptions.record_report(notices, has_checkpoint=has_checkpoint)
         is_async = any(upload.is_async for upload in uploads)
-        return Upload(directory=directory, has_checkpoint=has_checkpoint, is_async=is_async)
+        return Upload(directory=directory, has_checkpoint=has_checkpoint, is_async=is_async), should_exit
 
     def commit(self, values: Sequence[RankReport | None]) -> Checkpoint | None:
         """End a report: list its checkpoint, and return that checkpoint. Training goes on during the callbacks.

@@ -2,23 +2,32 @@
 
 In Ray Train's recipe, a program calls `get_preemption_info` in each step, reports a checkpoint when the result isn't
 None, and keeps training until the node dies. raylaunch moves a run earlier, as soon as the next generation is ready.
-So a later call of `get_preemption_info` ends the ranks, after the program has reported that checkpoint.
+So a later call of `get_preemption_info` or `report` ends the ranks, after the program has reported that checkpoint.
 
-A program that polls for notices must also answer those for growth and for a stop. These notices become a
-`PreemptionInfo` without any nodes, so that the same recipe saves the training.
+A program may save only once for a preemption, or may end itself afterwards. It therefore doesn't see the other notices,
+such as those for growth. These notices end the ranks at their next call, and the next generation continues from the
+latest checkpoint, as under Ray Train.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import ray
 import ray.train
 
 from raylaunch import client
 from raylaunch.context import Notice
+
+
+class RankNotice(NamedTuple):
+    """The latest notice of one rank."""
+
+    notice: Notice | None = None
+    #: See `Client.is_terminating`.
+    is_terminating: bool = False
 
 
 class Preemptions:
@@ -48,21 +57,26 @@ class Preemptions:
         self._info = None
         self._has_saved = False
 
-    def record_checkpoint(self) -> None:
-        self._has_saved = self._info is not None
-
-    def answer(self, notices: Sequence[Notice | None]) -> tuple[Any, bool]:
+    def answer(self, notices: Sequence[RankNotice]) -> tuple[Any, bool]:
         """Return the result of `get_preemption_info`, and whether the ranks exit, given the notice of each rank."""
-        # The run would take the exit of a rank that hasn't seen the request for the end of the training.
-        all_may_exit = all(notice is not None and notice.should_exit for notice in notices)
-        if all_may_exit and self._has_saved:
-            return self._info, True
+        info = self._find_preemption(notices)
+        self._info = info or self._info
+        return self._info, _all_may_exit(notices) and (self._has_saved or info is None)
 
-        if notice := max(filter(None, notices), key=lambda notice: notice.number, default=None):
-            info = self._describe(client.draining_nodes(), deadline=notice.deadline)
-            if info.preempted_ranks or all_may_exit:
-                self._info = info
-        return self._info, False
+    def record_report(self, notices: Sequence[RankNotice], *, has_checkpoint: bool) -> bool:
+        """Record a call of `report`, and return whether the ranks exit afterwards."""
+        if has_checkpoint:
+            self._has_saved = self._info is not None
+        return _all_may_exit(notices) and (has_checkpoint or self._has_saved or self._find_preemption(notices) is None)
+
+    def _find_preemption(self, notices: Sequence[RankNotice]) -> Any:
+        """Return a `PreemptionInfo` if the run is about to lose a node with ranks, and otherwise None."""
+        latest = max(filter(None, (rank.notice for rank in notices)), key=lambda notice: notice.number, default=None)
+        if latest is None:
+            return None
+        is_terminating = any(rank.is_terminating for rank in notices)
+        info = self._describe(self._nodes if is_terminating else client.draining_nodes(), deadline=latest.deadline)
+        return info if info.preempted_ranks else None
 
     def _describe(self, lost_nodes: Collection[str], *, deadline: float | None) -> Any:
         ranks: dict[str, list[int]] = {}
@@ -71,3 +85,8 @@ class Preemptions:
                 ranks.setdefault(node, []).append(rank)
         deadline_ms = None if deadline is None else round(1000 * deadline)
         return ray.train.PreemptionInfo(deadline_ms=deadline_ms, preempted_node_to_ranks=ranks)
+
+
+def _all_may_exit(notices: Sequence[RankNotice]) -> bool:
+    """The run would take the exit of a rank that hasn't seen the request for the end of the training."""
+    return all(rank.notice is not None and rank.notice.should_exit for rank in notices)

@@ -36,6 +36,7 @@ from raylaunch.context import Context, get_context
 from raylaunch.errors import ConfigError, PlannedExit
 from raylaunch.train import ray_train_private
 from raylaunch.train.controller import COLLECTIVE_RULE, COMMIT, RETURN, Arrival, Caller, RankReport, Upload, portable
+from raylaunch.train.preemption import RankNotice
 
 #: How long a node may take to see the run's directory, in seconds. NFS caches the absence of a file for a while.
 STORAGE_VISIBILITY_SECONDS = 10.0
@@ -120,6 +121,8 @@ class Session:
         self._logged_at = -math.inf
         self._checkpoint: Checkpoint | None = None
         self._local_rank = 0
+        #: Whether the program has called `get_preemption_info`. Otherwise, raylaunch ends the ranks without waiting.
+        self._polls_for_notices = False
 
     def begin(self) -> None:
         """Prepare this process as Ray Train prepares a worker, and wait until all ranks have done so."""
@@ -222,7 +225,7 @@ class Session:
 
         is_async = checkpoint_upload_mode is CheckpointUploadMode.ASYNC
         intent = Upload(directory=checkpoint_dir_name or "", has_checkpoint=checkpoint is not None, is_async=is_async)
-        upload = self.call_controller("report", intent)
+        upload, should_exit = self.call_controller("report", (intent, self._notice()))
 
         def store() -> Checkpoint | None:
             if checkpoint is None or not must_upload:
@@ -243,6 +246,8 @@ class Session:
             self._publish(metrics)
         # This comes last, so that a rank that catches an earlier upload's error stays in step with its peers.
         self._wait_for_reports(timeout=0.0)
+        if should_exit:
+            self._exit()
 
     def _commit(
         self, store: Callable[[], Checkpoint | None], metrics: dict[str, Any], *, to_delete: Checkpoint | None
@@ -305,12 +310,23 @@ class Session:
 
     def get_preemption_info(self) -> Any:
         """Return Ray Train's `PreemptionInfo` or None, or end the rank for a planned change. See preemption.py."""
-        info, should_exit = self.call_controller("get_preemption_info", Client().peek_notice())
-        if should_exit and not Client().has_saving_loop():
+        self._polls_for_notices = True
+        info, should_exit = self.call_controller("get_preemption_info", self._notice())
+        if should_exit:
+            self._exit()
+        return info
+
+    def _notice(self) -> RankNotice:
+        if not self._polls_for_notices:
+            return RankNotice()
+        return RankNotice(notice=Client().peek_notice(), is_terminating=Client().is_terminating())
+
+    def _exit(self) -> None:
+        """End the rank after its uploads, unless a loop such as that of State is going to save and exit."""
+        if not Client().has_saving_loop():
             self._wait_for_reports()
             self._context.poll_notice()  # This tells the run that the training is incomplete.
             raise PlannedExit
-        return info
 
     def get_checkpoint(self) -> Checkpoint | None:
         return self._checkpoint

@@ -151,14 +151,50 @@ def test_rays_recipe_saves_before_a_preemption_which_has_its_own_limit(changing_
 
 
 @pytest.mark.nightly
-def test_rays_recipe_also_saves_before_a_stop(two_nodes, start_fit, tmp_path):
-    import ray.train
-
+def test_a_stop_is_no_preemption(two_nodes, start_fit, tmp_path):
     future = start_fit(lambda: train_until_preempted(tmp_path))
     wait_for(tmp_path / "training")
     cli(two_nodes, "stop", "fit").communicate()
     assert isinstance(future.exception(), raylaunch.RunStoppedError)
-    assert len(listed_steps(ray.train.Result.from_path(tmp_path / "run"))) == 1
+    assert not (tmp_path / "nodes").exists()
+
+
+@pytest.mark.nightly
+def test_a_program_that_stops_asking_after_its_save_shrinks_and_grows(changing_nodes, start_fit, tmp_path):
+    import ray.train
+
+    def train():
+        generation = raylaunch.get_context().generation
+        has_saved = False
+        while generation < 3:
+            (tmp_path / f"training-{generation}").touch()
+            if not has_saved and ray.train.get_preemption_info() is not None:
+                report(tmp_path, generation)
+                has_saved = True
+            else:
+                ray.train.report({"loss": 1})
+        return ray.train.get_context().get_world_size()
+
+    future = start_fit(train, max_preemption_failures=1)
+    wait_for(tmp_path / "training-1")
+    changing_nodes.drain_node(changing_nodes.nodes[1], seconds=600)
+    wait_for(tmp_path / "training-2")
+    changing_nodes.add_node()
+    assert future.result().return_value == 2
+    assert listed_steps(future.result()) == [1]
+
+
+def test_a_sigterm_preempts_all_nodes_and_the_ranks_exit_after_their_checkpoint():
+    from raylaunch.train.preemption import Preemptions, RankNotice
+
+    notice = raylaunch.Notice(number=1, reason="", deadline=None, should_exit=True)
+    notices = [RankNotice(notice=notice, is_terminating=True)] * 2
+    preemptions = Preemptions(limit=-1)
+    preemptions.begin_generation(["a", "b"], restart_count=0)
+    info, should_exit = preemptions.answer(notices)
+    assert (info.preempted_ranks, should_exit) == ([0, 1], False)
+    assert not preemptions.record_report(notices, has_checkpoint=False)
+    assert preemptions.record_report(notices, has_checkpoint=True)
 
 
 @pytest.mark.nightly

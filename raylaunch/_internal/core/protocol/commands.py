@@ -203,6 +203,8 @@ class Notify(WorkersCommand):
     leaves: bool = False
     #: Whether the run ends when the ranks have exited, so that no generation could load a snapshot.
     stops_run: bool = False
+    #: Whether a signal other than Ctrl-C has caused that stop.
+    is_terminating: bool = False
     #: The seconds until a node terminates or the run is killed, or None if the time is unknown.
     seconds: float | None = None
 

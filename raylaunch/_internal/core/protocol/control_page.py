@@ -126,6 +126,7 @@ class ControlPage(ctypes.Structure):
         # The agent writes these fields, which contain the latest notice.
         ("leaves", ctypes.c_uint64),  # whether the rank should exit after saving
         ("stops_run", ctypes.c_uint64),  # whether the run ends with that exit
+        ("is_terminating", ctypes.c_uint64),  # whether a signal such as SIGTERM has caused that stop
         ("deadline", ctypes.c_double),  # a Unix time, or 0 if there is no deadline
         ("reason", ctypes.c_char * REASON_BYTES),
         ("notice", ctypes.c_uint64),  # the sequence number of the notice, which must remain the last field
@@ -191,7 +192,12 @@ def write_notice(path: Path, notice: Notify) -> bool:
         deadline = 0.0 if notice.seconds is None else time.time() + notice.seconds
         reason = notice.reason.encode()[: REASON_BYTES - 1]
         page = ControlPage(
-            leaves=notice.leaves, stops_run=notice.stops_run, deadline=deadline, reason=reason, notice=notice.number
+            leaves=notice.leaves,
+            stops_run=notice.stops_run,
+            is_terminating=notice.is_terminating,
+            deadline=deadline,
+            reason=reason,
+            notice=notice.number,
         )
         notice_offset = ControlPage.leaves.offset  # The fields before this offset belong to the rank.
         _write(path, notice_offset, bytes(page)[notice_offset:])

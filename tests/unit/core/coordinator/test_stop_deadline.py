@@ -197,3 +197,10 @@ def test_a_planned_change_waits_only_while_a_save_can_come(happen, seconds):
     scenario.wait(100)
     happen(scenario)
     assert_is_killed_after(scenario, seconds)
+
+
+@pytest.mark.parametrize("source", [e.StopSource.SIGNAL, e.StopSource.CTRL_C, e.StopSource.COMMAND])
+def test_the_ranks_learn_whether_a_signal_terminates_the_run(source):
+    scenario = training()
+    scenario.send(e.StopRequested, "a stop", source=source)
+    assert {notice.is_terminating for notice in scenario.all(c.Notify)} == {source is e.StopSource.SIGNAL}

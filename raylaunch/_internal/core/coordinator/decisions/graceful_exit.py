@@ -24,6 +24,7 @@ from raylaunch._internal.core.coordinator.cluster_state import BUSY_STATES, Work
 from raylaunch._internal.core.coordinator.generation import Deadline
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Level, Notify, StopWorkers
+from raylaunch._internal.core.protocol.events import StopSource
 from raylaunch.errors import SIGTERM
 
 #: How long the remaining ranks may take to exit after the first rank has exited, unless they may still be saving.
@@ -46,6 +47,7 @@ def send_notice(state: CoordinatorState, reason: str, *, then_exit: bool, second
                 reason=reason,
                 leaves=then_exit,
                 stops_run=state.phase is Phase.STOPPING,
+                is_terminating=state.run.stop is not None and StopSource.SIGNAL in state.run.stop.sources,
                 seconds=seconds,
             )
         )
