@@ -312,7 +312,7 @@ class StepSource(str, enum.Enum):
     COUNT = "count"
 
 
-@dataclass(frozen=True, order=True)
+@dataclass(frozen=True)
 class SaveProgress:
     """The latest saves of a rank's `raylaunch.State`, and the time that saving has cost in this generation."""
 
@@ -349,13 +349,16 @@ class StepReached(Event):
         """Return whether this event supersedes another `StepReached` event.
 
         The criteria are, in order: a later generation, a step that the program itself has reported, a later loop, a
-        higher step, a more recent save, and a longer time blocked by saving.
+        higher step, a later checkpoint, a later snapshot, and a longer time blocked by saving.
         """
         return self._sort_key() > previous._sort_key()
 
-    def _sort_key(self) -> tuple[int, bool, int, int, SaveProgress]:
+    def _sort_key(self) -> tuple[float, ...]:
         is_counted_by_program = self.source is StepSource.PROGRAM
-        return self.generation, is_counted_by_program, self.loop, self.step, self.saved or SaveProgress()
+        saved = self.saved or SaveProgress()
+        # The checkpoint precedes the snapshot, because State discards its snapshot after the final checkpoint.
+        saves = (saved.checkpoint, saved.snapshot, saved.blocked, saved.seconds)
+        return self.generation, is_counted_by_program, self.loop, self.step, *saves
 
 
 class StateAction(str, enum.Enum):

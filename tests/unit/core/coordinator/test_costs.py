@@ -151,6 +151,13 @@ def test_repeated_steps_lower_the_goodput():
     assert costs.goodput == pytest.approx(200 / scenario.now)
 
 
+def test_the_status_has_the_final_checkpoint_although_the_snapshot_is_gone():
+    scenario = Scenario(1, spares=0).run("a")
+    for saved in (e.SaveProgress(snapshot=8), e.SaveProgress(checkpoint=8)):
+        scenario.send(e.StepReached, 8, scenario.generation, saved=saved)
+    assert status_of(scenario.coordinator, 0).saved.checkpoint_step == 8
+
+
 def test_the_status_has_what_a_state_has_saved():
     scenario = Scenario(1, spares=0).run("a")
 
