@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 import time
 
 import pytest
@@ -72,3 +74,22 @@ def test_a_run_survives_a_lost_bundle_and_grows_when_ray_has_replaced_it(raylaun
     assert ray.get(task, timeout=180) == [group.id] * 2
     remove_placement_group(group)
     nothing_is_left(tmp_path / "runs")
+
+
+CALLS_RUN_IN_A_TASK = """
+import ray, raylaunch
+
+def trial():
+    raylaunch.run(lambda: None, num_workers=2, spares=1, backend=None, preload=())
+
+ray.init(address="auto")
+for _ in range(3):  # Ray's messages about one run arrive during the next run.
+    ray.get(ray.remote(num_cpus=0)(trial).remote())
+"""
+
+
+def test_ray_reports_no_deaths_for_a_healthy_run_in_a_task(raylaunch_cluster_factory):
+    cluster = raylaunch_cluster_factory(nodes=1, cpus=2)
+    program = CALLS_RUN_IN_A_TASK.replace("auto", cluster.address)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert "worker died" not in done.stdout + done.stderr

@@ -368,6 +368,7 @@ def _worker_config(
         inherited=inherited,
         inherited_locally=inherited_locally,
         driver_node=context.get_node_id(),
+        is_nested=ray_private.in_worker(),
         driver_user=os.getuid(),
         env=plain(dict(options.env or {})),
         preload=tuple(spec.preload),

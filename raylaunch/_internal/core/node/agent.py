@@ -133,6 +133,8 @@ GPU_WAIT_WARNING_SECONDS = 5.0
 CUDA_RETRY_SECONDS = 2.0
 #: If an actor survives SIGKILL for this many seconds, the agent calls `ray.kill`, which frees the actor's resources.
 RAY_KILL_DELAY = 5.0
+#: How long the end of a run waits for the workers that Ray is killing, in seconds. The agent then sends SIGKILL.
+DISMISSAL_TIMEOUT = 2.0
 #: The value of `WorkerFailed.generation` for a worker that was never promoted.
 _NO_GENERATION = 0
 
@@ -324,6 +326,7 @@ class NodeAgent:
             The pids of the processes that are still alive.
         """
         loop = asyncio.get_running_loop()
+        await self._deaths.wait_for_exits(self._dismiss(list(self._workers)), seconds=DISMISSAL_TIMEOUT)
         for worker in self._workers.values():
             worker.close()
         surviving_pids = await self._deaths.kill_workers_and_wait(seconds)
@@ -652,6 +655,7 @@ class NodeAgent:
 
     async def _kill_processes(self, workers: list[int], *, collect_errors: bool) -> None:
         """Send SIGKILL to the workers' processes, and later release the resources of any actor that survives."""
+        self._dismiss(workers)
         await self._deaths.kill(workers, collect_errors=collect_errors)
 
         # A process that is stuck in the kernel (state D) survives SIGKILL, and Ray would keep its resources reserved.
@@ -659,6 +663,12 @@ class NodeAgent:
         for worker_id in workers:
             if worker_id in self._workers:
                 self._workers[worker_id].kill_actor()
+
+    def _dismiss(self, workers: list[int]) -> list[int]:
+        """Call `NodeWorker.dismiss`, and return the workers that Ray is now ending."""
+        dismissed = [worker for worker in workers if worker in self._workers and self._workers[worker].dismiss()]
+        self._deaths.expect_exits(dismissed)
+        return dismissed
 
     # -- events ------------------------------------------------------------------------------------------------------
 

@@ -159,6 +159,10 @@ class DeathMonitor:
                 self._killed.add(worker)
                 handle.kill(signal.SIGKILL)
 
+    def expect_exits(self, workers: Sequence[int]) -> None:
+        """Record that Ray is killing workers on the agent's behalf, so that `kill` leaves these workers alone."""
+        self._killed.update(worker for worker in workers if worker in self._handles)
+
     def kill_with_reason(self, worker: int, reason: str) -> None:
         """Kill a worker, and write `reason` to its exit record, so that it is reported as the cause."""
         if worker in self._handles:
@@ -213,11 +217,11 @@ class DeathMonitor:
         asked_workers = [
             worker for worker in running_workers if request_exit(self._directory, self._handles[worker].process)
         ]
-        await self._wait_for_exits(asked_workers)
+        await self.wait_for_exits(asked_workers, seconds=OWN_ERROR_TIMEOUT)
 
-    async def _wait_for_exits(self, workers: list[int]) -> None:
+    async def wait_for_exits(self, workers: Sequence[int], *, seconds: float) -> None:
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + OWN_ERROR_TIMEOUT
+        deadline = loop.time() + seconds
         while any(worker in self._handles for worker in workers) and loop.time() < deadline:
             self._exit_occurred.clear()
             with contextlib.suppress(asyncio.TimeoutError):

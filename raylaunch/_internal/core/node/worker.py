@@ -31,7 +31,7 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.worker_calls import RankSettings
 from raylaunch._internal.core.system.background import restart_after_errors
 from raylaunch._internal.core.system.paths import working_directory
-from raylaunch.errors import SIGTERM, Ending
+from raylaunch.errors import SIGTERM, Ending, EndKind
 
 if TYPE_CHECKING:
     from ray.util.placement_group import PlacementGroup
@@ -79,6 +79,7 @@ class NodeWorker(abc.ABC):
         self.port = 0
         #: Names the rank in messages, such as "rank 3 on host-a". The agent sets this attribute at the promotion.
         self.rank_label = ""
+        self._has_returned = False
         self._closed = False
         self._is_spare = True
         self._thread = ThreadPoolExecutor(1, f"raylaunch-worker-{worker}")
@@ -125,6 +126,7 @@ class NodeWorker(abc.ABC):
     async def run(self) -> Ending:
         assert self._run_reply is not None, "join must be called first"
         ending, self.exception = await self._run_reply
+        self._has_returned = ending.kind is EndKind.RETURNED
         return ending
 
     def rank_pid(self) -> int:
@@ -180,6 +182,10 @@ class NodeWorker(abc.ABC):
 
     def kill_actor(self) -> None:  # noqa: B027 - only actors need it
         """Make Ray release the resources of a worker that has survived SIGKILL. A fork holds no such resources."""
+
+    def dismiss(self) -> bool:
+        """Let Ray end the worker, if SIGKILL would cause a false report. Return whether Ray is ending the worker."""
+        return False
 
     def close(self) -> None:
         """Release the proxy's resources. The process either exits by itself or is killed separately by the agent."""

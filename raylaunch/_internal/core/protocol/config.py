@@ -47,6 +47,8 @@ class WorkerConfig:
     #: `inherited` plus the variables that describe the driver's machine, such as PATH. Other machines receive None.
     inherited_locally: Inheritance | None = None
     driver_node: str = ""
+    #: Whether a Ray task or actor, such as a trial of Ray Tune, has started the run.
+    is_nested: bool = False
     #: The user id of the driver. Ray may run as a different user.
     driver_user: int
     #: The variables from the user's `env` option.

@@ -132,6 +132,18 @@ class ActorWorker(NodeWorker):
         if is_spare:
             self.kill_actor()
 
+    def dismiss(self) -> bool:
+        """Kill a spare or a rank that has returned through Ray, if a task or an actor has started the run.
+
+        Ray 2.60 reports any other death to the job's driver, and suggests the OOM killer. raylaunch can hide these
+        messages only in its own driver (`hidden_workers`). The other ranks still need SIGKILL: see `kill_actor`.
+        """
+        is_idle = self._run_reply is None or self._has_returned
+        is_dismissed = self._config.is_nested and is_idle
+        if is_dismissed:
+            self.kill_actor()
+        return is_dismissed
+
     def kill_actor(self) -> None:
         """Kill the actor with `ray.kill`. Ray 2.60 frees its resources after 5 s, even if the process doesn't exit.
 
