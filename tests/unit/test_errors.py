@@ -177,20 +177,14 @@ def test_an_attribute_that_cannot_be_pickled_leaves_the_others_intact():
     assert "busy" in "".join(traceback.format_exception(error))
 
 
-def test_the_last_lines_name_the_root_cause():
-    trace = "".join(f"  File {line}\n" for line in range(100))
-    failure = Failure(
-        Ending(EndKind.RAISED, error_type="ValueError", message="no column", traceback=trace),
-        rank=2,
-        node="3f2a" * 10,
-        pid=71,
-        phase="running",
-    )
-    lines = str(RunFailedError("it failed", failure, {2: failure}, "r1", "/j")).splitlines()
-    assert lines[0] == "it failed"
-    assert re.search(
-        message_pattern("rank 2 ... 3f2a3f2a ... 71 ... ValueError: no column ... /j"), " ".join(lines[-3:])
-    )
+def test_the_text_has_the_traceback_and_ends_with_the_failing_line():
+    trace = 'Traceback (most recent call last):\n  File "train.py", line 7, in load\n    check()\nValueError: no column'
+    ending = Ending(EndKind.RAISED, error_type="ValueError", message="no column", traceback=trace)
+    failure = Failure(ending, rank=2, phase="running")
+    lines = str(RunFailedError(failure.describe(), failure, {2: failure}, "r1", "/j")).splitlines()
+    assert lines[0].endswith("no column")
+    assert lines.count("ValueError: no column") == 1
+    assert lines[-1].strip() == "check()"
 
 
 def test_an_uncaught_error_has_the_traceback_that_the_console_has_not_shown(monkeypatch):

@@ -53,14 +53,16 @@ def build_error(
     message = f"{finish.reason}\n{shortage}" if shortage else finish.reason
     error_class = PlacementTimeout if finish.outcome is Outcome.NO_ROOM else RunFailedError
     error = error_class(message, finish.root_cause, failures, run_id, journal, restarts=finish.restarts)
-    if exception is not None:
-        _wrap_excepthook()
+    _wrap_excepthook()
     return combine_with_cause(error, _load_exception(exception))
 
 
 @functools.cache
 def _wrap_excepthook() -> None:
-    """Keep Python from printing the `__cause__` of an uncaught `RunFailedError`, which repeats the rank's message."""
+    """Shorten Python's report of an uncaught `RunFailedError`.
+
+    The report omits raylaunch's own frames, and the `__cause__`, which repeats the rank's message.
+    """
     previous_hook = sys.excepthook
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
@@ -68,9 +70,22 @@ def _wrap_excepthook() -> None:
             if isinstance(error, RunFailedError):
                 undo.callback(setattr, error, "__cause__", error.__cause__)  # An interactive session continues.
                 error.__cause__ = None
+                _cut_own_frames(trace)
             previous_hook(kind, error, trace)
 
     sys.excepthook = hook
+
+
+def _cut_own_frames(trace: TracebackType | None) -> None:
+    """End a traceback with the program's call of raylaunch."""
+    last_of_program = None
+    while trace is not None:
+        package = str(trace.tb_frame.f_globals.get("__name__")).partition(".")[0]
+        if package not in ("raylaunch", "concurrent"):  # The error has passed through a future.
+            last_of_program = trace
+        trace = trace.tb_next
+    if last_of_program is not None:
+        last_of_program.tb_next = None
 
 
 def record_shown_traceback(error: BaseException | None) -> None:
