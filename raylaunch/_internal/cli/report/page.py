@@ -12,7 +12,7 @@ import re
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, fields
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +27,7 @@ from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.masking import find_secrets, fingerprints, without_secrets
 from raylaunch._internal.core.system.paths import MAX_CLOCK_SKEW, rank_folder
 from raylaunch._internal.costs import Costs, Recovery, Saved, describe_parts
+from raylaunch._internal.options import Options, SharedOptions
 from raylaunch._internal.plugins.reports.curves import MAX_CURVES, MAX_NAME_LENGTH
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity
 from raylaunch._internal.text import duration, shorten
@@ -279,7 +280,8 @@ def _log_tails(history: History, failure: FailureRecord, ask_cluster: bool) -> I
             return
     for name in ("stdout.log", "stderr.log"):
         text = _last_lines(shared_folders.read_tail(directory / name, max_bytes=LOG_BYTES, owners=owners))
-        if text:
+        # If the rank ran in a terminal, one log contains both streams, and the other log is a link.
+        if text and not os.path.islink(directory / name):
             yield str(directory / name), text
 
 
@@ -323,22 +325,21 @@ def _node_rows(history: History) -> list[Row]:
 
 
 def _settings(run: RunRecord) -> dict[str, str]:
-    """Return the settings, with the names of the arguments of `raylaunch.run`."""
-    settings: dict[str, Any] = asdict(run.spec)
-    bounds = run.spec.bounds
-    timeouts = settings.pop("timeouts")
-    versions = settings.pop("versions")
-    for internal in ("run_id", "claimed_bundles", "latest"):
-        del settings[internal]
+    """Return the size, the resources, the restarts, the versions, and all options that differ from their defaults."""
+    spec = run.spec
+    defaults = Options(use_gpu=spec.use_gpu, num_workers=spec.num_workers).spec(spec.run_id)
+    names = [option.name for option in fields(SharedOptions) if option.name not in ("max_restarts", "timeouts")]
     settings = {
-        **settings,
-        "num_workers": _format_range([bounds.min_workers, bounds.max_workers]),
-        "spares": "auto" if run.spec.spares < 0 else run.spec.spares,
+        "num_workers": _format_range(spec.num_workers),
+        "resources_per_worker": spec.resources_per_worker,
+        "max_restarts": "default" if spec.has_default_restarts else spec.max_restarts,
+        **{name: getattr(spec, name) for name in names if getattr(spec, name) != getattr(defaults, name)},
         **{
             f"timeouts.{name}": f"{value:g} s" if isinstance(value, float) else value
-            for name, value in timeouts.items()
+            for name, value in asdict(spec.timeouts).items()
+            if value != getattr(defaults.timeouts, name)
         },
-        **versions,
+        **spec.versions,
     }
     return {name: _format_value(value) for name, value in settings.items()}
 

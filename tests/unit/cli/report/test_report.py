@@ -184,6 +184,16 @@ def test_a_report_of_every_kind_of_run(tmp_path: Path):
         assert "simulated" in Page(page(history)).text
 
 
+def test_the_settings_have_the_users_choices_but_no_defaults_or_internals(tmp_path: Path):
+    spec = make_spec(num_workers=2, grow=False, timeouts=Timeouts(collective=77))
+    text = Page(page(History(write_long_run(str(tmp_path / "scenario"), spec, (2,), [], 20)))).text
+    settings = text.rpartition("Settings")[2]
+    for name in ("num_workers", "grow", "timeouts.collective"):
+        assert name in settings
+    for name in ("has_long_ray_limits", "stop_limits", "preload", "exclude_nodes", "timeouts.start"):
+        assert name not in settings
+
+
 def test_a_traceback_is_shown_once(tmp_path: Path):
     journal = Path(write_long_run(str(tmp_path / "scenario"), SPEC, (4,), [Fault(100, "raise_error", 3)], 200))
     journal.write_text(journal.read_text().replace('"traceback":""', '"traceback":"line 7, in load"'))
@@ -191,6 +201,8 @@ def test_a_traceback_is_shown_once(tmp_path: Path):
     log = journal.parent / "generation_1" / "3" / "stderr.log"
     log.parent.mkdir(parents=True)
     log.write_text("a warning\nline 7, in load\n")
+    assert Page(page(History(str(journal)))).text.count("line 7, in load") == 1
+    log.with_name("stdout.log").symlink_to(log.name)  # as for a rank in a terminal
     assert Page(page(History(str(journal)))).text.count("line 7, in load") == 1
 
 
