@@ -55,6 +55,7 @@ class JobCluster:
         self._mark = f"{MARK}={self.folder.name}/"
         ports = dict(zip(_PORTS, _free_ports(len(_PORTS)), strict=True))
         self._port = ports["port"]
+        self.address = f"127.0.0.1:{self._port}"
         self.http = f"http://127.0.0.1:{ports['dashboard-port']}"
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
         self.environment["RAY_worker_niceness"] = "0"  # tests/conftest.py says why.

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 import socket
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -74,14 +75,16 @@ def test_a_failed_job_ends_with_its_cause(cluster, tmp_path):
     assert module.startswith(f"{cluster.folder}/ray/session_")  # Ray's copy, not the folder that was submitted
 
     cause = f"rank 0 (node {socket.gethostname()}, pid "
-    what = "raised ValueError: no such column: price while running"
+    what = "raised ValueError: no such column: price"
     log = job.log()
-    # The journal's path follows, and sometimes Ray's own messages about killed workers.
+    # The journal's path and the failing line follow, and sometimes Ray's own messages about killed workers.
     assert any(cause in line and what in line for line in log.splitlines()[-10:]), log
     for shown in (info["message"], submitted.stdout):  # what `ray job status` says, and what the user looks at
         assert cause in shown, shown
         assert what in shown, shown
         assert 'raise ValueError("no such column: price")' in shown, shown
+    assert "/raylaunch/_internal/" not in log
+    assert log.count("ValueError") == 4  # in the traceback's two lines, the run's last message and the summary
     assert len(info["message"].splitlines()) < 13 < len(log.splitlines())  # Ray keeps the last lines only
 
     (line,) = [line for line in log.splitlines() if line.startswith("journal: ")]
@@ -189,6 +192,9 @@ def test_the_example_for_clusters_succeeds_as_a_job(cluster, tmp_path):
     assert "of the images recognized" in job.log()  # Ray's own messages may follow
     assert "journal" in job.log()
     assert list(checkpoints.glob("step-*100-*"))
+    command = [sys.executable, "-m", "raylaunch", "status", "--json", job.id]
+    status = json.loads(subprocess.check_output(command, env={**cluster.environment, "RAY_ADDRESS": cluster.address}))
+    assert status["ray_job"] == job.id != status["run"]
     nothing_is_left(job)
 
 

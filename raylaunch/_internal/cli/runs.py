@@ -147,13 +147,15 @@ class RunFinder(contextlib.ExitStack):
 
 
 def choose(known: Sequence[FoundRun], run: str | None, *, ended: bool = False) -> FoundRun:
-    """Select a run by its id. If `run` is None, select the only active run.
+    """Select a run by its id, or else by the id of its Ray job. If `run` is None, select the only active run.
 
     If `ended` is true and no matching run is active, the matching run that ended last is selected.
     This function raises `ConfigError` if no run matches, and `WhichRunError` if several active runs match.
     """
     active = [candidate for candidate in known if candidate.status.state not in ENDED]
     matches = [candidate for candidate in known if run in (None, candidate.status.run)]
+    if run and not matches:
+        matches = [candidate for candidate in known if candidate.status.ray_job == run]
     best_matches = [candidate for candidate in matches if candidate in active]
     if len(best_matches) > 1:
         raise WhichRunError(f"several runs are active, so specify an id: {format_run_ids(best_matches)}")

@@ -37,7 +37,7 @@ def format_table(runs: Sequence[RunStatus], now: float) -> str:
         age = duration(now - run.started).split()[:2]  # The largest unit is precise enough.
         rows.append(
             (
-                run.run,
+                f"{run.run} (job {run.ray_job})" if run.ray_job else run.run,
                 run.state.value,
                 str(run.ranks) if run.ranks == run.max_ranks else f"{run.ranks}/{run.max_ranks}",
                 _format_step(run) or "-",
@@ -85,7 +85,7 @@ def format_details(status: RunStatus, now: float) -> str:
     lines += _with_title("messages", [line.splitlines()[0] for line in messages[-MESSAGE_LINES:]])
 
     driver = f"process {status.driver_pid} on {status.driver_host} (node {short_id(status.driver_node)})"
-    lines.append(("driver", driver))
+    lines.append(("driver", f"{driver}, in Ray job {status.ray_job}" if status.ray_job else driver))
     more = f"raylaunch {'report' if ended else 'stacks'} {status.run}, raylaunch logs {status.run}"
     formatted_lines = [_truncate(f"{title:10}{text}") for title, text in lines]
     return "\n".join([*formatted_lines, f"journal   {status.journal}", f"more      {more}"])

@@ -6,6 +6,7 @@ import contextlib
 import json
 import logging
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -35,6 +36,20 @@ def test_an_ended_run_is_not_called_unknown():
         choose(known, "other")
     with pytest.raises(ConfigError, match="no run ''"):  # as in `raylaunch stop "$UNSET"`
         choose(known, "")
+
+
+def test_the_id_of_a_ray_job_means_its_active_run_unless_a_run_has_that_id():
+    def found(run, state, job):
+        return FoundRun(replace(make_status(run, state), ray_job=job), FoundCluster("here:1"))
+
+    known = [
+        found("a", Activity.FINISHED, "j1"),
+        found("b", Activity.TRAINING, "j1"),
+        found("c", Activity.TRAINING, "a"),
+    ]
+    assert choose(known, "j1").status.run == "b"
+    assert choose(known, "a", ended=True).status.run == "a"
+    assert "j1" in format_table([run.status for run in known], now=0)
 
 
 def test_the_newest_run_is_the_one_that_ended_last():

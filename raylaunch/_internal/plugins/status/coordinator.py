@@ -144,6 +144,8 @@ class RunStatus:
     driver_host: str = ""
     driver_pid: int = 0
     driver_user: str = ""
+    #: The submission id of the Ray job whose entry point has started the run. It is empty outside a Ray job.
+    ray_job: str = ""
 
 
 def hooks() -> CoordinatorHooks[CoordinatorState]:

@@ -22,6 +22,7 @@ import ray.exceptions
 from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, coordinated_runs
 from raylaunch._internal.core.coordinator.journal import decode, encode, user_name
+from raylaunch._internal.core.driver.discovery import ray_job_id
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.commands import Finish, Outcome
 from raylaunch._internal.core.system.background import restart_after_errors
@@ -84,6 +85,7 @@ class StatusPublisher:
             "driver_host": ray.util.get_node_ip_address(),
             "driver_pid": os.getpid(),
             "driver_user": user_name(),
+            "ray_job": ray_job_id(os.environ) or "",
         }
         self._ray_session_dir = ray_session_directory()
         status_files.prepare(self._ray_session_dir)
