@@ -84,7 +84,7 @@ def test_a_failed_job_ends_with_its_cause(cluster, tmp_path):
         assert what in shown, shown
         assert 'raise ValueError("no such column: price")' in shown, shown
     assert "/raylaunch/_internal/" not in log
-    assert log.count("ValueError") == 4  # in the traceback's two lines, the run's last message and the summary
+    assert log.count("ValueError: no such column") == 2  # in the traceback and in the summary
     assert len(info["message"].splitlines()) < 13 < len(log.splitlines())  # Ray keeps the last lines only
 
     (line,) = [line for line in log.splitlines() if line.startswith("journal: ")]
