@@ -214,6 +214,16 @@ def bindings(*, submodules: Iterable[str]) -> Bindings:
     return objects
 
 
+def expect_binding(objects: Bindings, *, module: str) -> None:
+    """Update `objects` for the last step of an import, in which Python makes a module an attribute of its parent.
+
+    That step may replace another object, as for `torch.onnx.symbolic_helper` (torch 2.13).
+    """
+    parent, _, name = module.rpartition(".")
+    if name in objects.get(parent, ()):
+        objects[parent][name] = sys.modules.get(module)
+
+
 def is_model_configuration(module: str) -> bool:
     """Return whether an import adds only the configuration of one of Transformers' models.
 

@@ -328,6 +328,7 @@ class ImportRecorder:
         set_environment(library_changes, self._baseline_environ)
         self._native_variables = effects.native_variables()
         self._bindings |= effects.bindings(submodules=loaded_modules if is_configuration else sys.modules)
+        effects.expect_binding(self._bindings, module=spec.name)
 
         new_sources = list(self._sources.items())[self._recorded_source_count :]
         self._recorded_source_count = len(self._sources)

@@ -381,6 +381,46 @@ CASES = {
             ("a setting", "SIZE", "2"),
         ]
     },
+    **{
+        f"the import of {package}.helper rebinds a name of its parent, {outcome}": Case(
+            train=f"""
+                import json, sys, types, {package}
+                sys.stdout.flush()  # This call ends the preamble.
+                import {package}.helper
+                {patch}
+                import lib
+            """,
+            lib=f"import {package}\nprint({package}.helper.__name__)",
+            modules={
+                "lib_b/__init__": "import json as helper",
+                "lib_b/helper": "",
+                "lib_b/onnx/__init__": "import json as helper",
+                "lib_b/onnx/helper": "",
+            },
+            is_early=not patch,
+        )
+        for package in ("lib_b", "lib_b.onnx")
+        for outcome, patch in [
+            ("which is no cutoff", ""),
+            ("and the program restores it", f"{package}.helper = json"),
+            ("and the program adds a stub", f"{package}.helper = sys.modules['{package}.helper'] = types"),
+        ]
+    },
+    "a lazy package replaces a submodule by its function, which is no cutoff": Case(
+        train="""
+            import lib_b
+            lib_b.load()
+            import lib
+        """,
+        modules={
+            "lib_b/__init__": """
+                def load():
+                    global helper
+                    from lib_b.helper import helper
+            """,
+            "lib_b/helper": "def helper(): ...",
+        },
+    ),
     "an unrelated setting and a library's patch of itself are no cutoff": Case(
         train="""
             import lib_b.images
