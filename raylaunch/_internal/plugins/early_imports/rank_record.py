@@ -39,7 +39,7 @@ class FirstStep:
 
     #: The changes of the environment between the start of the program and its first step.
     env_changes: EnvChanges
-    #: Why the rank has removed imports from its record, if it has.
+    #: Why the record lacks some of the rank's imports, if it does.
     explanation: str = ""
 
 

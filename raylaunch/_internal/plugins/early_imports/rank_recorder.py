@@ -135,7 +135,11 @@ class ImportRecorder:
         self.stop()
 
         environ = effects.copy_environ()
-        first_step = FirstStep(env_changes=effects.diff_environ(self._initial_environ, environ))
+        # The next rank may not meet the obstacle again, but its spare still stops there.
+        first_step = FirstStep(
+            env_changes=effects.diff_environ(self._initial_environ, environ),
+            explanation=self._timer.explanation if self._is_cut_off else "",
+        )
         changed_names = self._changed_since_previous_generation(environ)
         for index, entry in enumerate(self._replayed.imports):
             if stale_names := changed_names & self._names_read[entry.module]:
@@ -266,8 +270,9 @@ class ImportRecorder:
                 sys.modules["torch"].compiler.disable(next)(recording, None)
             else:
                 next(recording, None)
-        except Exception:  # an error in the recorder must not disturb the program
+        except Exception as error:  # an error in the recorder must not disturb the program
             self._is_cut_off = True
+            self._timer.explanation = f"spares stop at an import that raylaunch couldn't record: {error!r}"
 
     def _record(self, spec: ModuleSpec) -> Generator[None]:
         """Observe one import, which takes place at the `yield`.

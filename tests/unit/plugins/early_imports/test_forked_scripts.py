@@ -716,6 +716,22 @@ def test_a_package_that_patches_a_library_is_named_and_preload_helps(project, pr
     assert ["--preload=lib_graphs" in message for message in made.advice()] == ([] if preload else [True])
 
 
+def test_a_patch_is_named_even_if_the_restarted_program_does_not_repeat_it(project):
+    train = """
+        import os, lib_b, raylaunch
+        if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+            lib_b.VALUE = 2
+        import lib
+        raylaunch.get_context().progress(0)
+        raylaunch.get_context().progress(1)
+    """
+    made = project({"train": train, "lib_b": "VALUE = 1", "lib": SLOW})
+    for generation in (1, 2):
+        made.fork(0, generation)
+    (advice,) = made.advice()
+    assert as_frameworks("lib_b.VALUE") in advice
+
+
 @pytest.mark.parametrize("preload", [(), ("lib_slow",)])
 def test_a_slow_package_is_named_and_preload_imports_it_in_the_programs_order(project, preload):
     files = {
