@@ -14,6 +14,7 @@ import contextlib
 import ctypes
 import enum
 import functools
+import inspect
 import itertools
 import operator
 import os
@@ -26,8 +27,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.machinery import ModuleSpec
 from pathlib import Path
+from traceback import walk_stack
 from types import FunctionType, ModuleType
-from typing import Any
+from typing import Any, cast
 
 #: The new values of environment variables, by name. The value None means that the variable is removed.
 EnvChanges = dict[str, str | None]
@@ -71,6 +73,8 @@ _GENERATED_BY_TORCH = "_remote_module_non_scriptable"
 #: Progress bars and `from_pretrained` (Transformers 5) replace these objects for a while. The submodules that a library
 #: loads meanwhile must not end the early imports.
 _OFTEN_REPLACED = frozenset({"sys.stdout", "sys.stderr", "torch.default_dtype"})
+#: These methods of Transformers' lazy mappings import a module for each model.
+_LISTING_METHODS = frozenset({"keys", "values", "items"})
 _RAYLAUNCH_PREFIX = f"{Path(__file__).parents[3]}{os.sep}"
 #: Captures the top-level package of an installed file.
 _INSTALLED_PACKAGE = re.compile(r".*/(?:site|dist)-packages/(\w*)")
@@ -198,13 +202,11 @@ def bindings(*, submodules: Iterable[str]) -> Bindings:
     frameworks = packages & {*_TRAINING_LIBRARIES, *(prefix.partition(".")[0] for prefix in _named_prefixes)}
     public_modules = [name for name in list(submodules) if "._" not in name and name.partition(".")[0] in frameworks]
     for name in packages.union(public_modules, ["builtins"]):
-        module = sys.modules.get(name)
-        # `vars(module)` would trigger the loading of a lazy module.
-        namespace = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
+        namespace = attributes_of(name)
         spec = namespace.get("__spec__")
         if not isinstance(spec, ModuleSpec):
             if name in packages:  # Libraries create many submodules without a spec.
-                objects["sys.modules"][name] = module
+                objects["sys.modules"][name] = sys.modules.get(name)
         elif owner_of(spec) is not Owner.USER:
             objects[name] = namespace.copy()
 
@@ -212,6 +214,12 @@ def bindings(*, submodules: Iterable[str]) -> Bindings:
     with contextlib.suppress(KeyError, AttributeError):
         objects["torch"]["default_dtype"] = sys.modules["torch"].get_default_dtype()
     return objects
+
+
+def attributes_of(name: str) -> dict[str, object]:
+    module = sys.modules.get(name)
+    # `vars(module)` would trigger the loading of a lazy module.
+    return object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
 
 
 def expect_binding(objects: Bindings, *, module: str) -> None:
@@ -227,10 +235,30 @@ def expect_binding(objects: Bindings, *, module: str) -> None:
 def is_model_configuration(module: str) -> bool:
     """Return whether an import adds only the configuration of one of Transformers' models.
 
-    `MODEL_MAPPING.keys()` makes hundreds of these imports, so a search of all submodules around each would be too slow.
+    A loop over `CONFIG_MAPPING` makes hundreds of these imports, so a search of all submodules would be too slow.
     """
     has_base_class = "transformers.configuration_utils" in sys.modules
     return has_base_class and bool(re.fullmatch(r"transformers\.models\.\w+(\.configuration_\w+)?", module))
+
+
+@dataclass
+class Listing:
+    """One call such as `MODEL_MAPPING.keys()`, which makes about 1,000 imports (Transformers 5.23).
+
+    None of the program's code runs between these imports, so each begins in the state that the previous one has left.
+    """
+
+    #: The environment after the previous import. It is None if that import has failed, or if there was none.
+    environ: dict[str, str] | None = None
+
+
+def current_listing() -> Listing | None:
+    for frame, _ in walk_stack(None):
+        is_listing = frame.f_code.co_name in _LISTING_METHODS and not frame.f_code.co_flags & inspect.CO_GENERATOR
+        if is_listing and frame.f_globals.get("__package__") == "transformers.models.auto":
+            # The frame holds the object, because a reference to the frame would keep its callers' variables alive.
+            return cast("Listing", frame.f_locals.setdefault("__raylaunch_listing__", Listing()))
+    return None
 
 
 def find_patches(before: Bindings, after: Bindings) -> Iterator[Patch]:

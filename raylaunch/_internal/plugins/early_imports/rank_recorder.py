@@ -280,17 +280,24 @@ class ImportRecorder:
         If a spare can repeat the import, append it to the record. Otherwise, end the record.
         """
         # Capture the conditions that the program has set up for this import.
-        native_changes = dict(effects.native_variables().items() - self._native_variables.items())
-        state_before = effects.process_state()
-        environ_before = effects.copy_environ()
+        listing = effects.current_listing()
+        is_configuration = not listing and effects.is_model_configuration(spec.name)
+        if listing and listing.environ:
+            native_changes = {}
+            state_before = self._state
+            environ_before = listing.environ
+            listing.environ = None
+        else:
+            native_changes = dict(effects.native_variables().items() - self._native_variables.items())
+            state_before = effects.process_state()
+            environ_before = effects.copy_environ()
+            self._unused_generators -= effects.changed_parts(self._state, state_before)
+            self._note_patches(submodules=() if is_configuration else sys.modules)
         logging_configured = logging.root.hasHandlers()
         program_changes = effects.diff_environ(self._baseline_environ, environ_before)
         cwd = os.getcwd()
         path = tuple(sys.path)
         argv = tuple(sys.argv)
-        self._unused_generators -= effects.changed_parts(self._state, state_before)
-        is_configuration = effects.is_model_configuration(spec.name)
-        self._note_patches(submodules=() if is_configuration else sys.modules)
 
         with watch_environ() as reads:
             yield
@@ -298,7 +305,8 @@ class ImportRecorder:
         # Decide whether a spare would get the same result.
         nested_specs = self._nested_specs or []
         loaded_modules = {nested.name for nested in nested_specs if nested.name in sys.modules}
-        library_changes = effects.diff_environ(environ_before, effects.copy_environ())
+        environ_after = effects.copy_environ()
+        library_changes = effects.diff_environ(environ_before, environ_after)
         self._state = effects.process_state()
         user_modules = {nested.name for nested in nested_specs if owner_of(nested) is Owner.USER}
         new_packages = {nested.name for nested in nested_specs if "." not in nested.name and _is_library(nested)}
@@ -332,7 +340,13 @@ class ImportRecorder:
         # Update the baseline, so that the library's changes are not attributed to the program later.
         set_environment(library_changes, self._baseline_environ)
         self._native_variables = effects.native_variables()
-        self._bindings |= effects.bindings(submodules=loaded_modules if is_configuration else sys.modules)
+        if listing:
+            listing.environ = environ_after
+        # Transformers' models patch no other module, but the packages that they import might.
+        if listing and all(name.startswith("transformers.models.") for name in loaded_modules):
+            self._bindings |= {name: effects.attributes_of(name).copy() for name in loaded_modules}
+        else:
+            self._bindings |= effects.bindings(submodules=loaded_modules if is_configuration else sys.modules)
         effects.expect_binding(self._bindings, module=spec.name)
 
         new_sources = list(self._sources.items())[self._recorded_source_count :]

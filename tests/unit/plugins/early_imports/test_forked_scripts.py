@@ -795,6 +795,80 @@ def test_a_compiled_program_keeps_its_early_imports(project):
     assert made.early() == ["lib"]
 
 
+#: A lazy mapping, as in Transformers.
+LAZY_MAPPING = """
+    import importlib
+
+    def load(name):
+        return importlib.import_module(f"transformers.models.{name}").LOSS()
+
+    def values(names):
+        return [load(name) for name in names]
+
+    def items(names):
+        yield from map(load, names)
+"""
+
+
+def with_lazy_mapping(project, tmp_path, train: str, *, model_count: int) -> Project:
+    files = {"__init__": "", "models/__init__": "", "models/auto/__init__": "", "models/auto/factory": LAZY_MAPPING}
+    files |= {f"models/m{number}": "from diffusers.nn import loss as LOSS" for number in range(model_count)}
+    for name, text in files.items():
+        path = tmp_path / "site-packages" / "transformers" / f"{name}.py"
+        path.parent.mkdir(exist_ok=True, parents=True)
+        path.write_text(textwrap.dedent(text))
+    train = f"import lib_b.nn\nfrom transformers.models.auto import factory\n{textwrap.dedent(train)}"
+    return project({"train": train, "lib": "", "lib_b/__init__": "", "lib_b/nn": "def loss(): return 1"})
+
+
+def test_listing_more_models_takes_no_more_searches_for_patches(project, tmp_path):
+    train = """
+        from unittest import mock
+        from raylaunch._internal.plugins.early_imports import rank_effects
+
+        for numbers in (range(2), range(2, 20)):
+            with mock.patch.object(rank_effects, "bindings", wraps=rank_effects.bindings) as search:
+                factory.values([f"m{number}" for number in numbers])
+            print(search.call_count)
+        import lib
+    """
+    made = with_lazy_mapping(project, tmp_path, train, model_count=20)
+    for_few, for_many = made.fork(0, 1)[0].split()
+    assert for_many == for_few
+    made.fork(0, 2)
+    assert "lib" in made.early()
+
+
+@pytest.mark.parametrize(
+    "train",
+    [
+        """
+        factory.values(["m0", "m1"])
+        with mock.patch("lib_b.nn.loss", lambda: 2):
+            print(factory.values(["m2"]))
+        """,
+        """
+        for loss in factory.items(["m0", "m1", "m2"]):
+            lib_b.nn.loss = lambda: 2
+            print(loss)
+        """,
+        """
+        factory.values(["m0", "m1"])
+        sys.modules["transformers.models.m1"].LOSS = lambda: 2
+        import transformers.models.user_of_m1
+        """,
+    ],
+    ids=["between two listings", "within a generator", "of a listed model"],
+)
+def test_a_listing_of_models_hides_no_patch(project, tmp_path, train):
+    train = f"import sys\nfrom unittest import mock{textwrap.dedent(train)}"
+    made = with_lazy_mapping(project, tmp_path, train, model_count=3)
+    user_of_m1 = tmp_path / "site-packages" / "transformers" / "models" / "user_of_m1.py"
+    user_of_m1.write_text("from .m1 import LOSS\nprint(LOSS())")
+    for generation in (1, 2):
+        assert made.fork(0, generation)[0] == made.python(0, generation)
+
+
 def test_forks_draw_other_numbers_from_a_librarys_generator_unless_it_has_a_seed(project):
     lib = "from random import Random\nfree, seeded = Random(), Random(1)"
     made = project({"train": "import lib\nprint(lib.free.random(), lib.seeded.random())", "lib": lib})
