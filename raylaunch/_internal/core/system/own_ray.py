@@ -33,6 +33,10 @@ VARIABLES = {
     # Ray would start an idle worker for each CPU, and `ray.init` would wait for all of these workers.
     "RAY_prestart_worker_first_driver": "0",
     "RAY_enable_worker_prestart": "0",
+    # A new raylet often connects to its own object store too early, and would then pause for a second. The attempts
+    # still last for 10 s in all.
+    "RAY_raylet_client_connect_timeout_milliseconds": "100",
+    "RAY_raylet_client_num_connect_attempts": "100",
 }
 
 #: The head's arguments for `ray.init`. Even without a dashboard and without usage statistics, Ray 2.60 starts the
