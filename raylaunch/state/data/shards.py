@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import array
 import itertools
+import math
 from collections import deque
 from collections.abc import Generator, Iterator, Mapping
 from dataclasses import replace
@@ -65,7 +66,8 @@ class ShardSource:
         #: The ids that all ranks have trained in this epoch. Only rank 0 has them.
         self._trained_ids = BitMap64()
 
-        self._batch_size = round(order.global_batch_size / peers.size)
+        # A smaller batch would give the epoch more steps than the program has told its scheduler.
+        self._batch_size = math.ceil(order.global_batch_size / peers.size)
         if order.global_batch_size % peers.size:
             messages.warn(
                 f"a batch has {self._batch_size * peers.size} rows instead of global_batch_size="
