@@ -325,7 +325,9 @@ class ResumableShard:
     def omitted_count(self, key: str) -> int:
         """Return the number of rows that the split with this key has left out so far.
 
-        If the result exceeds the number of ids that were passed to `omit`, the dataset contains duplicate ids.
+        If the result exceeds the number of ids that were passed to `omit`, the dataset contains duplicate ids. If it
+        is lower at the end of the split, some of these ids are no longer in the dataset. Any thread may call this
+        method.
         """
         return int(current.shards.ask_splitter("omitted_count", key))
 

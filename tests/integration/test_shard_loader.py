@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import threading
+import time
 
 import pytest
 import torch
@@ -14,7 +15,7 @@ import torch.distributed as dist
 
 import raylaunch
 from tests.helpers.documentation import DOCS, text_of
-from tests.helpers.harness import cli
+from tests.helpers.harness import cli, eventually
 
 pytestmark = [
     pytest.mark.frameworks,
@@ -240,3 +241,46 @@ def test_each_row_is_trained_once_through_growth(changing_nodes, start, tmp_path
     run.wait_until((tmp_path / "waiting").exists, "the first steps")
     changing_nodes.add_node()
     assert [counts.unique().tolist() for counts in run.result()] == [[1]] * 3
+
+
+@pytest.mark.nightly
+def test_a_slow_discarding_is_no_hang_but_a_stuck_one_is(one_node, start, tmp_path, caplog):
+    """The resume must discard 24 blocks. It takes longer than the hang timeout, and then gets stuck."""
+    import ray.data
+
+    slow, watched, stuck = (tmp_path / name for name in ("slow", "watched", "stuck"))
+
+    def decode(rows):
+        block = rows["id"][0] // 4
+        if slow.exists():
+            time.sleep(1)
+            if block == 12:
+                eventually(watched.exists, "the first message")
+            if block == 23:
+                wait_in(stuck)
+        return rows
+
+    def excuse_the_start():
+        """On a busy machine, the start of Ray Data's tasks takes longer than this test's hang timeout."""
+        while not watched.exists():
+            raylaunch.get_context().progress()
+            time.sleep(0.2)
+
+    def train_twice():
+        threading.Thread(target=excuse_the_start, daemon=True).start()
+        with pytest.raises(InterruptedError):
+            train(tmp_path / "state", after_batch=interrupt)
+        slow.touch()
+        train(tmp_path / "state", after_batch=carry_on)
+
+    # These options let Ray Data decode and discard in one task, so the blocks arrive one by one from one process.
+    one_task = {"compute": ray.data.TaskPoolStrategy(size=1), "num_cpus": 0}
+    blocks = ray.data.from_items([{"id": row, "x": row} for row in range(128)], override_num_blocks=32)
+    rows = blocks.map_batches(decode, batch_size=None, **one_task)
+    rows.context.execution_options.preserve_order = True
+
+    run = start(train_twice, datasets={"train": rows}, timeouts=raylaunch.Timeouts(hang=6), max_restarts=0)
+    run.wait_until(lambda: re.search(r"'train'.* \d+ of .*96", caplog.text), "the console shows the discarded rows")
+    watched.touch()
+    assert "hung" in str(run.error())
+    assert stuck.exists()

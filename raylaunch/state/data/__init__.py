@@ -9,4 +9,5 @@ The package has these modules:
     digest.py       notices that a data set's length or split has changed
     shards.py       takes the place of all these modules for a shard of Ray Data
     row_ids.py      reads a shard's batches together with the ids of their rows
+    discarding.py   follows how a resumed epoch of a shard discards its trained rows
 """

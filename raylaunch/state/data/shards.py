@@ -22,6 +22,7 @@ from pyroaring import BitMap64
 
 from raylaunch.client import ResumableShard
 from raylaunch.errors import StateUsageError
+from raylaunch.state.data.discarding import Discarding
 from raylaunch.state.data.row_ids import ID_ADVICE, batches_with_ids
 from raylaunch.state.format import DataOrder, LoaderPosition, TrainedRows
 from raylaunch.state.messages import Messages
@@ -171,12 +172,15 @@ class ShardSource:
         shard = self._shard
         trained_count = len(self._trained_ids)
         self._messages.warn(
-            f"epoch {self.position.epoch} of the dataset {shard.name!r} continues after {trained_count:,} rows, which"
-            " Ray Data reads again and discards"
+            f"epoch {self.position.epoch} of the dataset {shard.name!r} continues after {trained_count:,} rows. Ray"
+            " Data reads the epoch again, and discards the rows that have their ids"
         )
         key = shard.omit(self._trained_ids.serialize()) if self._peers.rank == 0 else ""
         key = self._peers.gather(key)[0]
-        yield from self._read(shard.remainder(key))
+        batches = self._read(shard.remainder(key))
+        if self._peers.rank == 0:
+            batches = Discarding(shard, key=key, trained_count=trained_count, messages=self._messages).follow(batches)
+        yield from batches
 
         # A row is omitted by mistake if another row with the same id was trained before the resume.
         self._refuse_repeated_ids(shard.omitted_count(key) - trained_count if self._peers.rank == 0 else 0)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+import threading
 from types import SimpleNamespace
 
 import pytest
 import torch
 
+import raylaunch
 from raylaunch.state.format import DataOrder
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
@@ -67,3 +69,82 @@ def test_an_epoch_has_no_more_steps_than_the_guide_says(world_size, drop_last):
             promised_steps = row_count // batch_size if drop_last else math.ceil(row_count / batch_size)
             assert len(batches) <= promised_steps
             assert len(batches[0]["id"]) * world_size < batch_size + world_size
+
+
+def resume_with(ids, **options):
+    """Train the ids below 50 of 100, and return a source that continues this epoch with other ids."""
+    source = new_source(ListShard(range(100)))
+    for _ in range(5):
+        source.take_endless_batch()
+    position = source.finish_step()
+    source.store_ids()
+
+    resumed_source = new_source(ListShard(ids), **options)
+    resumed_source.restore(position, is_new_run=False)
+    return resumed_source
+
+
+def finish_epoch(source):
+    for _ in source.batch_indices(0):
+        source.take_batch()
+    source.close()
+
+
+def reports_of_missing_rows(caplog):
+    return [text for text in caplog.messages if "missing_rows" in text]
+
+
+@pytest.mark.parametrize("changed_count", [50, 17, 1])
+def test_a_resume_says_how_many_trained_rows_it_has_not_found(changed_count, caplog):
+    finish_epoch(resume_with(number + 1000 if number < changed_count else number for number in range(100)))
+    (report,) = reports_of_missing_rows(caplog)
+    assert "'train'" in report
+    assert f" {changed_count} " in report
+
+
+@pytest.mark.parametrize("ids", [range(100), range(99, -1, -1), range(70), range(200)], ids=str)
+def test_nothing_is_reported_if_all_trained_rows_are_found(ids, caplog):
+    finish_epoch(resume_with(ids))
+    assert not reports_of_missing_rows(caplog)
+
+
+def test_a_dataset_that_chooses_its_rows_at_random_can_silence_the_report(caplog):
+    finish_epoch(resume_with(range(0, 100, 2), ignored=["missing_rows"]))
+    assert not reports_of_missing_rows(caplog)
+
+
+@pytest.mark.parametrize(("ids", "report_count"), [(range(1000, 1100), 1), (range(49, 100), 0)], ids=str)
+def test_an_unfinished_epoch_is_reported_only_if_no_trained_row_was_found(ids, report_count, caplog):
+    """The other trained rows might have come later."""
+    source = resume_with(ids)
+    source.take_endless_batch()
+    source.close()
+    assert len(reports_of_missing_rows(caplog)) == report_count
+
+
+def test_only_newly_discarded_rows_are_progress(monkeypatch, caplog):
+    from raylaunch.state.data import discarding
+
+    counts = iter([0, 20, 20, 20, 30, 30])
+    has_polled = threading.Event()
+    progress_calls = []
+
+    def omitted_count(key):
+        count = next(counts, None)
+        if count is None:
+            has_polled.set()
+        return 30 if count is None else count
+
+    def batches():
+        assert has_polled.wait(timeout=60)
+        yield "batch"
+
+    monkeypatch.setattr(discarding, "POLL_SECONDS", 0.001)
+    monkeypatch.setattr(discarding, "FIRST_MESSAGE_SECONDS", 0.0)
+    monkeypatch.setattr(raylaunch.Context, "progress", lambda context: progress_calls.append(context))
+    shard = SimpleNamespace(name="train", omitted_count=omitted_count)
+    follower = discarding.Discarding(shard, key="key", trained_count=50, messages=Messages(rank=0, client=None))
+    assert next(follower.follow(batches())) == "batch"
+    assert len(progress_calls) == 2
+    (message,) = caplog.messages
+    assert " 20 " in message
