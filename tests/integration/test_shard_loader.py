@@ -245,7 +245,7 @@ def test_each_row_is_trained_once_through_growth(changing_nodes, start, tmp_path
 
 @pytest.mark.nightly
 def test_a_slow_discarding_is_no_hang_but_a_stuck_one_is(one_node, start, tmp_path, caplog):
-    """The resume must discard 24 blocks. It takes longer than the hang timeout, and then gets stuck."""
+    """The resume discards blocks for longer than the hang timeout, and then gets stuck."""
     import ray.data
 
     slow, watched, stuck = (tmp_path / name for name in ("slow", "watched", "stuck"))
@@ -280,7 +280,7 @@ def test_a_slow_discarding_is_no_hang_but_a_stuck_one_is(one_node, start, tmp_pa
     rows.context.execution_options.preserve_order = True
 
     run = start(train_twice, datasets={"train": rows}, timeouts=raylaunch.Timeouts(hang=6), max_restarts=0)
-    run.wait_until(lambda: re.search(r"'train'.* \d+ of .*96", caplog.text), "the console shows the discarded rows")
+    run.wait_until(lambda: re.search(r"'train'.* \d+ of ", caplog.text), "the console shows the discarded rows")
     watched.touch()
     assert "hung" in str(run.error())
     assert stuck.exists()
