@@ -260,11 +260,11 @@ def _prevent_double_entries(lists: Sequence[list[Any]], *, modules: set[str]) ->
 
     @contextlib.contextmanager
     def drop_double_entries() -> Iterator[None]:
-        lengths = [len(entries) for entries in lists]
+        copies = [entries.copy() for entries in lists]
         yield
-        for entries, length in zip(lists, lengths, strict=True):
-            with contextlib.suppress(Exception):  # Some entries, such as tensors, can't be compared.
-                entries[length:] = [entry for entry in entries[length:] if entry not in entries[:length]]
+        for entries, copy in zip(lists, copies, strict=True):
+            if 0 < len(copy) < len(entries):  # If a list was empty, the program has removed the sender's entries.
+                entries[:] = copy
 
     def on_spec(spec: ModuleSpec) -> None:
         if spec.name in modules:

@@ -65,7 +65,7 @@ def is_unset(value=UNSET):
 """,
     "network.py": "from config import cfg\nclass Net:\n    settings = cfg",
     "late.py": "from config import cfg as settings",
-    "zoo.py": "from config import NAMES, node\nNAMES.append('zoo')\nnode['zoo'] = 1",
+    "zoo.py": "from config import NAMES, node\nNAMES.insert(0, 'zoo')\nnode['zoo'] = 1",
     "reports.py": "from config import cfg\nWIDTH = cfg.width",
     "weights.py": "import torch\nnet = torch.nn.Linear(1, 1)\noptimizer = torch.optim.SGD(net.parameters(), lr=1)",
     "decorators.py": """
