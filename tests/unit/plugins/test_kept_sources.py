@@ -111,7 +111,7 @@ def test_a_deleted_package_without_init_file_is_still_found(kept_project):
 def test_a_module_behind_another_import_hook_is_kept(kept_project):
     """The hook works as those of jaxtyping and typeguard do."""
     train = """
-        import sys
+        import importlib, sys
         from importlib.machinery import PathFinder, SourceFileLoader
 
         class Loader(SourceFileLoader):
@@ -127,11 +127,11 @@ def test_a_module_behind_another_import_hook_is_kept(kept_project):
 
         sys.meta_path.insert(0, Finder())
         import app
-        print(app.value())
+        print(app.value(), importlib.reload(app).value())
     """
     made = kept_project({"train": train, "app": MODULE})
     made.fork(0, 1)
-    assert made.fork(0, 2, lambda: edit_all_files(made.folder))[0] == "old checked module\n"
+    assert made.fork(0, 2, lambda: edit_all_files(made.folder))[0] == "old checked module edited checked module\n"
 
 
 def test_a_generated_module_stays_current(kept_project):

@@ -147,14 +147,15 @@ def _cover_derived_loaders() -> None:
 
     def initialize_and_keep(loader: SourceFileLoader, fullname: str, path: str) -> None:
         initialize(loader, fullname, path)
-        if type(loader) is not SourceFileLoader:
+        is_reload = fullname in sys.modules
+        if type(loader) is not SourceFileLoader and isinstance(path, str) and not is_reload:
             _use_kept_text(loader)
 
     SourceFileLoader.__init__ = initialize_and_keep  # type: ignore[method-assign, assignment]
 
 
 def _use_kept_text(loader: Any) -> None:
-    if isinstance(loader, SourceFileLoader) and (text := use(os.fsdecode(loader.path))) is not None:
+    if isinstance(loader, SourceFileLoader) and (text := use(loader.path)) is not None:
         _replace_text(loader, text)
 
 
