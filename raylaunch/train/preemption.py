@@ -5,13 +5,14 @@ None, and keeps training until the node dies. raylaunch moves a run earlier, as 
 So a later call of `get_preemption_info` or `report` ends the ranks, after the program has reported that checkpoint.
 
 A program may save only once for a preemption, or may end itself afterwards. It therefore doesn't see the other notices,
-such as those for growth. These notices end the ranks at their next call, and the next generation continues from the
-latest checkpoint, as under Ray Train.
+such as those for growth. These notices end the ranks at one of their next calls, and the next generation continues from
+the latest checkpoint, as under Ray Train.
 """
 
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
@@ -20,6 +21,10 @@ import ray.train
 
 from raylaunch import client
 from raylaunch.context import Notice
+
+#: Without a checkpoint, the ranks exit at their first call that comes this many seconds after they saw the notice.
+#: A program that asks at the end of an epoch, and saves right afterwards, then doesn't lose that epoch.
+PATIENCE_SECONDS = 2.0
 
 
 class RankNotice(NamedTuple):
@@ -41,6 +46,7 @@ class Preemptions:
         #: The latest result of `get_preemption_info`, and whether the program has reported a checkpoint after a result.
         self._info: Any = None
         self._has_saved = False
+        self._exit_due_at = math.inf
 
     def begin_generation(self, nodes: Sequence[str], *, restart_count: int) -> None:
         """Raise Ray Train's `PreemptionError` if too many generations have ended with a preemption."""
@@ -56,18 +62,26 @@ class Preemptions:
         self._restart_count = restart_count
         self._info = None
         self._has_saved = False
+        self._exit_due_at = math.inf
 
     def answer(self, notices: Sequence[RankNotice]) -> tuple[Any, bool]:
         """Return the result of `get_preemption_info`, and whether the ranks exit, given the notice of each rank."""
         info = self._find_preemption(notices)
         self._info = info or self._info
-        return self._info, _all_may_exit(notices) and (self._has_saved or info is None)
+        return self._info, _all_may_exit(notices) and self._is_exit_due(is_preempted=info is not None)
 
     def record_report(self, notices: Sequence[RankNotice], *, has_checkpoint: bool) -> bool:
         """Record a call of `report`, and return whether the ranks exit afterwards."""
         if has_checkpoint:
             self._has_saved = self._info is not None
-        return _all_may_exit(notices) and (has_checkpoint or self._has_saved or self._find_preemption(notices) is None)
+        if not _all_may_exit(notices):
+            return False
+        return has_checkpoint or self._is_exit_due(is_preempted=self._find_preemption(notices) is not None)
+
+    def _is_exit_due(self, *, is_preempted: bool) -> bool:
+        """Return whether ranks that have been asked to exit should do so without a further checkpoint."""
+        self._exit_due_at = min(self._exit_due_at, time.monotonic() + PATIENCE_SECONDS)
+        return self._has_saved or (not is_preempted and time.monotonic() >= self._exit_due_at)
 
     def _find_preemption(self, notices: Sequence[RankNotice]) -> Any:
         """Return a `PreemptionInfo` if the run is about to lose a node with ranks, and otherwise None."""

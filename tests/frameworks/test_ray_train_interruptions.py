@@ -184,6 +184,17 @@ def test_a_program_that_stops_asking_after_its_save_shrinks_and_grows(changing_n
     assert listed_steps(future.result()) == [1]
 
 
+@pytest.mark.nightly
+def test_growth_lets_a_program_save_the_epoch_after_which_it_asks(two_nodes):
+    from raylaunch.train.preemption import Preemptions, RankNotice
+
+    notices = [RankNotice(notice=raylaunch.Notice(number=1, reason="", deadline=None, should_exit=True))]
+    preemptions = Preemptions(limit=-1)
+    preemptions.begin_generation([two_nodes.nodes[0].node_id], restart_count=0)
+    assert preemptions.answer(notices) == (None, False)
+    assert preemptions.record_report(notices, has_checkpoint=True)
+
+
 def test_a_sigterm_preempts_all_nodes_and_the_ranks_exit_after_their_checkpoint():
     from raylaunch.train.preemption import Preemptions, RankNotice
 
