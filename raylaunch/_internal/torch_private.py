@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import json
 import os
 import sys
@@ -72,6 +73,50 @@ def _allocate_key_prefix(store: Store, rank: int, world_size: int) -> str:
     if group_number == 1 and world_size == first_world_size:
         return ""
     return f"raylaunch/group/{world_size}/{group_number}"
+
+
+def profile_all_threads() -> Any:
+    """Return the `experimental_config` with which a profiler belongs to the process, and not to its thread."""
+    return sys.modules["torch.profiler"]._ExperimentalConfig(profile_all_threads=True)
+
+
+def stop_recording_in_thread() -> None:
+    """Hide this thread's operations from profilers. This takes no lock, so a forked process may call it."""
+    sys.modules["torch.autograd"]._enable_record_function(False)
+
+
+def profiler_ranges() -> dict[Any, Any]:
+    """Return each `record_function` that has been entered and still exists, with the handle of its latest range."""
+    kind = sys.modules["torch.autograd.profiler"].record_function
+    instances = [item for item in gc.get_referrers(kind) if issubclass(type(item), kind)]
+    return {item: item.record for item in instances if getattr(item, "record", None) is not None}
+
+
+def is_profiler_in_use() -> bool:
+    """Return whether any thread has a profiler that is recording or warming up."""
+    profiler = sys.modules["torch.autograd.profiler"]
+    # No flag shows the warm-up of a schedule (torch 2.13). Each instance refers to its class.
+    instances = [item for item in gc.get_referrers(profiler.profile) if issubclass(type(item), profiler.profile)]
+    is_unfinished = any(getattr(item, "entered", False) and item.kineto_results is None for item in instances)
+    return bool(profiler._is_profiler_enabled or is_unfinished)
+
+
+@contextlib.contextmanager
+def before_profiler_starts(callback: Callable[[], None]) -> Iterator[None]:
+    """Call `callback` before any profiler begins to warm up or to record during the block (ADR 22)."""
+    namespace = vars(sys.modules["torch.autograd.profiler"])
+    # `emit_nvtx` and `emit_itt` call only the second function.
+    originals = {name: namespace[name] for name in ("_prepare_profiler", "_run_on_profiler_start")}
+
+    def call_after_callback(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        callback()
+        return original(*args, **kwargs)
+
+    namespace.update({name: functools.partial(call_after_callback, original) for name, original in originals.items()})
+    try:
+        yield
+    finally:
+        namespace.update(originals)
 
 
 def hidden_from_dynamo(callback: Callable[[Any], None]) -> Callable[..., None]:

@@ -322,7 +322,7 @@ class Session:
         return RankNotice(notice=Client().peek_notice(), is_terminating=Client().is_terminating())
 
     def _exit(self) -> None:
-        """End the rank after its uploads, unless a loop such as that of State is going to save and exit."""
+        """End the rank after its uploads, unless a loop such as State's is going to save and exit."""
         if not Client().has_saving_loop():
             self._wait_for_reports()
             self._context.poll_notice()  # This tells the run that the training is incomplete.

@@ -97,7 +97,7 @@ def train_with_state(parallelism: str, *, steps: int, path: Path | None = None, 
     }
 
 
-def train_until(stop_file: Path) -> dict:
+def train_until(stop_file: Path, *, slow_rank: int | None = None) -> dict:
     """Train until the file exists. Rank 0 reports the first step of each generation."""
     import ray
     import torch
@@ -113,7 +113,7 @@ def train_until(stop_file: Path) -> dict:
         torch.distributed.all_reduce(should_stop)
         if should_stop.item():
             break
-        time.sleep(0.1)
+        time.sleep(0.3 if context.rank == slow_rank else 0.1)
     return {"actor": ray.get_runtime_context().get_actor_id(), "snapshot_seconds": measure_snapshot()}
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import os
 import shutil
 import sys
 import time
@@ -13,7 +15,7 @@ from tests.gpu import programs
 from tests.gpu.programs import assert_nccl_on_distinct_gpus
 from tests.helpers.command_lines import PRELUDE, CommandLine, said
 from tests.helpers.documentation import readme_program
-from tests.helpers.harness import Run
+from tests.helpers.harness import Run, cli
 from tests.helpers.jobs import JobCluster
 
 STEPS = 8
@@ -97,6 +99,23 @@ def test_a_program_for_ray_train_trains(two_nodes, tmp_path):
 
     assert_nccl_on_distinct_gpus(result["ranks"], world_size=2)
     assert result["gradient"] == 2.0
+
+
+def test_a_profile_finds_the_rank_that_nccl_waits_for(one_node, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    reports = []
+    options = {"args": (tmp_path / "stop",), "kwargs": {"slow_rank": 1}, "on_report": reports.append}
+    run = Run(one_node, programs.train_until, {**options, "num_workers": 2, "use_gpu": True, "spares": 0})
+    run.wait_until(lambda: reports, "the first step")
+    output, errors = cli(one_node, "profile", run.id, "--json").communicate()
+    (tmp_path / "stop").touch()
+
+    assert run.result().restarts == 0
+    if "SIMULATED_GPU_FAULTS" in os.environ:  # Simulated GPUs have no CUPTI.
+        assert "CUPTI" in errors
+    else:
+        assert output, errors
+        assert [rank["rank"] for rank in json.loads(output)["ranks"] if rank["awaited_seconds"]] == [1]
 
 
 def test_actors_survive_a_kill_and_shrink_and_grow(two_nodes, tmp_path, record_property):

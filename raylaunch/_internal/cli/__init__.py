@@ -7,6 +7,7 @@ The *journal* lists every event. Replaying the journal through the coordinator r
     commands.py                         parses the arguments, and calls the subcommand
     clusters.py, runs.py, journals.py   find clusters, runs and journals; implement `stop` and `replay`
     status.py, logs.py, stacks.py       implement the subcommands of the same names
+    profile.py                          traces a few steps of a live run, with `plugins/profile`
     node_errors.py                      explains why a subcommand's task has failed on a node
     report/                             turns a run's journal into the HTML report
     doctor.py, node_probe.py            check whether a cluster is ready for runs

@@ -43,6 +43,7 @@ def run_subcommand(arguments: Sequence[str]) -> int:
         _add_stop,
         _add_logs,
         _add_stacks,
+        _add_profile,
         _add_report,
         _add_replay,
         _add_doctor,
@@ -177,6 +178,32 @@ def _stacks(args: argparse.Namespace) -> int:
     from raylaunch._internal.cli.stacks import collect_stacks
 
     _print(collect_stacks(args.run, as_json=args.json))
+    return 0
+
+
+def _add_profile(commands: Any) -> None:
+    profile = commands.add_parser(
+        "profile",
+        help="show why a live run is slow, and which rank the others wait for",
+        description="Traces a few steps of all ranks with torch.profiler, and prints how long each rank waits in "
+        "collectives and in its loader. Saves the traces of up to 8 ranks in a new directory. Works on every node of "
+        "the cluster. On GPUs, the command is experimental: it has never run on a real GPU, and NVIDIA's CUPTI can "
+        "leave the training slower until its next restart. Exit code: 0, or 2 if the run can't be traced.",
+    )
+    profile.add_argument("run", metavar="RUN", nargs="?", help="the run's id; optional if there is only one run")
+    profile.add_argument("--steps", type=int, default=10, metavar="N", help="how many steps to trace; default: 10")
+    profile.add_argument("--json", action="store_true", help="print one JSON object, which has all ranks")
+    profile.set_defaults(handler=_profile)
+
+
+def _profile(args: argparse.Namespace) -> int:
+    from raylaunch._internal.cli.profile import profile_run
+
+    try:
+        _print(profile_run(args.run, steps=args.steps, as_json=args.json, log=_print_stderr))
+    except KeyboardInterrupt:
+        _print_stderr("raylaunch profile: the trace is cancelled, and the run continues")
+        raise
     return 0
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import ray
@@ -19,8 +18,7 @@ from raylaunch._internal.cli.runs import RunFinder
 from raylaunch._internal.core.coordinator.actor import Status
 from raylaunch._internal.core.coordinator.root_cause import format_ranks
 from raylaunch._internal.core.protocol.commands import Process
-from raylaunch._internal.core.protocol.exit_record import exit_record_path, recorded_sessions
-from raylaunch._internal.core.system.linux import open_files, start_time
+from raylaunch._internal.core.protocol.exit_record import locate_ranks
 from raylaunch._internal.plugins.hangs.messages import Inspection, inspect_rank
 
 #: Timeout for a node's answer. Ray may have to start a process there.
@@ -89,19 +87,4 @@ def _ask_nodes(workers_by_node: dict[str, dict[int, Process]]) -> dict[int, Insp
 
 def stacks_here(workers: dict[int, Process]) -> dict[int, Inspection | None]:
     """Inspect the ranks of these workers. This function runs as a Ray task on the workers' node."""
-    return {rank: inspect_rank(pid, exit_record) for rank, (pid, exit_record) in _locate_ranks(workers).items()}
-
-
-def _locate_ranks(workers: dict[int, Process]) -> dict[int, tuple[int, Path]]:
-    """Return the pid and the exit record of each rank. The record is located among the worker's open files."""
-    results: dict[int, tuple[int, Path]] = {}
-    for rank, worker in workers.items():
-        for path in map(Path, open_files(worker.pid)):
-            if path == exit_record_path(str(path.parent), worker):
-                # A script runs in its own Unix session, which is listed in the worker's exit record. So the rank
-                # is the newest listed leader that is still alive. If there is none, the worker itself is inspected.
-                leaders = recorded_sessions(str(path.parent), worker)
-                live_leaders = [leader for leader in leaders if start_time(leader.pid) == leader.started]
-                process = live_leaders[-1] if live_leaders else worker
-                results[rank] = (process.pid, path)
-    return results
+    return {rank: inspect_rank(pid, exit_record) for rank, (pid, exit_record) in locate_ranks(workers).items()}

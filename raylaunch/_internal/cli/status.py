@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from raylaunch._internal.core.coordinator.root_cause import format_ranks
 from raylaunch._internal.costs import Saved
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, NodeRanks, RunStatus
-from raylaunch._internal.text import duration, plural, shorten
+from raylaunch._internal.text import align_columns, duration, plural, shorten
 from raylaunch.errors import printable, short_id
 
 #: How many ended runs the list of runs shows.
@@ -46,8 +46,7 @@ def format_table(runs: Sequence[RunStatus], now: float) -> str:
                 last_event(run, now),
             )
         )
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ["  ".join([cell.ljust(width) for cell, width in zip(row, widths, strict=True)]) for row in rows]
+    lines = align_columns(rows)
     if len(ended) > MAX_ENDED_RUNS:
         lines.append(f"{len(ended) - MAX_ENDED_RUNS} more have ended: raylaunch status --json")
     return "\n".join(map(_truncate, lines))

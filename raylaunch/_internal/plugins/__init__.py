@@ -22,6 +22,7 @@ PLUGINS: tuple[str, ...] = (
     "hangs",
     "health_check",
     "kept_sources",
+    "profile",
     "ray_data",
     "reports",
     "snapshots",

@@ -32,7 +32,7 @@ from typing import NoReturn
 
 from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.protocol.commands import Process
-from raylaunch._internal.core.system.linux import start_time
+from raylaunch._internal.core.system.linux import open_files, start_time
 from raylaunch.errors import Ending, EndKind
 
 #: faulthandler's names for the signals that it handles (Python 3.10 to 3.13).
@@ -180,6 +180,21 @@ def recorded_sessions(directory: str, worker: Process) -> list[Process]:
     text = _read_text(directory, worker)
     matches = re.findall(r"raylaunch: session (\d+) (\d+)", text)
     return [Process(pid=int(pid), started=int(started)) for pid, started in matches]
+
+
+def locate_ranks(workers: dict[int, Process]) -> dict[int, tuple[int, Path]]:
+    """Return the pid and the exit record of each rank. The record is located among the worker's open files."""
+    results: dict[int, tuple[int, Path]] = {}
+    for rank, worker in workers.items():
+        for path in map(Path, open_files(worker.pid)):
+            if path == exit_record_path(str(path.parent), worker):
+                # A script runs in its own Unix session, which is listed in the worker's exit record. So the rank
+                # is the newest listed leader that is still alive. If there is none, the rank is the worker itself.
+                leaders = recorded_sessions(str(path.parent), worker)
+                live_leaders = [leader for leader in leaders if start_time(leader.pid) == leader.started]
+                process = live_leaders[-1] if live_leaders else worker
+                results[rank] = (process.pid, path)
+    return results
 
 
 def write_exit_record(directory: str, process: Process, reason: str) -> None:

@@ -1,0 +1,37 @@
+"""The messages between a rank and `node.py`. Each message is a JSON array in one packet of a Unix socket."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+MAX_MESSAGE_BYTES = 8192
+#: The name of the event that marks the boundary between two steps in a trace.
+STEP_MARKER = "raylaunch: step boundary"
+
+
+class Request(NamedTuple):
+    """Asks a rank to start the profiler at `first_step`, and to trace one step of warm-up and then `steps` steps."""
+
+    first_step: int
+    steps: int
+    #: The file for the trace.
+    path: str
+
+
+class Reply(NamedTuple):
+    """How far a rank has come."""
+
+    traced_steps: int = 0
+    has_written_trace: bool = False
+    #: Why the rank has given up, as a clause whose subject may be "the program".
+    error: str = ""
+
+
+def socket_path(exit_record: Path) -> Path:
+    return exit_record.with_suffix(".profile")
+
+
+def step_number(*, optimizer_steps: int, reported_step: int) -> int:
+    """Return the number by which the ranks agree on a step. Optimizers count, because programs may report epochs."""
+    return optimizer_steps or max(0, reported_step)

@@ -1,0 +1,136 @@
+"""The part of `raylaunch profile` that runs on each node, usually as a Ray actor. No method waits for a rank."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import gzip
+import json
+import socket
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from raylaunch._internal.core.protocol.commands import Process
+from raylaunch._internal.core.protocol.control_page import control_page_path, read_steps
+from raylaunch._internal.core.protocol.exit_record import locate_ranks
+from raylaunch._internal.core.system.linux import short_path
+from raylaunch._internal.plugins.profile.analysis import MissingKernelsError, StepTimes, measure_steps
+from raylaunch._internal.plugins.profile.messages import MAX_MESSAGE_BYTES, Reply, Request, socket_path, step_number
+
+RANK_HAS_ENDED = "the process has ended, so the run has failed, stopped or restarted. See `raylaunch status`"
+
+
+@dataclass(kw_only=True)
+class RankProgress:
+    """The state of a rank's training and of its trace."""
+
+    step: int = 0
+    #: The rank's average time for a step.
+    step_seconds: float = 0.0
+    reply: Reply = Reply()  # noqa: RUF009 - a tuple
+    #: The result, once the trace has been read.
+    times: list[StepTimes] | None = None
+
+
+class NodeProfiler:
+    """Requests and reads the traces of a node's ranks. `workers` has the process of each rank's worker."""
+
+    def __init__(self, workers: dict[int, Process]) -> None:
+        located = locate_ranks(workers)
+        self._ranks = {rank: _RankLink(exit_record) for rank, (_, exit_record) in located.items()}
+        self._missing_ranks = workers.keys() - located.keys()
+
+    def request(self, first_steps: Mapping[int, int], steps: int) -> None:
+        for rank, link in self._ranks.items():
+            link.request(first_step=first_steps[rank], steps=steps)
+
+    def poll(self) -> dict[int, RankProgress]:
+        missing = dict.fromkeys(self._missing_ranks, RankProgress(reply=Reply(error=RANK_HAS_ENDED)))
+        return missing | {rank: link.poll() for rank, link in self._ranks.items()}
+
+    def compressed_trace(self, rank: int) -> bytes:
+        return self._ranks[rank].compressed_trace
+
+    def close(self) -> None:
+        """Cancel the unfinished traces, and delete all files."""
+        for link in self._ranks.values():
+            link.cleanup.close()
+
+
+class _RankLink:
+    def __init__(self, exit_record: Path) -> None:
+        self._exit_record = exit_record
+        self._progress = RankProgress()
+        self._request: Request | None = None
+        self._listener: socket.socket | None = None
+        self._connection: socket.socket | None = None
+        self.compressed_trace = b""
+        self.cleanup = contextlib.ExitStack()
+
+    def request(self, *, first_step: int, steps: int) -> None:
+        """Offer the rank a socket, unless another command is tracing the rank."""
+        try:
+            fcntl.flock(self.cleanup.enter_context(self._exit_record.open("rb")), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            self._progress.reply = Reply(error="another `raylaunch profile` is active. Try again when it has finished")
+            return
+
+        path = socket_path(self._exit_record)
+        trace_path = self._exit_record.with_suffix(".trace")
+        self._request = Request(first_step=first_step, steps=steps, path=str(trace_path))
+        for file in (path, trace_path, f"{trace_path}.tmp"):  # The profiler first writes to the last of these files.
+            self.cleanup.callback(Path(file).unlink, missing_ok=True)
+
+        self._listener = self.cleanup.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
+        self._listener.setblocking(False)
+        path.unlink(missing_ok=True)
+        with short_path(path) as address:
+            self._listener.bind(address)
+        self._listener.listen()
+
+    def poll(self) -> RankProgress:
+        progress = self._progress
+        if progress.times is not None:
+            return progress
+        steps = read_steps(control_page_path(self._exit_record))
+        progress.step = step_number(optimizer_steps=steps.optimizer_steps, reported_step=steps.reached)
+        steps_taken = steps.optimizer_steps or steps.reached - steps.loaded
+        progress.step_seconds = (steps.last_at - steps.first_step_at) / max(1, steps_taken - 1)
+
+        try:
+            self._receive_replies()
+        except BlockingIOError:
+            if not self._exit_record.exists():
+                progress.reply = Reply(error=RANK_HAS_ENDED)
+        except ConnectionError:
+            progress.reply = Reply(error=RANK_HAS_ENDED)
+        if progress.reply.has_written_trace:
+            self._read_trace()
+        return progress
+
+    def _receive_replies(self) -> None:
+        """Read the rank's replies up to the last one. Raise `BlockingIOError` if that reply hasn't arrived yet."""
+        if self._listener is None:
+            return
+        if self._connection is None:
+            self._connection = self.cleanup.enter_context(self._listener.accept()[0])
+            socket_path(self._exit_record).unlink(missing_ok=True)
+            self._connection.send(json.dumps(self._request).encode())
+        while not (self._progress.reply.error or self._progress.reply.has_written_trace):
+            message = self._connection.recv(MAX_MESSAGE_BYTES, socket.MSG_DONTWAIT)
+            self._progress.reply = Reply(*json.loads(message)) if message else Reply(error=RANK_HAS_ENDED)
+
+    def _read_trace(self) -> None:
+        assert self._request is not None
+        path = Path(self._request.path)
+        try:
+            data = path.read_bytes()
+            self._progress.times = measure_steps(json.loads(data.decode(errors="replace"), strict=False))
+            self.compressed_trace = gzip.compress(data, compresslevel=1)
+        except MissingKernelsError as missing:
+            self._progress.reply = Reply(error=str(missing))
+        except (OSError, ValueError):  # The profiler only logs its errors (torch 2.13).
+            error = f"the trace couldn't be written to {path.parent}. If the disk is full, free space or lower --steps"
+            self._progress.reply = Reply(error=error)
+        path.unlink(missing_ok=True)

@@ -1,0 +1,190 @@
+"""Runs `torch.profiler` in a rank for one request.
+
+The training thread starts and stops the profiler at a step's boundary. Three dangers shape the rest (torch 2.13):
+
+- A second profiler crashes the process. So a trace ends as soon as the program starts a profiler of its own.
+- Stopping frees the profiler's events. If the profiler belongs to one thread, an operation that ends later, such as an
+  asynchronous collective, still writes to its freed event. A profiler for all threads does that only while the next
+  such profiler is running. So no trace begins while a `record_function` of an earlier trace is open.
+- The next boundary may be an hour away, as during an evaluation, and the events would fill the memory. The command then
+  closes the socket, and a thread that waits for this moment pauses the recording.
+"""
+
+from __future__ import annotations
+
+import _thread
+import atexit
+import contextlib
+import json
+import os
+import socket
+import threading
+import time
+import warnings
+import weakref
+from collections.abc import Mapping
+from pathlib import Path
+
+import torch
+from torch.profiler import ProfilerActivity, profile, record_function
+
+from raylaunch._internal import torch_private
+from raylaunch._internal.core.protocol.control_page import control_page_path
+from raylaunch._internal.core.rank.current import step_loop
+from raylaunch._internal.core.system.linux import short_path
+from raylaunch._internal.plugins.profile.messages import (
+    MAX_MESSAGE_BYTES,
+    STEP_MARKER,
+    Reply,
+    Request,
+    socket_path,
+    step_number,
+)
+
+#: How long the other threads get to notice that the recording has paused, in seconds.
+SETTLE_SECONDS = 0.05
+_OWN_PROFILER = "the program runs a profiler of its own, and torch allows only one. Try again when that has finished"
+_OPEN_RANGE = (
+    "a `record_function` may still be open since the last trace. Try again when its block has ended,"
+    " or its function has run again"
+)
+
+#: The instances of `record_function` that may have been open at the end of a trace, with their ranges' handles.
+_unfinished_ranges: weakref.WeakKeyDictionary[record_function, object] = weakref.WeakKeyDictionary()
+
+
+class Trace:
+    """One request, from the connection to the written file. Only the constructor raises exceptions."""
+
+    def __init__(self, exit_record: Path) -> None:
+        self.has_ended = False
+        self._page = step_loop(control_page_path(exit_record)).page
+        self._request: Request | None = None
+        self._profiler: profile | None = None
+        self._last_step = self._current_step()
+        self._marker_count = 0
+        self._is_paused = False
+        self._lock = threading.RLock()
+        #: Undoes the changes to the process.
+        self._undo = contextlib.ExitStack()
+
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
+            with short_path(socket_path(exit_record)) as address:
+                connection.connect(address)
+            self._connection = connection.dup()
+        self._connection.settimeout(None)  # The program may have set a default timeout.
+        os.register_at_fork(after_in_child=self._abandon)
+        # A `threading.Thread` would block programs that join every thread in `threading.enumerate()`.
+        _thread.start_new_thread(self._listen, ())
+
+    def after_step(self) -> None:
+        """Start the profiler, mark a boundary, or write the trace."""
+        step = self._current_step()
+        is_boundary = step != self._last_step  # With several optimizers, this method is called several times in a step.
+        self._last_step = step
+        # The profiler waits for the GPU, which is forbidden while a CUDA graph is captured.
+        is_capturing = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+        if not is_boundary or is_capturing:
+            return
+        with self._lock:
+            try:
+                if self._is_paused:
+                    self._end()
+                elif self._request is not None and self._profiler is not None:
+                    self._mark_boundary(self._request, self._profiler)
+                elif self._request is not None and step >= self._request.first_step:
+                    self._start()
+            except Exception as error:
+                self._end(error=f"the profiler has raised {type(error).__name__}: {str(error)[:500]}")
+
+    def _current_step(self) -> int:
+        return step_number(optimizer_steps=self._page.optimizer_steps, reported_step=self._page.reached - 1)
+
+    def _start(self) -> None:
+        if torch_private.is_profiler_in_use():
+            self._end(error=_OWN_PROFILER)
+            return
+
+        earlier_ranges = weakref.WeakKeyDictionary(torch_private.profiler_ranges())
+        if any(earlier_ranges.get(block) is handle for block, handle in _unfinished_ranges.items()):
+            self._end(error=_OPEN_RANGE)
+            return
+
+        activities = [ProfilerActivity.CPU]
+        if torch.cuda.is_initialized():
+            activities.append(ProfilerActivity.CUDA)
+        profiler = profile(activities=activities, experimental_config=torch_private.profile_all_threads())
+        with warnings.catch_warnings():  # The program may have turned the profiler's warnings into errors.
+            warnings.simplefilter("ignore")
+            profiler.start()
+        self._profiler = profiler
+        self._undo.callback(_note_unfinished_ranges, earlier_ranges)
+        self._undo.callback(profiler.stop)
+        self._undo.callback(self._pause)
+        self._undo.enter_context(torch_private.before_profiler_starts(lambda: self._end(error=_OWN_PROFILER)))
+        atexit.register(self._end, error="the program has ended, or is about to restart")
+        self._undo.callback(atexit.unregister, self._end)
+
+    def _mark_boundary(self, request: Request, profiler: profile) -> None:
+        """Mark the end of a step. The first step isn't counted, because the ranks start their profilers during it."""
+        with record_function(STEP_MARKER):
+            traced_steps = self._marker_count
+        self._marker_count += 1
+        self._send(Reply(traced_steps=traced_steps))
+        if traced_steps == request.steps:
+            self._undo.close()
+            profiler.export_chrome_trace(request.path)
+            if not self._send(Reply(traced_steps=traced_steps, has_written_trace=True)):
+                Path(request.path).unlink(missing_ok=True)
+            self._end()
+
+    def _send(self, reply: Reply) -> bool:
+        with contextlib.suppress(OSError):  # The command has ended.
+            self._connection.send(json.dumps(reply).encode(), socket.MSG_NOSIGNAL | socket.MSG_DONTWAIT)
+            return True
+        return False
+
+    def _pause(self) -> None:
+        """Record no further operations, so that no thread adds an event while the profiler stops."""
+        with self._lock:
+            if self._profiler is not None and not self._is_paused:
+                self._profiler.toggle_collection_dynamic(False, [ProfilerActivity.CPU])
+                time.sleep(SETTLE_SECONDS)
+            self._is_paused = True
+
+    def _end(self, *, error: str = "") -> None:
+        """Stop the profiler if it is running, and release its events."""
+        if self.has_ended:
+            return
+        with self._lock:
+            with contextlib.suppress(Exception):
+                self._undo.close()
+            self._profiler = None
+            self.has_ended = True
+            if error:
+                self._send(Reply(error=error))
+            with contextlib.suppress(OSError):
+                self._connection.shutdown(socket.SHUT_RDWR)
+
+    def _listen(self) -> None:
+        """Receive the request, and pause the recording when the socket is closed. This method has its own thread."""
+        with self._connection:
+            with contextlib.suppress(OSError, ValueError):
+                self._request = Request(*json.loads(self._connection.recv(MAX_MESSAGE_BYTES)))
+                self._connection.recv(1)
+            self._pause()
+
+    def _abandon(self) -> None:
+        """Keep a forked process, such as a loader's worker, from recording events for the rest of its life."""
+        if self._profiler is not None and not self.has_ended:
+            self._undo.pop_all()
+            self._connection.close()
+            torch_private.stop_recording_in_thread()
+        self.has_ended = True
+
+
+def _note_unfinished_ranges(earlier_ranges: Mapping[record_function, object]) -> None:
+    """Note the ranges that began during a trace. A range has ended if its object is freed or entered again."""
+    for block, handle in torch_private.profiler_ranges().items():
+        if earlier_ranges.get(block) is not handle:
+            _unfinished_ranges[block] = handle

@@ -1,0 +1,27 @@
+"""A trace doesn't harm its rank. These tests use torch's real profiler, but no cluster."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.matrix
+
+SCRIPT = Path(__file__).with_name("traced_rank.py")
+CASES = re.findall(r"^def (case_\w+)", SCRIPT.read_text(), re.MULTILINE)
+
+
+@pytest.fixture(scope="module")
+def errors(tmp_path_factory):
+    command = [sys.executable, SCRIPT, tmp_path_factory.mktemp("agent"), *CASES]
+    return json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_the_script(errors, case):
+    assert errors[case] is None, errors[case]

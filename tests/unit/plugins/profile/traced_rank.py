@@ -1,0 +1,206 @@
+"""A rank that has itself traced in several situations, without Ray. Prints each case's error, or null.
+
+The cases run in one process, one after the other, so each case also shows that the earlier cases have left no trace.
+"""
+
+import contextlib
+import gzip
+import json
+import multiprocessing
+import os
+import random
+import resource
+import signal
+import sys
+import threading
+import traceback
+
+import psutil
+import torch
+from torch._dynamo.utils import counters
+from torch.profiler import profile, record_function, schedule
+
+from raylaunch._internal.core.protocol.exit_record import ExitRecord
+from raylaunch._internal.core.rank.rank_setup import publish_progress
+from raylaunch._internal.core.system.linux import own_process
+from raylaunch._internal.plugins.profile import rank
+from raylaunch._internal.plugins.profile.node import NodeProfiler
+
+STEPS = 4
+record = ExitRecord(sys.argv[1])
+publish_progress(record.path, [rank.hooks()])
+weight = torch.nn.Parameter(torch.ones(1))
+optimizer = torch.optim.SGD([weight], lr=0.1)
+
+
+@record_function("a decorated step")
+def step():
+    weight.sum().backward()
+    optimizer.step()
+
+
+def is_recording():
+    return torch.autograd.profiler._is_profiler_enabled
+
+
+def request(steps=STEPS):
+    node = NodeProfiler({0: own_process()})
+    node.request({0: 0}, steps)
+    return contextlib.closing(node)
+
+
+def train_until_result(node, step=step):
+    while (progress := node.poll()[0]).times is None and not progress.reply.error:
+        step()
+    return progress
+
+
+def train_until_recording(node):
+    while not is_recording():
+        assert not node.poll()[0].reply.error
+        step()
+
+
+def case_a_step_with_two_optimizers_counts_once():
+    second = torch.optim.SGD([weight], lr=0.1)
+    with request() as node:
+        assert len(train_until_result(node, lambda: (step(), second.step())).times) == STEPS
+        events = json.loads(gzip.decompress(node.compressed_trace(0)))["traceEvents"]
+    assert len([event for event in events if event.get("name") == "SumBackward0"]) == 1 + STEPS
+    assert not is_recording()
+    assert set(os.listdir(sys.argv[1])) == {record.path.name, record.path.with_suffix(".steps").name}
+
+
+def case_the_weights_stay_identical_and_nothing_recompiles():
+    forward = torch.compile(lambda x, w: torch.nn.functional.dropout(x * w).sin().sum(), backend="aot_eager")
+
+    def compiled_step():
+        forward(torch.rand(8) + random.random(), weight).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        weights.append(weight.item())
+
+    def reset():
+        torch.manual_seed(0)
+        random.seed(0)
+        weight.data.fill_(1)
+        optimizer.zero_grad()
+        return []
+
+    weights = []
+    compiled_step()
+    compiled_frames = dict(counters["frames"])
+    traced = weights = reset()
+    with request() as node:
+        assert train_until_result(node, compiled_step).times
+    weights = reset()
+    for _ in traced:
+        compiled_step()
+    assert weights == traced
+    assert counters["frames"] == compiled_frames
+
+
+def case_a_profiler_of_the_program_is_left_alone():
+    for options in ({}, {"schedule": schedule(wait=0, warmup=1, active=1)}):
+        with profile(**options) as own, request() as node:
+            assert "profiler" in train_until_result(node).reply.error
+            own.step()
+            step()
+        assert "aten::sum" in [event.name for event in own.events()]
+
+
+def profile_a_sum(names):
+    with profile() as own:
+        torch.ones(1).sum()
+    names += [event.name for event in own.events()]
+
+
+def case_a_profiler_that_starts_during_the_trace_takes_over():
+    for in_thread in (False, True):
+        names = []
+        with request(steps=10**9) as node:
+            train_until_recording(node)
+            if in_thread:
+                thread = threading.Thread(target=profile_a_sum, args=(names,))
+                thread.start()
+                thread.join()
+            else:
+                profile_a_sum(names)
+            assert "profiler" in node.poll()[0].reply.error
+        assert "aten::sum" in names
+        assert not is_recording()
+
+
+def grows():
+    """Return whether operations use up memory."""
+    before = psutil.Process().memory_info().rss
+    for _ in range(200_000):
+        weight.data.add(1)
+    return psutil.Process().memory_info().rss - before > 10**7
+
+
+def case_a_cancelled_trace_takes_no_more_memory_and_ends_with_the_next_step():
+    with request() as node:
+        train_until_recording(node)
+        assert grows()
+    assert not grows()
+    step()
+    assert not is_recording()
+
+
+def case_a_range_that_outlasts_a_trace_does_not_write_to_freed_memory():
+    """Each tensor may have got the memory of the trace's events."""
+    for _ in range(2):
+        with request() as first:
+            train_until_recording(first)
+            with record_function("an epoch"):
+                assert train_until_result(first).times
+                first.close()
+                tensors = [torch.zeros(size, dtype=torch.uint8) for size in range(1000, 200_000, 1000)]
+                with request() as second:
+                    assert "record_function" in train_until_result(second).reply.error
+                own = profile()
+                own.start()
+            own.stop()
+        assert not any(tensor.any() for tensor in tensors)
+
+
+def case_a_second_command_is_refused():
+    with request() as first, request() as second:
+        assert "another" in second.poll()[0].reply.error
+        assert train_until_result(first).times
+
+
+def case_a_full_disk_costs_only_the_trace():
+    signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (1000, limits[1]))
+    with request() as node:
+        error = train_until_result(node).reply.error
+    resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert "disk" in error
+    assert len(os.listdir(sys.argv[1])) == 2
+
+
+def case_a_forked_worker_records_nothing():
+    with request() as node:
+        train_until_recording(node)
+        child = multiprocessing.get_context("fork").Process(target=lambda: sys.exit(grows()))
+        child.start()
+        child.join()
+        assert child.exitcode == 0
+        assert train_until_result(node).times
+
+
+if __name__ == "__main__":
+    errors = {}
+    for name in sys.argv[2:]:
+        try:
+            step()  # A decorator's range counts as open until its function is called again.
+            errors[name] = globals()[name]()
+        except Exception:
+            errors[name] = traceback.format_exc()
+    print(json.dumps(errors))
+    # The program ends in the middle of a trace.
+    last_node = request().thing
+    train_until_recording(last_node)
