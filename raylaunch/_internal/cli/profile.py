@@ -226,7 +226,7 @@ def conclude(profiles: Sequence[RankProfile], node_names: Mapping[int, str]) -> 
         if len(loading) == len(profiles):
             sentences.append(f"All ranks wait for their loaders, for about {delay} per step.")
         else:
-            sentences.append(f"On average, the loader takes about {delay} per step on {describe(loading)}.")
+            sentences.append(f"The loader is slow in some steps on {describe(loading)}. It takes {delay} on average.")
     return " ".join(sentences) or "Nothing stands out: no rank is late in most steps, and no loader is slow."
 
 
