@@ -1,6 +1,6 @@
 """Simulates the time that a training run loses to saves and failures: `python -m benchmarks.lost_time`.
 
-The simulation compares fixed intervals with the real functions of `raylaunch.state.pacing`. All durations are
+The simulation compares fixed intervals with the real functions of `raylaunch.state._pacing`. All durations are
 assumptions, in seconds. docs/explanation/performance.md explains the assumptions, and README.md has the results.
 """
 
@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from raylaunch.state.pacing import SAVE_INTERVAL_SECONDS, fallback_interval, pause_after_mirror, snapshot_interval
+from raylaunch.state._pacing import SAVE_INTERVAL_SECONDS, fallback_interval, pause_after_mirror, snapshot_interval
 
 #: The default of State's `overhead`.
 OVERHEAD = 0.03

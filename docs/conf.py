@@ -34,7 +34,7 @@ autodoc_mock_imports = [
     "lightning",
     "ray.data",
     "ray.train",
-    "raylaunch.train.ray_train_private",
+    "raylaunch.train._ray_train_private",
 ]
 html_theme = "furo"
 html_title = f"raylaunch {release}"

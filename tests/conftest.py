@@ -84,7 +84,7 @@ def empty_machine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatc
 @pytest.fixture(scope="session")
 def clusters() -> Iterator[Any]:
     """Keep a module's cluster for the next module, if it fits and is unchanged: a start takes 4 s or more."""
-    from raylaunch.testing.cluster import ClusterCache
+    from raylaunch.testing._cluster import ClusterCache
 
     cache = ClusterCache()
     yield cache

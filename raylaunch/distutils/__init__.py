@@ -16,7 +16,7 @@ Example:
             print(loss)
 """
 
-from raylaunch.distutils.group import (
+from raylaunch.distutils._group import (
     CURRENT_DEVICE_STR,
     assign_device_for_local_rank,
     get_device_for_local_rank,
@@ -26,15 +26,15 @@ from raylaunch.distutils.group import (
     is_master,
     synchronize,
 )
-from raylaunch.distutils.initialization import (
+from raylaunch.distutils._initialization import (
     DISTRIBUTED_PORT,
     cleanup,
     os_environ_get_or_throw,
     setup,
     setup_env_local,
 )
-from raylaunch.distutils.objects import T, all_gather_objects, broadcast_object_list, gather_objects
-from raylaunch.distutils.tensors import all_gather, all_reduce, broadcast
+from raylaunch.distutils._objects import T, all_gather_objects, broadcast_object_list, gather_objects
+from raylaunch.distutils._tensors import all_gather, all_reduce, broadcast
 
 __all__ = [
     "CURRENT_DEVICE_STR",

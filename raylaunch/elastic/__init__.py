@@ -8,19 +8,19 @@
 
 The class is an alternative to `raylaunch.run`, built on the same core. A *launch* is one call of a launcher.
 
-- elastic_launcher.py defines the class, and rank_info.py its properties that describe the current rank.
-- params.py defines and validates the parameters. device_strings.py parses strings such as "cuda:0,2-3".
-- rank_launch.py converts the parameters to the options of a run, and starts the run from the driver.
-- gpu_indices.py makes Ray assign the specific GPUs that a device string names.
-- call.py wraps the user's function in each rank.
-- eager.py runs the function in the calling process instead, for debugging.
+- _elastic_launcher.py defines the class, and _rank_info.py its properties that describe the current rank.
+- _params.py defines and validates the parameters. _device_strings.py parses strings such as "cuda:0,2-3".
+- _rank_launch.py converts the parameters to the options of a run, and starts the run from the driver.
+- _gpu_indices.py makes Ray assign the specific GPUs that a device string names.
+- _call.py wraps the user's function in each rank.
+- _eager.py runs the function in the calling process instead, for debugging.
 
 Importing this package imports neither Ray nor torch.
 """
 
-from raylaunch.elastic.call import DevicesTakenError
-from raylaunch.elastic.elastic_launcher import ElasticLauncher, get_current_launcher
-from raylaunch.elastic.params import Params
-from raylaunch.elastic.rank_info import split_batch
+from raylaunch.elastic._call import DevicesTakenError
+from raylaunch.elastic._elastic_launcher import ElasticLauncher, get_current_launcher
+from raylaunch.elastic._params import Params
+from raylaunch.elastic._rank_info import split_batch
 
 __all__ = ["DevicesTakenError", "ElasticLauncher", "Params", "get_current_launcher", "split_batch"]

@@ -138,7 +138,7 @@ class DataOrder(_Record):
     batches_per_step: int
     shuffle: bool
     seed: int
-    #: Whether a Feistel network shuffles the samples instead of `torch.randperm` (see `data/permutation.py`).
+    #: Whether a Feistel network shuffles the samples instead of `torch.randperm` (see `_data/permutation.py`).
     is_large_shuffle: bool = False
     #: The argument that gives the order: "sampler", "batch_sampler" or None. With a batch sampler, `global_batch_size`
     #: is 1, because the loader counts whole batches.
@@ -151,7 +151,7 @@ class DataOrder(_Record):
 
 @dataclass
 class TrainedRows(_Record):
-    """The rows of a shard's dataset that all ranks have trained in the current epoch. See `data/shards.py`."""
+    """The rows of a shard's dataset that all ranks have trained in the current epoch. See `_data/shards.py`."""
 
     #: The ids as a 64-bit Roaring bitmap in the portable format. Only the value in rank 0's structure counts.
     ids: bytes = b""
@@ -215,7 +215,7 @@ class Structure(_Record):
     generators: dict[str, Any]
     #: The Unix time of the last checkpoint, or of the start of training if there is no checkpoint yet.
     saved_at: float
-    #: The `Position` of the training loop (see `loop.py`).
+    #: The `Position` of the training loop (see `_loop.py`).
     position: Any
     #: The hyperparameters with which the training began, and the initial dtype and shape of each buffer.
     settings: dict[str, Any]
@@ -223,7 +223,7 @@ class Structure(_Record):
     properties: dict[Property, str]
     #: The checksums of the frozen parameters that `skip_frozen` omitted, by key.
     frozen: dict[str, int]
-    #: For a pipeline, the first rank of each stage, by the stage's number (see `entries/stages.py`).
+    #: For a pipeline, the first rank of each stage, by the stage's number (see `_entries/stages.py`).
     stages: dict[str, int] = field(default_factory=dict)
     #: The world size at which the program has computed `settings`, if it is known.
     settings_world_size: int | None = None

@@ -1,12 +1,12 @@
 """Tools for testing that training code survives failures, on a single machine.
 
-- `LocalCluster` (cluster.py) starts a Ray cluster of several nodes, and can kill, pause or drain parts of it. Its
+- `LocalCluster` (_cluster.py) starts a Ray cluster of several nodes, and can kill, pause or drain parts of it. Its
   helper process (the keeper) cleans up even if the test process is killed.
-- `BackgroundRun` (background_run.py) is a run that proceeds in a thread while the test causes failures.
-- `check_resume` (resume.py) checks that a failure doesn't change the result of a training function or script.
-- `pytest_runs.py` and `pytest_rank.py` carry assertions, skips and coverage from the ranks of a run to the test.
+- `BackgroundRun` (_background_run.py) is a run that proceeds in a thread while the test causes failures.
+- `check_resume` (_resume.py) checks that a failure doesn't change the result of a training function or script.
+- `_pytest_runs.py` and `_pytest_rank.py` carry assertions, skips and coverage from the ranks of a run to the test.
 
-raylaunch's pytest plugin (pytest_plugin.py) provides a `LocalCluster` as a fixture:
+raylaunch's pytest plugin (_pytest_plugin.py) provides a `LocalCluster` as a fixture:
 
     def test_survives_a_kill(raylaunch_cluster):
         run = raylaunch_cluster.start_run(train, num_workers=2)
@@ -28,17 +28,17 @@ from raylaunch.errors import require_linux
 if TYPE_CHECKING:
     from raylaunch._internal.core.coordinator.actor import Member, Status
     from raylaunch._internal.core.protocol.commands import Process
-    from raylaunch.testing.background_run import BackgroundRun
-    from raylaunch.testing.cluster import LocalCluster
-    from raylaunch.testing.resume import check_resume
+    from raylaunch.testing._background_run import BackgroundRun
+    from raylaunch.testing._cluster import LocalCluster
+    from raylaunch.testing._resume import check_resume
 
 _MODULES = {
-    "BackgroundRun": "raylaunch.testing.background_run",
-    "LocalCluster": "raylaunch.testing.cluster",
+    "BackgroundRun": "raylaunch.testing._background_run",
+    "LocalCluster": "raylaunch.testing._cluster",
     "Member": "raylaunch._internal.core.coordinator.actor",
     "Process": "raylaunch._internal.core.protocol.commands",
     "Status": "raylaunch._internal.core.coordinator.actor",
-    "check_resume": "raylaunch.testing.resume",
+    "check_resume": "raylaunch.testing._resume",
 }
 __all__ = ["BackgroundRun", "LocalCluster", "Member", "Process", "Status", "check_resume"]
 

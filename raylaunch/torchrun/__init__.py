@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from raylaunch.torchrun.launcher_api import (
+    from raylaunch.torchrun._launcher_api import (
         ChildFailedError,
         LaunchConfig,
         NumaOptions,
@@ -42,6 +42,6 @@ if not TYPE_CHECKING:
     def __getattr__(name: str) -> Any:
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from raylaunch.torchrun import launcher_api
+        from raylaunch.torchrun import _launcher_api
 
-        return getattr(launcher_api, name)
+        return getattr(_launcher_api, name)

@@ -9,12 +9,12 @@ The configurations, `Checkpoint`, `Result`, the errors and the functions in a wo
 only the part that starts and restarts the workers. The other public names of `ray.train.torch` can be imported from
 this package too, so that a line that imports several names keeps working.
 
-    trainer.py             `TorchTrainer.fit`, in the driver (read this module first)
-    settings.py            turns Ray Train's configurations into the options of a run, and refuses the others
-    session.py             answers Ray Train's functions, such as `report`, in each rank
-    controller.py          an actor that keeps the list of checkpoints, and calls the user's callbacks
-    preemption.py          the controller's answers to `get_preemption_info`
-    ray_train_private.py   every use of Ray Train's private API
+    _trainer.py             `TorchTrainer.fit`, in the driver (read this module first)
+    _settings.py            turns Ray Train's configurations into the options of a run, and refuses the others
+    _session.py             answers Ray Train's functions, such as `report`, in each rank
+    _controller.py          an actor that keeps the list of checkpoints, and calls the user's callbacks
+    _preemption.py          the controller's answers to `get_preemption_info`
+    _ray_train_private.py   every use of Ray Train's private API
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ except ImportError as error:
         f" with raylaunch's extra `train`. The import has failed with: {error}"
     ) from error
 # This import refuses the v1 API and an unfit release of Ray, before another import fails without an explanation.
-importlib.import_module("raylaunch.train.ray_train_private")
+importlib.import_module("raylaunch.train._ray_train_private")
 
 if TYPE_CHECKING:
-    from raylaunch.train.trainer import TorchTrainer
+    from raylaunch.train._trainer import TorchTrainer
 
 __all__ = ["TorchTrainer"]
 
@@ -41,9 +41,8 @@ __all__ = ["TorchTrainer"]
 def __getattr__(name: str) -> Any:
     """Import the trainer on first use, because the controller's actor imports this package and needs no torch."""
     if name == "TorchTrainer":
-        return importlib.import_module("raylaunch.train.trainer").TorchTrainer
-    is_submodule = name in ("controller", "preemption", "session", "settings", "trainer")
-    if not is_submodule and not name.startswith("_"):
+        return importlib.import_module("raylaunch.train._trainer").TorchTrainer
+    if not name.startswith("_"):
         ray_train_torch = importlib.import_module("ray.train.torch")
         if name in ray_train_torch.__all__:
             return getattr(ray_train_torch, name)

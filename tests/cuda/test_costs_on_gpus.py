@@ -83,7 +83,7 @@ say(f"snapshots-{RANK}", waits)
 #: With `overhead="no_regular_snapshots"`, only the first and last steps save. An iterable dataset causes the fallback.
 FRAMEWORKS = """
 import lightning, torchmetrics, transformers
-from raylaunch.integrations import calls, transformers as integration
+from raylaunch.integrations import _calls, transformers as integration
 from raylaunch.integrations.lightning import Snapshots
 
 SAMPLES = [{"inputs": torch.ones(128)}] * 12
@@ -155,7 +155,7 @@ for train in (with_lightning, with_trainer):
         steps[name] = [count_step(train, data, None), count_step(train, data, name)]
 say(f"steps-{RANK}", steps)
 
-calls.outcomes_by_path.clear()  # As in a new process, the next call continues the first training.
+_calls.outcomes_by_path.clear()  # As in a new process, the next call continues the first training.
 undisturbed = measure(with_lightning, SAMPLES, None, 7)
 counts.clear()
 resumed = measure(with_lightning, SAMPLES, "with_lightning-list", 7)

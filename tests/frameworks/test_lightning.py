@@ -13,7 +13,7 @@ import pytest
 
 import raylaunch
 from raylaunch.errors import StateUsageError
-from raylaunch.integrations import calls
+from raylaunch.integrations import _calls
 
 # Lightning warns about each of the small settings that make these trainings fast.
 pytestmark = [pytest.mark.nightly, pytest.mark.frameworks, pytest.mark.filterwarnings("ignore")]
@@ -26,7 +26,7 @@ def trainings():
 
 @pytest.fixture
 def saves_every_step(monkeypatch):
-    from raylaunch.state.saver import Saver
+    from raylaunch.state._saver import Saver
 
     monkeypatch.setattr(Saver, "save_if_due", lambda saver, *place, **_: saver.save_now(*place, must_succeed=True))
 
@@ -95,7 +95,9 @@ def test_a_stop_before_the_first_batch_skips_nothing(
         trainer.should_stop = True
 
     if falls_back:
-        monkeypatch.setattr("raylaunch.integrations.lightning.support.trainer_fallback_reason", lambda _: "of the test")
+        monkeypatch.setattr(
+            "raylaunch.integrations.lightning._support.trainer_fallback_reason", lambda _: "of the test"
+        )
     expected = trainings.train("Model", tmp_path / "plain", options=None)
     if finished_epochs:
         trainings.train("Model", tmp_path, options={}, max_epochs=finished_epochs)
@@ -131,7 +133,7 @@ def test_a_sweep_may_use_one_relative_path_in_several_directories(trainings, tmp
 def test_the_saved_seed_gives_the_order_at_another_world_size(trainings, tmp_path):
     import torch
 
-    from raylaunch.integrations.lightning.data import ResumableBatchSampler
+    from raylaunch.integrations.lightning._data import ResumableBatchSampler
 
     trainer, _ = trainings.build("Model", tmp_path, options=None)
     loader = torch.utils.data.DataLoader(range(32), batch_size=2, shuffle=True)
@@ -153,14 +155,14 @@ def test_the_saved_seed_gives_the_order_at_another_world_size(trainings, tmp_pat
 def test_another_stop_ends_only_its_own_run(trainings, tmp_path, monkeypatch, batches, falls_back):
     from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback
 
-    from raylaunch.integrations import common
-    from raylaunch.integrations.lightning import support
+    from raylaunch.integrations import _common
+    from raylaunch.integrations.lightning import _support
 
     def stop(trainer, *_):
         trainer.should_stop = trainer.fit_loop.total_batch_idx + 1 == batches
 
     if falls_back:
-        monkeypatch.setattr(support, "trainer_fallback_reason", lambda _: "the test says so")
+        monkeypatch.setattr(_support, "trainer_fallback_reason", lambda _: "the test says so")
     # A stop causes another validation, which draws a seed. So this training must not depend on random numbers.
     monkeypatch.setattr(trainings.Model, "is_random", False)
     monkeypatch.setattr(trainings.Model, "train_dataloader", lambda _: trainings.DataLoader(trainings.Samples(20), 4))
@@ -170,7 +172,7 @@ def test_another_stop_ends_only_its_own_run(trainings, tmp_path, monkeypatch, ba
     stopped = trainings.train("Model", tmp_path, callbacks=callbacks, **arguments)
 
     with monkeypatch.context() as patch:
-        patch.setattr(common, "is_restart", lambda: True)
+        patch.setattr(_common, "is_restart", lambda: True)
         assert trainings.train("Model", tmp_path, **arguments)["steps"] == stopped["steps"]
     outcome = trainings.train("Model", tmp_path, **arguments)
     assert outcome["steps"] == expected["steps"]
@@ -184,10 +186,10 @@ def test_the_fallback_continues_an_epoch_that_a_stop_has_cut_short(trainings, tm
     def stop(trainer, *_):
         trainer.should_stop = trainer.global_step == 2
 
-    monkeypatch.setattr("raylaunch.integrations.lightning.support.trainer_fallback_reason", lambda _: "of the test")
+    monkeypatch.setattr("raylaunch.integrations.lightning._support.trainer_fallback_reason", lambda _: "of the test")
     assert resumed_steps(trainings, name, tmp_path, max_epochs=1, callbacks=[LambdaCallback(on_train_batch_end=stop)])
     with monkeypatch.context() as patch:
-        patch.setattr("raylaunch.integrations.common.is_restart", lambda: True)
+        patch.setattr("raylaunch.integrations._common.is_restart", lambda: True)
         assert resumed_steps(trainings, name, tmp_path, max_epochs=1) == []
     assert resumed_steps(trainings, name, tmp_path, max_epochs=1)[:2] == [2, 3]
     assert resumed_steps(trainings, name, tmp_path, max_epochs=1) == []
@@ -213,7 +215,7 @@ def test_sparse_validation_keeps_the_best_model(trainings, tmp_path, sanity_step
 def test_the_newer_of_state_and_ckpt_path_continues_at_the_next_sample(trainings, tmp_path, monkeypatch, state_step):
     from lightning.pytorch.callbacks import ModelCheckpoint
 
-    from raylaunch.state.saver import Saver
+    from raylaunch.state._saver import Saver
 
     def save_at_one_step(saver, step, position, **_):
         if step == state_step:
@@ -289,11 +291,11 @@ def test_an_iterable_data_set_resumes_from_lightnings_checkpoints_by_itself(trai
 
 @pytest.mark.parametrize("lacks_advance", [False, True])
 def test_a_missing_name_causes_the_fallback(trainings, tmp_path, caplog, monkeypatch, lacks_advance):
-    from raylaunch.integrations.lightning import support
+    from raylaunch.integrations.lightning import _support
 
-    monkeypatch.setattr(support, "UNDOCUMENTED_NAMES", ("fit_loop.renamed",))
+    monkeypatch.setattr(_support, "UNDOCUMENTED_NAMES", ("fit_loop.renamed",))
     if lacks_advance:
-        monkeypatch.setattr(support, "ADVANCE", "fit_loop.renamed")
+        monkeypatch.setattr(_support, "ADVANCE", "fit_loop.renamed")
     options = {"save_interval_s": 0, "keep": 2}
     crash(trainings, "StopsEarly", tmp_path, 3, options=options)
     assert "fit_loop.renamed" in caplog.text
@@ -309,9 +311,9 @@ def test_the_fallback_paces_its_checkpoints(trainings, tmp_path, monkeypatch):
     trainer, model = trainings.build("Streaming", tmp_path, options={"keep": 9}, max_epochs=5, callbacks=[])
     # On this clock, each step and each checkpoint takes ten minutes.
     clock = types.SimpleNamespace(monotonic=lambda: 600 * (trainer.global_step + len(saved_steps())))
-    monkeypatch.setattr("raylaunch.state.pacing.generation_age", clock.monotonic)
-    monkeypatch.setattr("raylaunch.state.pacing.time", clock)
-    monkeypatch.setattr("raylaunch.state.schedule.time", clock)
+    monkeypatch.setattr("raylaunch.state._pacing.generation_age", clock.monotonic)
+    monkeypatch.setattr("raylaunch.state._pacing.time", clock)
+    monkeypatch.setattr("raylaunch.state._schedule.time", clock)
     trainer.fit(model)
     assert saved_steps() == [2, 7, 14]  # The duration of the first step can't be predicted.
 
@@ -449,7 +451,7 @@ def test_the_package_pytorch_lightning_works_too(tmp_path):
     from raylaunch.integrations.lightning import Snapshots
 
     def train():
-        calls.outcomes_by_path.clear()
+        _calls.outcomes_by_path.clear()
         callback = pickle.loads(pickle.dumps(Snapshots(tmp_path / "state")))
         trainer = pytorch_lightning.Trainer(
             accelerator="cpu", max_steps=2, limit_val_batches=0, default_root_dir=tmp_path, callbacks=[callback]
@@ -468,7 +470,7 @@ def test_each_fold_is_a_training_of_its_own(trainings, tmp_path, caplog):
     import torch
 
     def program(*, plain=False, interrupted_at=None, seed=0):
-        calls.outcomes_by_path.clear()
+        _calls.outcomes_by_path.clear()
         torch.manual_seed(seed)
         weights = []
         for failing_step in (1, None, interrupted_at):
@@ -495,23 +497,23 @@ def test_a_restart_that_skips_a_finished_fold_is_refused(trainings, tmp_path, mo
     import torch
 
     def fit(fold):
-        calls.outcomes_by_path.clear()
+        _calls.outcomes_by_path.clear()
         loader = torch.utils.data.DataLoader(list(enumerate(torch.full([4, 4], fold))), batch_size=4)
         callbacks = [trainings.Snapshots(tmp_path / "state")]
         trainer = lightning.Trainer(max_epochs=1, logger=False, enable_checkpointing=False, callbacks=callbacks)
         trainer.fit(trainings.Model(tmp_path, trainings.crashes_at()), loader)
 
     fit(0.0)
-    monkeypatch.setattr("raylaunch.integrations.common.is_restart", lambda: True)
+    monkeypatch.setattr("raylaunch.integrations._common.is_restart", lambda: True)
     fit(0.0)
     with pytest.raises(StateUsageError, match="other data"):
         fit(1.0)
 
 
 def test_a_retry_that_a_restart_omits_is_not_taken_for_the_next_fold(tmp_path):
-    calls.record_call(tmp_path / "retried", error=OSError(), has_trained=True)
-    calls.record_call(tmp_path / "restarted", error=None, has_trained=True)
-    assert calls.call_suffix(tmp_path / "retried") != calls.call_suffix(tmp_path / "restarted")
+    _calls.record_call(tmp_path / "retried", error=OSError(), has_trained=True)
+    _calls.record_call(tmp_path / "restarted", error=None, has_trained=True)
+    assert _calls.call_suffix(tmp_path / "retried") != _calls.call_suffix(tmp_path / "restarted")
 
 
 @pytest.mark.usefixtures("saves_every_step")
@@ -611,7 +613,9 @@ def test_the_fallback_refuses_other_values_and_the_advice_works(
 @pytest.mark.parametrize("falls_back", [False, True])
 def test_checkpoints_leave_room_for_the_program(trainings, tmp_path, monkeypatch, caplog, *, falls_back):
     if falls_back:
-        monkeypatch.setattr("raylaunch.integrations.lightning.support.trainer_fallback_reason", lambda _: "of the test")
+        monkeypatch.setattr(
+            "raylaunch.integrations.lightning._support.trainer_fallback_reason", lambda _: "of the test"
+        )
     expected = trainings.train("Model", tmp_path / "plain", options=None)
     usage = shutil.disk_usage(tmp_path)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=100))

@@ -43,8 +43,8 @@ from raylaunch.errors import RaylaunchError
 PRELOAD = [
     "torch._dynamo",
     "torch.distributed.fsdp",
-    "raylaunch.state.checkpoints.storage",
-    "raylaunch.state.state",
+    "raylaunch.state._checkpoints.storage",
+    "raylaunch.state._state",
     "pytest",
     "tests.helpers.trainings",
     "tests.helpers.forked_ranks",

@@ -21,7 +21,7 @@ from raylaunch._internal.options import Options, random_id
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.workers import FORKS
 from raylaunch.testing import BackgroundRun
-from raylaunch.testing.background_run import DEFAULT_TIMEOUT as LONGEST
+from raylaunch.testing._background_run import DEFAULT_TIMEOUT as LONGEST
 
 #: With this folder on PYTHONPATH, any Python behaves like conda's.
 CONDA = str(Path(__file__).with_name("conda"))

@@ -16,7 +16,7 @@ import raylaunch
 
 def train(shared):
     import torch
-    from raylaunch.integrations.calls import begin_fallback, record_call
+    from raylaunch.integrations._calls import begin_fallback, record_call
 
     os.chdir("/tmp")
     generation = raylaunch.get_context().generation

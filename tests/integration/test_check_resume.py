@@ -47,7 +47,7 @@ if __name__ == "__main__":
     sys.exit(main())
 """
 #: The script has no optimizer, so it doesn't need `torch._dynamo`, which the default would import.
-PRELOAD = ("raylaunch.state.state",)
+PRELOAD = ("raylaunch.state._state",)
 
 
 @pytest.fixture

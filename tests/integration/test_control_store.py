@@ -11,7 +11,7 @@ import signal
 import pytest
 
 from raylaunch._internal.core.driver import placement
-from raylaunch.testing.cluster import LocalCluster
+from raylaunch.testing._cluster import LocalCluster
 from tests.helpers.harness import eventually, offline_head, runs
 from tests.helpers.specs import make_spec
 from tests.integration.programs.steps import step_until, wait_for_more_steps

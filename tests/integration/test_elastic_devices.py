@@ -12,7 +12,7 @@ import ray
 from ray.util.placement_group import placement_group, remove_placement_group
 
 from raylaunch import ConfigError, ElasticLauncher, RaylaunchError, RunFailedError, Timeouts
-from raylaunch.elastic import gpu_indices
+from raylaunch.elastic import _gpu_indices
 from tests.helpers.advice import keyword_in
 from tests.helpers.harness import eventually
 
@@ -87,7 +87,7 @@ def test_growth_holds_a_chosen_gpu_that_two_ranks_share(gpu_nodes, tmp_path):
 
 def test_a_rank_with_wrong_gpus_fails_without_a_restart(on_gpus, monkeypatch):
     """Another job took a GPU in between: the driver's check against that is disabled here."""
-    monkeypatch.setattr(gpu_indices, "steer_to_gpus", lambda options, *_: contextlib.nullcontext(options))
+    monkeypatch.setattr(_gpu_indices, "steer_to_gpus", lambda options, *_: contextlib.nullcontext(options))
     with pytest.raises(RunFailedError, match=r"GPU 0,.*in use") as caught:
         on_gpus("cuda:3", max_restarts=5)
     assert isinstance(caught.value, ConfigError)

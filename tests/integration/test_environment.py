@@ -28,7 +28,7 @@ from tests.helpers.harness import CONDA, nothing_is_left
 #: A node with 4 CPUs and 4 GPUs, and one with 2 CPUs and 2 GPUs; lives until its stdin is closed.
 CLUSTER = """
 import sys
-from raylaunch.testing.cluster import LocalCluster
+from raylaunch.testing._cluster import LocalCluster
 with LocalCluster(nodes=1, cpus=4, gpus=4) as cluster:
     cluster.add_node(cpus=2, gpus=2)
     print("cluster", cluster.address, *(node.node_id for node in cluster.nodes), flush=True)

@@ -156,7 +156,8 @@ def train():
             time.sleep(3.1)
 
 timeouts = raylaunch.Timeouts(stop=1)
-raylaunch.run(train, num_workers=2, spares=0, isolation="process", preload=["raylaunch.state.state"], timeouts=timeouts)
+preload = ["raylaunch.state._state"]
+raylaunch.run(train, num_workers=2, spares=0, isolation="process", preload=preload, timeouts=timeouts)
 """
 
 

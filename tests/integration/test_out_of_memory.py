@@ -31,7 +31,7 @@ def limit() -> int:
 @pytest.fixture(scope="module")
 def one_node(limit) -> Iterator[Any]:
     """A node with that limit."""
-    from raylaunch.testing.cluster import LocalCluster
+    from raylaunch.testing._cluster import LocalCluster
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("RAY_memory_usage_threshold", f"{limit / psutil.virtual_memory().total:.4f}")

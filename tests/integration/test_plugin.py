@@ -22,7 +22,7 @@ def test_the_unused_plugin_imports_no_large_library(start_pytest, import_mode):
 import sys
 
 def test_what_is_imported():
-    assert "raylaunch.testing.pytest_plugin" in sys.modules
+    assert "raylaunch.testing._pytest_plugin" in sys.modules
     assert not {"ray", "torch", "numpy"} & set(sys.modules)
 """
     one = start_pytest(text, f"--import-mode={import_mode}")
@@ -45,7 +45,7 @@ import pytest
 
 sys.modules.update(dict.fromkeys(["fcntl", "grp", "pwd", "resource", "termios"]))
 del os.fork, os.register_at_fork, os.getuid, signal.SIGKILL, signal.SIGHUP, signal.SIGUSR1
-import raylaunch.testing.pytest_plugin
+import raylaunch.testing._pytest_plugin
 """
     process = python(program)
     _, errors = process.communicate()

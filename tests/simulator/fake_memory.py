@@ -1,6 +1,6 @@
 """The snapshots of a program with `State`, in the memory of the fake cluster's agents.
 
-The functions of `state/candidates.py` decide what is loaded and what is freed. A committed snapshot must survive
+The functions of `state/_candidates.py` decide what is loaded and what is freed. A committed snapshot must survive
 the loss of any one node or agent. A node that a later generation doesn't use counts as lost.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from raylaunch.state.candidates import (
+from raylaunch.state._candidates import (
     PartLabel,
     SaveResult,
     SnapshotId,

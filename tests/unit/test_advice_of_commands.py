@@ -15,7 +15,7 @@ from raylaunch._internal.cli.doctor import check_nodes
 from raylaunch._internal.cli.node_probe import NodeInfo
 from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import plan, size_for
-from raylaunch.elastic import rank_launch
+from raylaunch.elastic import _rank_launch
 
 NODES = [{"CPU": 8, "GPU": 2}]
 
@@ -92,7 +92,7 @@ def backend_of(parameters: str) -> str | None:
     ],
 )
 def test_the_advised_parameter_is_accepted(wrong, pattern, corrected, monkeypatch):
-    monkeypatch.setattr(rank_launch, "fetch_node_resources", lambda params: [{"CPU": 8, "GPU": 4}])
+    monkeypatch.setattr(_rank_launch, "fetch_node_resources", lambda params: [{"CPU": 8, "GPU": 4}])
     for one in advice(pattern, backend_of, wrong):
         backend_of(corrected.format(one))
 

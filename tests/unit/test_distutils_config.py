@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from raylaunch import ConfigError, distutils
-from raylaunch.distutils.config import Config, parse_config
+from raylaunch.distutils._config import Config, parse_config
 from tests.helpers.documentation import DOCS, rows
 from tests.helpers.messages import message_pattern
 

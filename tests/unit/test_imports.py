@@ -45,7 +45,7 @@ def test_importing_loads_neither_torch_nor_ray_nor_numpy() -> None:
         "raylaunch._internal.torchrun.run_command",
         "raylaunch._internal.core.coordinator.journal",
         "raylaunch._internal.core.coordinator.machine",
-        "raylaunch.testing.background_run",
+        "raylaunch.testing._background_run",
         "raylaunch._internal.core.node.reaper",
     ]
     program = f"import json, sys, {', '.join(modules)}; print(json.dumps(sorted(sys.modules)))"

@@ -20,8 +20,8 @@ PROGRAM = """
 import json
 
 import raylaunch
-from raylaunch.elastic.device_strings import parse_devices, resolve
-from raylaunch.elastic.rank_launch import build_options
+from raylaunch.elastic._device_strings import parse_devices, resolve
+from raylaunch.elastic._rank_launch import build_options
 from raylaunch._internal.options import Options
 from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import Size, plan

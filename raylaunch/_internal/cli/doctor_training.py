@@ -34,7 +34,7 @@ def train_and_compare() -> tuple[int, float]:
     """Return the step at which this rank has resumed, and the largest difference from the undisturbed weights."""
     import torch.distributed as dist
 
-    from raylaunch.state.state import State
+    from raylaunch.state._state import State
 
     context = get_context()
     context.report({"device": "CPU" if context.device.type == "cpu" else _describe_gpu()})

@@ -1,6 +1,6 @@
 """Builds the `RankCommand`, which specifies the script, module, executable or function that each rank runs.
 
-`plan.py` builds it from a parsed command line, and `launcher_api.py` builds it from an entrypoint.
+`plan.py` builds it from a parsed command line, and `_launcher_api.py` builds it from an entrypoint.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ def command_from_args(args: argparse.Namespace, environ: Mapping[str, str], cwd:
         script_args,
         cwd=cwd,
         fresh_interpreter=args.no_preload,
-        client_setup="raylaunch.integrations.resume_trainer:install" if args.resume_trainer else "",
+        client_setup="raylaunch.integrations._resume_trainer:install" if args.resume_trainer else "",
         role=args.role,
         master_port=_master_port(args),
     )

@@ -6,18 +6,18 @@ itself. For this purpose it wraps a few of Lightning's methods for the duration 
 
 Read the modules in this order:
 
-- callback.py defines the public callback, which forwards Lightning's hooks to a `FitHandler`.
-- fit.py defines `FitHandler`, which chooses where to resume from, and saves between steps.
-- resume.py returns a new process to the point at which a snapshot was taken.
-- contents.py saves and restores callbacks, schedulers and other state besides the weights and optimizers.
-- data.py defines a batch sampler that can resume in the middle of an epoch, at any world size.
-- loader.py installs that batch sampler in each training loader.
-- resizing.py adjusts settings such as `accumulate_grad_batches` to a new world size.
-- files.py lets `ModelCheckpoint` overwrite the files of steps that are repeated after a failure.
-- fallback.py resumes from Lightning's own checkpoints if State doesn't support the program.
-- support.py lists the Lightning internals that the integration uses, and detects unsupported programs.
+- _callback.py defines the public callback, which forwards Lightning's hooks to a `FitHandler`.
+- _fit.py defines `FitHandler`, which chooses where to resume from, and saves between steps.
+- _resume.py returns a new process to the point at which a snapshot was taken.
+- _contents.py saves and restores callbacks, schedulers and other state besides the weights and optimizers.
+- _data.py defines a batch sampler that can resume in the middle of an epoch, at any world size.
+- _loader.py installs that batch sampler in each training loader.
+- _resizing.py adjusts settings such as `accumulate_grad_batches` to a new world size.
+- _files.py lets `ModelCheckpoint` overwrite the files of steps that are repeated after a failure.
+- _fallback.py resumes from Lightning's own checkpoints if State doesn't support the program.
+- _support.py lists the Lightning internals that the integration uses, and detects unsupported programs.
 """
 
-from raylaunch.integrations.lightning.callback import Snapshots
+from raylaunch.integrations.lightning._callback import Snapshots
 
 __all__ = ["Snapshots"]

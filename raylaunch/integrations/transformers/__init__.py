@@ -5,17 +5,17 @@ enough, because Trainer determines its position in the data before it calls any 
 
 Read the modules in this order:
 
-- api.py defines `train`, which chooses between State and the fallback.
-- resume.py chooses where to resume from, and makes Trainer start at that step.
-- snapshots.py defines the callback that creates the State and saves between steps.
-- contents.py defines the data that is saved in addition to the model, the optimizer and the scheduler.
-- data.py keeps the samples of each step the same at any world size.
-- checkpoints.py finds and reads Trainer's own checkpoints.
-- fallback.py resumes from Trainer's checkpoints if State doesn't support the program.
-- old_releases.py adapts the Trainer of releases from Transformers 4.57 on.
-- support.py lists the internals of Transformers, Accelerate and TRL in use, and detects unsupported programs.
+- _api.py defines `train`, which chooses between State and the fallback.
+- _resume.py chooses where to resume from, and makes Trainer start at that step.
+- _snapshots.py defines the callback that creates the State and saves between steps.
+- _contents.py defines the data that is saved in addition to the model, the optimizer and the scheduler.
+- _data.py keeps the samples of each step the same at any world size.
+- _checkpoints.py finds and reads Trainer's own checkpoints.
+- _fallback.py resumes from Trainer's checkpoints if State doesn't support the program.
+- _old_releases.py adapts the Trainer of releases from Transformers 4.57 on.
+- _support.py lists the internals of Transformers, Accelerate and TRL in use, and detects unsupported programs.
 """
 
-from raylaunch.integrations.transformers.api import train
+from raylaunch.integrations.transformers._api import train
 
 __all__ = ["train"]

@@ -18,7 +18,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
-from raylaunch.integrations import calls
+from raylaunch.integrations import _calls
 from raylaunch.integrations.lightning import Snapshots
 
 #: Called at the points at which a test may end the process, with the name of the point and `global_step`.
@@ -348,7 +348,7 @@ def build(
     name: str, folder: Path, point: Point = never_crashes, *, options: dict[str, Any] | None, **changes: Any
 ) -> tuple[Any, Model]:
     """Return a `Trainer` and a module. `options` are passed to `Snapshots`; with None, the callback is left out."""
-    calls.outcomes_by_path.clear()  # Each Trainer stands for a new process.
+    _calls.outcomes_by_path.clear()  # Each Trainer stands for a new process.
     folder.mkdir(exist_ok=True)
     torch.manual_seed(0)
     model = globals()[name](folder, point)

@@ -25,10 +25,10 @@ from transformers.trainer_callback import ExportableState
 import raylaunch
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch.integrations import transformers as integration
-from raylaunch.integrations.resume_trainer import patch_trainer
-from raylaunch.integrations.transformers import support
-from raylaunch.state import pacing, schedule
-from raylaunch.state.checkpoints.checksums import BLOCK_BYTES
+from raylaunch.integrations._resume_trainer import patch_trainer
+from raylaunch.integrations.transformers import _support
+from raylaunch.state import _pacing, _schedule
+from raylaunch.state._checkpoints.checksums import BLOCK_BYTES
 from tests.frameworks.programs.training import skip_deepspeed_compilation
 
 #: The logged values that depend on the clock.
@@ -280,7 +280,7 @@ def make_trainer(folder: Path, *, kind: str, length: int, dropout: float, argume
     if trainer.is_fsdp_enabled and trainer.args.fsdp_config.get("cpu_offload"):
         trainer.accelerator.state.fsdp_plugin.cpu_offload.pin_memory = False  # Pinning needs a GPU.
     if kind == "missing_name":
-        support.REQUIRED_ATTRIBUTES += ("a_name_of_another_version",)
+        _support.REQUIRED_ATTRIBUTES += ("a_name_of_another_version",)
     return trainer
 
 
@@ -427,7 +427,7 @@ def run(
             saves = len(list(folder.glob("out/_raylaunch-fallback/checkpoint-*")))
             return (trainer.state.global_step + saves) * step_seconds / (1 + trainer.args.process_index)
 
-        pacing.time = schedule.time = types.SimpleNamespace(monotonic=age)
+        _pacing.time = _schedule.time = types.SimpleNamespace(monotonic=age)
 
     def note_samples(module: Any, _args: Any, inputs: dict[str, Any]) -> None:
         if module.training:

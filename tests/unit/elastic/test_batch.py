@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylaunch import ConfigError
-from raylaunch.elastic.rank_info import split_batch
+from raylaunch.elastic._rank_info import split_batch
 from tests.helpers.messages import message_pattern
 
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylaunch import ConfigError
-from raylaunch.elastic.device_strings import GRAMMAR, INDEX_LIMIT, NodeDevices, parse_devices, resolve
+from raylaunch.elastic._device_strings import GRAMMAR, INDEX_LIMIT, NodeDevices, parse_devices, resolve
 from tests.helpers.messages import message_pattern
 
 EIGHT = {"CPU": 16.0, "GPU": 8.0}

@@ -14,9 +14,9 @@ import pytest
 
 import raylaunch
 from raylaunch import ConfigError, ElasticLauncher
-from raylaunch.elastic.device_strings import NodeDevices
-from raylaunch.elastic.params import IGNORED_PARAMETERS, RUN_OPTIONS, Params
-from raylaunch.elastic.rank_launch import announce_run, build_options
+from raylaunch.elastic._device_strings import NodeDevices
+from raylaunch.elastic._params import IGNORED_PARAMETERS, RUN_OPTIONS, Params
+from raylaunch.elastic._rank_launch import announce_run, build_options
 from tests.helpers.messages import message_pattern
 
 

@@ -6,7 +6,7 @@ import importlib
 MODULES = (
     "torchdata.stateful_dataloader",
     "s3fs",
-    "raylaunch.state.loading",
+    "raylaunch.state._loading",
     "tests.unit.state.loops",
     "tests.unit.state.test_state",
 )

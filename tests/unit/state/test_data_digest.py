@@ -12,8 +12,8 @@ import pytest
 import torch
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
-from raylaunch.integrations.common import check_same_data
-from raylaunch.integrations.data_digest import data_digest, without_changed_parts
+from raylaunch.integrations._common import check_same_data
+from raylaunch.integrations._data_digest import data_digest, without_changed_parts
 
 LABELS = [number % 7 for number in range(1000)]
 

@@ -16,8 +16,8 @@ import raylaunch
 from raylaunch._internal.classification import ending_of
 from raylaunch._internal.core.coordinator.repeated_errors import ErrorHistory
 from raylaunch.errors import Failure, NotFiniteError
-from raylaunch.state.checkpoints.storage import CheckpointStore
-from raylaunch.state.tensors import local_shard
+from raylaunch.state._checkpoints.storage import CheckpointStore
+from raylaunch.state._tensors import local_shard
 from tests.helpers.trainings import AppState, train
 from tests.unit.state.test_state import error_of, steps_in
 

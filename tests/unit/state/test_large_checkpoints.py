@@ -12,10 +12,10 @@ import torch.distributed.checkpoint as dcp
 
 import raylaunch
 from raylaunch.errors import CheckpointError
-from raylaunch.state.checkpoints import checksums, files, storage
-from raylaunch.state.entries.contents import StateContents
-from raylaunch.state.messages import Messages
-from raylaunch.state.tensors import Chunk, TensorLayout
+from raylaunch.state._checkpoints import checksums, files, storage
+from raylaunch.state._entries.contents import StateContents
+from raylaunch.state._messages import Messages
+from raylaunch.state._tensors import Chunk, TensorLayout
 
 pytestmark = pytest.mark.filterwarnings("ignore:TypedStorage is deprecated", "ignore:torch.distributed is disabled")
 

@@ -14,7 +14,7 @@ from torch.utils.data import BatchSampler, DistributedSampler, Subset, WeightedR
 
 import raylaunch
 from raylaunch import StateUsageError
-from raylaunch.state.data import sampling
+from raylaunch.state._data import sampling
 from tests.unit.state.loops import Noisy
 from tests.unit.state.test_entries import said
 from tests.unit.state.test_loops import InjectedError, pytestmark  # noqa: F401 - the same warnings occur here

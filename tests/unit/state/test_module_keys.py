@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from raylaunch.state.entries.objects import load_module
+from raylaunch.state._entries.objects import load_module
 
 
 def test_a_module_may_reject_its_own_keys_but_must_not_miss_any():

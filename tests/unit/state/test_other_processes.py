@@ -17,9 +17,9 @@ from torch.utils.data import DataLoader
 
 import raylaunch
 from raylaunch.client import Client
-from raylaunch.state.checkpoints import storage
-from raylaunch.state.saver import Saver
-from raylaunch.state.snapshots import parts
+from raylaunch.state._checkpoints import storage
+from raylaunch.state._saver import Saver
+from raylaunch.state._snapshots import parts
 from tests.helpers.harness import eventually
 from tests.helpers.trainings import die
 from tests.unit.state.test_state import error_of, steps_in

@@ -12,7 +12,7 @@ import torch.distributed as dist
 import raylaunch
 from raylaunch import CheckpointError, PlannedExit, StateUsageError
 from raylaunch._internal.core.protocol.events import StateAction
-from raylaunch.state.checkpoints.storage import CheckpointStore
+from raylaunch.state._checkpoints.storage import CheckpointStore
 from tests.unit.state.loops import Noisy, Trainer, epochs_with_evaluation
 from tests.unit.state.test_state import error_of
 

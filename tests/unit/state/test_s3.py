@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 import raylaunch
-from raylaunch.state.checkpoints import storage
+from raylaunch.state._checkpoints import storage
 from tests.helpers.trainings import die, train
 from tests.unit.state import test_storage
 from tests.unit.state.test_state import error_of, first_step

@@ -10,9 +10,9 @@ import pytest
 import torch
 
 import raylaunch
+from raylaunch.state._messages import Messages
+from raylaunch.state._peers import PeerGroup
 from raylaunch.state.format import DataOrder
-from raylaunch.state.messages import Messages
-from raylaunch.state.peers import PeerGroup
 
 pytestmark = pytest.mark.frameworks
 
@@ -48,7 +48,7 @@ class ListShard:
 
 
 def new_source(shard, *, global_batch_size=10, peers=None, ignored=(), **options):
-    from raylaunch.state.data.shards import ShardSource
+    from raylaunch.state._data.shards import ShardSource
 
     order = DataOrder(
         length=0, global_batch_size=global_batch_size, batches_per_step=1, shuffle=False, seed=0, id_column="id"
@@ -123,7 +123,7 @@ def test_an_unfinished_epoch_is_reported_only_if_no_trained_row_was_found(ids, r
 
 
 def test_only_newly_discarded_rows_are_progress(monkeypatch, caplog):
-    from raylaunch.state.data import discarding
+    from raylaunch.state._data import discarding
 
     counts = iter([0, 20, 20, 20, 30, 30])
     has_polled = threading.Event()

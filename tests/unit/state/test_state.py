@@ -24,12 +24,12 @@ from raylaunch import ConfigError, StateError
 from raylaunch._internal.core.protocol.control_page import read_steps
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.rank.progress import StepCounter
-from raylaunch.state import saver, schedule
-from raylaunch.state.checkpoints import storage
-from raylaunch.state.entries.contents import StateContents
-from raylaunch.state.messages import Messages
-from raylaunch.state.peers import PeerGroup
-from raylaunch.state.snapshots import memory, parts, reader
+from raylaunch.state import _saver, _schedule
+from raylaunch.state._checkpoints import storage
+from raylaunch.state._entries.contents import StateContents
+from raylaunch.state._messages import Messages
+from raylaunch.state._peers import PeerGroup
+from raylaunch.state._snapshots import memory, parts, reader
 from tests.helpers.trainings import BATCH, SAMPLES, die, dies_at, train
 
 
@@ -293,9 +293,9 @@ def saves_with_durations(path, durations):
     clock = types.SimpleNamespace(
         monotonic=lambda: 1e6 * rank + elapsed * (1 + rank / 100), time=lambda: 1e9 - rank * elapsed
     )
-    saver.time = schedule.time = clock
-    saver.snapshot_interval = lambda *_, **__: 10.0
-    saver.pause_after_mirror = lambda _: 0.0  # A mirror takes no time on these clocks.
+    _saver.time = _schedule.time = clock
+    _saver.snapshot_interval = lambda *_, **__: 10.0
+    _saver.pause_after_mirror = lambda _: 0.0  # A mirror takes no time on these clocks.
     snapshots = []
     seal = memory.SnapshotStore.seal
     memory.SnapshotStore.seal = lambda self, step: (snapshots.append(step), seal(self, step))
@@ -327,7 +327,7 @@ def timed(overhead: float, snapshots: int):
 
     Returns the steps of the snapshots, the seconds in and between all steps, and what State has measured.
     """
-    saver.generation_age = lambda: 0.0  # In a new generation, only `overhead` limits the snapshots.
+    _saver.generation_age = lambda: 0.0  # In a new generation, only `overhead` limits the snapshots.
     state = raylaunch.State({}, per_rank={"weight": torch.zeros(4_000_000)}, overhead=overhead)
     taken, seal = [], memory.SnapshotStore.seal
     memory.SnapshotStore.seal = lambda self, step: (taken.append(step), seal(self, step))

@@ -28,7 +28,7 @@ from torch.distributed.fsdp import fully_shard
 import raylaunch
 from raylaunch._internal.classification import ending_of
 from raylaunch.errors import CheckpointError, StateError
-from raylaunch.state.checkpoints import checksums, files, storage
+from raylaunch.state._checkpoints import checksums, files, storage
 from tests.helpers.scenario import is_fatal
 
 pytestmark = pytest.mark.filterwarnings(

@@ -20,7 +20,7 @@ from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand, S
 from raylaunch._internal.torchrun.plan import Size
 from raylaunch.errors import ConfigError, Ending, EndKind, Failure, RunFailedError
 from raylaunch.torchrun import LaunchConfig
-from raylaunch.torchrun.launcher_api import child_failed_error, plan_from_config
+from raylaunch.torchrun._launcher_api import child_failed_error, plan_from_config
 
 pytestmark = pytest.mark.matrix
 

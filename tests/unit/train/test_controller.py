@@ -20,20 +20,20 @@ class Ranks:
     def __init__(self, root, *callbacks, **retention):
         from ray.train import CheckpointConfig, RunConfig
 
-        from raylaunch.train import TorchTrainer, ray_train_private
-        from raylaunch.train.controller import Controller
+        from raylaunch.train import TorchTrainer, _ray_train_private
+        from raylaunch.train._controller import Controller
 
         config = RunConfig(name="run", storage_path=str(root), callbacks=list(callbacks))
         context = TorchTrainer(print, run_config=config).train_run_context
         self.directory = root / "run"
         self.controller = Controller(
-            ray_train_private.create_storage(config), CheckpointConfig(**retention), context, max_preemptions=-1
+            _ray_train_private.create_storage(config), CheckpointConfig(**retention), context, max_preemptions=-1
         )
         self.generation = 0
         self.calls = 0
 
     def call_as(self, rank, name, value=None, *, generation=None):
-        from raylaunch.train.controller import Caller
+        from raylaunch.train._controller import Caller
 
         generation = generation or self.generation
         caller = Caller(generation=generation, restart_count=generation - 1, rank=rank, world_size=2)
@@ -46,7 +46,7 @@ class Ranks:
 
     async def restart(self):
         """Begin a generation, and return the text of the checkpoint from which it resumes."""
-        from raylaunch.train.controller import Arrival
+        from raylaunch.train._controller import Arrival
 
         self.generation += 1
         arrival = Arrival(node_id="node", restart_count=self.generation - 1)
@@ -55,7 +55,7 @@ class Ranks:
 
     async def upload(self, text, name=None):
         """Upload a checkpoint as rank 0, and return that rank's value for the commit."""
-        from raylaunch.train.controller import RankReport, Upload
+        from raylaunch.train._controller import RankReport, Upload
 
         intent = Upload(directory=name or "", has_checkpoint=True, is_async=False)
         directory = (await self.call("report", intent, intent)).directory

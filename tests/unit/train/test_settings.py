@@ -29,9 +29,9 @@ def make_trainer(arguments):
 
 
 def spec_of(arguments, **options):
-    from raylaunch.train import settings
+    from raylaunch.train import _settings
 
-    return Options(**settings.run_options(make_trainer(arguments), options)).spec("run")
+    return Options(**_settings.run_options(make_trainer(arguments), options)).spec("run")
 
 
 @pytest.mark.parametrize(
@@ -67,10 +67,10 @@ def test_the_local_mode_runs_in_the_driver():
     ("variable", "is_named"), [("RAY_TRAIN_ENABLE_V2_MIGRATION_WARNINGS", False), ("RAY_TRAIN_CALLBACKS", True)]
 )
 def test_only_a_variable_that_would_change_the_training_causes_a_warning(variable, is_named, monkeypatch, caplog):
-    from raylaunch.train import settings
+    from raylaunch.train import _settings
 
     monkeypatch.setenv(variable, "0")
-    settings.warn_of_variables()
+    _settings.warn_of_variables()
     assert (variable in caplog.text) == is_named
 
 
@@ -102,9 +102,9 @@ def test_the_users_timeouts_complete_ray_trains():
 
 @pytest.mark.parametrize("name", ["fine-tune", "lr=0.1/seed 1", "训练", "x" * 200])
 def test_any_name_gives_a_valid_run_id(name):
-    from raylaunch.train import settings
+    from raylaunch.train import _settings
 
-    check_identifier("run_id", settings.new_run_id(name))
+    check_identifier("run_id", _settings.new_run_id(name))
 
 
 @pytest.mark.nightly

@@ -112,7 +112,7 @@ class Caller:
         Otherwise `spec` is returned unchanged. The run's coordinator must already exist, because it keeps the claims
         valid.
         """
-        # `elastic/gpu_indices.py` pins a run to nodes in order to use particular GPUs outside the placement group.
+        # `elastic/_gpu_indices.py` pins a run to nodes in order to use particular GPUs outside the placement group.
         is_pinned_to_nodes = placement.NODE_LABEL in (spec.label_selector or {})
         if self.group is None or not self.captures_child_tasks or is_pinned_to_nodes:
             return spec

@@ -40,7 +40,7 @@ MEDIUM_TOTAL_BYTES = 2**24
 _RANK_BOUND_CLASSES = {
     "raylaunch.context": ("Context",),
     "raylaunch.client": ("Client", "CostMeter"),
-    "raylaunch.state.state": ("State",),
+    "raylaunch.state._state": ("State",),
     "accelerate.accelerator": ("Accelerator",),
     "accelerate.state": ("PartialState", "AcceleratorState", "GradientState"),
     "transformers.training_args": ("TrainingArguments",),

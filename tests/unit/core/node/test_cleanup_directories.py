@@ -6,7 +6,7 @@ import os
 
 from raylaunch._internal.core.node.cleanup_directories import clean_directory
 from raylaunch._internal.core.protocol.commands import CleanupDirectory
-from raylaunch.integrations.calls import COPY_NAME_PATTERN
+from raylaunch.integrations._calls import COPY_NAME_PATTERN
 
 
 def test_the_copies_of_all_calls_are_deleted_and_nothing_else(tmp_path):

@@ -1,0 +1,253 @@
+"""Rules and messages that the Transformers and Lightning integrations share.
+
+In both frameworks, each rank accumulates the gradients of one or more batches before an optimizer step. A step thus
+consumes `batches_per_step = world_size * accumulation` batches. When the world size changes, the integrations adjust
+the accumulation to keep this product constant: 4 ranks with 2 batches each become 2 ranks with 4 batches each. Every
+step then uses the same samples as before, so the learning rate, the schedule and the position in the data remain valid.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from raylaunch.client import Client, CostMeter
+from raylaunch.context import get_context
+from raylaunch.errors import CheckpointError, StateUsageError
+from raylaunch.integrations._calls import follows_other_call
+from raylaunch.state import SavedState
+from raylaunch.state._checkpoints.room import require_room_for_program
+from raylaunch.state._checkpoints.urls import describe_error, without_password
+from raylaunch.state._entries.settings import check_changes, find_changes
+from raylaunch.state._loop import PEER_TIMEOUT
+from raylaunch.state._messages import Messages
+from raylaunch.state._peers import GROUP_TIMEOUT, PeerGroup
+from raylaunch.state._run_link import is_restart
+
+#: A message lists at most this many world sizes.
+_MAX_LISTED_SIZES = 12
+#: The key of the settings in the framework's checkpoints.
+SETTINGS_KEY = "raylaunch settings"
+
+
+def accumulation_steps(batches_per_step: int, *, option: str) -> int:
+    """Return the number of batches that each rank must accumulate at the current world size.
+
+    Args:
+        batches_per_step: The number of batches in one step, summed over all ranks.
+        option: The name of the framework's accumulation setting, such as "accumulate_grad_batches", for the message.
+
+    Raises:
+        StateUsageError: The world size doesn't divide `batches_per_step`. This error isn't retried.
+    """
+    context = get_context()
+    steps, remainder = divmod(batches_per_step, context.world_size)
+    if remainder:
+        raise StateUsageError(
+            f"training can't continue on {context.world_size} ranks: {_describe_step(batches_per_step, option)},"
+            f" and another global batch would change the samples and the schedule. Start the run again with"
+            f" {_world_sizes_option(_divisors(batches_per_step))}, or with one of these sizes. The new run will load"
+            " the last checkpoint"
+        )
+    return steps
+
+
+def warn_about_world_sizes(batches_per_step: int, *, option: str) -> None:
+    """Warn, once per run, if the run can reach a world size that doesn't divide `batches_per_step`."""
+    sizes = get_context().world_sizes
+    valid_sizes = [size for size in _divisors(batches_per_step) if size in sizes]
+    if len(valid_sizes) == len(sizes):
+        return
+
+    invalid_size = next(size for size in sizes if batches_per_step % size)
+    warn_once(
+        f"the run will fail if its world size becomes {invalid_size}, or any other size that isn't one of"
+        f" {_format_sizes(valid_sizes)}: {_describe_step(batches_per_step, option)}, and the world size must divide"
+        f" that number. To prevent the failure, pass {_world_sizes_option(valid_sizes)}. For more valid sizes, begin"
+        f" the training with a larger {option}",
+        topic="world sizes",
+    )
+
+
+def is_restart_of(run_id: str | None) -> bool:
+    # Comparing run IDs isn't enough, because torchrun may give all runs the same ID.
+    return is_restart() and run_id == get_context().run_id
+
+
+def prefers_state(saved: SavedState | None, checkpoint_step: int) -> bool:
+    """Return whether to resume from the saved State rather than from the framework checkpoint that the user passed.
+
+    The source with the higher step is chosen, except that a snapshot is always preferred. A snapshot proves that this
+    run has already trained, so any newer framework checkpoint was written by the run itself. Unlike that checkpoint,
+    the snapshot allows an exact resume.
+    """
+    return saved is not None and (saved.in_memory or saved.step >= checkpoint_step)
+
+
+def is_new_choice(request: str | None, *, saved_request: str | None, run_id: str | None) -> bool:
+    """Return whether the user has named another checkpoint than the run that has saved a training run.
+
+    A restart or a requeued job repeats the command that began at that checkpoint, and must keep its progress.
+    """
+    return request is not None and request != saved_request and not is_restart_of(run_id)
+
+
+def warn_if_request_is_superseded(checkpoint: object, *, step: int, path: object) -> None:
+    """Tell a new run why it doesn't begin at the checkpoint that it has named, and how it can do so."""
+    if not is_restart():
+        warn_once(
+            f"training continues at step {step}, because {path} has a later step of the training that has passed"
+            f" {checkpoint}. To go back to that checkpoint, delete {path}",
+            topic=f"superseded {path}",
+        )
+
+
+def announce_abandoned_copy(checkpoint: object, *, path: object, consequence: str) -> None:
+    warn_once(
+        f"training begins at {checkpoint}, as the program has requested, and abandons the training saved in {path}."
+        f" The checkpoints that raylaunch has written there {consequence}",
+        topic=f"abandoned {path}",
+    )
+
+
+def check_same_data(
+    saved_digest: dict[str, str] | str | None,
+    digest: dict[str, str],
+    *,
+    path: object,
+    is_finished: bool,
+    is_temporary: bool = False,
+) -> None:
+    """Warn if two results of `data_digest` show that the saved training run had other data.
+
+    Pass rank 0's digests on all ranks. The ranks may have different data, but must all raise or all continue.
+
+    Raises:
+        StateUsageError: The program was restarted, and the saved training run is finished or follows another call. Or
+            the training run is finished and `is_temporary`, which means that `--resume-trainer` has saved it.
+    """
+    if not isinstance(saved_digest, dict):  # An older checkpoint has only the digest of the split, or None.
+        saved_digest = {"data split": saved_digest} if saved_digest else {}
+    part = next((key for key in digest if saved_digest.get(key, digest[key]) != digest[key]), None)
+    if part is None:
+        return
+    if is_restart() and (is_finished or follows_other_call(path)):
+        raise StateUsageError(
+            f"the training run in {path} was saved with other data than this call has after the restart ({part!r}"
+            " differs), so its weights may belong to another training run. Calls that share a path are identified by"
+            " their order. If the program skips finished training runs, such as folds, give each training run its own"
+            " path or output_dir. If the program creates, shuffles or splits its data randomly, seed that step. If the"
+            " attribute is a cache, keep it in a types.SimpleNamespace"
+        )
+    if is_finished and is_temporary:
+        raise StateUsageError(
+            f"an earlier run has finished a training run with other data ({part!r} differs), and --resume-trainer has"
+            f" kept it in {path}, because that run didn't succeed. To train with the current data, delete that"
+            " directory, and the numbered directories beside it that belong to later calls of train. If the program"
+            " creates, shuffles or splits its data randomly, seed that step"
+        )
+    warn_once(
+        f"the training data has changed since the training run in {path} was saved ({part!r} differs), but that"
+        " training run is resumed. Give each experiment its own directory. If the program creates, shuffles or splits"
+        " its data randomly, seed that step",
+        topic=f"data {path}",
+    )
+
+
+def check_fallback_settings(
+    *, saved: dict[str, Any], program: dict[str, Any], choice: str | None, requested: Any
+) -> None:
+    """Raise `StateError` if a fallback would resume another experiment, although no checkpoint was `requested`."""
+    changes = find_changes(saved=saved, program=program)
+    is_resized = changes.pop("world_size", None) is not None
+    is_edited = not (requested or is_restart() or is_resized)
+    advice = 'choose another directory, because the fallback can\'t apply hyperparameters="program"'
+    warning = check_changes(changes, choice=choice, is_edited=is_edited, advice=advice)
+    if warning is not None:
+        warn_once(warning, topic=warning)
+
+
+def warn_if_choice_is_ignored(hyperparameters: str | None) -> None:
+    """Warn if the user has passed `hyperparameters`, although the framework loads its own checkpoint."""
+    if hyperparameters is not None:
+        warn_once(
+            f"{hyperparameters=} applies only to a saved State. From its own checkpoint, the framework restores the"
+            " optimizer and the scheduler as it does without raylaunch",
+            topic="hyperparameters",
+        )
+
+
+def try_checkpoint(write: Callable[[], None], *, url: str, peers: PeerGroup) -> bool:
+    """Let a fallback write a checkpoint to `url`, and return whether all ranks have succeeded. Otherwise, warn.
+
+    All ranks must call this function. The caller must delete the files of a failed checkpoint.
+
+    Raises:
+        CheckpointError: This rank has failed, and has left the other ranks in a collective of the framework.
+    """
+    with CostMeter().writing():
+        problem = _find_problem(write, url=url)
+    try:
+        peers.exchange_step(0, timeout=PEER_TIMEOUT if problem else GROUP_TIMEOUT)
+    except TimeoutError:
+        raise CheckpointError(
+            f"the ranks can't continue, because only some of them have finished writing {without_password(url)}"
+            f" ({problem or 'another rank hangs'}). Check the storage, or pass save_interval_s=math.inf"
+        ) from None
+
+    problems = peers.gather_texts(problem)
+    if not problems:
+        if get_context().local_rank == 0:
+            problem = _find_problem(lambda: require_room_for_program(url), url=url)
+        problems = peers.gather_texts(problem)
+    if problems:
+        warn_once(
+            f"the checkpoint {without_password(url)} has failed: {problems[0]}. A restart or a new run would repeat"
+            " all steps since the last complete checkpoint",
+            topic=f"failed {without_password(url)}",
+        )
+    return not problems
+
+
+def _find_problem(action: Callable[[], None], *, url: str) -> str | None:
+    from torch.distributed.checkpoint import CheckpointException  # DCP takes a second to import.
+
+    try:
+        action()
+    except (Exception, CheckpointException) as error:  # DCP's exception derives from `BaseException`.
+        return f"on rank {get_context().rank}, {describe_error(error, url)}"
+    return None
+
+
+def missing_attributes(owner: object, *names: str) -> list[str]:
+    """Return the names of the attributes that an object lacks. A name may have dots, as in "fit_loop.done"."""
+    missing = []
+    for name in names:
+        try:
+            operator.attrgetter(name)(owner)
+        except AttributeError:
+            missing.append(name)
+    return missing
+
+
+def warn_once(text: str, *, topic: str) -> None:
+    """Print rank 0's warning on the run's console, once per topic. Outside a run, log the warning instead."""
+    Messages(rank=get_context().rank, client=Client()).warn_once_per_run(text, topic=topic)
+
+
+def _divisors(number: int) -> list[int]:
+    return [divisor for divisor in range(1, number + 1) if number % divisor == 0]
+
+
+def _describe_step(batches_per_step: int, option: str) -> str:
+    return f"a step has {batches_per_step} batches (the first world size times {option})"
+
+
+def _format_sizes(sizes: Sequence[int], separator: str = ", ") -> str:
+    return separator.join(str(size) for size in sizes[-_MAX_LISTED_SIZES:])
+
+
+def _world_sizes_option(sizes: Sequence[int]) -> str:
+    """Return the argument and the command-line flag that restrict a run to the given world sizes."""
+    return f"world_sizes={tuple(sizes[-_MAX_LISTED_SIZES:])} or --world-sizes {_format_sizes(sizes, separator=',')}"

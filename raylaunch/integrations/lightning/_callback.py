@@ -1,0 +1,248 @@
+"""The public callback `Snapshots`, whose hooks Lightning calls in every rank.
+
+The callback creates a `FitHandler` for each call of `Trainer.fit`, and forwards the hooks to that handler.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from collections.abc import Collection
+from typing import Any, Literal
+
+from raylaunch.integrations._common import missing_attributes
+
+try:
+    from lightning.pytorch import Callback
+except ModuleNotFoundError:
+    from pytorch_lightning import Callback
+
+# State needs this slow module only during `fit`, but importing it now makes recoveries faster. Spare workers import a
+# rank's modules in advance, but must skip most modules that the rank imported after changing an environment variable.
+# `seed_everything` makes such a change, and usually runs before `fit`.
+import raylaunch.state._checkpoints.storage  # noqa: F401
+from raylaunch.context import get_context
+from raylaunch.errors import StateUsageError
+from raylaunch.integrations._calls import call_suffix, record_call, redirect_during_check
+from raylaunch.integrations._common import SETTINGS_KEY, warn_once
+from raylaunch.integrations.lightning import _support
+from raylaunch.integrations.lightning._fit import CHECKPOINT_KEY, FitHandler
+from raylaunch.state._arguments import check_arguments, integer
+from raylaunch.state._checkpoints.urls import absolute_path
+
+
+class Snapshots(Callback):  # type: ignore[misc]
+    """A Lightning callback that saves training progress with `State`, and resumes from it automatically.
+
+    `fit` resumes from the latest snapshot (in memory) or checkpoint (in `path`), and continues with the next sample. If
+    the world size has changed, the callback adjusts `accumulate_grad_batches` to keep the global batch size.
+
+    If a new run goes back to an earlier `ckpt_path`, State's checkpoints in `path` are deleted as new checkpoints
+    replace them, even checkpoints of later steps. To keep them, choose another `path`.
+
+    Before a planned change, such as growth or the drain of a node, `fit` saves and raises `PlannedExit`. The code after
+    `fit` therefore runs only when training is complete.
+
+    If the storage fails, or the state has NaN, infinity or a value that can't be pickled, the save is skipped with a
+    warning. Replicas that differ between the ranks, and changes to skipped frozen weights, are still errors.
+
+    If State doesn't support the program, as with DeepSpeed, the callback warns and resumes from Lightning's own
+    checkpoints instead. See docs/how-to/frameworks.md for details.
+
+    Args:
+        path: Where to write checkpoints: a directory that all nodes share, or an fsspec URL. Use a separate path for
+            each experiment. If a process calls `fit` several times, each later call gets a subdirectory. The files
+            are unpickled, so use only a path that you trust.
+        save_interval_s: The interval between checkpoints, in seconds, or None for ten minutes. If training falls back
+            to Lightning's own checkpoints, None instead selects an interval that depends on how long a save takes and
+            on how long training has run without a failure.
+        keep: The number of checkpoints to keep in `path`.
+        overhead: The largest fraction of the training time that may be spent on snapshots. The values "every_step" and
+            "no_regular_snapshots" are also allowed. See `State`.
+        skip_frozen: The names of modules whose frozen parameters never change and needn't be saved. "model" is the
+            `LightningModule`, and "model.backbone" is its attribute `backbone`. By default, parameters are left out
+            only for a PEFT model, such as a model with LoRA: the frozen pretrained layers, and the frozen token
+            embeddings and output layer unless the vocabulary was resized. Pass `[]` to save everything.
+        hyperparameters: Which values apply if the optimizer or the schedule differs from the saved training run:
+            "saved" or "program". With None, a difference in a new run is an error. See `State`.
+        check_replicas: Pass False if the ranks' copies of the weights may differ by rounding. See `State`.
+
+    Raises:
+        StateUsageError: An argument is invalid.
+
+    Example:
+        ::
+
+            trainer = lightning.Trainer(max_epochs=10, callbacks=[Snapshots("s3://bucket/run-7")])
+            trainer.fit(module, train_loader)
+    """
+
+    def __new__(cls, *_: Any, **__: Any) -> Snapshots:  # noqa: PYI034 - Self needs Python 3.11
+        """Create an instance that also works with the standalone package `pytorch_lightning`, if that is imported."""
+        standalone_package = sys.modules.get("pytorch_lightning")
+        needs_both_bases = (
+            cls is Snapshots and standalone_package is not None and standalone_package.Callback is not Callback
+        )
+        return object.__new__(_class_for_both_packages() if needs_both_bases else cls)
+
+    def __init__(
+        self,
+        path: str | os.PathLike[str],
+        *,
+        save_interval_s: float | None = None,
+        keep: int = 3,
+        overhead: float | Literal["every_step", "no_regular_snapshots"] = 0.03,
+        skip_frozen: Collection[str] | None = None,
+        hyperparameters: Literal["saved", "program"] | None = None,
+        check_replicas: bool = True,
+    ) -> None:
+        if path is None:
+            raise StateUsageError("path=None: Snapshots needs a directory that all nodes share, or a URL")
+        check_arguments(
+            {"model": None},
+            path=path,
+            per_rank={},
+            skip_frozen=[] if skip_frozen is None else skip_frozen,
+            save_interval_s=save_interval_s,
+            overhead=overhead,
+            hyperparameters=hyperparameters,
+            check_replicas=check_replicas,
+        )
+
+        self._path = os.fspath(path)
+        #: The path of the current `fit`. A sweep may use one callback in several working directories.
+        self._absolute_path = ""
+        self._options = {
+            "save_interval_s": save_interval_s,
+            "keep": integer("keep", keep, 1),
+            "overhead": overhead,
+            "skip_frozen": None if skip_frozen is None else list(skip_frozen),
+            "hyperparameters": hyperparameters,
+            "check_replicas": check_replicas,
+        }
+        self._handler: FitHandler | None = None
+
+    def setup(self, trainer: Any, _module: Any, stage: str) -> None:
+        """Create a handler if Lightning is setting up `fit` for real training."""
+        if stage != "fit" or trainer.fast_dev_run or _is_tuning(trainer):
+            return
+
+        _check_world_size(trainer)
+        if sum(isinstance(callback, Snapshots) for callback in trainer.callbacks) > 1:
+            raise StateUsageError("the Trainer has several Snapshots callbacks. Keep only one of them")
+
+        # Run first, so that the state is loaded before the other callbacks start, and saved before they finish.
+        trainer.callbacks = [self, *(callback for callback in trainer.callbacks if callback is not self)]
+
+        for callback in _support.find_callbacks(trainer, "ModelCheckpoint"):
+            callback.dirpath = redirect_during_check(callback.dirpath)
+
+        self._absolute_path = absolute_path(redirect_during_check(self._path))
+        suffix = call_suffix(self._absolute_path)
+        path = f"{self._absolute_path}/fit{suffix}" if suffix else self._absolute_path
+        self._handler = FitHandler(trainer, path, self._options)
+        self._handler.set_up()
+
+    def on_fit_start(self, *_: Any) -> None:
+        """Load the saved state."""
+        if self._handler is not None:
+            self._handler.on_fit_start()
+
+    def on_train_start(self, *_: Any) -> None:
+        """Restore the step and the epoch."""
+        if self._handler is not None:
+            self._handler.on_train_start()
+
+    def on_train_epoch_start(self, *_: Any) -> None:
+        """Restore the position in the data."""
+        if self._handler is not None:
+            self._handler.on_train_epoch_start()
+
+    def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+        """Handle the step boundary, but only if Lightning has no `advance` method for the handler to wrap."""
+        if self._handler is not None and missing_attributes(trainer, _support.ADVANCE):
+            self._handler.before_batch()
+
+    def on_validation_batch_end(self, *_: Any, **__: Any) -> None:
+        """Report progress, so that a long validation doesn't count as a hang."""
+        get_context().progress()
+        if self._handler is not None:
+            self._handler.loaders.has_validated = True
+
+    def on_test_batch_end(self, *_: Any, **__: Any) -> None:
+        """Report progress, so that a long test doesn't count as a hang."""
+        get_context().progress()
+
+    def on_predict_batch_end(self, *_: Any, **__: Any) -> None:
+        """Report progress, so that a long prediction doesn't count as a hang."""
+        get_context().progress()
+
+    def on_save_checkpoint(self, _trainer: Any, _module: Any, checkpoint: dict[str, Any]) -> None:
+        """Add the data order to a Lightning checkpoint, so that training can resume in the middle of an epoch."""
+        if self._handler is None:
+            return
+        position = self._handler.data_position()
+        if position is not None:
+            checkpoint[CHECKPOINT_KEY] = position
+        else:  # Only the fallback needs this record, because State keeps its own.
+            checkpoint[SETTINGS_KEY] = self._handler.fallback_settings
+            if self._handler.unfinished_epoch:
+                checkpoint["loops"]["fit_loop"] = self._handler.unfinished_epoch["loop"]
+
+    def on_train_end(self, *_: Any) -> None:
+        """Save the final state."""
+        if self._handler is not None:
+            self._handler.on_train_end()
+
+    def on_exception(self, _trainer: Any, _module: Any, exception: BaseException) -> None:
+        """Close the handler without saving, because the current step may be incomplete."""
+        self._release(error=exception)
+
+    def teardown(self, *_: Any, **__: Any) -> None:
+        """Close the handler after `fit` has completed."""
+        self._release(error=None)
+
+    def _release(self, *, error: BaseException | None) -> None:
+        handler = self._handler
+        self._handler = None
+        if handler is not None:
+            record_call(self._absolute_path, error=error, has_trained=handler.has_trained)
+            handler.release()
+
+
+@functools.cache
+def _class_for_both_packages() -> type[Snapshots]:
+    """Return a subclass that is also a callback of `pytorch_lightning`, which is a copy of `lightning.pytorch`."""
+
+    def reduce(callback: Snapshots) -> tuple[Any, ...]:
+        # pickle can't import this dynamic class. The placeholder path is overwritten by the pickled attributes.
+        return Snapshots, ("unpickled",), vars(callback)
+
+    bases = (Snapshots, sys.modules["pytorch_lightning"].Callback)
+    return type("Snapshots", bases, {"__reduce__": reduce, "__module__": __name__})
+
+
+def _is_tuning(trainer: Any) -> bool:
+    """Return whether `fit` searches for a learning rate or a batch size. Such trial steps must not be saved."""
+    finders = _support.find_callbacks(trainer, "LearningRateFinder", "BatchSizeFinder")
+    is_called_by_tuner = any(getattr(finder, _support.TUNER_FLAG, False) for finder in finders)
+    if finders and not is_called_by_tuner:
+        warn_once(
+            f"Snapshots saves nothing, because {type(finders[0]).__name__} runs trials inside of fit, so a failure"
+            " costs the whole training run. Remove that callback, and use lightning's Tuner before fit",
+            topic="tuning",
+        )
+    return bool(finders)
+
+
+def _check_world_size(trainer: Any) -> None:
+    """Raise `StateUsageError` if the Trainer isn't configured for the number of ranks that were launched."""
+    launched_ranks = get_context().world_size
+    if launched_ranks > 1 and trainer.world_size != launched_ranks:
+        raise StateUsageError(
+            f"the launcher has started {launched_ranks} ranks, but the Trainer has the world size"
+            f" {trainer.world_size}, so the ranks wouldn't train together."
+            " Create it with devices=int(os.environ['LOCAL_WORLD_SIZE']),"
+            " num_nodes=int(os.environ['GROUP_WORLD_SIZE']) and a distributed strategy, such as strategy='ddp'"
+        )

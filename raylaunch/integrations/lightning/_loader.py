@@ -1,0 +1,75 @@
+"""Installs a resumable batch sampler in each training loader.
+
+Lightning passes every new loader to its strategy's `process_dataloader`. `FitHandler` redirects these calls here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from raylaunch.integrations._data_digest import data_digest
+from raylaunch.integrations.lightning import _data
+from raylaunch.integrations.lightning._resizing import WorldSizeAdapter
+from raylaunch.state._entries.generators import preserve_cpu_generators
+
+
+class LoaderTracker:
+    """Prepares the loaders of one call of `fit`, and remembers the current training loader."""
+
+    def __init__(self, trainer: Any, size_adapter: WorldSizeAdapter) -> None:
+        self._trainer = trainer
+        self._size_adapter = size_adapter
+        self._fallback_reason: str | None = None
+        self.train_loader: Any = None
+        #: The epoch in which `train_loader` was created.
+        self.creation_epoch = 0
+        #: The batch sampler of `train_loader`, or None if the loader is unsupported or doesn't exist yet.
+        self.batch_sampler: _data.ResumableBatchSampler | None = None
+        #: The data set of `train_loader`, and its `data_digest`.
+        self.dataset: Any = None
+        self.data_digest: dict[str, str] = {}
+        #: Whether any validation batch has run, including before a restart.
+        self.has_validated = False
+
+    def process(self, process_dataloader: Callable[[Any], Any], loader: Any) -> Any:
+        """Prepare a new loader, and pass it to the strategy's own `process_dataloader`."""
+        trainer = self._trainer
+        if not trainer.training:
+            # Starting persistent workers draws a seed from the global generator. If that already happened before the
+            # restart, start the workers now without advancing the generator a second time.
+            keeps_workers = (
+                getattr(loader, "persistent_workers", False) and not trainer.reload_dataloaders_every_n_epochs
+            )
+            if keeps_workers and self.has_validated:
+                with preserve_cpu_generators():
+                    iter(loader)
+            return process_dataloader(loader)
+
+        size_adapter = self._size_adapter
+        self.batch_sampler = None
+        self.creation_epoch = trainer.current_epoch
+        self._fallback_reason = _data.loader_fallback_reason(
+            loader, rank=size_adapter.rank, world_size=size_adapter.world_size
+        )
+        if self._fallback_reason is None:
+            self.dataset = loader.dataset
+            # The data of a reloaded loader may depend on the model or on random numbers.
+            self.data_digest = data_digest(loader.dataset, reads_contents=not trainer.reload_dataloaders_every_n_epochs)
+            self.batch_sampler = _data.ResumableBatchSampler(
+                loader,
+                trainer=trainer,
+                rank=size_adapter.rank,
+                world_size=size_adapter.world_size,
+                initial_order=size_adapter.initial_order,
+                limit=size_adapter.limit,
+            )
+            loader = _data.with_batch_sampler(loader, self.batch_sampler)
+        self.train_loader = process_dataloader(loader)
+        return self.train_loader
+
+    def fallback_reason(self) -> str | None:
+        """Return the reason why the position in the training data can't be restored, or None if it can."""
+        if self._trainer.train_dataloader is not self.train_loader:
+            return "the training has several loaders"
+        return self._fallback_reason

@@ -1,0 +1,165 @@
+"""The data that is saved in addition to the tensors: `TrainerState`, the running sums for logging, and the callbacks.
+
+_snapshots.py pickles a `TrainerProgress` into every snapshot and State checkpoint. _resume.py reads it to choose the
+starting point, before any tensors are loaded.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+from transformers import EarlyStoppingCallback
+from transformers.trainer_callback import ExportableState
+
+from raylaunch.integrations._common import is_restart_of, warn_once
+from raylaunch.integrations.transformers._checkpoints import TrainerCheckpoint
+from raylaunch.integrations.transformers._data import StepLayout
+from raylaunch.state._entries.settings import CODE_SUFFIX, read_settings
+
+#: The key of the pickled `TrainerProgress` in `SavedState.values`.
+PROGRESS_KEY = "progress._pickled"
+
+
+@dataclass(kw_only=True)
+class TrainerProgress:
+    """Everything that one rank saves besides the model, the optimizer, the scheduler and the scaler."""
+
+    #: The fields of `TrainerState`.
+    fields: dict[str, Any]
+    #: The result of `export_callbacks`.
+    callbacks: dict[str, list[Any]]
+    #: The running sums from which Trainer computes its logs, such as the loss, by attribute name.
+    sums: dict[str, Any]
+    #: The means over all ranks of those `sums` that differ between the ranks. They are used at another world size.
+    mean_sums: dict[str, float]
+    #: The world size at the time of the snapshot.
+    world_size: int
+    #: The layout with which training began.
+    layout: StepLayout
+    #: The step from which the total loss is summed: 0, or the step of the initial Trainer checkpoint.
+    first_step: int
+    steps_per_epoch: int
+    #: The states of the random generators when the current epoch was shuffled, or None between epochs. See
+    #: `RepeatableSampler.generators`.
+    order_generators: dict[str, Any] | None
+    #: Whether an evaluation has run, and has thus started any persistent workers of the evaluation loaders.
+    has_evaluated: bool
+    #: Whether `EarlyStoppingCallback` has ended the training.
+    is_stopped_early: bool
+    #: The ID of the run in which a callback stopped training, or None if no callback did.
+    stopped_in_run: str | None
+    #: The states of the global random generators when training finished, or None if it hasn't finished. They make the
+    #: code after `train` reproducible.
+    final_generators: dict[str, Any] | None
+    #: The ID of the run that has saved the progress.
+    run_id: str | None = None
+    #: The result of `identify_request` in that run.
+    request: str | None = None
+    #: The `data_digest` of the training data.
+    data_digest: dict[str, str] = field(default_factory=dict)
+    #: See `RepeatableSampler.order_seed`.
+    order_seed: int | None = None
+    #: See `calls.cleanup_directories`.
+    cleanup_directories: tuple[str, ...] = ()
+    #: The number of steps by which the position in the data lags, because `ignore_data_skip` has begun an epoch anew.
+    repeated_steps: int = 0
+    #: The result of `save_metrics`.
+    metrics: dict[str, bytes] = field(default_factory=dict)
+
+    def pickle(self) -> bytes:
+        """Pickle only the fields, so that checkpoints don't depend on the import paths of these classes."""
+        return pickle.dumps({**vars(self), "layout": asdict(self.layout)})
+
+    @staticmethod
+    def unpickle(data: bytes) -> TrainerProgress:
+        saved = pickle.loads(data)  # noqa: S301 - State unpickles its checkpoints too
+        saved.setdefault("cleanup_directories", saved.pop("borrowed_directories", ()))  # the name in older checkpoints
+        return TrainerProgress(**{**saved, "layout": StepLayout(**saved["layout"])})
+
+    @property
+    def step(self) -> int:
+        """The number of finished steps."""
+        return int(self.fields["global_step"])
+
+    def is_stopped(self) -> bool:
+        """Return whether a callback stopped training, and that decision still applies.
+
+        Early stopping is final. Any other stop, such as a time limit, applies only to restarts within the same run.
+        """
+        return self.is_stopped_early or is_restart_of(self.stopped_in_run)
+
+
+@dataclass(frozen=True, kw_only=True)
+class StartingPoint:
+    """Where training starts: from State's `progress`, from a Trainer `checkpoint`, or at step 0 if both are None."""
+
+    #: The layout with which training originally began.
+    layout: StepLayout
+    progress: TrainerProgress | None = None
+    #: Whether `progress` comes from a snapshot of this run, and not from a checkpoint of State.
+    in_memory: bool = False
+    checkpoint: TrainerCheckpoint | None = None
+    #: The result of `identify_request`.
+    request: str | None = None
+    #: Whether the user has chosen `checkpoint` instead of the training that State has saved.
+    abandons_state: bool = False
+
+
+def export_callbacks(trainer: Any) -> dict[str, list[Any]]:
+    """Return the states of all callbacks that implement `ExportableState`, grouped by class name."""
+    states = {}
+    for class_name, callbacks in _exportable_callbacks(trainer).items():
+        states[class_name] = [callback.state() for callback in callbacks]
+    return states
+
+
+def schedule_settings(args: Any) -> dict[str, Any]:
+    """Return the arguments from which Trainer builds the function of its `LambdaLR`. No state dict contains them."""
+    arguments = {name: getattr(args, name, None) for name in ("lr_scheduler_type", "warmup_steps", "warmup_ratio")}
+    arguments["lr_scheduler_kwargs"] = sorted((args.lr_scheduler_kwargs or {}).items())
+    return read_settings({f"scheduler.{name}{CODE_SUFFIX}": value for name, value in arguments.items()})
+
+
+def restore_callbacks(trainer: Any, states: Mapping[str, Any]) -> None:
+    """Restore the callbacks in place. Trainer itself would replace them, leaving the user with outdated references."""
+    for class_name, callbacks in _exportable_callbacks(trainer).items():
+        saved_states = states.get(class_name, [])
+        # Trainer saves either a single state, or a list to which it appends the latest states.
+        saved_states = saved_states[-len(callbacks) :] if isinstance(saved_states, list) else [saved_states]
+        for callback, state in zip(callbacks, saved_states, strict=False):
+            # Restore the saved constructor arguments too, because a callback may keep its state in them. The exception
+            # is EarlyStoppingCallback, whose arguments are only settings that the user may have changed.
+            arguments = {} if isinstance(callback, EarlyStoppingCallback) else state.get("args", {})
+            values = {key: value for key, value in arguments.items() if key in vars(callback)}
+            values |= state.get("attributes", {})
+            for key, value in values.items():
+                setattr(callback, key, value)
+
+
+def _exportable_callbacks(trainer: Any) -> dict[str, list[Any]]:
+    callbacks_by_class: dict[str, list[Any]] = {}
+    for callback in trainer.callback_handler.callbacks:
+        if isinstance(callback, ExportableState):
+            callbacks_by_class.setdefault(type(callback).__name__, []).append(callback)
+    return callbacks_by_class
+
+
+def moving_reference(trainer: Any) -> Any:
+    """Return TRL's reference model if it follows the trained model, as with `sync_ref_model`, and otherwise None."""
+    for callback in trainer.callback_handler.callbacks:
+        if any(cls.__name__ == "SyncRefModelCallback" for cls in type(callback).__mro__):
+            return callback.ref_model
+    return None
+
+
+def warn_about_moving_reference(trainer: Any) -> None:
+    """Warn if the training has a reference model that Trainer's own checkpoints would lose."""
+    if getattr(trainer.args, "sync_ref_model", False):
+        warn_once(
+            "Trainer's checkpoints omit the reference model that sync_ref_model changes. A resume from such a"
+            " checkpoint returns the reference model to its initial weights",
+            topic="reference model",
+        )

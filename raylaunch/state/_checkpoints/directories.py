@@ -1,0 +1,286 @@
+"""Names, lists, commits and deletes checkpoint directories. `storage.py` calls these operations only on rank 0.
+
+Each checkpoint is written to a new directory, so nothing is ever overwritten. A directory has two marker files:
+
+- The *owner marker* is written first and deleted last. It contains the directory's name. If the user copies or renames
+  a checkpoint, the name no longer matches the marker, and the checkpoint then belongs to the user. The same
+  applies to a symbolic link. State can load such a checkpoint, but never deletes it or counts it towards `keep`.
+- The *commit marker* is written last and deleted first. It contains the format's version, the step and the checksums of
+  the files. State never deletes a checkpoint of another format, or counts it towards `keep`.
+
+Two runs may use the same path by mistake, and must not delete each other's checkpoints. They may even have the same run
+id, so each State generates a random *writer id* and includes it in its directory names. A State deletes only the
+directories with its own writer id and the *inherited* directories, which already existed when the State first listed
+the path.
+
+If a committed directory of another writer appears later, a concurrent run must have written it, because a replaced
+generation can't commit. State then warns, and no longer deletes any directory of that writer. An uncommitted directory
+that appears later may come from a replaced generation, so State ignores it without a warning.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import re
+import secrets
+from collections.abc import Callable
+from typing import NamedTuple
+
+from raylaunch.state._candidates import CheckpointId
+from raylaunch.state._checkpoints.checksums import ChecksumError, CommitMarker
+from raylaunch.state._checkpoints.files import DirectoryEntry, StorageRoot
+from raylaunch.state._messages import Messages
+
+OWNER_MARKER = ".raylaunch"
+COMMIT_MARKER = ".committed"
+#: The name of a checkpoint directory. The serial number orders checkpoints of the same step without relying on clocks.
+#: The last component is a hash of the run id.
+_NAME_PATTERN = re.compile(r"step-(?P<step>\d+)-(?P<serial>\d{6})_(?P<writer_id>[0-9a-f]{8})_[0-9a-f]{8}")
+_STEP_PATTERN = re.compile(r"step-(\d+)-")
+
+
+class CheckpointDirectory(NamedTuple):
+    """A checkpoint directory whose name matches its owner marker. Instances sort by step, then by creation order."""
+
+    step: int
+    name: str
+    writer_id: str
+    is_committed: bool
+
+
+class DirectoryManager:
+    """Manages the checkpoint directories under one path.
+
+    Args:
+        files: Provides access to the files under the path.
+        keep: The number of checkpoints to keep.
+        run_tag: The suffix that identifies this run in directory names.
+        messages: Shows warnings to the user.
+        url: A function that returns a directory's location without any password.
+        describe: A function that returns an error's text without any password.
+    """
+
+    def __init__(
+        self,
+        files: StorageRoot,
+        *,
+        keep: int,
+        run_tag: str,
+        messages: Messages,
+        url: Callable[[str], str],
+        describe: Callable[[BaseException], str],
+    ) -> None:
+        self._files = files
+        self._keep = keep
+        self._run_tag = run_tag
+        self._messages = messages
+        self._url = url
+        self._describe_error = describe
+        self._writer_id = secrets.token_hex(4)
+        #: The names of the inherited directories, or None until the path has been listed.
+        self._inherited_names: set[str] | None = None
+        self._concurrent_writer_ids: set[str] = set()
+        self._has_seen_checkpoint = False
+
+    def checkpoints(self) -> list[CheckpointId]:
+        """Return the committed checkpoints, including the user's copies and links.
+
+        An error of the storage propagates, because an incomplete list would make State load an older checkpoint.
+        """
+        originals = []
+        copies = []
+        entries = self._entries()
+        if self._inherited_names and not entries:  # This is another attempt, after an error.
+            raise FileNotFoundError("the contents have vanished while the path was being listed")
+        for entry in entries:
+            if not (entry.is_directory or entry.is_link):
+                continue
+            try:
+                directory = self._inspect(entry)
+                if directory is None:
+                    copy = self._inspect_copy(entry.name)
+                    if copy is not None:
+                        copies.append(copy)
+                    elif entry.is_directory and not self._files.exists(entry.name):
+                        raise FileNotFoundError(f"{entry.name} has vanished while the path was being listed")
+                elif directory.is_committed:
+                    originals.append(CheckpointId(step=directory.step, name=directory.name))
+            except OSError as error:
+                # Other entries, such as lost+found or a circular link, may well be unreadable.
+                is_inaccessible = isinstance(error, PermissionError) or error.errno == errno.ELOOP
+                if _STEP_PATTERN.match(entry.name) or not is_inaccessible:
+                    raise
+        self._has_seen_checkpoint = bool(originals or copies)
+
+        # At the same step, prefer the original. It may be newer than the copy, whose name doesn't reveal its age.
+        steps = {checkpoint.step for checkpoint in originals}
+        return sorted(originals + [copy for copy in copies if copy.step not in steps])
+
+    def new_name(self, step: int) -> str:
+        """Return a name for a checkpoint that sorts after the names of all checkpoints of the same step."""
+        entries = self._entries()
+        if self._has_seen_checkpoint and not entries:
+            self._has_seen_checkpoint = False
+            self._messages.warn(
+                f"all checkpoints in {self._url('')} have vanished. If the file system isn't mounted, new checkpoints"
+                " are written to the disk under the mount point. Move them before you mount the file system again"
+            )
+
+        serial = 0
+        for entry in entries:
+            match = _NAME_PATTERN.fullmatch(entry.name)
+            if match is not None and int(match["step"]) == step:
+                serial = max(serial, int(match["serial"]) + 1)
+        return f"step-{step:09d}-{serial:06d}_{self._writer_id}{self._run_tag}"
+
+    def create(self, name: str) -> None:
+        self._files.make_directory(name)
+        self._files.write(f"{name}/{OWNER_MARKER}", _owner_marker(name))
+
+    def commit(self, name: str, marker: CommitMarker) -> None:
+        """Mark a checkpoint as complete. All of its files must have been synced."""
+        expected_files = {OWNER_MARKER, *marker.files}
+        listed_files = {entry.name for entry in self._files.entries(name)}
+        for file in expected_files - listed_files:
+            if not self._files.exists(f"{name}/{file}"):  # NFS may have cached the listing.
+                raise FileNotFoundError(f"{name}/{file} was deleted while the checkpoint was being written")
+        self._files.write_atomically(f"{name}/{COMMIT_MARKER}", marker.encode())
+        self._has_seen_checkpoint = True
+
+    def prune(self, latest: CheckpointId) -> None:
+        """Delete unfinished directories and all but the newest `keep` checkpoints. Errors only cause a warning."""
+        try:
+            directories = self._deletable_directories()
+        except Exception as error:  # The exception types depend on the file system.
+            self._warn_about_deletion("", error)
+            return
+
+        # If a checkpoint has a higher step than `latest`, State must have skipped it as damaged when it resumed. Such a
+        # checkpoint must not count towards `keep`, but it is kept, because the user may be able to repair it.
+        candidates = [
+            directory for directory in directories if directory.step <= latest.step and directory.name != latest.name
+        ]
+        newest_by_step = {
+            directory.step: directory
+            for directory in candidates
+            if directory.is_committed and directory.step < latest.step
+        }
+        retained_directories = sorted(newest_by_step.values(), reverse=True)[: self._keep - 1]
+        for directory in candidates:
+            if directory not in retained_directories:
+                self._delete(directory.name)
+
+    def discard(self, name: str) -> None:
+        """Delete the directory of a checkpoint that has failed."""
+        with contextlib.suppress(Exception):  # The caller reports the failure, and the next checkpoint tries again.
+            self._files.remove_directory(name, first=COMMIT_MARKER, last=OWNER_MARKER)
+
+    def discard_unfinished(self) -> None:
+        """Delete the uncommitted directories that killed processes have left behind.
+
+        `prune` runs only after a successful checkpoint, so it can't help if these directories have filled the disk.
+        """
+        with contextlib.suppress(Exception):  # The caller reports the failure of the storage.
+            for directory in self._deletable_directories():
+                if not directory.is_committed:
+                    self._delete(directory.name)
+
+    def discard_all(self) -> None:
+        """Delete all checkpoints except the user's copies, beginning with the oldest. Errors only cause a warning."""
+        for directory in self._deletable_directories():
+            self._delete(directory.name)
+
+    def _entries(self) -> list[DirectoryEntry]:
+        """List the path. The first listing determines which directories count as inherited."""
+        entries = self._files.entries()
+        if self._inherited_names is None:
+            self._inherited_names = {entry.name for entry in entries}
+        return entries
+
+    def _inspect(self, entry: DirectoryEntry) -> CheckpointDirectory | None:
+        """Describe a checkpoint directory. Return None unless it is a real directory with a matching owner marker."""
+        match = _NAME_PATTERN.fullmatch(entry.name)
+        if match is None or not entry.is_directory:
+            return None
+
+        contents = {file.name: file for file in self._files.entries(entry.name)}
+        if OWNER_MARKER not in contents or contents[OWNER_MARKER].is_link:
+            return None
+        if self._files.read(f"{entry.name}/{OWNER_MARKER}") != _owner_marker(entry.name):
+            return None
+        return CheckpointDirectory(
+            step=int(match["step"]),
+            name=entry.name,
+            writer_id=match["writer_id"],
+            is_committed=COMMIT_MARKER in contents,
+        )
+
+    def _inspect_copy(self, name: str) -> CheckpointId | None:
+        """Return the checkpoint in a directory that the user has copied, renamed or linked, or None if it has none."""
+        step_in_name = _STEP_PATTERN.match(name)
+        if not self._files.exists(f"{name}/{COMMIT_MARKER}"):
+            if self._files.exists(f"{name}/__0_0.distcp"):
+                self._messages.warn(
+                    f"{self._url(name)} is ignored, because it lacks the file {COMMIT_MARKER}. If it is a copy of a"
+                    " checkpoint of State, copy the hidden files too"
+                )
+            return None
+
+        try:
+            marker = CommitMarker.decode(self._files.read(f"{name}/{COMMIT_MARKER}"))
+            return CheckpointId(step=marker.step, name=name)
+        except ChecksumError:  # The attempt to load this checkpoint reports the damage.
+            step = int(step_in_name[1]) if step_in_name else 0
+            return CheckpointId(step=step, name=name)
+
+    def _deletable_directories(self) -> list[CheckpointDirectory]:
+        """Return the directories that this State may delete, oldest first. Warn if another run writes to the path."""
+        directories = []
+        for entry in self._entries():
+            try:
+                directory = self._inspect(entry)
+                if directory is not None and not self._has_other_format(directory):
+                    directories.append(directory)
+            except OSError as error:
+                self._warn_about_deletion(entry.name, error)
+
+        assert self._inherited_names is not None
+        deletable = []
+        for directory in sorted(directories):
+            if directory.writer_id == self._writer_id or directory.name in self._inherited_names:
+                deletable.append(directory)
+            elif directory.is_committed:
+                self._concurrent_writer_ids.add(directory.writer_id)
+                self._messages.warn_once(
+                    f"another run has written {self._url(directory.name)}. Give each run its own path, or a restart may"
+                    " continue the other run's training",
+                    topic="concurrent run",
+                )
+        return [directory for directory in deletable if directory.writer_id not in self._concurrent_writer_ids]
+
+    def _has_other_format(self, directory: CheckpointDirectory) -> bool:
+        if directory.writer_id == self._writer_id or not directory.is_committed:
+            return False
+        try:
+            return CommitMarker.decode(self._files.read(f"{directory.name}/{COMMIT_MARKER}")).has_other_format
+        except ChecksumError:  # No release can load this checkpoint.
+            return False
+
+    def _delete(self, name: str) -> None:
+        try:
+            self._files.remove_directory(name, first=COMMIT_MARKER, last=OWNER_MARKER)
+        except Exception as error:  # The exception types depend on the file system.
+            self._warn_about_deletion(name, error)
+
+    def _warn_about_deletion(self, name: str, error: Exception) -> None:
+        self._messages.warn_once(
+            f"old checkpoint files in {self._url(name)} can't be deleted: {self._describe_error(error)}. State tries"
+            " again after each checkpoint. Delete them yourself if they remain",
+            topic="deletion",
+        )
+
+
+def _owner_marker(name: str) -> bytes:
+    """Return the contents of an owner marker. Existing checkpoints are recognized by this exact text."""
+    return f"raylaunch.State may delete this folder as long as its name is {name}\n".encode()

@@ -1,0 +1,472 @@
+"""Writes and loads checkpoints in the standard format of `torch.distributed.checkpoint` (DCP).
+
+The checkpoints are stored in a shared directory or at an fsspec URL. `_saver.py` loads them when a State is created,
+and writes them from a background thread. Writing has four phases, so that a failure at any point leaves the previous
+checkpoint intact:
+
+1. Rank 0 creates a new directory.
+2. All ranks write and sync their files, and compute checksums as they write. Rank 0 adds the metadata.
+3. Rank 0 checks that its generation is still current, and commits the directory by writing a marker with the checksums.
+4. Rank 0 deletes older checkpoints. `directories.py` explains which checkpoints it may delete.
+
+To detect a path that isn't shared between the nodes, rank 0 first writes a *probe* file, which all ranks must see.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import io
+import os
+import secrets
+import warnings
+import weakref
+import zlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+import cloudpickle
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.metadata import MetadataIndex
+from torch.distributed.checkpoint.planner import WriteItem, WriteItemType
+
+from raylaunch.client import wait_until
+from raylaunch.errors import CheckpointError, StateError, StateUsageError, UnsharedPathError
+from raylaunch.state._candidates import CheckpointId
+from raylaunch.state._checkpoints.checksums import ChecksumError, CommitMarker, UnreadableError
+from raylaunch.state._checkpoints.directories import COMMIT_MARKER, OWNER_MARKER, DirectoryManager
+from raylaunch.state._checkpoints.files import METADATA, CheckpointFiles, CheckpointReader, StorageRoot, retry
+from raylaunch.state._checkpoints.planning import Assignment, Offer, Receipt, Region, pickle_metadata, plan
+from raylaunch.state._checkpoints.room import require_room_for_program
+from raylaunch.state._checkpoints.urls import describe_error, without_password
+from raylaunch.state._entries.capture import rank_key
+from raylaunch.state._entries.captured import CapturedState
+from raylaunch.state._messages import Messages
+from raylaunch.state._peers import PeerGroup
+from raylaunch.state._tensors import Chunk
+from raylaunch.state.format import FORMAT_VERSION, Leaf
+
+T = TypeVar("T")
+
+#: How long a file that rank 0 has written may take to appear on other nodes, in seconds.
+VISIBLE_SECONDS = 10.0
+#: How often a failed listing is repeated. The number is low, because a run with a snapshot needs no listing.
+LISTING_RETRIES = 3
+#: Ray 2.60 unpacks each `working_dir` into a directory whose path contains this string.
+_WORKING_DIR_COPIES = "/runtime_resources/working_dir_files/"
+
+
+class CheckpointStore:
+    """Writes and loads the checkpoints under one path. Unless noted otherwise, all ranks must call each method.
+
+    An error from a storage library may contain the URL's password. This class therefore converts such errors to
+    redacted text, and raises its own error outside the `except` block, so that the original error isn't chained to it.
+
+    Attributes:
+        path: The path without any password, for use in messages.
+        peers: The process group for checkpoints. During training, only the thread that writes checkpoints uses it.
+        is_optional: Whether an integration writes the checkpoints on its own. The training then doesn't depend on them.
+
+    Raises:
+        StateUsageError: The URL is invalid, or requires a package that isn't installed.
+        CheckpointError: The server can't be reached.
+    """
+
+    def __init__(
+        self,
+        path: str,
+        keep: int,
+        run_id: str,
+        is_current: Callable[[], bool],
+        messages: Messages,
+        *,
+        node_directory: Path | None = None,
+        is_restart: bool = False,
+        is_new_run: bool = True,
+        is_optional: bool = False,
+        peers: PeerGroup | None = None,
+    ) -> None:
+        self.is_optional = is_optional
+        self.peers = peers or PeerGroup()
+        self._is_current = is_current
+        self._messages = messages
+        self._describe_error = functools.partial(describe_error, url=path)
+        self._run_tag = f"_{zlib.crc32(run_id.encode()):08x}"
+        #: Whether all ranks have seen a file that rank 0 has written.
+        self._is_path_verified = False
+        #: This rank's offer when the current plan was made, and the assignment that this rank has received.
+        self._offer: Offer | None = None
+        self._assignment: Assignment = {}
+        #: DCP's description of each tensor in the current plan. Only rank 0 has these descriptions.
+        self._planned_tensors: dict[str, dcp.TensorStorageMetadata] = {}
+        #: The readers that are in use, by checkpoint name. Their metadata is too large to keep during training.
+        self._readers: weakref.WeakValueDictionary[str, CheckpointReader] = weakref.WeakValueDictionary()
+
+        self._files = _open_files(path)
+        self.path = self._files.root if self._files.is_local else without_password(path).rstrip("/")
+        if self._files.is_local and _WORKING_DIR_COPIES in os.path.realpath(self.path):
+            messages.warn_once_per_run(
+                f"path={path!r} is in Ray's temporary copy of the working_dir, at {self.path}. The next job may get"
+                " another copy and start from the beginning, and Ray deletes unused copies. Use an absolute path on"
+                " shared storage, or a URL",
+                topic=f"copy of working_dir {path}",
+            )
+
+        self._is_restart = is_restart
+        self._is_new_run = is_new_run
+        #: A file on this node that tells later generations that the path has had a checkpoint.
+        self._witness: Path | None = None
+        if node_directory is not None:
+            self._witness = Path(node_directory, f"checkpoints_{zlib.crc32(os.fsencode(self.path)):08x}")
+
+        self._directories = DirectoryManager(
+            self._files,
+            keep=keep,
+            run_tag=self._run_tag,
+            messages=messages,
+            url=self.url,
+            describe=self._describe_error,
+        )
+        # DCP emits this warning for each call with `no_dist=True`.
+        warnings.filterwarnings("ignore", "torch.distributed is disabled")
+
+    def url(self, name: str) -> str:
+        """Return a checkpoint's location without any password. A rank may call this method on its own."""
+        return f"{self.path}/{name}"
+
+    def is_from_this_run(self, checkpoint: CheckpointId) -> bool:
+        """Return whether a checkpoint was written under this run's id. A rank may call this method on its own."""
+        return checkpoint.name.endswith(self._run_tag)
+
+    # -- loading -----------------------------------------------------------------------------------------------------
+
+    def checkpoints(self) -> list[CheckpointId]:
+        """Check that all ranks can use the path, and return the committed checkpoints.
+
+        Raises:
+            CheckpointError: The path can't be read, the ranks see different directories, or the path has no checkpoint
+                and can't be written. If the store is optional, an empty path only has to be readable.
+            StateUsageError: The path is a checkpoint itself.
+        """
+        checkpoints = self.list_checkpoints()
+        if not checkpoints and self._is_restart:
+            self._reject_vanished_checkpoints()
+        self._update_witness(has_checkpoint=bool(checkpoints))
+
+        try:
+            self._check_path(checkpoints)
+        except CheckpointError as error:
+            if checkpoints or not self.is_optional:
+                raise
+            self._messages.warn(f"{error}. Training continues, but all checkpoints will fail until this is fixed")
+        return checkpoints
+
+    def _check_path(self, checkpoints: list[CheckpointId]) -> None:
+        try:
+            probe = self._on_rank_0(self._create_probe)
+        except CheckpointError as error:
+            if not checkpoints:
+                raise
+            self._require_visible(f"{checkpoints[-1].name}/{COMMIT_MARKER}")
+            self._messages.warn(f"{error}. Checkpoints can be loaded, but new ones will fail until this is fixed")
+        else:
+            self._check_probe(probe)
+
+    def list_checkpoints(self) -> list[CheckpointId]:
+        """Return the committed checkpoints. Unlike `checkpoints`, this method writes nothing."""
+        checkpoints = self._on_rank_0(lambda: retry(self._directories.checkpoints, max_retries=LISTING_RETRIES))
+        if not checkpoints and self._on_rank_0(lambda: self._files.exists(COMMIT_MARKER)):
+            raise StateUsageError(
+                f"path={self.path!r} is a checkpoint, but must be a directory that contains checkpoints. To continue"
+                " from this checkpoint, copy or link it into an empty directory, and pass that directory"
+            )
+        return checkpoints
+
+    def _reject_vanished_checkpoints(self) -> None:
+        """Raise `CheckpointError` if the empty path has had a checkpoint. An unmounted file system looks empty."""
+        if self.peers.is_true_on_any_rank(self._witness is not None and self._witness.exists()):
+            raise CheckpointError(
+                f"the checkpoints that this run had in {self.path} have vanished. Check that the file system is mounted"
+            )
+
+    def _update_witness(self, *, has_checkpoint: bool) -> None:
+        if self._witness is None:
+            return
+        with contextlib.suppress(OSError):  # The node's disk may be full.
+            if has_checkpoint:
+                self._witness.touch()
+            else:
+                self._witness.unlink(missing_ok=True)
+
+    def open_checkpoint(
+        self, checkpoint: CheckpointId, *, saved_rank: int | None = None
+    ) -> tuple[bytes, Callable[[dict[str, torch.Tensor]], None]]:
+        """Return a checkpoint's pickled structure, and a function that fills tensors from the checkpoint.
+
+        Each rank reads independently, without collectives. The returned function raises the same errors as this method.
+        As long as the caller keeps that function, opening the checkpoint again doesn't parse its metadata again.
+
+        Args:
+            checkpoint: The checkpoint to read.
+            saved_rank: The rank whose structure is returned. The default is this rank, or rank 0 if the world size has
+                changed.
+
+        Raises:
+            UnreadableError: The checkpoint is damaged.
+            CheckpointError: The checkpoint can't be read for another reason, such as an outage or another format.
+        """
+        name = checkpoint.name
+        reader = self._readers.get(name) or self._open_reader(name)
+        self._readers[name] = reader
+
+        def fill(targets: dict[str, Any]) -> None:
+            self._read(name, lambda: dcp.load(targets, storage_reader=reader, no_dist=True))
+
+        def read_value(key: str) -> Any:
+            values = {key: None}
+            fill(values)
+            return values[key]
+
+        if saved_rank is None:
+            is_same_size = read_value("raylaunch.world_size") == self.peers.size
+            saved_rank = self.peers.rank if is_same_size else 0
+        structure = read_value(rank_key(saved_rank, "structure"))
+        return structure, fill
+
+    def _open_reader(self, name: str) -> CheckpointReader:
+        read_marker = functools.partial(self._files.read, f"{name}/{COMMIT_MARKER}")
+        marker = self._read(name, lambda: CommitMarker.decode(retry(read_marker)))
+        if marker.has_other_format:
+            is_newer = marker.format_version > FORMAT_VERSION
+            advice = "Upgrade raylaunch" if is_newer else "Use the version of raylaunch that has written it"
+            raise CheckpointError(
+                f"{self.url(name)} has the checkpoint format {marker.format_version}, but this release reads only"
+                f" format {FORMAT_VERSION}. {advice}, or choose another path"
+            )
+        return self._read(name, lambda: CheckpointReader(name, CheckpointFiles(self._files, marker.files)))
+
+    def _read(self, name: str, read: Callable[[], T]) -> T:
+        """Call a function that reads from the checkpoint `name`, and return its result.
+
+        Raises:
+            UnreadableError: A file is missing, or has a wrong size or checksum.
+            CheckpointError: Reading has failed for any other reason. The checkpoint may be intact.
+        """
+        try:
+            return read()
+        except dcp.CheckpointException as error:  # This class derives from `BaseException`.
+            cause, _ = next(iter(error.failures.values()))
+        except Exception as error:  # The exception types depend on the file system.
+            cause = error
+
+        if isinstance(cause, ChecksumError):
+            raise UnreadableError(f"{cause} (on rank {self.peers.rank})")
+        raise CheckpointError(
+            f"rank {self.peers.rank} can't read {self.url(name)}: {self._describe_error(cause)}. The checkpoint may be"
+            " intact, so State doesn't skip it. If the storage works and the error remains, move the checkpoint away"
+        )
+
+    # -- writing -----------------------------------------------------------------------------------------------------
+
+    def write(self, capture: CapturedState, chunks: list[Chunk]) -> None:
+        """Write and commit a checkpoint, to which this rank contributes `chunks`. All ranks raise the same errors.
+
+        Raises:
+            CheckpointError: The checkpoint can't be written.
+        """
+        name_to_discard = None
+        try:
+            if not self._is_path_verified:
+                self._check_probe(self._on_rank_0(self._create_probe))
+            name = self._on_rank_0(lambda: self._directories.new_name(capture.step))
+            name_to_discard = name
+            self._on_rank_0(lambda: self._directories.create(name))
+            receipts = self._write_files(name, capture, chunks)
+            self._on_rank_0(lambda: self._finish(name, capture.step, receipts))
+        except CheckpointError:
+            self._on_rank_0(lambda: self._clean_up(name_to_discard))
+            raise
+
+        self._update_witness(has_checkpoint=True)
+        self._on_rank_0(lambda: self._directories.prune(CheckpointId(step=capture.step, name=name)))
+
+    def discard_all(self) -> None:
+        """Delete State's checkpoints, because the program abandons their training."""
+        self._on_rank_0(self._directories.discard_all)
+        self._update_witness(has_checkpoint=False)
+
+    def _write_files(self, name: str, capture: CapturedState, chunks: list[Chunk]) -> list[Receipt]:
+        """Write and sync the files of all ranks, and return their receipts on rank 0."""
+        values: dict[str, Any] = {rank_key(self.peers.rank, "structure"): capture.structure}
+        aliases = {}
+        paths = {}
+        for key, path, value in capture.flat_entries(self.peers.rank):
+            paths[key] = path
+            if not isinstance(value, Leaf):
+                values[key] = value
+            elif value.key != key:
+                aliases[key] = value.key
+        if self.peers.rank == 0:
+            values["raylaunch.step"] = capture.step
+            values["raylaunch.world_size"] = self.peers.size
+
+        planner = _ChunkPlanner(chunks, values)
+        self._update_plan(planner.offer(aliases))
+
+        files = CheckpointFiles(self._files)
+        problem = None
+        try:
+            results = files.write_items(name, planner.items(self._assignment), planner=planner, rank=self.peers.rank)
+        except Exception as error:  # The exception types depend on the file system.
+            problem = f"rank {self.peers.rank} can't write to {self.url(name)}: {self._describe_error(error)}"
+        self.peers.raise_on_all_ranks(CheckpointError, problem)
+        receipt = Receipt.of(results, self._assignment, files.checksums)
+        return self.peers.gather_on_rank_0(receipt._replace(paths=paths))
+
+    def _update_plan(self, offer: Offer) -> None:
+        """Make a new plan if the offer of any rank has changed. After an error, all ranks keep the previous plan."""
+        if not self.peers.is_true_on_any_rank(offer != self._offer):
+            return
+        offers = self.peers.gather_on_rank_0(offer)
+        assignments: list[Assignment] = []
+
+        def make_plan() -> None:
+            nonlocal assignments
+            assignments, self._planned_tensors = plan(offers)
+
+        self._on_rank_0(make_plan)
+        self._assignment = self.peers.scatter(assignments)
+        self._offer = offer
+
+    def _finish(self, name: str, step: int, receipts: list[Receipt]) -> None:
+        """Write the metadata, and then the commit marker. Only rank 0 calls this method."""
+        files = CheckpointFiles(self._files)
+        with files.create(f"{name}/{METADATA}") as stream:
+            stream.write(pickle_metadata(self._planned_tensors, receipts))
+        for receipt in receipts:
+            files.checksums.update(receipt.checksums)
+        if self.is_optional:
+            require_room_for_program(self.url(name))
+        self._commit(name, CommitMarker(step=step, files=files.checksums))
+
+    def _commit(self, name: str, marker: CommitMarker) -> None:
+        if not self._is_current():
+            raise CheckpointError("this generation has been replaced")
+        self._directories.commit(name, marker)
+
+    def _clean_up(self, failed_name: str | None) -> None:
+        """Delete the directory of a failed checkpoint, and any unfinished directories of earlier attempts."""
+        if failed_name is not None:
+            self._directories.discard(failed_name)
+        # A replaced generation must not delete other unfinished directories, because its successor may be writing one.
+        if self._is_current():
+            self._directories.discard_unfinished()
+
+    # -- checking the path -------------------------------------------------------------------------------------------
+
+    def _create_probe(self) -> str:
+        """Create a file that the other ranks look for, and return its name."""
+        probe = f"{OWNER_MARKER}-{secrets.token_hex(4)}"
+        self._files.make_directory()
+        try:
+            self._files.write(probe, b"raylaunch.State checks that all ranks see this file\n")
+        except OSError:
+            self._remove_probe(probe)  # On a full disk, the failed write may leave an empty file.
+            raise
+        return probe
+
+    def _check_probe(self, probe: str) -> None:
+        try:
+            self._require_visible(probe)
+        finally:
+            if self.peers.rank == 0:
+                self._remove_probe(probe)
+        self._is_path_verified = True
+
+    def _remove_probe(self, probe: str) -> None:
+        with contextlib.suppress(Exception):  # A path that doesn't permit deletion is still usable.
+            self._files.remove_file(probe)
+
+    def _require_visible(self, file: str) -> None:
+        """Raise `CheckpointError` on all ranks unless all ranks see a file that rank 0 sees."""
+        storage_problem = None
+        path_problem = None
+        try:
+            self._files.refresh(file)
+            if not wait_until(lambda: self._files.exists(file), VISIBLE_SECONDS):
+                path_problem = (
+                    f"rank {self.peers.rank} doesn't see rank 0's files in {self.path}: give all ranks the same"
+                    " absolute path on shared storage, or a URL such as s3://bucket/run"
+                )
+        except Exception as error:  # The exception types depend on the file system.
+            storage_problem = self._error_message(error)
+
+        self.peers.raise_on_all_ranks(CheckpointError, storage_problem)
+        # In a later generation, the path has probably worked before, and a new node may still be mounting it.
+        self.peers.raise_on_all_ranks(UnsharedPathError if self._is_new_run else CheckpointError, path_problem)
+
+    def _on_rank_0(self, call: Callable[[], T]) -> T:
+        """Call a function on rank 0. Return its result on all ranks, or raise `CheckpointError` on all ranks."""
+        result: Any = None
+        problem = None
+        if self.peers.rank == 0:
+            try:
+                result = call()
+            except Exception as error:  # The exception types depend on the file system.
+                problem = self._error_message(error)
+
+        result, problem = self.peers.gather((result, problem))[0]
+        if problem:
+            raise CheckpointError(problem)
+        return result  # type: ignore[no-any-return]
+
+    def _error_message(self, error: Exception) -> str:
+        """Return the message for a storage error, with setup advice if a remote path hasn't worked yet."""
+        problem = f"rank {self.peers.rank} can't use {self.path}: {self._describe_error(error)}"
+        advice = "The bucket must exist, and each rank needs credentials: from its node, or in the driver's variables"
+        return problem if self._files.is_local or self._is_path_verified else f"{problem}. {advice}"
+
+
+def _open_files(path: str) -> StorageRoot:
+    failure: StateError
+    try:
+        return StorageRoot(path)
+    except (ImportError, ValueError, TypeError) as error:  # fsspec names the package that a URL needs.
+        failure = StateUsageError(f"path={without_password(path)!r}: {describe_error(error, path)}")
+    except Exception as error:  # Some file systems connect to their server at once.
+        failure = CheckpointError(f"{without_password(path)} can't be reached: {describe_error(error, path)}")
+    raise failure
+
+
+class _ChunkPlanner(dcp.DefaultSavePlanner):
+    """A DCP planner that writes chunks. The default planner needs DTensors, but a copied shard is a plain tensor."""
+
+    def __init__(self, chunks: list[Chunk], values: dict[str, Any]) -> None:
+        super().__init__(flatten_state_dict=False)
+        # Drop empty shards, whose offsets may collide with those of other shards. Keep a tensor that is empty as a
+        # whole, because its key must appear in the checkpoint.
+        chunks = [chunk for chunk in chunks if chunk.tensor.numel() or 0 in chunk.leaf.shape]
+        self._chunks = {chunk.leaf.key: chunk for chunk in chunks}
+        self._values = values
+
+    def offer(self, aliases: dict[str, str]) -> Offer:
+        keys_by_region: dict[Region, list[str]] = {}
+        for key, chunk in self._chunks.items():
+            keys_by_region.setdefault(Region.of(chunk), []).append(key)
+        return Offer(keys_by_region=keys_by_region, aliases=aliases)
+
+    def items(self, assignment: Assignment) -> list[WriteItem]:
+        values = [WriteItem(index=MetadataIndex(key), type=WriteItemType.BYTE_IO) for key in self._values]
+        tensors = [Region.of(chunk).write_item(key) for key, chunk in self._chunks.items() if key in assignment]
+        return values + tensors
+
+    def resolve_data(self, write_item: WriteItem) -> torch.Tensor | io.BytesIO:
+        if write_item.type is not WriteItemType.BYTE_IO:
+            tensor = self._chunks[write_item.index.fqn].tensor.cpu()
+            is_view = tensor.untyped_storage().nbytes() > tensor.nbytes  # `torch.save` would write the whole storage.
+            return tensor.clone() if is_view else tensor
+        data = io.BytesIO()
+        torch.save(self._values[write_item.index.fqn], data, pickle_module=cloudpickle)
+        return data

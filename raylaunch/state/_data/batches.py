@@ -1,0 +1,405 @@
+"""Selects and loads the batches of `State.loader`. The training loop in `_loop.py` requests them.
+
+A position in the data consists of an epoch and the number of samples consumed in that epoch. The order of the samples
+depends only on the seed and the epoch, and each rank takes a slice of each global batch. A position is therefore valid
+at any world size, and the `DataLoader` has no state to save: after a resume, a new iterator simply starts at the saved
+position.
+
+As with a plain `DataLoader`, each epoch reads the data set's length, iterates the sampler, and starts the workers anew.
+Nothing is prefetched from the next epoch, because the program may still change the data set or the sampler.
+
+The random generators are seeded separately for each batch. Random augmentation therefore doesn't depend on which
+DataLoader worker loads a batch, or on how many batches that worker has loaded before.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import asdict, replace
+from typing import Any, NamedTuple, cast
+
+import torch
+from torch.utils.data import DataLoader, Dataset, default_collate, get_worker_info
+
+from raylaunch.errors import StateUsageError
+from raylaunch.state._data.digest import dataset_digest
+from raylaunch.state._data.permutation import MAX_STORED_PERMUTATION
+from raylaunch.state._data.sampling import EpochOrder, sampler_length, set_sampler_epoch
+from raylaunch.state._data.seeding import seed_from_generators, seeded_sampler
+from raylaunch.state._entries.generators import derive_seed, preserve_cpu_generators, seed_cpu_generators
+from raylaunch.state._messages import Messages
+from raylaunch.state._peers import PeerGroup
+from raylaunch.state.format import DataOrder, LoaderPosition
+
+_MIXED_USE_MESSAGE = "a loader can't be both iterated and read with endless(). Create a loader for each purpose"
+
+
+class BatchRequest(NamedTuple):
+    """Tells a DataLoader worker which samples form this rank's slice of a global batch, and which seed to use."""
+
+    indices: list[Any]
+    seed: int
+
+
+class BatchSource:
+    """Loads the batches of one loader for one data-parallel rank, and counts them. All ranks must make the same calls.
+
+    Args:
+        dataset: A map-style data set.
+        order: Determines the global batches. `restore` replaces its seeds.
+        seed: The `seed` argument of `State.loader`.
+        number: The number of loaders that the State has created before this loader.
+        sampler: The user's sampler or batch sampler, or None.
+        rank: The rank of this process in the data-parallel group.
+        world_size: The size of that group.
+        options: Keyword arguments of `DataLoader`.
+        peers: All ranks of the State.
+        messages: Shows warnings.
+    """
+
+    def __init__(
+        self,
+        dataset: Any,
+        *,
+        order: DataOrder,
+        seed: int | None,
+        number: int,
+        sampler: Any,
+        rank: int,
+        world_size: int,
+        options: Mapping[str, Any],
+        peers: PeerGroup,
+        messages: Messages,
+    ) -> None:
+        self.dataset = dataset
+        self.order = order
+        self.sampler = sampler
+        #: The position after the last batch that was taken. The loop saves it only at the end of a step.
+        self.position = LoaderPosition(order=order, last_length=order.length)
+        self._explicit_seed = seed
+        self._number = number
+        self._rank = rank
+        self._peers = peers
+        self._messages = messages
+        self._is_resumed = False
+        #: Whether the program reads the loader with `endless`, or None before the first batch.
+        self._is_endless: bool | None = None
+        self._epoch_order: EpochOrder | None = None
+        self._epoch_at_step_start = 0
+        #: The epoch that `len(loader)` describes. It is 0 even in a resumed set-up, which must build the same schedule.
+        self._announced_epoch = 0
+        self._batches: Iterator[Any] | None = None
+        #: The `dataset_digest` of the data set that persistent workers have copied.
+        self._copied_digest: str | None = None
+
+        self._requests = _RequestSampler(rank=rank, world_size=world_size)
+        # Each iterator draws a seed for its workers. A separate generator keeps that draw from affecting the training.
+        self._generator = torch.Generator(torch.get_default_device())
+        collate = options.get("collate_fn") or default_collate
+        loader_options = {**options, "batch_size": None, "collate_fn": _identity, "generator": self._generator}
+        batches = cast("Dataset[Any]", _BatchDataset(dataset, collate))
+        self._loader = DataLoader(batches, sampler=self._requests, **loader_options)
+
+    def restore(self, saved: LoaderPosition | None, *, is_new_run: bool) -> None:
+        """Continue at the saved position, if there is one, and warn if the arguments or the split have changed."""
+        self.adopt_program_seeds()
+        if saved is not None and self._explicit_seed in (None, saved.order.seed):
+            self._set_seeds(seed=saved.order.seed, sampler_seed=saved.order.sampler_seed)
+        self._require_equal_on_ranks()
+        if saved is not None:
+            order = _with_length(self.order, saved.order.length)
+            self.position = replace(saved, order=order)
+            self._is_resumed = True
+            self._epoch_at_step_start = saved.epoch
+            if order != saved.order:
+                self._warn_about_changed_arguments(saved.order, order)
+
+        if is_new_run or self.position.initial_data is None:
+            digest = dataset_digest(self.dataset) if self._peers.rank == 0 else None
+            digest = self._peers.gather(digest)[0]
+            saved_length, saved_digest = self.position.initial_data or (None, None)
+            if saved_length == self.order.length and digest != saved_digest:
+                self._messages.warn(
+                    "the Subset has other indices than at the start of the previous run. If it is a random split,"
+                    " held-out samples may now be trained on, so seed the split. For a new training run, use a new path"
+                )
+            self.position = replace(self.position, initial_data=(self.order.length, digest))
+
+    def adopt_program_seeds(self) -> None:
+        """Take the seeds from the `seed` argument and from rank 0's generators, without advancing any generator."""
+        seed = torch.initial_seed() % 2**63  # The shuffle adds the epoch, and torch accepts only 64 bits.
+        if self._number > 0:  # With one seed, two data sets of equal length would form the same pairs in every epoch.
+            seed = derive_seed(seed, self._number)
+        sampler_seed = 0
+        if self.sampler is not None:
+            own_seed = seed_from_generators(self.sampler, dataset=self.dataset)
+            sampler_seed = derive_seed(own_seed, self._number, self._explicit_seed or 0)
+
+        seed, sampler_seed = self._peers.gather((seed, sampler_seed))[0]
+        self._set_seeds(seed=seed if self._explicit_seed is None else self._explicit_seed, sampler_seed=sampler_seed)
+
+    def _set_seeds(self, *, seed: int, sampler_seed: int) -> None:
+        self.order = replace(self.order, seed=seed, sampler_seed=sampler_seed)
+        self.position = replace(self.position, order=self.order)
+
+    def announce_epoch(self, epoch: int) -> None:
+        """Tell the sampler its epoch, so that `len(loader)` is already right above the loop over the loader."""
+        self._announced_epoch = epoch
+        with seeded_sampler(self.sampler, self.order, epoch):
+            set_sampler_epoch(self.sampler, epoch)
+
+    def steps_per_epoch(self) -> int | None:
+        """Return the number of steps in a full epoch of the present data, or None if the sampler has no length."""
+        length: int | None = len(self.dataset)
+        if self.sampler is not None:
+            length = sampler_length(self.sampler, order=self.order, epoch=self._announced_epoch)
+        return None if length is None else length // self._items_per_step
+
+    def batch_indices(self, epoch: int) -> Iterator[int]:
+        """Yield the index of each remaining batch of an epoch. The caller loads that batch with `take_batch`."""
+        if self.position.epoch != epoch:
+            self.move_to_epoch(epoch)
+        epoch_order = self._draw_epoch(is_endless=False)
+        step_size = self._items_per_step
+        first_item = self.position.items
+        first_step = first_item // step_size
+        if self.sampler is None:  # Count from the end, so that the last index is right even with a new batch size.
+            length = self.position.order.length
+            first_step = length // step_size - (length - first_item) // step_size
+
+        indices = itertools.count(first_step * self.order.batches_per_step)
+        while len(epoch_order.get(self.position.items, step_size)) == step_size:
+            yield from itertools.islice(indices, self.order.batches_per_step)
+        if self.position.items == 0:
+            raise StateUsageError(
+                f"epoch {epoch} has too few samples for one step. Choose a smaller global_batch_size or"
+                " batches_per_step"
+            )
+
+    def take_batch(self, leftover: Iterable[Any] = ()) -> Any:
+        """Load the next batch of the current epoch. The batch begins with the items `leftover` of earlier epochs."""
+        assert self._epoch_order is not None
+        position = self.position
+        leftover = list(leftover)
+        self._epoch_order.consumed = position.items
+        if self._batches is None:
+            self._requests.start(self._epoch_order, position, leftover)
+            self._generator.manual_seed(derive_seed(self.order.seed, position.epoch, position.items, self._rank))
+            self._batches = iter(self._loader)
+            if self._loader.persistent_workers:
+                self._warn_about_outdated_workers()
+        # Count the items first, because a batch that fails to load is consumed too.
+        self.position = replace(position, items=position.items + self.order.global_batch_size - len(leftover))
+        return next(self._batches)
+
+    def take_endless_batch(self) -> Any:
+        """Load the next batch. If the current epoch has too few samples left, fill the batch from the next epoch."""
+        if self._is_endless is False:
+            raise StateUsageError(_MIXED_USE_MESSAGE)
+        size = self.order.global_batch_size
+        leftover: list[Any] = []
+        while True:
+            epoch_order = self._epoch_order or self._draw_epoch(is_endless=True)
+            if self.sampler is None and len(self.dataset) < self.position.order.length:
+                raise StateUsageError(
+                    "the data set has shrunk in the middle of an epoch. Use state.epochs, and change the data set"
+                    " above the loop over the loader"
+                )
+            items = epoch_order.get(self.position.items, size - len(leftover))
+            if len(leftover) + len(items) == size:
+                return self.take_batch(leftover)
+            if not items and self.position.items == 0:
+                raise StateUsageError(f"the loader has no samples in epoch {self.position.epoch}")
+            leftover += items
+            self.move_to_epoch(self.position.epoch + 1)
+
+    def finish_step(self) -> LoaderPosition:
+        """Return the position at which a resume continues after the current step."""
+        if self._is_endless and self._epoch_order is not None:
+            if not self._epoch_order.get(self.position.items, count=1):
+                self.move_to_epoch(self.position.epoch + 1)
+            elif self.position.epoch != self._epoch_at_step_start and not self._loader.persistent_workers:
+                # The program learns of the new epoch only now. New workers will see a `dataset.set_epoch(state.epoch)`.
+                self._batches = None
+        self._epoch_at_step_start = self.position.epoch
+        if self._is_endless is not None:  # Until the first batch, keep the saved length for the comparison.
+            self.position = replace(self.position, last_length=len(self.dataset))
+        return self.position
+
+    def move_to_epoch(self, epoch: int) -> None:
+        """Move to the beginning of an epoch, whose order is drawn when its first batch is requested."""
+        self.position = replace(self.position, epoch=epoch, items=0, sampler_digest=None)
+        self._epoch_order = None
+        self._batches = None
+
+    def close(self) -> None:
+        """Shut down the workers, by dropping the objects that own them."""
+        self._batches = None
+        del self._loader
+
+    @property
+    def _items_per_step(self) -> int:
+        return self.order.global_batch_size * self.order.batches_per_step
+
+    def _draw_epoch(self, *, is_endless: bool) -> EpochOrder:
+        """Draw the order of the current epoch, and verify that the other ranks and a resume get the same order."""
+        is_first_draw = self._is_endless is None
+        if not is_first_draw and self._is_endless != is_endless:
+            raise StateUsageError(_MIXED_USE_MESSAGE)
+        self._is_endless = is_endless
+        if is_first_draw and self._is_resumed:
+            self._warn_about_changed_length()
+
+        before = self.position
+        length = len(self.dataset)
+        if before.items > 0:  # Samples that were added during an epoch belong to the next epoch.
+            length = min(length, before.order.length)
+        position = replace(before, order=_with_length(self.order, length))
+        epoch_order = EpochOrder(position, self.sampler)
+        if is_first_draw and EpochOrder(position, self.sampler).digest != epoch_order.digest:
+            raise StateUsageError(
+                "the sampler has given two orders for the same epoch and seed, so a resume couldn't repeat its order."
+                " Its __iter__ must not depend on earlier calls: shuffle a copy of its lists, take the epoch from"
+                " set_epoch, and draw from the global generators or from a generator that is an attribute"
+            )
+        if before.sampler_digest not in (None, epoch_order.digest):
+            self._messages.warn(
+                "the sampler gives another order than before the resume, so the current epoch may repeat or skip"
+                " samples. Make its weights or other changing values entries, and change them only between epochs"
+            )
+
+        self.position = replace(position, sampler_digest=epoch_order.digest)
+        # `endless` avoids needless collectives, because it may begin an epoch of a small data set in every step.
+        may_differ_between_ranks = self.sampler is not None or length != before.order.length
+        if may_differ_between_ranks or not is_endless:
+            self._require_equal_on_ranks()
+        self._epoch_order = epoch_order
+        return epoch_order
+
+    def _require_equal_on_ranks(self) -> None:
+        (rank_0_order, rank_0_digest), *others = self._peers.gather((self.position.order, self.position.sampler_digest))
+        for rank, (order, digest) in enumerate(others, start=1):
+            if order != rank_0_order:
+                raise StateUsageError(
+                    f"the loaders of rank 0 and rank {rank} differ: {_describe_differences(rank_0_order, order)}. Give"
+                    " state.loader the whole data set and the same seed on all ranks; it divides the samples itself"
+                )
+            if digest != rank_0_digest:
+                raise StateUsageError(
+                    f"the samplers of rank 0 and rank {rank} give different orders, but state.loader divides the"
+                    " samples itself. Give all ranks the same sampler, with the same weights. Remove a"
+                    " DistributedSampler, or create it with num_replicas=1 and rank=0"
+                )
+
+    def _warn_about_changed_arguments(self, saved: DataOrder, current: DataOrder) -> None:
+        order_fields = ("shuffle", "seed", "is_large_shuffle", "sampler")
+        is_reordered = any(getattr(saved, name) != getattr(current, name) for name in order_fields)
+        if is_reordered:
+            consequence = "The order of the samples changes, so the current epoch may repeat or skip some"
+        else:
+            consequence = "The data continues at the same sample, but a step now has a different number of samples"
+        differences = _describe_differences(saved, current)
+        self._messages.warn(f"the loader differs from the saved one: {differences}. {consequence}")
+
+    def _warn_about_outdated_workers(self) -> None:
+        digest = dataset_digest(self.dataset)
+        self._copied_digest = self._copied_digest or digest
+        if digest != self._copied_digest:
+            self._messages.warn_once(
+                "the data set's length or indices have changed, but persistent workers keep their copy of the data set"
+                " until a resume. Remove persistent_workers=True",
+                topic="persistent workers",
+            )
+
+    def _warn_about_changed_length(self) -> None:
+        length = len(self.dataset)
+        is_resized_for_new_epoch = self.position.items == 0 and length != self.order.length
+        if length != self.position.last_length and not is_resized_for_new_epoch:
+            self._messages.warn(
+                f"the length of the data set is {length}, but was {self.position.last_length} before the resume."
+                " Unless that is intended, derive the data from the epoch's number above the loop over the loader, or"
+                " keep the data set's indices in an entry, because State doesn't save the data set"
+            )
+
+
+def _with_length(order: DataOrder, length: int) -> DataOrder:
+    return replace(order, length=length, is_large_shuffle=order.shuffle and length > MAX_STORED_PERMUTATION)
+
+
+def _describe_differences(before: DataOrder, after: DataOrder) -> str:
+    new_values = asdict(after)
+    differences = []
+    for name, old_value in asdict(before).items():
+        if old_value != new_values[name]:
+            differences.append(f"{name} {old_value} and {new_values[name]}")
+    return ", ".join(differences)
+
+
+class _RequestSampler:
+    """The sampler of the `DataLoader`. It runs in the rank, and sends one request for each batch to a worker."""
+
+    def __init__(self, *, rank: int, world_size: int) -> None:
+        self._rank = rank
+        self._world_size = world_size
+        self._requests: Iterator[BatchRequest] = iter(())
+
+    def __iter__(self) -> Iterator[BatchRequest]:
+        return self._requests
+
+    def start(self, epoch_order: EpochOrder, position: LoaderPosition, leftover: list[Any]) -> None:
+        """Make the next iterator request the complete batches from `position` to the end of the epoch."""
+        self._requests = self._requests_from(epoch_order, position, leftover)
+
+    def _requests_from(
+        self, epoch_order: EpochOrder, position: LoaderPosition, leftover: list[Any]
+    ) -> Iterator[BatchRequest]:
+        order = position.order
+        offset = position.items
+        while True:
+            count = order.global_batch_size - len(leftover)
+            items = leftover + epoch_order.get(offset, count)
+            if len(items) < order.global_batch_size:
+                return
+            batch = items[0] if order.sampler == "batch_sampler" else items
+            if 0 < len(batch) < self._world_size:  # Each rank needs a sample. `DistributedSampler` repeats some too.
+                batch = list(itertools.islice(itertools.cycle(batch), self._world_size))
+            seed = derive_seed(order.seed, position.epoch, offset, self._rank)
+            yield BatchRequest(indices=batch[self._rank :: self._world_size], seed=seed)
+            offset += count
+            leftover = []
+
+
+class _BatchDataset:
+    """Wraps the user's data set, so that indexing with a `BatchRequest` returns a collated batch.
+
+    Attribute access is forwarded to the user's data set, because a `worker_init_fn` may read or set attributes of
+    `get_worker_info().dataset`.
+    """
+
+    def __init__(self, dataset: Any, collate: Callable[[Any], Any]) -> None:
+        vars(self).update(_dataset=dataset, _collate=collate)  # Bypass the forwarding in `__setattr__`.
+
+    def __getitem__(self, request: BatchRequest) -> Any:
+        runs_in_rank_process = get_worker_info() is None
+        with preserve_cpu_generators() if runs_in_rank_process else contextlib.nullcontext():
+            seed_cpu_generators(request.seed)
+            if getattr(self._dataset, "__getitems__", None):
+                return self._collate(self._dataset.__getitems__(request.indices))
+            return self._collate([self._dataset[index] for index in request.indices])
+
+    def __len__(self) -> int:
+        return len(self._dataset)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__") or "_dataset" not in vars(self):  # pickle looks for special methods.
+            raise AttributeError(name)
+        return getattr(self._dataset, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._dataset, name, value)
+
+
+def _identity(batch: Any) -> Any:
+    return batch

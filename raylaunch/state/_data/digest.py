@@ -1,0 +1,29 @@
+"""Lets State's loader and the integrations notice another split of the data, without reading any sample."""
+
+from __future__ import annotations
+
+import array
+import contextlib
+import zlib
+from collections.abc import Sized
+from typing import Any
+
+from torch.utils.data import Subset
+
+from raylaunch.state._tensors import text_digest
+
+
+def dataset_digest(dataset: Any) -> str:
+    """Return a digest of a data set's length and, if the data set is a `Subset`, of its indices."""
+    parts: list[object] = [len(dataset) if isinstance(dataset, Sized) else None]
+    while isinstance(dataset, Subset):
+        indices: Any = getattr(dataset, "indices", ())  # A subclass may not call the constructor of `Subset`.
+        if hasattr(indices, "tolist"):
+            indices = indices.tolist()
+        if isinstance(indices, range):
+            parts.append(indices)
+        elif isinstance(indices, list | tuple):
+            with contextlib.suppress(TypeError, OverflowError):  # A data set may have other keys than integers.
+                parts.append(zlib.crc32(array.array("q", indices)))
+        dataset = getattr(dataset, "dataset", None)
+    return text_digest(parts)

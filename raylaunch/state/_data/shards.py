@@ -1,0 +1,203 @@
+"""Loads the batches of `State.loader` from a shard of Ray Data, and remembers the trained rows (ADR 61).
+
+Ray Data's order isn't reproducible, so a position can't describe the trained rows, but a set of their ids can. Each
+rank notes the ids of the batches that its finished steps have taken. Rows that wait in a shuffle buffer or in a
+prefetched batch therefore don't count. Before each save, rank 0 merges the new ids of all ranks into the epoch's set,
+which is saved together with the weights. After a resume, the launcher omits these rows from the rest of the epoch.
+"""
+
+from __future__ import annotations
+
+import array
+import itertools
+import math
+from collections import deque
+from collections.abc import Generator, Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import torch
+from pyroaring import BitMap64
+
+from raylaunch.client import ResumableShard
+from raylaunch.errors import StateUsageError
+from raylaunch.state._data.discarding import Discarding
+from raylaunch.state._data.row_ids import ID_ADVICE, batches_with_ids
+from raylaunch.state._messages import Messages
+from raylaunch.state._peers import PeerGroup
+from raylaunch.state.format import DataOrder, LoaderPosition, TrainedRows
+
+#: If no save comes first, the ranks merge their ids after this many batches, which limits the memory for the ids.
+MERGE_BATCHES = 1000
+
+
+class ShardSource:
+    """The counterpart of `BatchSource` for a shard. All ranks must make the same calls.
+
+    `options` are keyword arguments of `iter_torch_batches`.
+    """
+
+    sampler = None
+
+    def __init__(
+        self,
+        shard: ResumableShard,
+        *,
+        order: DataOrder,
+        options: Mapping[str, Any],
+        peers: PeerGroup,
+        messages: Messages,
+    ) -> None:
+        self.dataset = shard.iterator
+        self.order = order
+        #: `items` counts a short batch as a full batch, so that the index of the next batch follows from `items`.
+        self.position = LoaderPosition(order=order, last_length=0)
+        self._shard = shard
+        self._options = options
+        self._peers = peers
+        self._messages = messages
+        self._batches: Generator[tuple[torch.Tensor, Any]] | None = None
+        self._has_failed = False
+        #: The batches that have been read for the current step, but that the program hasn't taken yet.
+        self._ready: deque[tuple[torch.Tensor, Any]] = deque()
+        #: The ids of the current step, and the ids of the finished steps since the last merge. They may be on a GPU.
+        self._step_ids: list[torch.Tensor] = []
+        self._new_ids: list[torch.Tensor] = []
+        #: The ids that all ranks have trained in this epoch. Only rank 0 has them.
+        self._trained_ids = BitMap64()
+
+        # A smaller batch would give the epoch more steps than the program has told its scheduler.
+        self._batch_size = math.ceil(order.global_batch_size / peers.size)
+        if order.global_batch_size % peers.size:
+            messages.warn(
+                f"a batch has {self._batch_size * peers.size} rows instead of global_batch_size="
+                f"{order.global_batch_size}, because Ray Data gives all {peers.size} ranks the same number of rows"
+            )
+
+    def restore(self, saved: LoaderPosition | None, *, is_new_run: bool) -> None:  # noqa: ARG002
+        if len(set(self._peers.gather((self._shard.name, self.order)))) > 1:
+            raise StateUsageError("the ranks' loaders differ. Give state.loader the same arguments on all ranks")
+        if saved is not None:
+            self.position = replace(saved, order=self.order)
+            if saved.items and self._peers.rank == 0:
+                self._trained_ids = BitMap64.deserialize(saved.trained_rows.ids)
+
+    def adopt_program_seeds(self) -> None:
+        """Do nothing, because Ray Data chooses the order."""
+
+    def announce_epoch(self, epoch: int) -> None:
+        """Do nothing, because a shard has no sampler."""
+
+    def steps_per_epoch(self) -> None:
+        """Return no number, because counting the rows could read the whole dataset."""
+
+    def batch_indices(self, epoch: int) -> Iterator[int]:
+        """Yield the index of each remaining batch of an epoch. The caller gets that batch from `take_batch`."""
+        if self.position.epoch != epoch:
+            self.move_to_epoch(epoch)
+        step_size = self.order.batches_per_step
+        finished_steps = self.position.items // (self.order.global_batch_size * step_size)
+        indices = itertools.count(finished_steps * step_size)
+        while self._read_ahead(step_size):
+            yield from itertools.islice(indices, step_size)
+
+    def take_batch(self) -> Any:
+        ids, batch = self._ready.popleft()
+        self._step_ids.append(ids)
+        self.position = replace(self.position, items=self.position.items + self.order.global_batch_size)
+        return batch
+
+    def take_endless_batch(self) -> Any:
+        while not self._read_ahead(1):
+            self.move_to_epoch(self.position.epoch + 1)
+        return self.take_batch()
+
+    def finish_step(self) -> LoaderPosition:
+        """Return the position at which a resume continues. `store_ids` completes that position before a save."""
+        self._new_ids += self._step_ids
+        self._step_ids = []
+        return self.position
+
+    def store_ids(self) -> None:
+        """Write the ids of all finished steps into the position."""
+        self._merge()
+        self._trained_ids.run_optimize()
+        self.position.trained_rows.ids = self._trained_ids.serialize()
+
+    def move_to_epoch(self, epoch: int) -> None:
+        self.close()
+        # The old position is still saved if the program abandons this step. The call also finds repeated ids.
+        self.store_ids()
+        self._step_ids = []
+        self._trained_ids = BitMap64()
+        self.position = replace(self.position, epoch=epoch, items=0, trained_rows=TrainedRows())
+
+    def close(self) -> None:
+        """Stop reading the current epoch."""
+        if self._batches is not None:
+            self._batches.close()
+        self._batches = None
+        self._ready.clear()
+
+    def _read_ahead(self, count: int) -> bool:
+        """Read the next batches, and return whether the epoch has had that many. All shards have the same length."""
+        if self._has_failed:
+            raise RuntimeError(
+                "Ray Data can't continue after an error. Don't catch that error, so that the run resumes"
+            )
+        if len(self._new_ids) >= MERGE_BATCHES:
+            self._merge()
+        if self._batches is None:
+            self._batches = self._read_remainder() if self.position.items else self._read(self._shard.iterator)
+        try:
+            self._ready.extend(itertools.islice(self._batches, count))
+        except Exception:
+            # The iterator is now exhausted. If the program catches the error, the epoch must not look complete.
+            self._has_failed = True
+            raise
+        has_enough = len(self._ready) >= count
+        if not has_enough and self.position.items == 0:
+            raise StateUsageError(
+                f"the dataset {self._shard.name!r} has too few rows for one step. Choose a smaller global_batch_size"
+                " or batches_per_step"
+            )
+        return has_enough
+
+    def _read(self, iterator: Any) -> Generator[tuple[torch.Tensor, Any]]:
+        return batches_with_ids(iterator, shard=self._shard, batch_size=self._batch_size, options=self._options)
+
+    def _read_remainder(self) -> Generator[tuple[torch.Tensor, Any]]:
+        """Yield the batches of the untrained rows, and then verify that no other row was omitted."""
+        shard = self._shard
+        trained_count = len(self._trained_ids)
+        self._messages.warn(
+            f"epoch {self.position.epoch} of the dataset {shard.name!r} continues after {trained_count:,} rows. Ray"
+            " Data reads the epoch again, and discards the rows that have their ids"
+        )
+        key = shard.omit(self._trained_ids.serialize()) if self._peers.rank == 0 else ""
+        key = self._peers.gather(key)[0]
+        batches = self._read(shard.remainder(key))
+        if self._peers.rank == 0:
+            batches = Discarding(shard, key=key, trained_count=trained_count, messages=self._messages).follow(batches)
+        yield from batches
+
+        # A row is omitted by mistake if another row with the same id was trained before the resume.
+        self._refuse_repeated_ids(shard.omitted_count(key) - trained_count if self._peers.rank == 0 else 0)
+
+    def _merge(self) -> None:
+        if not self._new_ids:
+            return
+        ids_by_rank = self._peers.gather_on_rank_0(torch.cat(self._new_ids).cpu().numpy())
+        self._new_ids = []
+        expected_count = len(self._trained_ids) + sum(map(len, ids_by_rank))
+        for ids in ids_by_rank:
+            self._trained_ids.update(array.array("Q", np.sort(ids).tobytes()))
+        self._refuse_repeated_ids(expected_count - len(self._trained_ids))
+
+    def _refuse_repeated_ids(self, count_on_rank_0: int) -> None:
+        if self._peers.is_true_on_any_rank(count_on_rank_0 > 0):
+            raise StateUsageError(
+                f"id_column={self._shard.id_column!r}: several rows of the dataset {self._shard.name!r} have the same"
+                f" id, so a resume can't tell which of these rows have been trained. {ID_ADVICE}"
+            )

@@ -1,0 +1,20 @@
+"""Converts between the entries of a `State` and the data in a snapshot or a checkpoint.
+
+The entries are the program's own objects, such as the model and the optimizer. The saved data consists of a tree
+(`state/_tree.py`) and the chunks of the tensors (`state/_tensors.py`). Begin with `contents.py`:
+
+    contents.py         owns the entries, and checks that they are restored exactly
+    capture.py          converts the entries to a tree and a list of chunks
+    captured.py         divides the captured chunks among the ranks that save them
+    restore.py          applies a saved tree to the entries
+    objects.py          handles the special cases of modules and optimizers
+    parameters.py       restores the loop's changes of `requires_grad`, and checks ties, shapes and dtypes
+    frozen.py           verifies the parameters that `skip_frozen` omits
+    loaders.py          seeds and checks the loaders that are entries, such as a `StatefulDataLoader`
+    differing.py        finds the untrained tensors that differ between the ranks
+    settings.py         reads and compares the hyperparameters, also for the integrations' fallbacks
+    hyperparameters.py  decides between the saved hyperparameters and the program's
+    omissions.py        warns about optimizers and schedulers that are in no entry
+    stages.py           checks the stages of a pipeline
+    generators.py       saves and seeds the global random generators
+"""

@@ -1,0 +1,613 @@
+"""Traverses the entries of a `State`, and converts them to a tree (see `_tree.py`) and a list of chunks.
+
+`contents.py` runs a traversal whenever it needs the current state, such as for each snapshot and each checkpoint.
+
+`State` restores objects in place, because the program keeps using its own references to them. The traversal rejects
+types that can't be restored in place. Values inside a state dict are an exception and may have any picklable type,
+because `load_state_dict` expects copies, just as it would receive them from `torch.load`.
+
+The objects that the entries contain when the program gives them to the State form the `InitialInventory`. A
+restarted process runs the same setup code, so it will have equivalent objects under the same keys. Later traversals
+record the *origin* of each object: its key in the inventory. An object with an origin is restored into the new
+process's object with that key. An object without an origin was created during training, so restoring creates it anew.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import itertools
+import random
+import sys
+import types
+import weakref
+from collections.abc import Callable, Collection, Hashable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, NoReturn
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from raylaunch.errors import StateError
+from raylaunch.state import _tree
+from raylaunch.state._entries import objects
+from raylaunch.state._tensors import (
+    PLAIN_TYPES,
+    Chunk,
+    TensorDescriber,
+    TensorLayout,
+    is_sharded,
+    local_shard,
+    memory_key,
+)
+from raylaunch.state.format import Leaf, Property, SavedContainer, SavedObject, SavedValue
+
+
+@dataclass(frozen=True)
+class VisitScope:
+    """Describes where in the entries a value was found, which affects how the value is saved."""
+
+    per_rank: bool = False
+    in_state_dict: bool = False
+    in_optimizer: bool = False
+    in_module: bool = False
+
+
+class InitialInventory:
+    """Remembers which objects the entries contained when they were added, without keeping them alive."""
+
+    def __init__(self, traversal: EntryTraversal) -> None:
+        #: The keys of all objects that have a state dict.
+        self.stateful_keys = frozenset[str]()
+        #: The keys of the stateful objects that aren't part of another object's state dict.
+        self.required_object_keys = frozenset[str]()
+        self.definitions = traversal.definitions
+        self._keys: dict[tuple[int, type], str] = {}
+
+        # Python may reuse the id of a freed object, and the weak references detect that. Without them, a new tensor
+        # could inherit the origin of a freed tensor. If the freed tensor was a view, restoring would write into that
+        # view and corrupt its base tensor. Lists and dicts don't support weak references, but a mix-up is harmless for
+        # them: the contents are restored into a container that the program no longer uses.
+        self._references: dict[str, weakref.ref[Any]] = {}
+
+    def add(self, traversal: EntryTraversal, names: Collection[str]) -> None:
+        self.stateful_keys |= {key for key in traversal.stateful if _tree.belongs_to(key, names)}
+        self.required_object_keys |= {key for key in traversal.required_object_keys if _tree.belongs_to(key, names)}
+        first_keys = {(id(value), type(value)): key for key, value in reversed(traversal.mutable.items())}
+        for identity, key in first_keys.items():
+            if _tree.belongs_to(key, names):
+                self._keys[identity] = key
+                with contextlib.suppress(TypeError):
+                    self._references[key] = weakref.ref(traversal.mutable[key])
+
+    def origin_of(self, value: Any) -> str | None:
+        """Return the key that an object had when the State was created, or None if the object is newer."""
+        key = self._keys.get((id(value), type(value)))
+        if key in self._references and self._references[key]() is not value:
+            return None
+        return key
+
+
+class EntryTraversal:
+    """A single traversal of a rank's entries. Call `visit_entries`, and then read the results from the attributes.
+
+    Args:
+        rank: The rank of this process.
+        stage: The first rank of this rank's stage, or None without a pipeline (see `stages.py`).
+        describer: Computes and caches the layouts of the tensors.
+        inventory: The objects of the set-up, or None if this traversal looks for such objects.
+        skipped: The keys of the parameters that are omitted as long as they are frozen.
+        read_loader: Returns the state dict of a stateful loader, given its key and the loader (see `loaders.py`).
+        differing: The keys of further tensors that are saved like buffers (see `differing.py`).
+    """
+
+    def __init__(
+        self,
+        *,
+        rank: int,
+        stage: int | None,
+        describer: TensorDescriber,
+        inventory: InitialInventory | None,
+        skipped: Collection[str],
+        read_loader: Callable[[str, Any], Any] = lambda _key, _loader: None,
+        differing: Collection[str] = (),
+    ) -> None:
+        self._rank = rank
+        self._stage = stage
+        self._describer = describer
+        self._inventory = inventory
+        self._skipped = skipped
+        self._differing = differing
+        self._read_loader = read_loader
+
+        #: The trees of the entries, by name.
+        self.entries: dict[str, Any] = {}
+        self.per_rank: dict[str, Any] = {}
+        #: The tensors that are equal on all ranks.
+        self.replicated: list[Chunk] = []
+        #: The tensors that may differ between the ranks: shards, module buffers, and the tensors in `per_rank`.
+        self.rank_local: list[Chunk] = []
+        #: All of the program's tensors, by key.
+        self.tensors: dict[str, torch.Tensor] = {}
+        #: The objects that have a state dict, by key.
+        self.stateful: dict[str, Any] = {}
+        #: The objects that can be restored in place, by key.
+        self.mutable: dict[str, Any] = {}
+        #: The keys of the stateful objects that aren't part of another object's state dict.
+        self.required_object_keys: set[str] = set()
+        #: The keys in the state dict of each module.
+        self.module_keys: dict[str, set[str]] = {}
+        #: The keys of all module parameters.
+        self.parameter_keys: set[str] = set()
+        #: The tensors whose `requires_grad` the program may change: parameters, and tensors outside of state dicts.
+        self.trainable: dict[str, torch.Tensor] = {}
+        #: The module parameters that don't require gradients, by key.
+        self.frozen: dict[str, torch.Tensor] = {}
+        #: The parameter groups of each optimizer, by the optimizer's key.
+        self.optimizer_parameters: dict[str, list[list[Leaf]]] = {}
+        #: See `Structure.properties`.
+        self.properties: dict[Property, str] = {}
+        #: The classes and functions in the entries that can't be imported.
+        self.definitions: dict[tuple[str, str], Any] = {}
+
+        #: Maps the id of each visited object to the object and its tree node. The reference prevents reuse of the id.
+        self._visited: dict[int, tuple[Any, Any]] = {}
+        #: The ids of the objects on the current path, for detecting cycles.
+        self._visiting: set[int] = set()
+        #: Maps the address and layout of each stored tensor to the key under which it is stored.
+        self._stored_keys: dict[Hashable, str] = {}
+        self._parameter_names: dict[int, str] = {}
+        self._optimizers: list[tuple[Optimizer, SavedObject]] = []
+        self._checked_definitions: set[Any] = set()
+        self._deferred_state_dicts: list[tuple[SavedObject, Any, VisitScope]] = []
+        #: The parameters inside other stateful objects, whose state dicts detach them, by memory key.
+        self._wrapped_parameters: dict[Hashable, nn.Parameter] = {}
+
+    def visit_entries(self, entries: Mapping[str, Any], per_rank: Mapping[str, Any]) -> None:
+        """Visit all entries. Raise `StateError` for a value that can't be restored exactly."""
+        # A tensor that occurs twice is stored only at its first occurrence. Visit the modules first, so that their
+        # tensors are stored under the module's keys and are recognized as parameters or buffers.
+        seen_ids: set[int] = set()
+        for name, value in entries.items():
+            self._visit_modules(name, value, seen_ids)
+
+        self.entries = {name: self._visit(name, value, VisitScope()) for name, value in entries.items()}
+        self._visit_state_dicts()
+        self.per_rank = {name: self._visit(name, value, VisitScope(per_rank=True)) for name, value in per_rank.items()}
+        self._visit_state_dicts()
+
+        # Each rank computes its own share of this list, but the ranks may have added their tensors in any order.
+        self.replicated.sort(key=lambda chunk: chunk.leaf.key)
+        for optimizer, node in self._optimizers:
+            node.parameters = [self._describe_group(group) for group in optimizer.param_groups]
+            self.optimizer_parameters[node.key] = node.parameters
+
+        if self._inventory is None:
+            return
+        missing_keys = self._inventory.required_object_keys - self.stateful.keys()
+        if missing_keys:
+            raise StateError(
+                f"the object {min(missing_keys)} has been removed from the State, but a new process would have it"
+                " again. Leave the object in the State, and record in another entry that it is no longer used"
+            )
+
+    def _visit_modules(self, key: str, value: Any, seen_ids: set[int]) -> None:
+        """Visit only the modules in a value, searching nested containers for them."""
+        if isinstance(value, nn.Module):
+            self._visit(key, value, VisitScope())
+        elif _tree.is_container(value) and not objects.is_stateful(value) and id(value) not in seen_ids:
+            seen_ids.add(id(value))
+            items = _tree.items_of(value)
+            pairs = items.items() if isinstance(items, dict) else enumerate(items)
+            for name, child in (*pairs, *_tree.attributes_of(value).items()):
+                if type(child) not in _tree.SCALAR_TYPES:
+                    self._visit_modules(f"{key}.{name}", child, seen_ids)
+
+    def _visit(self, key: str, value: Any, scope: VisitScope) -> Any:
+        """Return the tree node for a value. An object that occurs several times has a single node."""
+        if type(value) in _tree.SCALAR_TYPES:
+            return value
+        if isinstance(value, torch.Tensor):
+            return self._visit_tensor(key, value, scope)
+
+        if id(value) in self._visiting:
+            raise StateError(f"{key} contains itself, which State can't save")
+        if id(value) not in self._visited:
+            self._visiting.add(id(value))
+            self._visited[id(value)] = (value, self._visit_new(key, value, scope))
+            self._visiting.remove(id(value))
+
+        _, node = self._visited[id(value)]
+        if isinstance(node, SavedObject):
+            self.stateful[key] = value
+            if not scope.in_state_dict:
+                self.required_object_keys.add(key)
+        return node
+
+    def _visit_new(self, key: str, value: Any, scope: VisitScope) -> Any:
+        if type(value) in (dict, list, tuple):
+            return self._visit_container(key, value, scope)
+        if objects.is_stateful(value):
+            return self._visit_stateful(key, value, scope)
+        if _tree.is_container(value):
+            return self._visit_container(key, value, scope)
+        if scope.in_state_dict:
+            if self._inventory is None and _tree.is_immutable(value):
+                self._check_definition(key, type(value))
+            return value
+        if type(value) is set or is_array(value) or is_random_generator(value):
+            if type(value) is set:
+                for item in value:
+                    self._check_immutable(key, item)
+            self.mutable[key] = value
+            return SavedValue(copy=value, origin=self._origin_of(value))
+        self._check_immutable(key, value)
+        return value
+
+    def _visit_container(self, key: str, container: Any, scope: VisitScope) -> SavedContainer:
+        origin = None
+        if not scope.in_state_dict or self._inventory is None:
+            self._check_definition(key, type(container))
+        if not scope.in_state_dict:
+            self.mutable[key] = container
+            origin = self._origin_of(container)
+
+        items = _tree.items_of(container)
+        if isinstance(items, dict):
+            for name in items:
+                if type(name) not in _tree.SCALAR_TYPES:
+                    self._check_immutable(f"a key of {key}", name, advice="Use names or numbers as keys")
+            items = {name: self._visit(f"{key}.{name}", item, scope) for name, item in items.items()}
+        elif not set(map(type, items)) <= _tree.SCALAR_TYPES:
+            items = [self._visit(f"{key}.{index}", item, scope) for index, item in enumerate(items)]
+
+        attributes = _tree.attributes_of(container)
+        attributes = {name: self._visit(f"{key}.{name}", item, scope) for name, item in attributes.items()}
+
+        option: Any = None
+        if isinstance(container, collections.deque):
+            option = container.maxlen
+        elif isinstance(container, collections.defaultdict):
+            option = container.default_factory
+
+        return SavedContainer(
+            cls=type(container),
+            items=items,
+            attributes=attributes,
+            option=option,
+            origin=origin,
+            is_own_namespace=_tree.is_own_namespace(container),
+        )
+
+    # -- objects with a state dict -----------------------------------------------------------------------------------
+
+    def _visit_stateful(self, key: str, value: Any, scope: VisitScope) -> Any:
+        """Build the tree node for a stateful object. Except for modules, its state dict is visited later."""
+        if self._inventory is not None and key not in self._inventory.stateful_keys:
+            if scope.in_state_dict:
+                return value
+            raise StateError(
+                f"{key} is a {type(value).__name__} that was added during training, so a new process has no"
+                " object to load its state into. Make it an entry before the loop, or add only its state_dict()"
+            )
+
+        if not scope.in_state_dict:
+            self.mutable[key] = value
+            origin = self._origin_of(value)
+            if origin is not None and origin != key:
+                raise StateError(
+                    f"the object {origin} has moved to {key}, but a new process would have it in its old place. Leave"
+                    " the objects where they are, and record their roles in another entry"
+                )
+
+        if isinstance(value, nn.Module):
+            return SavedObject(key=key, state=self._visit_module(key, value, scope))
+
+        self.properties[Property("class", key)] = type(objects.without_accelerate(value)).__name__
+        differs_between_ranks = objects.is_loader(value) or objects.is_zero_optimizer(value)
+        if differs_between_ranks and not (scope.per_rank or scope.in_state_dict):
+            raise StateError(
+                f"{key} is a {type(value).__name__}, whose state differs between the ranks. Move it to per_rank"
+            )
+
+        is_optimizer = isinstance(value, Optimizer) and not objects.is_zero_optimizer(value)
+        inner_scope = replace(scope, in_state_dict=True, in_optimizer=is_optimizer)
+        node = SavedObject(key=key, state=None)
+        self._deferred_state_dicts.append((node, value, inner_scope))
+        if is_optimizer:
+            self._optimizers.append((value, node))
+            sizes = [len(group["params"]) for group in value.param_groups]
+            self.properties[Property("sizes of the groups", key)] = str(sizes)
+        return node
+
+    def _visit_state_dicts(self) -> None:
+        """Visit the state dicts that `_visit_stateful` has deferred.
+
+        They are deferred because a container in a state dict may also be an entry. Such a container must be visited as
+        an entry first, so that it is restored in place.
+        """
+        while self._deferred_state_dicts:
+            node, value, scope = self._deferred_state_dicts.pop(0)
+            self._visiting.add(id(value))
+            state = self._state_dict(node.key, value)
+            for parameter in objects.wrapped_parameters(value):
+                self._wrapped_parameters[memory_key(parameter)] = parameter
+            self._wrapped_parameters.pop(None, None)
+            node.state = self._visit(node.key, state, scope)
+            self._visiting.remove(id(value))
+
+    def _state_dict(self, key: str, value: Any) -> Any:
+        if objects.is_zero_optimizer(value):
+            return objects.zero_state_dict(value)
+        try:
+            state = self._read_loader(key, value) if objects.is_loader(value) else value.state_dict()
+        except (AttributeError, TypeError, NotImplementedError) as error:
+            raise StateError(f"the state_dict of {key} has raised {error!r}") from error
+        return dict(state) if state is value else state  # A subclass of dict may return itself.
+
+    def _visit_module(self, key: str, module: nn.Module, scope: VisitScope) -> SavedContainer:
+        # Call `state_dict` before listing the parameters, because FSDP2 re-registers its sharded parameters in a hook.
+        state = module.state_dict()
+        unwrap = objects.make_name_unwrapper(module)
+        parameters = {unwrap(name): value for name, value in module.named_parameters(remove_duplicate=False)}
+        buffers = {unwrap(name) for name, _ in module.named_buffers(remove_duplicate=False)}
+        # These parameters aren't recorded. Like buffers, they are always saved, and return with their saved dtype.
+        self_casting_ids = objects.self_casting_parameter_ids(module)
+        inner_scope = replace(scope, in_state_dict=True, in_module=True)
+        self.module_keys[key] = set()
+
+        items = {}
+        for wrapped_name, value in state.items():
+            name = unwrap(wrapped_name)
+            child_key = f"{key}.{name}"
+            self.module_keys[key].add(child_key)
+            if not isinstance(value, torch.Tensor):
+                items[name] = self._visit(child_key, value, inner_scope)
+                continue
+
+            self._check_tensor(child_key, value, scope)
+            parameter = parameters.get(name)
+            is_trained = parameter is not None and parameter.requires_grad
+            if parameter is not None and id(parameter) not in self_casting_ids:
+                self._record_parameter(child_key, parameter, value)
+            if child_key in self.frozen and child_key in self._skipped:
+                self.tensors[child_key] = value
+                continue
+            stored_key, layout = self._store(
+                child_key, value, inner_scope, is_buffer=name in buffers, must_be_finite=is_trained
+            )
+            items[name] = layout.leaf(stored_key, origin=child_key)
+        return SavedContainer(cls=dict, items=items, attributes={}, option=None, origin=None)
+
+    def _record_parameter(self, key: str, parameter: nn.Parameter, tensor: torch.Tensor) -> None:
+        """Record the properties of a module parameter. `tensor` is the parameter's value in the state dict."""
+        self.parameter_keys.add(key)
+        self.trainable[key] = parameter
+        first_key = self._parameter_names.setdefault(id(parameter), key)
+        self.properties[Property("requires_grad", key)] = str(parameter.requires_grad)
+        self._record_format(key, tensor)
+        if first_key != key:
+            self.properties[Property("tie", key)] = first_key
+        if not parameter.requires_grad:
+            self.frozen[key] = tensor
+
+    def _record_format(self, key: str, tensor: torch.Tensor) -> None:
+        self.properties[Property("shape", key)] = str(tuple(tensor.shape))
+        self.properties[Property("dtype", key)] = str(tensor.dtype)
+
+    def idle_parameter_keys(self) -> set[str]:
+        """Return the keys of the parameters that no optimizer trains, for example in a deep copy of the model.
+
+        The result is empty unless an optimizer outside of `per_rank` trains some parameter of the entries.
+        """
+        trained_ids = {
+            id(parameter)
+            for optimizer, node in self._optimizers
+            if _tree.belongs_to(node.key, self.entries)
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+        }
+        keys = {key for key, parameter in self.trainable.items() if id(parameter) not in trained_ids}
+        return keys if len(keys) < len(self.trainable) else set()
+
+    def buffer_layouts(self) -> dict[str, str]:
+        """Describe the dtype and the shape of each module buffer, by key."""
+        keys = [key for key in itertools.chain(*self.module_keys.values()) if key not in self.parameter_keys]
+        buffers = {key: self.tensors[key] for key in sorted(keys) if key in self.tensors}
+        return {key: f"{buffer.dtype} {list(buffer.shape)}" for key, buffer in buffers.items()}
+
+    def claimed_key(self, later: EntryTraversal) -> str | None:
+        """Return the key of a late object that a state dict of this traversal refers to, or None.
+
+        `later` is a traversal that includes a late entry. A resume would load the state dict before that entry exists.
+        """
+        known_ids = {id(value) for value in self.mutable.values()}
+        for key, value in later.mutable.items():
+            if id(value) in self._visited and id(value) not in known_ids and not isinstance(value, tuple):
+                return key
+        for optimizer_key, groups in self.optimizer_parameters.items():
+            later_leaves = itertools.chain(*later.optimizer_parameters[optimizer_key])
+            for leaf, later_leaf in zip(itertools.chain(*groups), later_leaves, strict=True):
+                if leaf.key not in (_tree.UNNAMED_PARAMETER, later_leaf.key):
+                    return later_leaf.key
+        return None
+
+    def partly_saved_optimizers(self) -> list[str]:
+        """Return the keys of the optimizers that train both saved and unsaved parameters."""
+        keys = []
+        for optimizer, node in self._optimizers:
+            parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+            is_saved = [
+                id(parameter) in self._parameter_names or self._is_stored(parameter) for parameter in parameters
+            ]
+            if any(is_saved) and not all(is_saved):
+                keys.append(node.key)
+        return keys
+
+    def _describe_group(self, group: Mapping[str, Any]) -> list[Leaf]:
+        """Return a `Leaf` for each parameter in an optimizer's parameter group, with the parameter's name as key."""
+        given_names = group.get("param_names") or [_tree.UNNAMED_PARAMETER] * len(group["params"])
+        leaves = []
+        for parameter, given_name in zip(group["params"], given_names, strict=True):
+            name = self._parameter_names.get(id(parameter), given_name)
+            layout = self._describer.layout(parameter, local_shard(parameter))
+            leaves.append(layout.leaf(name))
+        return leaves
+
+    # -- tensors -----------------------------------------------------------------------------------------------------
+
+    def _visit_tensor(self, key: str, tensor: torch.Tensor, scope: VisitScope) -> Leaf:
+        self._check_tensor(key, tensor, scope)
+        self.mutable[key] = tensor
+        is_trained = tensor.requires_grad and tensor.is_leaf
+        is_parameter = False
+        if not scope.in_optimizer:
+            self._parameter_names.setdefault(id(tensor), key)
+            is_parameter = isinstance(tensor, nn.Parameter)
+        wrapped_parameter = self._wrapped_parameters.get(memory_key(tensor)) if self._wrapped_parameters else None
+        is_wrapped_parameter = wrapped_parameter is not None and wrapped_parameter.requires_grad
+        if wrapped_parameter is not None:
+            self.trainable[key] = wrapped_parameter
+        elif is_parameter or (tensor.is_leaf and not scope.in_state_dict):
+            self.trainable[key] = tensor
+        if is_trained or is_parameter or is_wrapped_parameter:
+            self.properties[Property("requires_grad", key)] = str(is_trained or is_wrapped_parameter)
+
+        origin = self._origin_of(tensor)
+        if origin is None and wrapped_parameter is not None and scope.in_state_dict:
+            origin = key  # Each state dict has a new view of the parameter, through which a resume can load in place.
+        is_from_set_up = self._inventory is None or origin == key
+        if wrapped_parameter is not None or (is_parameter and is_from_set_up):
+            self._record_format(key, tensor)
+
+        must_be_finite = is_trained or is_wrapped_parameter or scope.in_optimizer
+        # `differing.py` doesn't compare the ranks of a stage, so each of these ranks saves its own untrained tensors.
+        is_buffer = self._stage is not None and not must_be_finite
+        stored_key, layout = self._store(key, tensor, scope, is_buffer=is_buffer, must_be_finite=must_be_finite)
+        return layout.leaf(stored_key, is_parameter=is_parameter, requires_grad=is_trained, origin=origin)
+
+    def _store(
+        self, key: str, tensor: torch.Tensor, scope: VisitScope, *, is_buffer: bool, must_be_finite: bool
+    ) -> tuple[str, TensorLayout]:
+        """Create a chunk for a tensor, unless another tensor with the same memory already has a chunk.
+
+        Returns:
+            The key under which the values are stored, and the tensor's layout.
+        """
+        if self.tensors.setdefault(key, tensor) is not tensor:
+            raise StateError(f"two tensors have the same dotted name, {key}. Rename one of them")
+
+        local = local_shard(tensor)
+        layout = self._describer.layout(tensor, local)
+        memory = (local.data_ptr(), layout)
+        if memory in self._stored_keys:
+            return self._stored_keys[memory], layout
+
+        is_buffer = is_buffer or key in self._differing
+        is_plain = layout.sharding is None
+        is_pipeline = self._stage is not None
+        # The first rank stores its buffers under their plain keys, so that `dcp.load` finds them.
+        is_first_rank = self._rank in (0, self._stage)
+        if scope.per_rank or (is_buffer and is_plain and not is_first_rank):
+            stored_key = rank_key(self._rank, key)
+        elif is_pipeline and not scope.in_module:
+            stored_key = f"raylaunch.stage{self._stage}.{key}"
+        else:
+            stored_key = key
+        if not layout.is_empty:
+            self._stored_keys[memory] = stored_key
+
+        is_replicated = is_plain and not (scope.per_rank or is_buffer or is_pipeline)
+        chunks = self.replicated if is_replicated else self.rank_local
+        chunks.append(
+            Chunk(leaf=layout.leaf(stored_key), offsets=layout.offsets, tensor=local, must_be_finite=must_be_finite)
+        )
+        return stored_key, layout
+
+    def _is_stored(self, tensor: torch.Tensor) -> bool:
+        local = local_shard(tensor)
+        return (local.data_ptr(), self._describer.layout(tensor, local)) in self._stored_keys
+
+    def _check_tensor(self, key: str, tensor: torch.Tensor, scope: VisitScope) -> None:
+        """Raise `StateError` if State can't save this kind of tensor."""
+        is_plain_and_dense = type(tensor) in PLAIN_TYPES and tensor.layout is torch.strided
+        if is_plain_and_dense and not (tensor.is_meta or tensor.is_quantized):
+            return
+
+        if nn.parameter.is_lazy(tensor) or tensor.is_meta:
+            raise StateError(f"{key} has no values yet. Initialize the module before you create the State")
+        local = local_shard(tensor)
+        if type(local) is not torch.Tensor or local.layout is not torch.strided or local.is_quantized:
+            raise StateError(
+                f"{key} is a {type(local).__name__} ({local.layout}), but State saves only dense tensors and DTensors"
+            )
+
+        if not is_sharded(tensor):
+            return
+        if scope.per_rank:
+            raise StateError(f"{key} is a DTensor. Move it from per_rank to the entries")
+        if any(placement.is_partial() for placement in tensor.placements):
+            raise StateError(f"{key} is a DTensor with a pending reduction. Call its redistribute() or full_tensor()")
+        if tensor.device_mesh.get_coordinate() is None:
+            raise StateError(f"{key} is a DTensor of which this rank has no part, which State can't save")
+
+    # -- other values ------------------------------------------------------------------------------------------------
+
+    def _check_immutable(self, key: str, value: Any, advice: str | None = None) -> None:
+        """Raise `StateError` unless a value is immutable, so that a copy can replace it."""
+        if isinstance(value, (tuple, frozenset)):
+            self._check_definition(key, type(value))
+            for item in value:
+                self._check_immutable(key, item, advice)
+        elif isinstance(value, (type, types.FunctionType)):
+            self._check_definition(key, value)
+        elif isinstance(value, types.BuiltinFunctionType):
+            if not isinstance(value.__self__, (types.ModuleType, type(None))):
+                _raise_unsupported_type(key, value, advice)
+        elif not _tree.is_immutable(value):
+            _raise_unsupported_type(key, value, advice)
+        elif type(value) not in _tree.SCALAR_TYPES:
+            self._check_definition(key, type(value))
+
+    def _check_definition(self, key: str, definition: Any) -> None:
+        """Raise `StateError` unless a new process can import a class or function, or find it in its initial entries."""
+        if definition in self._checked_definitions:
+            return
+        self._checked_definitions.add(definition)
+        if _tree.is_importable(definition):
+            return
+
+        name = _tree.name_of(definition)
+        is_new = self._inventory is not None and self._inventory.definitions.get(name) is not definition
+        if is_new or self.definitions.setdefault(name, definition) is not definition:
+            raise StateError(
+                f"{key} uses {definition.__qualname__}, which a new process can't find by its name. Define it at the"
+                " top level of a module"
+            )
+
+    def _origin_of(self, value: Any) -> str | None:
+        return None if self._inventory is None else self._inventory.origin_of(value)
+
+
+def rank_key(rank: int, key: str) -> str:
+    """Return the storage key for a value of one rank. If ranks shared a key, DCP would merge their values."""
+    return f"raylaunch.rank{rank}.{key}"
+
+
+def is_array(value: Any) -> bool:
+    """Return whether a value is a numpy array without Python objects."""
+    numpy = sys.modules.get("numpy")
+    return numpy is not None and type(value) is numpy.ndarray and not value.dtype.hasobject
+
+
+def is_random_generator(value: Any) -> bool:
+    numpy_random = sys.modules.get("numpy.random")
+    if numpy_random is not None and isinstance(value, (numpy_random.Generator, numpy_random.RandomState)):
+        return True
+    return isinstance(value, torch.Generator) or type(value) is random.Random
+
+
+def _raise_unsupported_type(key: str, value: Any, advice: str | None) -> NoReturn:
+    advice = advice or "Give its class the methods state_dict and load_state_dict, or use a dataclass or a dict"
+    raise StateError(f"{key} is a {type(value).__name__}, which State can't restore in place. {advice}")

@@ -1,0 +1,134 @@
+"""Seeds and checks the loaders that are entries, such as torchdata's `StatefulDataLoader`.
+
+Unlike `State.loader`, such a loader saves its own position. That position is incomplete in three cases. A random
+sampler without a state is refused, the shuffle buffer of a Hugging Face stream gets a warning, and the position that
+such a stream omits just after a resume is filled in.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+import torch
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
+
+from raylaunch.errors import StateError
+from raylaunch.state import _tree
+from raylaunch.state._data.seeding import nested_attributes
+from raylaunch.state._entries import objects
+from raylaunch.state._entries.capture import EntryTraversal
+from raylaunch.state._entries.generators import derive_seed
+from raylaunch.state._messages import Messages
+
+#: A subclass that overrides `__iter__` may have a repeatable order.
+_RANDOM_ITERATIONS = (RandomSampler.__iter__, SubsetRandomSampler.__iter__, WeightedRandomSampler.__iter__)
+
+
+class StatefulLoaders:
+    """The loaders in the entries of one State.
+
+    Attributes:
+        states: See `Restoration.loader_states`.
+    """
+
+    def __init__(self, *, rank: int, messages: Messages) -> None:
+        self.states: dict[str, Any] = {}
+        #: The states of the Hugging Face streams before their first read.
+        self._unread_states: list[Any] = []
+        self._rank = rank
+        self._messages = messages
+        self._generator: torch.Generator | None = None
+
+    def register(self, traversal: EntryTraversal, names: Collection[str]) -> None:
+        """Prepare the loaders in the new entries with the given names. Raise `StateError` for a random sampler."""
+        for key, value in traversal.stateful.items():
+            if not (objects.is_loader(value) and _tree.belongs_to(key, names)):
+                continue
+            streams = [attribute for _, attribute in nested_attributes(value) if _is_hugging_face_stream(attribute)]
+            self._unread_states += [stream.state_dict() for stream in streams]
+            if any(map(_has_shuffle_buffer, streams)):
+                self._messages.warn_once_per_run(
+                    f"{key} has a shuffle buffer, which Hugging Face doesn't save, so each resume skips the samples in"
+                    " that buffer. Shuffle in a batched map, as the guide to State shows under 'Shuffle a stream'",
+                    topic="shuffle buffer",
+                )
+            if not isinstance(value, DataLoader):
+                continue
+            if _has_unsaved_random_order(value):
+                raise StateError(
+                    f"{key} has a random sampler without a state_dict, so a resume would repeat and skip samples."
+                    " Pass the data set and the sampler to state.loader instead"
+                )
+            # A DataLoader draws a seed whenever it creates an iterator, and a resume creates one extra iterator. Give
+            # the loaders their own generator, so that the extra draw doesn't shift the training's random numbers.
+            if value.generator is None:
+                self._generator = self._generator or torch.Generator(torch.get_default_device())
+                value.generator = self._generator
+        self.seed(step=0)
+
+    def state_dict(self, key: str, loader: Any, *, has_stepped: bool) -> Any:
+        """Return the state to save for a loader."""
+        loaded_state = self.states.get(key)
+        # The `state_dict` of a StatefulDataLoader (torchdata 0.11) starts its iterator. Before the first step, that
+        # would lock in the order of the samples before the program has called `set_epoch`.
+        if not has_stepped:
+            return loaded_state
+        state = loader.state_dict()
+        if not self._unread_states:
+            return state
+        is_later_epoch = _batch_count(state) < _batch_count(loaded_state)
+        return state if is_later_epoch else self._with_loaded_positions(state, loaded_state)
+
+    def _with_loaded_positions(self, state: Any, loaded_state: Any) -> Any:
+        """Return a state in which each unread stream has the position that the stream has loaded.
+
+        Until its first read, a stream of datasets 5.2 reports its beginning. A loader's workers deliver in turns, so
+        some of their streams haven't been read in the first steps after a resume.
+        """
+        if type(state) is list and type(loaded_state) is list and len(state) == len(loaded_state):
+            return list(map(self._with_loaded_positions, state, loaded_state))
+        if type(state) is not dict or type(loaded_state) is not dict:
+            return state
+        if "examples_iterable" in state:
+            return loaded_state if state in self._unread_states else state
+        return {name: self._with_loaded_positions(item, loaded_state.get(name)) for name, item in state.items()}
+
+    def seed(self, step: int) -> None:
+        """Make the seed that a loader draws for a new epoch depend only on the step and on torch's saved seed."""
+        if self._generator is not None:
+            self._generator.manual_seed(derive_seed(torch.initial_seed(), step, self._rank))
+
+
+def _batch_count(state: Any) -> int:
+    """Return how many batches of the current epoch a loader of torchdata 0.11 has delivered, or 0 for other states."""
+    if not isinstance(state, dict):
+        return 0
+    count_with_workers = state.get("_snapshot", {}).get("_snapshot_step", 0)
+    return int(state.get("_num_yielded", count_with_workers))
+
+
+def _has_unsaved_random_order(loader: DataLoader[Any]) -> bool:
+    """Return whether a loader has one of torch's random samplers, whose order torchdata 0.11 would draw anew."""
+    sampler: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    if isinstance(sampler, BatchSampler) and not objects.is_stateful(sampler):
+        hides_inner_state = type(sampler).__iter__ is BatchSampler.__iter__  # torchdata's subclass saves that state.
+        sampler = getattr(sampler, "sampler", None)
+        if hides_inner_state and objects.is_instance(sampler, "torchdata.stateful_dataloader.sampler", "RandomSampler"):
+            return True
+    return getattr(type(sampler), "__iter__", None) in _RANDOM_ITERATIONS and not objects.is_stateful(sampler)
+
+
+def _is_hugging_face_stream(value: Any) -> bool:
+    return objects.is_instance(value, "datasets.iterable_dataset", "IterableDataset") and objects.is_stateful(value)
+
+
+def _has_shuffle_buffer(stream: Any) -> bool:
+    """Return whether a Hugging Face stream or any of its sources shuffles, by the class names of datasets 5.2."""
+    if type(stream).__name__ == "BufferShuffledExamplesIterable" and getattr(stream, "buffer_size", 0) > 1:
+        return True
+    values = []
+    for attribute in vars(stream).values():
+        values += attribute if isinstance(attribute, list) else [attribute]
+    sources = [value for value in values if type(value).__name__.endswith("ExamplesIterable")]
+    return any(map(_has_shuffle_buffer, sources))

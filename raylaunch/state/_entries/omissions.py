@@ -1,0 +1,129 @@
+"""Warns about optimizers and schedulers that the training uses, but that no entry contains.
+
+Such an object would begin again after each resume. The training loop reports each optimizer that steps. torch has no
+hook for schedulers, so this module looks for them among Python's objects when it checks their optimizer.
+
+An optimizer that lives within one step, such as the inner optimizer of meta-learning, has nothing to save. An optimizer
+outside the entries is therefore reported only when a second step uses it.
+"""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from raylaunch.state import _tree
+from raylaunch.state._entries import objects
+from raylaunch.state._messages import Messages
+
+
+class OmissionCheck:
+    """Checks each optimizer once.
+
+    Args:
+        entries: The live dicts of the entries.
+        messages: Shows the warnings.
+        finds_schedulers: Whether to search for schedulers, which can take a few tenths of a second.
+    """
+
+    def __init__(self, entries: list[dict[str, Any]], *, messages: Messages, finds_schedulers: bool) -> None:
+        self.is_enabled = True
+        #: Whether any optimizer has stepped in the current step.
+        self.optimizer_has_stepped = False
+        #: Whether an optimizer has updated the entries in the current step.
+        self.has_updated_entries = False
+        self._entries = entries
+        self._messages = messages
+        self._finds_schedulers = finds_schedulers and "scheduler" not in messages.ignored
+        self._checked_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._first_steps: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
+        self._warned_subjects: set[str] = set()
+        self._saved_ids: set[int] | None = None
+        #: The result of this step's search. A program may have an optimizer for each parameter.
+        self._schedulers: list[LRScheduler] | None = None
+        self._step = 0
+
+    def finish_step(self) -> None:
+        self._step += 1
+        self._schedulers = None
+        self.optimizer_has_stepped = False
+        self.has_updated_entries = False
+
+    def after_optimizer_step(self, optimizer: Optimizer) -> None:
+        """Warn if the optimizer or one of its schedulers isn't saved."""
+        self.optimizer_has_stepped = True
+        if not self.is_enabled:
+            self.has_updated_entries = True
+            return
+        is_due = self._first_steps.setdefault(optimizer, self._step) < self._step
+        is_checked = optimizer in self._checked_optimizers
+        if self._saved_ids is None or (is_due and not is_checked):  # The loop may have replaced an entry.
+            self._saved_ids = _saved_ids(self._entries)
+
+        is_saved = id(optimizer) in self._saved_ids
+        groups = getattr(optimizer, "param_groups", ())
+        parameter_ids = (id(parameter) for group in groups for parameter in group["params"])
+        updates_entries = is_saved or not self._saved_ids.isdisjoint(parameter_ids)
+        self.has_updated_entries |= updates_entries
+        if is_checked or not (is_saved or is_due):
+            return
+
+        self._checked_optimizers.add(optimizer)
+        owner = "of saved parameters" if updates_entries else "of unsaved parameters"
+        subject = f"{type(optimizer).__name__} {owner}"
+        if not is_saved:
+            if subject in self._warned_subjects:  # The program may create a new optimizer in every epoch.
+                return
+            self._warned_subjects.add(subject)
+            self._warn("optimizer", subject, harmless_if="it carries no state from step to step, like plain SGD")
+        if self._finds_schedulers:
+            self._check_schedulers(optimizer, self._saved_ids)
+
+    def _check_schedulers(self, optimizer: Optimizer, saved_ids: set[int]) -> None:
+        if self._schedulers is None:
+            # Unlike `isinstance`, this test doesn't wake lazy modules and proxies.
+            self._schedulers = [value for value in gc.get_objects() if issubclass(type(value), LRScheduler)]
+        for value in self._schedulers:
+            if vars(value).get("optimizer") is optimizer and id(value) not in saved_ids:
+                self._warn("scheduler", type(value).__name__, harmless_if="it is unused, or is set from state.step")
+
+    def _warn(self, name: str, subject: str, *, harmless_if: str) -> None:
+        self._messages.warn_about_mistake(
+            name,
+            f"the {name} {subject} is in no entry, and would begin again after a resume. Add it before the loop, as in"
+            f' state["{name}"] = {name}',
+            harmless_if=harmless_if,
+            subject=subject,
+        )
+
+
+def _saved_ids(entries: list[dict[str, Any]]) -> set[int]:
+    """Return the ids of the optimizers, schedulers and tensors in the entries and in the attributes of wrappers."""
+    values = {}
+    pending: list[Any] = list(entries)
+    while pending:
+        value = pending.pop()
+        if type(value) not in _tree.SCALAR_TYPES and id(value) not in values:
+            values[id(value)] = value
+            pending += _saved_children(value)
+    return {key for key, value in values.items() if isinstance(value, (Optimizer, LRScheduler, Tensor))}
+
+
+def _saved_children(value: Any) -> list[Any]:
+    if not (_tree.is_container(value) or objects.is_stateful(value)):
+        return []
+    attributes = list(_tree.attributes_of(value).values())
+    state_dict = getattr(type(value), "state_dict", None)
+    if state_dict is nn.Module.state_dict:
+        return list(value.parameters())
+    if state_dict is Optimizer.state_dict:  # SAM's inner optimizer isn't saved, unless both share their state.
+        return [inner for inner in attributes if isinstance(inner, Optimizer) and inner.state is value.state]
+    if isinstance(value, LRScheduler):
+        return [inner for inner in attributes if not isinstance(inner, Optimizer)]
+    items = _tree.items_of(value)
+    return [*attributes, *(items.values() if isinstance(items, dict) else items)]

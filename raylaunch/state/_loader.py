@@ -1,0 +1,112 @@
+"""The public class `Loader`. It delegates to `_loop.py`, which tracks the position and takes batches from `_data/`."""
+
+from __future__ import annotations
+
+import inspect
+import itertools
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from torch.utils.data import DataLoader
+
+from raylaunch.errors import StateUsageError
+from raylaunch.state._loop import TrainingLoop
+
+if TYPE_CHECKING:
+    from raylaunch.state._loop import Source
+
+
+class Loader:
+    """A data loader whose position is saved and restored by a State. Create it with `State.loader`.
+
+    Inside a loop over `State.epochs`, iterate over the loader once per epoch. It yields `(index, batch)` pairs, where
+    `index` is the batch's position in the epoch. After a resume, the index continues from the saved position, whereas
+    `enumerate` would restart at 0. In a loop over `State.steps`, use `endless` instead.
+
+    Each batch is this rank's slice of a global batch. With the default `collate_fn`, its tensors have the shape
+    `(global_batch_size / world_size, ...)`. `len(loader)` is the number of batches in a full epoch. Samples at the end
+    of an epoch that don't fill a whole step are dropped. The loader of a shard of Ray Data has no length, and its last
+    batch of an epoch may be short.
+
+    If a State has several loaders, the loader that was created first defines the epochs and the steps. To read a second
+    loader alongside the first, either take batches from `second.endless()` inside the loop, or iterate over
+    `zip(first, second)`, in this order.
+
+    Example:
+        ::
+
+            loader = state.loader(dataset, global_batch_size=512)
+            for epoch in state.epochs(90):
+                for index, batch in loader:
+                    train_step(batch)
+
+    Attributes:
+        dataset: The data set that was passed to `State.loader`. The program may change its contents between epochs.
+        sampler: The `sampler` argument, or None.
+        batch_sampler: The `batch_sampler` argument, or None.
+    """
+
+    def __init__(self, source: Source, loop: TrainingLoop) -> None:
+        self.dataset = source.dataset
+        self.sampler = source.sampler if source.order.sampler == "sampler" else None
+        self.batch_sampler = source.sampler if source.order.sampler == "batch_sampler" else None
+        self._source = source
+        self._loop = loop
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Raise `StateUsageError` for an assignment such as `loader.dataset = other`, which would have no effect."""
+        is_initialized = "_loop" in vars(self)
+        is_argument = name == "global_batch_size" or name in inspect.signature(DataLoader.__init__).parameters
+        if is_initialized and is_argument:
+            raise StateUsageError(
+                f"loader.{name} can't be assigned. Change the object that you have passed to state.loader, such as the"
+                " indices of a Subset or the batch_size of a BatchSampler"
+            )
+        super().__setattr__(name, value)
+
+    def __len__(self) -> int:
+        """Return the number of batches in a full epoch of the present data, regardless of the current position.
+
+        Raises:
+            TypeError: The sampler has no length, or the loader reads a shard of Ray Data.
+        """
+        steps = self._source.steps_per_epoch()
+        if steps is None:
+            raise TypeError("the loader has no length, because its sampler or its shard has none")
+        return steps * self._source.order.batches_per_step
+
+    def __iter__(self) -> Iterator[tuple[int, Any]]:
+        """Yield an `(index, batch)` pair for each remaining batch of the current epoch.
+
+        Raises:
+            PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
+            StateUsageError: The loader is iterated outside a loop over `State.epochs`, or twice in one epoch; the epoch
+                is too short for one step; the sampler's order isn't repeatable or differs between the ranks; or
+                another loader begins or ends before the first loader.
+            StateError: An entry can't be saved.
+        """
+        # As a generator, this method does nothing until the first batch is requested. That matters because `tqdm.auto`
+        # creates an extra iterator that it never uses.
+        yield from self._loop.epoch_batches(self._source)
+
+    def endless(self) -> Iterator[Any]:
+        """Return an infinite iterator over the batches of all epochs, for use in a loop over `State.steps`.
+
+        The iterator yields batches without indices. A step may take any number of batches, but all ranks must take the
+        same number. No sample is dropped, because the last batch of an epoch is filled from the next epoch. All
+        loaders except the first can also be read in this way in a loop over `State.epochs`.
+
+        Example:
+            ::
+
+                batches = state.loader(dataset, global_batch_size=128).endless()
+                for step in state.steps(100_000):
+                    train_step(next(batches))
+
+        Raises:
+            StateUsageError: Raised by the iterator if a batch is requested outside the loop, if the data set shrinks
+                during an epoch, or if the sampler's order isn't repeatable or differs between the ranks.
+        """
+        self._loop.reraise_planned_exit()
+        # Unlike a generator, this iterator remains usable after it has raised an exception.
+        return map(self._loop.next_batch, itertools.repeat(self._source))

@@ -1,0 +1,93 @@
+"""Tells the run what a `State` does, and checks that a restarted program uses the same path (ADR 35).
+
+A restart runs the whole program again, so a path that the program derives from the clock or from a counter changes.
+The State would find nothing there, and would begin at step 0. Only the coordinator outlives all nodes, so it remembers
+the paths, and passes them to later generations in their environment.
+
+A new path isn't an error by itself, because a program may have one State for each phase, and may skip finished phases.
+The coordinator fails a run whose program ends without having opened an interrupted training run again.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import NoReturn
+
+from raylaunch.client import Client, StateAction
+from raylaunch.context import get_context
+from raylaunch.errors import NotFiniteError, StateUsageError
+from raylaunch.state._checkpoints.urls import absolute_path, without_password
+
+#: The paths that this process has opened.
+_opened_paths: set[str] = set()
+
+
+class RunLink:
+    """Connects one State to the run. Outside a run, it does nothing. For `number`, see `Client.announce`."""
+
+    def __init__(self, path: str | os.PathLike[str] | None, *, number: int = 0) -> None:
+        self._client = Client()
+        self._number = 0 if path is not None else number
+        self._path = "" if path is None else without_password(absolute_path(path))  # The journal records the path.
+
+    def open(self) -> None:
+        """Record that the program has opened the path."""
+        if not self._path or self._path not in _opened_paths:
+            self.announce(StateAction.OPENED)
+        _opened_paths.add(self._path)
+
+    def allow_other_calls(self) -> None:
+        """Let the program skip the interrupted loop if that loop was a later `train` or `fit` with this path."""
+        if self._client.interrupted_path.startswith((f"{self._path.rstrip('/')}/", f"{self._path}-")):
+            _opened_paths.add(self._client.interrupted_path)
+
+    def begin_loop(self, *, has_resumed: bool, action: StateAction = StateAction.BEGAN) -> None:
+        """Report the start of the loop. Raise `StateUsageError` if it takes the place of an interrupted loop."""
+        interrupted_path = self._client.interrupted_path
+        is_new_training = self._path and not has_resumed and self._path not in self._client.earlier_paths
+        if is_new_training and interrupted_path and interrupted_path not in _opened_paths:
+            raise StateUsageError(
+                f"the path has changed from {interrupted_path} before the restart to {self._path}, so the training"
+                " would begin again at step 0. With Transformers' Trainer, the path follows output_dir: pass a fixed"
+                " --output_dir, and turn off any option that adds a number or the time to it (in ms-swift, pass"
+                " --add_version false). In your own code, use a fixed path, or name it after the run's id,"
+                " raylaunch.get_context().run_id, which a restart doesn't change. If the program skips the earlier"
+                " training on purpose, call State.peek with the earlier path first"
+            )
+        self.announce(action)
+
+    def announce(self, action: StateAction, **details: int | str) -> None:
+        """Announce an action on this State's path. See `Client.announce`."""
+        self._client.announce(action, self._path, number=self._number, **details)
+
+
+def is_first_generation() -> bool:
+    """Return False if raylaunch has started this run's program before."""
+    return get_context().generation <= 1
+
+
+def is_restart() -> bool:
+    """Return whether an earlier generation of this run has existed, under raylaunch or torchrun."""
+    return not is_first_generation() or get_context().restart_count > 0
+
+
+def announce_early_stop() -> None:
+    """Tell the run that a framework has ended the latest loop without completing it, so a restart may skip the loop."""
+    RunLink(path=None).announce(StateAction.COMPLETED)
+
+
+def raise_not_finite(key: str, *, step: int, finite_step: int, is_driven: bool) -> NoReturn:
+    """Raise the error for a tensor that was finite after `finite_step` steps, and isn't finite after `step` steps.
+
+    The run learns the steps from an event, because the exception of a script reaches the agent without its attributes.
+    A `DrivenState` sends no event, because it catches the error.
+    """
+    last_step = max(0, step - 1)
+    first_step = max(0, min(finite_step, last_step))
+    if not is_driven:
+        RunLink(path=None).announce(StateAction.DIVERGED, first_suspect_step=first_step, last_suspect_step=last_step)
+    raise NotFiniteError(
+        f"{key} has NaN or infinity after {step} steps, from step {first_step} at the earliest\n"
+        "This state isn't saved. Check the data of these steps, the learning rate and the precision. If an infinity is"
+        " deliberate, set it before the loop, or keep it in a buffer"
+    )

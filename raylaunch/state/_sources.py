@@ -1,0 +1,164 @@
+"""Lists the snapshots and checkpoints from which a `State` can resume.
+
+`_saver.py` uses the list to restore a State. `State.peek` uses it to read the newest saved values without any tensors.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from raylaunch.errors import CheckpointError, StateError
+from raylaunch.state import _tree
+from raylaunch.state._candidates import CheckpointId, SnapshotId, candidates
+from raylaunch.state._checkpoints.checksums import UnreadableError
+from raylaunch.state._peers import PeerGroup
+from raylaunch.state._snapshots.memory import SnapshotStore
+from raylaunch.state.format import Leaf, Structure
+
+if TYPE_CHECKING:
+    from raylaunch.state._checkpoints.storage import CheckpointStore
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, kw_only=True)
+class SavedState:
+    """A summary of a snapshot or checkpoint, without its tensors. `State.peek` and `State.load` return it.
+
+    Example:
+        ::
+
+            saved = raylaunch.State.peek("/shared/run-7")
+            if saved is not None and not saved.is_training_finished:
+                print(f"resuming after {saved.step} steps")
+    """
+
+    #: The number of finished steps.
+    step: int
+    #: The number of ranks that have saved the state.
+    world_size: int
+    #: Whether the training loop has run to its end, or has been closed after a `break`.
+    is_training_finished: bool
+    #: True for a snapshot of the current run, and False for a checkpoint.
+    in_memory: bool
+    #: The non-tensor values of the entries, by dotted key, such as "scheduler.last_epoch".
+    values: Mapping[str, Any]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ResumeSources:
+    """The snapshots and checkpoints that exist when a State is created."""
+
+    #: The complete snapshots and the checkpoints, in the order in which to try them.
+    candidates: list[SnapshotId | CheckpointId]
+    checkpoints: list[CheckpointId]
+    #: The highest step of any snapshot in memory, complete or not, or 0 if there is no snapshot.
+    newest_snapshot_step: int
+    #: The error that prevented listing the checkpoints, or None.
+    outage: CheckpointError | None
+
+
+def find_sources(
+    snapshot_store: SnapshotStore | None, checkpoint_store: CheckpointStore | None, *, first_step: int = 0
+) -> ResumeSources:
+    """List the snapshots and checkpoints of `first_step` and later steps. All ranks must call this function."""
+    labels = snapshot_store.gather_labels() if snapshot_store else []
+    newest_snapshot_step = max((label.snapshot.step for label in labels), default=0)
+
+    checkpoints: list[CheckpointId] = []
+    outage = None
+    if checkpoint_store is not None:
+        try:
+            checkpoints = checkpoint_store.checkpoints()
+        except CheckpointError as error:
+            outage = error
+        if labels:
+            # Snapshots exist, so this run is already under way. It must not jump ahead to a checkpoint that a
+            # concurrent run has written.
+            checkpoints = [
+                checkpoint
+                for checkpoint in checkpoints
+                if checkpoint.step <= newest_snapshot_step or checkpoint_store.is_from_this_run(checkpoint)
+            ]
+
+    return ResumeSources(
+        candidates=[candidate for candidate in candidates(labels, checkpoints) if candidate.step >= first_step],
+        checkpoints=[checkpoint for checkpoint in checkpoints if checkpoint.step >= first_step],
+        newest_snapshot_step=newest_snapshot_step,
+        outage=outage,
+    )
+
+
+def read_on_all_ranks(read: Callable[[], T], candidate: SnapshotId | CheckpointId, peers: PeerGroup) -> T:
+    """Call a function that reads from a candidate, and return its result. All ranks must call this function.
+
+    Raises:
+        UnreadableError: A rank has found damage. All ranks raise this error, so that they skip the same candidate.
+        CheckpointError: A rank can't read a checkpoint that may be intact. All ranks raise this error.
+        StateError: The candidate doesn't fit the program.
+    """
+    damage = None
+    outage = None
+    try:
+        result = read()
+    except CheckpointError as error:
+        outage = str(error)
+    except StateError:
+        raise
+    except UnreadableError as error:
+        damage = str(error)
+    except Exception as error:
+        if isinstance(candidate, SnapshotId):  # A damaged or lost part may cause any error.
+            damage = f"{error!r} on rank {peers.rank}"
+        else:  # The checksums were right, so the cause lies elsewhere, such as in a module that can't be imported.
+            outage = f"rank {peers.rank} can't load the checkpoint {candidate.name}: {error!r}"
+
+    peers.raise_on_all_ranks(CheckpointError, outage)
+    peers.raise_on_all_ranks(UnreadableError, damage)
+    return result
+
+
+def peek(
+    snapshot_store: SnapshotStore | None, checkpoint_store: CheckpointStore | None, peers: PeerGroup
+) -> SavedState | None:
+    """Implement `State.peek`. All ranks must call this function."""
+    sources = find_sources(snapshot_store, checkpoint_store)
+    for candidate in sources.candidates:
+        try:
+            return read_on_all_ranks(
+                functools.partial(_read_values, candidate, snapshot_store, checkpoint_store), candidate, peers
+            )
+        except UnreadableError:  # The constructor of the State reports the damage.
+            continue
+    if sources.outage is not None:
+        raise sources.outage
+    return None
+
+
+def _read_values(
+    candidate: SnapshotId | CheckpointId, snapshot_store: SnapshotStore | None, checkpoint_store: CheckpointStore | None
+) -> SavedState:
+    if isinstance(candidate, SnapshotId):
+        assert snapshot_store is not None
+        pickled_structure = snapshot_store.read_structure(candidate)
+    else:
+        assert checkpoint_store is not None
+        pickled_structure, _ = checkpoint_store.open_checkpoint(candidate)
+
+    structure = _tree.loads_without_definitions(pickled_structure)
+    return summarize_structure(structure, in_memory=isinstance(candidate, SnapshotId))
+
+
+def summarize_structure(structure: Structure, *, in_memory: bool) -> SavedState:
+    """Return the public summary of a saved structure."""
+    values = _tree.flatten(structure.entries)
+    return SavedState(
+        step=structure.step,
+        world_size=structure.world_size,
+        is_training_finished=structure.position.completed_total is not None,
+        in_memory=in_memory,
+        values={key: value for key, value in values if not isinstance(value, (Leaf, _tree.Placeholder))},
+    )

@@ -1,0 +1,781 @@
+"""The public class `State`, which the user's training code creates in each rank.
+
+The class validates its arguments and delegates to three objects. `StateContents` owns the entries, `Saver` saves and
+restores them, and `TrainingLoop` finds the points at which saving is safe.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Literal
+
+import torch.distributed as dist
+from torch import nn
+
+from raylaunch.client import Client, CostMeter, NodeMemory, ResumableShard
+from raylaunch.context import Context, get_context
+from raylaunch.errors import ConfigError, StateError, StateUsageError
+from raylaunch.state._arguments import (
+    check_arguments,
+    check_entry_names,
+    check_ignore_warnings,
+    check_loader_arguments,
+    check_name,
+    check_path,
+    check_sampler,
+    check_shard_arguments,
+    integer,
+)
+from raylaunch.state._checkpoints.urls import absolute_path
+from raylaunch.state._data.batches import BatchSource
+from raylaunch.state._entries.contents import CaptureError, StateContents
+from raylaunch.state._entries.objects import is_stateful
+from raylaunch.state._loader import Loader
+from raylaunch.state._loop import PEER_TIMEOUT, TrainingLoop
+from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_long_wait
+from raylaunch.state._peers import PeerGroup, require_descriptors
+from raylaunch.state._run_link import RunLink, is_restart
+from raylaunch.state._saver import Saver
+from raylaunch.state._snapshots.memory import SnapshotStore
+from raylaunch.state._sources import SavedState, peek
+from raylaunch.state.format import DataOrder
+
+if TYPE_CHECKING:
+    from raylaunch.state._checkpoints.storage import CheckpointStore
+
+
+class State:
+    """Saves and restores the state of a training run.
+
+    The constructor loads the newest snapshot or checkpoint, if one exists, even if the world size has changed. All
+    ranks must create their State together, after they have joined the process group.
+
+    Under raylaunch, State takes frequent *snapshots*. Each rank's data is kept in the memory of its node and of one
+    other node, so a snapshot survives the failure of the ranks or of one node. State also writes less frequent
+    *checkpoints* to `path`, which outlive the run. Under torchrun or in a single process, it writes only checkpoints.
+
+    A State has one training loop, over either `epochs` or `steps`, and any number of loaders. raylaunch sometimes
+    restarts the ranks on purpose, for example to add workers or to leave a node that will be preempted. Before such a
+    *planned change*, and when the run is stopped, the loop saves the state and raises `PlannedExit`. The code after the
+    loop therefore runs only when training is complete.
+
+    Example:
+        ::
+
+            with raylaunch.State({"model": model, "optimizer": optimizer}, path="s3://bucket/run-7") as state:
+                loader = state.loader(dataset, global_batch_size=512)
+                for epoch in state.epochs(90):
+                    for index, batch in loader:
+                        train_step(batch)
+            export(model)
+
+    Args:
+        entries: The objects to save, by name. They are restored in place. An entry may be an object with `state_dict`
+            and `load_state_dict`, a tensor, a numpy array, a random generator, an immutable value, or a dict, list,
+            tuple, deque or dataclass of these. Each tensor that is being trained must either be a DTensor or be
+            equal on all ranks. Use `state[name]` to read, set or add an entry, such as a number. The global random
+            generators of Python, numpy, torch and CUDA are always saved.
+        path: Where to write checkpoints: a directory that all nodes share, or an fsspec URL. Checkpoints are unpickled,
+            so use only a path that you trust. If None, the state is lost when the run ends.
+            The path must be the same after a restart, or the State raises `StateUsageError`.
+        per_rank: Entries that differ between the ranks, such as a `StatefulDataLoader`. They can't be restored at a
+            different world size, so a run whose size can change refuses trained parameters and optimizers here.
+        skip_frozen: The names of the entries whose frozen parameters aren't saved, such as `["model"]` for LoRA. A
+            dotted name, such as "model.backbone", selects a submodule. The program must load these parameters before it
+            creates the State. Their checksums are verified at each resume and at each checkpoint.
+        save_interval_s: The interval between checkpoints, in seconds, or None for ten minutes. Checkpoints are written
+            in the background.
+        keep: The number of most recent checkpoints to keep.
+        overhead: The largest fraction of the training time for which snapshots may block training, such as 0.03.
+            Snapshots become rarer while no failure occurs, and they use the network for at most a fifth of the time.
+            "every_step" takes a snapshot after every step, regardless of the cost. "no_regular_snapshots" takes
+            snapshots only when the State must save, as before a planned change.
+        first_step: The step at which `steps` starts, for a program that has loaded a checkpoint in its own format.
+            Snapshots and checkpoints of earlier steps are ignored. A `loader` still starts at the first sample.
+        hyperparameters: Which values apply if you resume with changed optimizer or scheduler settings, such as a new
+            learning rate. "saved" ignores the change, and uses the saved values. "program" uses the new values: the
+            weights, the optimizer's moments, the step and the position in the data are restored, and the new scheduler
+            is advanced to the saved scheduler's `last_epoch`. With None, a change raises `StateError`, except after a
+            restart within a run or at a different world size (many programs scale their learning rate with the world
+            size). In these two cases, State warns and uses the saved values.
+        check_replicas: Whether it is an error if the ranks' copies of a trained tensor differ in any bit. Pass False if
+            the copies may differ by rounding, as when each rank autotunes its own kernels. A resume then takes each
+            tensor from any one rank, so the result may differ from an undisturbed run's result.
+        pipeline_stage: With pipeline parallelism, the number of this rank's stage, as in `mesh["pp"].get_local_rank()`.
+            Ranks with the same number must have the same layers, and the layers of other stages need other names.
+        ignore_warnings: The names of warnings to suppress, such as `["scheduler"]`. State warns about common mistakes
+            that make a resumed run differ from an uninterrupted run. "optimizer" and "scheduler" mean that the program
+            uses an optimizer or a scheduler that isn't among the entries. "gradients" means that a step has ended with
+            accumulated gradients, which aren't saved. "epoch_start" means that the code at the start of an epoch,
+            before the loop over the loader, has run again after a resume and has changed an entry. "missing_rows" means
+            that a resumed epoch of Ray Data hasn't found the ids of rows that were trained before the resume.
+
+    Raises:
+        StateUsageError: An argument is invalid, the run has several ranks but no process group, or the run's size can
+            change and `per_rank` contains a trained parameter or an optimizer.
+        CheckpointError: `path` is inaccessible, or isn't shared by all ranks.
+        StateError: An entry can't be restored in place, all existing checkpoints are damaged, or the saved state
+            doesn't match the program.
+    """
+
+    #: The number of States that this process has created. A State without a path identifies its snapshots by its
+    #: position in the order of creation.
+    _count = 0
+    #: Whether a checkpoint that can't be written always causes only a warning.
+    _has_optional_checkpoints = False
+
+    def __init__(
+        self,
+        entries: Mapping[str, Any],
+        *,
+        path: str | os.PathLike[str] | None = None,
+        per_rank: Mapping[str, Any] | None = None,
+        skip_frozen: Collection[str] = (),
+        save_interval_s: float | None = None,
+        keep: int = 3,
+        overhead: float | Literal["every_step", "no_regular_snapshots"] = 0.03,
+        first_step: int = 0,
+        hyperparameters: Literal["saved", "program"] | None = None,
+        check_replicas: bool = True,
+        pipeline_stage: int | None = None,
+        ignore_warnings: Collection[str] = (),
+    ) -> None:
+        per_rank = {} if per_rank is None else per_rank
+        check_arguments(
+            entries,
+            path=path,
+            per_rank=per_rank,
+            skip_frozen=skip_frozen,
+            save_interval_s=save_interval_s,
+            overhead=overhead,
+            hyperparameters=hyperparameters,
+            check_replicas=check_replicas,
+        )
+        check_ignore_warnings(ignore_warnings)
+        if pipeline_stage is not None:
+            pipeline_stage = integer("pipeline_stage", pipeline_stage, minimum=0)
+        keep = integer("keep", keep, minimum=1)
+        first_step = integer("first_step", first_step, minimum=0)
+
+        context = get_context()
+        peers = _create_peer_group(context, call="State()")
+        client = Client()
+        run_link = RunLink(path, number=State._count + 1)
+        run_link.open()
+        ordinal = State._count
+        State._count += 1
+
+        self._peers = peers
+        messages = Messages(rank=peers.rank, client=client, ignored=ignore_warnings)
+        self._messages = messages
+        meter = CostMeter()
+        self._contents = self._create_contents(
+            entries,
+            per_rank=per_rank,
+            skip_frozen=skip_frozen,
+            peers=peers,
+            messages=messages,
+            hyperparameters=hyperparameters,
+            check_replicas=check_replicas,
+            pipeline_stage=pipeline_stage,
+        )
+        # Fail early if a state dict can't be pickled. A `DrivenState` instead warns at its first save.
+        local_chunks = []
+        with contextlib.suppress(CaptureError):
+            local_chunks = self._contents.capture(step=0, position=None).rank_local
+        if len(context.world_sizes) > 1:
+            self._contents.reject_training_in_per_rank()
+
+        snapshot_peers = PeerGroup()
+        snapshot_store = None
+        if client.memory:
+            snapshot_store = _open_snapshot_store(client.memory, path, ordinal, context, snapshot_peers)
+            snapshot_store.find_replicated_shards(local_chunks)
+
+        saver = Saver(
+            self._contents,
+            snapshot_store=snapshot_store,
+            snapshot_peers=snapshot_peers,
+            checkpoint_store=self._open_checkpoint_store(path, context, messages, keep=keep),
+            peers=peers,
+            meter=meter,
+            messages=messages,
+            local_world_size=context.local_world_size,
+            save_interval_s=save_interval_s,
+            overhead=overhead,
+        )
+        # The entries in `per_rank` can't be restored at another world size. An elastic run, which allows several world
+        # sizes, resets these entries instead of failing.
+        may_reset_per_rank = bool(per_rank) and len(context.world_sizes) > 1
+        saved = saver.restore(first_step=first_step, may_reset_per_rank=may_reset_per_rank, is_restart=is_restart())
+
+        self._loop = TrainingLoop(
+            saved,
+            first_step=first_step,
+            contents=self._contents,
+            saver=saver,
+            peers=peers,
+            context=context,
+            meter=meter,
+            messages=messages,
+            run_link=run_link,
+        )
+        self._loop.save_after_exception()
+
+        is_first_start = saved is None and not context.restart_count
+        if may_reset_per_rank and (is_first_start or context.generation == 1):
+            messages.warn(
+                f"the size of this run can change, and the entries {sorted(per_rank)} of per_rank then return to their"
+                " initial values. To avoid that, give the run a fixed size, or use state.loader for the data"
+            )
+
+    @classmethod
+    def peek(cls, path: str | os.PathLike[str] | None = None) -> SavedState | None:
+        """Return the step and the non-tensor values of the newest snapshot or checkpoint, without loading tensors.
+
+        Use this method if the program needs saved values in order to build its objects. All ranks must call it
+        together, after they have joined the process group.
+
+        The tensors aren't verified. If the State later finds that they are damaged, it loads an older step. Compare
+        `state.step` with `saved.step` to detect that case.
+
+        Example:
+            ::
+
+                saved = raylaunch.State.peek("s3://bucket/run-7")
+                width = 256 if saved is None else saved.values["config.width"]
+
+        Args:
+            path: The `path` that the State will use. If the State will have no path, pass None to look up the snapshots
+                of the next State that this process creates.
+
+        Returns:
+            A summary of the saved state, or None if no readable state exists.
+
+        Raises:
+            StateUsageError: `path` is invalid.
+            CheckpointError: `path` is inaccessible and there is no snapshot, or the newest checkpoint can't be read.
+        """
+        check_path(path)
+
+        context = get_context()
+        peers = _create_peer_group(context, call="State.peek()")
+        client = Client()
+        RunLink(path, number=State._count + 1).open()
+        # The constructor of the State will show the same warnings, so mute them here.
+        messages = Messages(rank=peers.rank, client=client, is_muted=True)
+        snapshot_store = (
+            _open_snapshot_store(client.memory, path, State._count, context, peers) if client.memory else None
+        )
+        checkpoint_store = cls._open_checkpoint_store(path, context, messages, keep=1, peers=peers)
+
+        saved = peek(snapshot_store, checkpoint_store, peers)
+        peers.close()
+        return saved
+
+    @staticmethod
+    def load(path: str | os.PathLike[str], entries: dict[str, Any], step: int | None = None) -> SavedState:
+        """Load some entries of a checkpoint, for example the model for inference or for an export.
+
+        The method writes nothing, and needs no process group. A single process can load a model that many ranks have
+        sharded. In a distributed program, each rank that calls the method loads its own tensors or shards. Module
+        buffers come from rank 0. The entries of `per_rank` can't be loaded.
+
+        Example:
+            ::
+
+                model = build_model()
+                raylaunch.State.load("s3://bucket/run-7", {"model": model})
+
+        Args:
+            path: The `path` of the State that has saved. Checkpoints are unpickled, so use only a path that you trust.
+            entries: The objects to restore in place, by their saved names. Pass None for an entry that can't be
+                restored in place, such as a number or a tensor that was created during training. For example, if
+                `entries` is `{"best_loss": None}`, then `entries["best_loss"]` contains the saved value after the call.
+            step: The step of the checkpoint, or None for the newest checkpoint.
+
+        Returns:
+            A summary of the checkpoint, with its step.
+
+        Raises:
+            StateUsageError: An argument is invalid.
+            CheckpointError: `path` can't be read.
+            StateError: `path` has no checkpoint, or none of this step; or the checkpoint is damaged, or doesn't match
+                the entries. The message lists the saved steps or entries.
+        """
+        from raylaunch.state._loading import load  # DCP takes a second to import.
+
+        check_path(path or "")
+        check_entry_names("entries", entries)
+        step = None if step is None else integer("step", step, minimum=0)
+        return load(os.fspath(path), entries, step=step)
+
+    @property
+    def step(self) -> int:
+        """The number of finished steps, including the steps before a resume.
+
+        Example:
+            ::
+
+                if state.step > 0:
+                    print(f"resuming after {state.step} steps")
+        """
+        return self._loop.position.step
+
+    @property
+    def epoch(self) -> int:
+        """The number of finished passes over the data set of the State's first `loader`, or 0 without a loader.
+
+        Example:
+            ::
+
+                for step in state.steps(100_000):
+                    loss = train_step(next(batches))
+                    print(f"epoch {state.epoch}, step {step}: {loss}")
+        """
+        return self._loop.position.epoch
+
+    def __getitem__(self, name: str) -> Any:
+        """Return the current value of an entry, which may be in `entries` or in `per_rank`.
+
+        Immutable values, such as numbers, can't be restored in place, so read them from the State.
+
+        Example:
+            ::
+
+                state = raylaunch.State({"model": model, "best_loss": math.inf})
+                print(state["best_loss"])
+
+        Raises:
+            KeyError: The State has no entry with this name.
+        """
+        value = self._dict_for_entry(name)[name]
+        if value is not None:
+            self._contents.known_names.add(name)
+        return value
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        """Add or replace an entry.
+
+        Some objects can be created only after the State, such as a scheduler that needs the length of the State's
+        loader. Assign such an object before the loop starts. The assignment acts like passing the object to the
+        constructor: if the loaded snapshot or checkpoint has an entry with this name, the entry is restored at once.
+
+        An assignment replaces the value without restoring anything if the loop has started, or if the name is already
+        in use. A name is in use once the program has passed, assigned or read a value other than None under that name.
+
+        Example:
+            ::
+
+                scheduler = OneCycleLR(optimizer, 0.1, epochs=90, steps_per_epoch=len(loader))
+                state["scheduler"] = scheduler
+                for epoch in state.epochs(90):
+                    ...
+                    state["best_loss"] = min(state["best_loss"], validation_loss)
+
+        Raises:
+            StateUsageError: `name` isn't a string or is the reserved name "raylaunch", or the value would replace a
+                restored object such as an optimizer before the loop.
+            StateError: An added entry can't be restored in place, or doesn't match the loaded state.
+        """
+        check_name(name)
+        entries = self._dict_for_entry(name)
+        if self._loop.is_setting_up and name not in self._contents.known_names:
+            try:
+                self._contents.add(name, value)
+            except StateError as error:
+                advice = f". {FRESH_START_ADVICE}" if self.step and FRESH_START_ADVICE not in str(error) else ""
+                raise StateError(f"the entry {name!r} can't be added: {error}{advice}") from error
+            return
+
+        # A module may be replaced, because a wrapper such as DDP keeps the restored parameters.
+        replaces_object = is_stateful(value) and value is not entries.get(name) and not isinstance(value, nn.Module)
+        if self._loop.is_setting_up and replaces_object:
+            raise StateUsageError(
+                f"the entry {name!r} exists already, so the new {type(value).__name__} wouldn't be restored. Give the"
+                " State only the final object"
+            )
+        entries[name] = value
+
+    def __contains__(self, name: str) -> bool:
+        """Return whether the State has an entry with this name, as in `"best_loss" in state`."""
+        return name in self._dict_for_entry(name)
+
+    def __enter__(self) -> State:  # noqa: PYI034 - Self needs Python 3.11
+        """Return the State, which is closed at the end of the `with` block."""
+        self._loop.reraise_planned_exit()
+        self._loop.is_in_with_block = True
+        return self
+
+    def __exit__(
+        self, exc_type: type[BaseException] | None, exc_value: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        """Close the State. Nothing is saved if the block has raised an exception."""
+        if exc_type is None:
+            self.close()
+        else:
+            self._loop.abort()
+
+    def loader(
+        self,
+        dataset: Any,
+        global_batch_size: int | None = None,
+        *,
+        batches_per_step: int = 1,
+        shuffle: bool | None = None,
+        sampler: Iterable[Any] | None = None,
+        batch_sampler: Iterable[Iterable[Any]] | None = None,
+        seed: int | None = None,
+        group: dist.ProcessGroup | None = None,
+        id_column: str | None = None,
+        **options: Any,
+    ) -> Loader:
+        """Create a loader for training data. A step of `epochs` uses `global_batch_size * batches_per_step` samples.
+
+        All ranks must create their loaders in the same order, before the loop.
+
+        The loader divides each global batch among the ranks, and the State saves the number of consumed samples. A
+        resume therefore neither repeats nor skips samples, even at a different world size. If the global batch size
+        isn't divisible by the world size, the ranks' batch sizes differ by at most one sample.
+
+        While a batch is loaded and collated, the CPU generators of Python, numpy and torch are seeded specifically for
+        that batch and rank. Random augmentation is therefore reproduced after a resume at the same world size, with any
+        `num_workers`. The random numbers of the training code aren't affected.
+
+        A custom sampler must yield the indices for all ranks together, as in a single-process program, because the
+        loader divides the indices among the ranks. To resume, the loader generates the epoch's order again and skips
+        the consumed samples, so the order must not depend on earlier iterations over the sampler.
+
+        For each epoch, the loader seeds the global random generators and the sampler's own generators, calls the
+        sampler's `set_epoch` if that method exists, and iterates over the sampler. If you seed a sampler's generator
+        yourself, all ranks derive that generator's seed for each epoch from the seed that you have set on rank 0.
+
+        With `id_column`, the loader reads a shard of Ray Data instead. The State then saves the ids of the trained
+        rows, and a resumed epoch contains all other rows, in a new order. `global_batch_size` is rounded up to a
+        multiple of the world size, and `shuffle`, `seed`, `group` and the samplers aren't allowed.
+
+        Example:
+            ::
+
+                # With 8 ranks, each rank receives batches of 64 samples.
+                loader = state.loader(dataset, global_batch_size=512, num_workers=8, pin_memory=True)
+
+                shard = raylaunch.get_context().get_dataset_shard("train")
+                loader = state.loader(shard, global_batch_size=512, id_column="id", device=device)
+
+        Args:
+            dataset: The whole data set. It must be map-style and have a length, like a `torch.utils.data.Dataset`.
+                With `id_column`, pass the result of `Context.get_dataset_shard` instead.
+            global_batch_size: The number of samples in one batch, summed over all data-parallel ranks. It must be at
+                least the number of those ranks. It is required unless there is a `batch_sampler`.
+            batches_per_step: The number of batches whose gradients are accumulated in one step of a loop over `epochs`.
+                For a step of 512 samples in four batches, pass `global_batch_size=128, batches_per_step=4`.
+            shuffle: Whether to reshuffle the samples for each epoch. The default is True unless there is a sampler.
+            sampler: Yields the indices of an epoch, like a `WeightedRandomSampler`. It may be infinite.
+            batch_sampler: Yields the indices of each global batch. If a batch has fewer samples than there are ranks,
+                samples are repeated so that each rank receives one.
+            seed: The seed for shuffling, sampling and augmentation. It must be the same on all ranks. By default, a
+                new training run uses rank 0's `torch.initial_seed()`, and a resumed training run uses the saved seed.
+            group: The data-parallel process group, or None for the default process group. With tensor parallelism, pass
+                `mesh["dp"].get_group()`. A process's rank within this group selects its slice of each global batch, so
+                the members of a tensor-parallel group receive the same samples. A pipeline requires this argument.
+            id_column: For a shard, the name of a column that has a different integer in each row. A row must have the
+                same id each time that the dataset is read.
+            options: Keyword arguments for `torch.utils.data.DataLoader`, such as `num_workers`, `collate_fn` and
+                `pin_memory`. The arguments `batch_size`, `generator`, `drop_last=False` and `in_order=False` aren't
+                allowed. For a shard, the keyword arguments go to `ray.data.DataIterator.iter_torch_batches`.
+
+        Returns:
+            The loader. Iterate over it inside `epochs`, or use `Loader.endless` with `steps`.
+
+        Raises:
+            StateUsageError: An argument is invalid or differs between the ranks, or the loop has already started.
+        """
+        self._loop.reraise_planned_exit()
+        if id_column is not None:
+            try:
+                shard = ResumableShard(dataset, id_column=id_column)
+            except ConfigError as error:
+                raise StateUsageError(str(error)) from None
+            check_shard_arguments(
+                dataset, options, shuffle=shuffle, sampler=sampler, batch_sampler=batch_sampler, seed=seed, group=group
+            )
+            return self._shard_loader(shard, global_batch_size, batches_per_step=batches_per_step, options=options)
+
+        check_loader_arguments(dataset, options)
+        self._contents.stages.check_loader_group(group)
+        rank = self._peers.rank if group is None else dist.get_rank(group)
+        world_size = self._peers.size if group is None else dist.get_world_size(group)
+        if rank < 0:
+            raise StateUsageError(f"group: rank {self._peers.rank} isn't a member. Pass each rank's own group")
+
+        sampler_name = check_sampler(
+            sampler=sampler, batch_sampler=batch_sampler, global_batch_size=global_batch_size, shuffle=shuffle
+        )
+        items_per_batch = 1
+        if batch_sampler is None:
+            items_per_batch = integer("global_batch_size", global_batch_size, minimum=world_size)
+        seed = None if seed is None else integer("seed", seed, minimum=0)
+        order = DataOrder(
+            length=integer("len(dataset)", len(dataset), minimum=1),
+            global_batch_size=items_per_batch,
+            batches_per_step=integer("batches_per_step", batches_per_step, minimum=1),
+            shuffle=sampler_name is None if shuffle is None else bool(shuffle),
+            seed=0,
+            sampler=sampler_name,
+        )
+
+        options.pop("drop_last", None)
+        try:
+            source = BatchSource(
+                dataset,
+                order=order,
+                seed=seed,
+                number=len(self._loop.sources),
+                sampler=sampler if batch_sampler is None else batch_sampler,
+                rank=rank,
+                world_size=world_size,
+                options=options,
+                peers=self._peers,
+                messages=self._messages,
+            )
+        except (TypeError, ValueError) as error:
+            raise StateUsageError(f"the DataLoader refuses the arguments of state.loader: {error}") from error
+        self._loop.attach(source)
+        if order.batches_per_step > 1 and batch_sampler is None:
+            self._messages.inform_once_per_run(
+                f"a step of state.epochs uses {items_per_batch * order.batches_per_step} samples"
+                f" (global_batch_size={items_per_batch} times batches_per_step={order.batches_per_step})"
+            )
+        return Loader(source, self._loop)
+
+    def _shard_loader(
+        self, shard: ResumableShard, global_batch_size: Any, *, batches_per_step: int, options: Mapping[str, Any]
+    ) -> Loader:
+        from raylaunch.state._data.shards import ShardSource  # This module needs Ray Data and pyroaring.
+
+        if self._contents.stages.first_rank is not None:
+            raise StateUsageError(
+                "Ray Data would give other rows to each stage of a pipeline. Use a map-style data set"
+            )
+        order = DataOrder(
+            length=0,
+            global_batch_size=integer("global_batch_size", global_batch_size, minimum=self._peers.size),
+            batches_per_step=integer("batches_per_step", batches_per_step, minimum=1),
+            shuffle=False,
+            seed=0,
+            id_column=shard.id_column,
+        )
+        source = ShardSource(shard, order=order, options=options, peers=self._peers, messages=self._messages)
+        self._loop.attach(source)
+        self._contents.before_capture.append(lambda _peers: source.store_ids())
+        return Loader(source, self._loop)
+
+    def steps(self, total: int) -> Iterator[int]:
+        """Iterate over the remaining step numbers, like `range(state.step, total)`, and save between iterations.
+
+        Gradients aren't saved, so each iteration must be a whole step that ends with the optimizer's update. A
+        checkpoint is written after the last iteration. If the saved loop was already complete, the iterator is empty.
+        To train further, pass a new `total` that exceeds the number of finished steps.
+
+        Example:
+            ::
+
+                for step in state.steps(100_000):
+                    for _ in range(4):
+                        loss(model, next(batches)).backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+
+        Args:
+            total: The total number of steps to train, including the steps before a resume.
+
+        Raises:
+            PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
+            StateUsageError: `total` isn't a non-negative integer, or the State is closed or already has a loop.
+            NotFiniteError: A trained tensor contains NaN or infinity.
+            CheckpointError: The final checkpoint can't be written.
+            StateError: An entry can't be saved, or the saved training run used `epochs`.
+        """
+        return self._loop.start("steps", integer("total", total, minimum=0))
+
+    def epochs(self, total: int) -> Iterator[int]:
+        """Iterate over the remaining epoch numbers, like `range(state.epoch, total)`.
+
+        Each epoch must iterate once over the first `loader`. The state is saved between the steps of that inner loop
+        and between epochs, and a checkpoint is written after the last epoch. As with `steps`, a saved loop that was
+        already complete is skipped.
+
+        The code after the inner loop takes effect exactly once per epoch. The code before the inner loop runs again
+        after a resume in the middle of an epoch. Therefore, reset running sums at the end of an epoch, not at its
+        start.
+
+        Example:
+            ::
+
+                for epoch in state.epochs(90):
+                    for index, batch in loader:
+                        train_step(batch)
+                    scheduler.step()
+
+        Args:
+            total: The total number of epochs to train, including the epochs before a resume.
+
+        Raises:
+            PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
+            StateUsageError: `total` isn't a non-negative integer; the State is closed, already has a loop, has no
+                loader or starts at a `first_step`; or an epoch didn't iterate over the loader.
+            NotFiniteError: A trained tensor contains NaN or infinity.
+            CheckpointError: The final checkpoint can't be written.
+            StateError: An entry can't be saved, or the saved training run used `steps`.
+        """
+        return self._loop.start("epochs", integer("total", total, minimum=0))
+
+    def save(self, timeout: float = PEER_TIMEOUT) -> None:
+        """Write a checkpoint, regardless of `save_interval_s`. All ranks must call this method at the same step.
+
+        Outside the loop, the method blocks until the checkpoint is complete. After a `break`, it also marks the loop as
+        complete, as `close` does.
+
+        Inside the loop, the method returns immediately, because training couldn't resume exactly from the middle of a
+        step. The checkpoint is written at the end of the current step. In a loop over `epochs`, a call during or after
+        an epoch's last step takes effect at the end of that epoch. If this deferred checkpoint fails, State shows a
+        warning and training continues.
+
+        Example:
+            ::
+
+                for step in state.steps(100_000):
+                    train_step(next(batches))
+                    if step + 1 == warmup_steps:
+                        state.save()
+
+        Args:
+            timeout: How long a call outside the loop waits for the other ranks to call this method, in seconds.
+
+        Raises:
+            NotFiniteError: A trained tensor contains NaN or infinity.
+            CheckpointError: The method was called outside the loop, and the checkpoint can't be written.
+            StateUsageError: Another rank hasn't called this method, or the State is closed.
+            StateError: An entry can't be saved.
+        """
+        self._loop.save(timeout)
+
+    def pause(self, timeout: float = PEER_TIMEOUT) -> None:
+        """Write a checkpoint and exit, so that the next run continues. All ranks must call this at the same step.
+
+        Inside the loop, the method returns immediately, and takes effect at the end of the step, as `save` does. The
+        loop then raises `PlannedExit`, so the program needs no `break`. If no step remains, the loop completes instead.
+
+        The run ends as stopped: `raylaunch.run` raises `RunPausedError`, and `raylaunch run` exits with the code 75.
+        Under torchrun or plain Python, the process exits with the code 0.
+
+        Example:
+            ::
+
+                for step in state.steps(100_000):
+                    train_step(next(batches))
+                    if time_is_up():  # This must be the same on all ranks.
+                        state.pause()
+
+        Args:
+            timeout: How long a call outside the loop waits for the other ranks to call this method, in seconds.
+
+        Raises:
+            PlannedExit: The checkpoint has been written.
+            NotFiniteError: A trained tensor contains NaN or infinity.
+            CheckpointError: The checkpoint can't be written, so the run isn't paused.
+            StateUsageError: The State has no path or is closed, an exception has ended the loop, the program has left
+                the loop over the loader, or another rank hasn't called this method.
+        """
+        self._loop.pause(timeout)
+
+    def close(self, timeout: float = PEER_TIMEOUT) -> None:
+        """Write the final checkpoint, mark the loop as complete, and release the State's threads and process groups.
+
+        A `with` block calls this method automatically. Without a `with` block, call it on all ranks after a `break`. A
+        loop that runs to its end writes the final checkpoint itself. If an exception has interrupted the loop and is
+        still being handled, nothing is saved, because a step may be half done. The entries remain readable after the
+        State is closed.
+
+        Example:
+            ::
+
+                for step in state.steps(100_000):
+                    train_step(next(batches))
+                    if has_converged():  # This must be the same on all ranks.
+                        break
+                state.close()
+
+        Args:
+            timeout: How long to wait for the other ranks after a `break`, in seconds.
+
+        Raises:
+            NotFiniteError: A trained tensor contains NaN or infinity.
+            CheckpointError: The checkpoint can't be written.
+            StateUsageError: The other ranks haven't exited the loop at the same step, or the process group was
+                destroyed before the state could be saved.
+            StateError: An entry can't be saved.
+        """
+        self._loop.close(timeout)
+
+    def _create_contents(self, entries: Mapping[str, Any], **options: Any) -> StateContents:
+        """Create the contents. `DrivenState` overrides this method to adjust them before anything is loaded."""
+        return StateContents(entries, **options)
+
+    @classmethod
+    def _open_checkpoint_store(
+        cls,
+        path: str | os.PathLike[str] | None,
+        context: Context,
+        messages: Messages,
+        *,
+        keep: int,
+        peers: PeerGroup | None = None,
+    ) -> CheckpointStore | None:
+        if path is None:
+            return None
+        from raylaunch.state._checkpoints.storage import CheckpointStore  # DCP takes a second to import.
+
+        return CheckpointStore(
+            os.fspath(path),
+            keep=keep,
+            run_id=context.run_id,
+            is_current=context.is_current,
+            messages=messages,
+            node_directory=Client().node_directory,
+            is_restart=context.restart_count > 0,
+            is_new_run=context.generation <= 1,
+            is_optional=cls._has_optional_checkpoints,
+            peers=peers,
+        )
+
+    def _dict_for_entry(self, name: str) -> dict[str, Any]:
+        """Return the dict in which the entry `name` belongs: `per_rank` if it is there, and otherwise `entries`."""
+        self._loop.reraise_planned_exit()
+        return self._contents.per_rank if name in self._contents.per_rank else self._contents.entries
+
+
+def _create_peer_group(context: Context, *, call: str) -> PeerGroup:
+    if dist.is_available() and dist.is_initialized():
+        require_descriptors(dist.get_world_size())
+    with announce_long_wait(f"call {call}", rank=context.rank):
+        peers = PeerGroup()
+        calls = set(peers.gather(call))
+    if len(calls) > 1:
+        raise StateUsageError("only some ranks have called State.peek(). All ranks must do that together")
+    if peers.size == 1 and context.world_size > 1:
+        raise StateUsageError("State needs the process group: call init_process_group before you create it")
+    return peers
+
+
+def _open_snapshot_store(
+    memory: NodeMemory, path: str | os.PathLike[str] | None, ordinal: int, context: Context, peers: PeerGroup
+) -> SnapshotStore:
+    """Open a State's snapshots, which are identified by its path or, without a path, by its order of creation."""
+    name = str(ordinal) if path is None else hashlib.sha256(os.fsencode(absolute_path(path))).hexdigest()[:16]
+    return SnapshotStore(memory=memory, name=name, ordinal=ordinal, context=context, peers=peers)
