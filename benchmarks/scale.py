@@ -25,7 +25,6 @@ from unittest.mock import patch
 import psutil
 import ray
 
-from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.driver import executor, nodes, placement
 from raylaunch._internal.core.driver.loop import DriverLoop
 from raylaunch._internal.core.driver.runner import execute_run, find_stop_limits
@@ -38,6 +37,7 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.inline import from_pieces
 from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReply, CommandBatch
 from raylaunch._internal.core.system import own_ray
+from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.options import Options, Timeouts
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.workers import ACTORS

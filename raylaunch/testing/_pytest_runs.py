@@ -21,8 +21,8 @@ from typing import Any
 import pytest
 
 from raylaunch import api
-from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.system.paths import rank_folder
+from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.options import Options
 from raylaunch._internal.pytest_private import skip_at_test
 from raylaunch._internal.rank_coverage import RankCoverage

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from raylaunch._internal import classification
 from raylaunch._internal.core.coordinator import root_cause
 from raylaunch._internal.core.rank import process_group
+from raylaunch._internal.failures import classification
 from tests.helpers.harness import light_forks
 
 #: The texts that raylaunch knows for each kind of error. Each release of torch must have one of them.

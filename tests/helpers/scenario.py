@@ -9,13 +9,13 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator.decisions.spares import SECONDS_AFTER_FIRST_STEP, SECONDS_WITHOUT_STEPS
 from raylaunch._internal.core.coordinator.machine import Coordinator, Decision
 from raylaunch._internal.core.coordinator.restart_policy import decide
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
+from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.options import StopLimits, Timeouts
 from raylaunch.errors import Ending, EndKind
 from tests.helpers.specs import make_event, make_spec

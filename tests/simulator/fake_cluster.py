@@ -14,9 +14,9 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
+from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.plugins.hangs.commands import KeepStacks
 from raylaunch.errors import Ending, EndKind
 from tests.simulator.fake_memory import FakeMemory

@@ -8,8 +8,8 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.protocol.events import Event
+from raylaunch._internal.failures.causes import Cause
 from raylaunch.errors import Ending, EndKind
 
 #: What a worker reports when a peer has gone.

@@ -13,8 +13,8 @@ import urllib.error
 
 import pytest
 
-from raylaunch._internal.causes import Cause
-from raylaunch._internal.classification import ending_of
+from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.classification import ending_of
 from raylaunch.errors import (
     MESSAGE_LIMIT,
     TRACEBACK_LIMIT,

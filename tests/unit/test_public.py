@@ -17,10 +17,10 @@ import pytest
 
 import raylaunch
 from raylaunch._internal import cli
-from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator import journal
 from raylaunch._internal.core.coordinator.machine import Coordinator
 from raylaunch._internal.core.protocol.events import BundlesPlaced, RunRequested, Tick
+from raylaunch._internal.failures.causes import Cause
 from tests.helpers.messages import message_pattern
 from tests.helpers.specs import make_spec
 

@@ -7,8 +7,8 @@ import json
 import pytest
 import torch
 
-from raylaunch._internal.classification import ending_of
-from raylaunch._internal.tracebacks import failing_frame
+from raylaunch._internal.failures.classification import ending_of
+from raylaunch._internal.failures.tracebacks import failing_frame
 from raylaunch.errors import Failure, RunFailedError
 
 

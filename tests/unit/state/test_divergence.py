@@ -13,8 +13,8 @@ import torch.distributed as dist
 from torch import nn
 
 import raylaunch
-from raylaunch._internal.classification import ending_of
 from raylaunch._internal.core.coordinator.repeated_errors import ErrorHistory
+from raylaunch._internal.failures.classification import ending_of
 from raylaunch.errors import Failure, NotFiniteError
 from raylaunch.state._checkpoints.storage import CheckpointStore
 from raylaunch.state._tensors import local_shard

@@ -26,7 +26,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import raylaunch
-from raylaunch._internal.classification import ending_of
+from raylaunch._internal.failures.classification import ending_of
 from raylaunch.errors import CheckpointError, StateError
 from raylaunch.state._checkpoints import checksums, files, storage
 from tests.helpers.scenario import is_fatal

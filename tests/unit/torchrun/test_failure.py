@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.driver.console_logging import recent_output
+from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.torchrun.execution import SignalExit
 from raylaunch._internal.torchrun.failure import exit_code, failure_report, failure_table, propagate_error_file
 from raylaunch.errors import (

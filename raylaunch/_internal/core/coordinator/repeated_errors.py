@@ -19,8 +19,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.protocol.events import StateUsed
+from raylaunch._internal.failures.causes import Cause
 from raylaunch.errors import EndKind, Failure
 
 #: The exceptions of the program. gloo's abort after mismatched collectives is an exception that nothing can catch.

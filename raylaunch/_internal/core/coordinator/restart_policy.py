@@ -23,9 +23,9 @@ import math
 import zlib
 from typing import NamedTuple
 
-from raylaunch._internal.causes import Cause, Origin, Remedy
 from raylaunch._internal.core.coordinator.repeated_errors import PROGRAM_EXCEPTIONS, ErrorHistory
 from raylaunch._internal.core.protocol.events import StepReached
+from raylaunch._internal.failures.causes import Cause, Origin, Remedy
 
 #: A run counts as new for this many seconds. If the program reports no steps, a generation that has run for this long
 #: also resets the backoff.

@@ -29,8 +29,8 @@ from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from typing import NamedTuple
 
-from raylaunch._internal.causes import Cause, Origin, Priority
 from raylaunch._internal.core.coordinator.cluster_state import Worker, WorkerState
+from raylaunch._internal.failures.causes import Cause, Origin, Priority
 from raylaunch.errors import (
     SHARED_MEMORY_FULL,
     SHARED_MEMORY_REMEDY,

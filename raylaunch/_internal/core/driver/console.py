@@ -18,14 +18,14 @@ from collections.abc import Callable
 from concurrent import futures
 from typing import IO
 
-from raylaunch._internal.causes import Origin
-from raylaunch._internal.classification import collateral_cause, is_collateral_text
 from raylaunch._internal.core.driver.console_logging import ERASE, is_terminal, recent_output
 from raylaunch._internal.core.node.rank_output import CHUNK, Filter, Merger, Output, Source
 from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.protocol.rank_command import Logs
 from raylaunch._internal.core.system.background import log_failure
 from raylaunch._internal.core.system.shared_folders import opener
+from raylaunch._internal.failures.causes import Origin
+from raylaunch._internal.failures.classification import collateral_cause, is_collateral_text
 from raylaunch._internal.ray_private import PROGRESS_BAR_UPDATE
 from raylaunch.errors import Ending, EndKind
 

@@ -12,10 +12,10 @@ import traceback
 from dataclasses import replace
 from pathlib import Path
 
-from raylaunch._internal.causes import Cause
-from raylaunch._internal.classification import watchdog_ending
 from raylaunch._internal.core.protocol.exit_record import crash_stack
 from raylaunch._internal.core.system import shared_folders
+from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.classification import watchdog_ending
 from raylaunch.errors import SIGABRT, Ending
 
 #: The size of the tail of stderr that is searched. It is large because stack dumps follow the reason.

@@ -58,7 +58,6 @@ from typing import TYPE_CHECKING, Any
 import psutil
 import ray
 
-from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator.root_cause import LONGEST_WINDOW
 from raylaunch._internal.core.node.cleanup_directories import clean_directory
 from raylaunch._internal.core.node.deaths import DeathMonitor
@@ -120,6 +119,7 @@ from raylaunch._internal.core.system.paths import (
     rank_folder,
     remove_old_logs,
 )
+from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.options import matching_exclusion
 from raylaunch.errors import Ending, EndKind, short_id
 from raylaunch.version import versions

@@ -14,9 +14,9 @@ from dataclasses import replace
 
 import ray.exceptions
 
-from raylaunch._internal.causes import Cause
-from raylaunch._internal.classification import ending_of
 from raylaunch._internal.core.node.worker import WorkerGoneError
+from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.classification import ending_of
 from raylaunch.errors import Ending, EndKind
 
 #: Only this many characters at the start of an error message are searched for the cause.

@@ -30,9 +30,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import NoReturn
 
-from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.system.linux import open_files, start_time
+from raylaunch._internal.failures.causes import Cause
 from raylaunch.errors import Ending, EndKind
 
 #: faulthandler's names for the signals that it handles (Python 3.10 to 3.13).

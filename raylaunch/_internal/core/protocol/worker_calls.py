@@ -5,9 +5,9 @@ from __future__ import annotations
 import socket
 from dataclasses import dataclass
 
-from raylaunch._internal.causes import Cause
-from raylaunch._internal.classification import ending_of
 from raylaunch._internal.core.protocol.commands import Assignment
+from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.classification import ending_of
 from raylaunch.errors import Ending, EndKind
 
 

@@ -41,8 +41,6 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import IO, TYPE_CHECKING, Any, NamedTuple, NoReturn
 
-from raylaunch._internal.causes import Cause
-from raylaunch._internal.classification import ending_of, is_collateral
 from raylaunch._internal.core.pickling.pickled_call import Dumps, NoRetry, PayloadError, load
 from raylaunch._internal.core.protocol.agent_socket import show_message
 from raylaunch._internal.core.protocol.config import WorkerConfig
@@ -77,7 +75,9 @@ from raylaunch._internal.core.rank.worker_process import WorkerProcess
 from raylaunch._internal.core.system.paths import describe_log_error
 from raylaunch._internal.core.system.timer import calling_if_slow
 from raylaunch._internal.core.system.user_forks import restore_in_forks
-from raylaunch._internal.exception_pickling import pickle_exception
+from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.classification import ending_of, is_collateral
+from raylaunch._internal.failures.exception_pickling import pickle_exception
 from raylaunch.errors import Ending, EndKind
 
 if TYPE_CHECKING:

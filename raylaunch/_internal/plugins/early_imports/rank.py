@@ -16,7 +16,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from raylaunch._internal.classification import ending_of
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.rank.hooks import RankHooks
 from raylaunch._internal.core.rank.kept_sources import kept_text
@@ -29,6 +28,7 @@ from raylaunch._internal.core.system.environ_reads import watch_environ
 from raylaunch._internal.core.system.import_hooks import when_imported
 from raylaunch._internal.core.system.linux import open_memory_file
 from raylaunch._internal.core.system.temporary_env import set_environment
+from raylaunch._internal.failures.classification import ending_of
 from raylaunch._internal.plugins.early_imports import rank_effects as effects
 from raylaunch._internal.plugins.early_imports.rank_effects import EnvChanges
 from raylaunch._internal.plugins.early_imports.rank_record import (

@@ -31,11 +31,11 @@ from traceback import walk_stack
 from types import FrameType
 from typing import NamedTuple
 
-from raylaunch._internal.classification import is_collateral
 from raylaunch._internal.core.protocol.control_page import inspector_path
 from raylaunch._internal.core.rank.hooks import RankHooks
 from raylaunch._internal.core.rank.progress import wait_until
 from raylaunch._internal.core.system.linux import high_descriptor, short_path
+from raylaunch._internal.failures.classification import is_collateral
 from raylaunch._internal.plugins.hangs.messages import ANSWER_TIMEOUT, STACKS_SIGNAL, Inspection
 from raylaunch._internal.plugins.hangs.rank_flight_recorder import (
     FlightRecorder,

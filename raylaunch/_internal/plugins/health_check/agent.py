@@ -22,7 +22,6 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import IO
 
-from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices
 from raylaunch._internal.core.node.processes import find_session_members, kill_tree
 from raylaunch._internal.core.node.worker import WorkerFailedError
@@ -30,6 +29,7 @@ from raylaunch._internal.core.protocol.commands import Process, StartWorker
 from raylaunch._internal.core.protocol.exit_record import worker_token
 from raylaunch._internal.core.protocol.messages import UserMessage
 from raylaunch._internal.core.system.paths import can_enter
+from raylaunch._internal.failures.causes import Cause
 from raylaunch.errors import Ending, EndKind, short_id, signal_name
 
 #: How long a health check may take, in seconds.

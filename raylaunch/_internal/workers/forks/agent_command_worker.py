@@ -20,7 +20,6 @@ from typing import Any
 
 import ray
 
-from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.node.helper_process import read_log_tail
 from raylaunch._internal.core.node.processes import ProcessHandle, ending_from_status, kill_and_wait, wait_for_relays
 from raylaunch._internal.core.node.rank_output import Source
@@ -31,6 +30,7 @@ from raylaunch._internal.core.protocol.events import Match
 from raylaunch._internal.core.protocol.exit_record import crash_dump_path, worker_token
 from raylaunch._internal.core.protocol.rank_command import Entry
 from raylaunch._internal.core.system.background import Background
+from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.workers.forks.agent_forkserver import (
     SCRIPT_FORKSERVER,
     WORKER_FORKSERVER,

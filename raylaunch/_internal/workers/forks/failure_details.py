@@ -21,13 +21,13 @@ import signal
 import time
 from dataclasses import replace
 
-from raylaunch._internal.causes import Cause
-from raylaunch._internal.classification import (
+from raylaunch._internal.core.node.aborts import explain_abort
+from raylaunch._internal.core.system import shared_folders
+from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.classification import (
     cause_of_text,
     ending_of,
 )
-from raylaunch._internal.core.node.aborts import explain_abort
-from raylaunch._internal.core.system import shared_folders
 from raylaunch.errors import TRACEBACK_LIMIT, Ending, EndKind
 
 #: The suffix of the error file for the exception that a script was handling when it called `sys.exit`.

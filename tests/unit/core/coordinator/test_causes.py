@@ -6,11 +6,11 @@ import re
 
 import pytest
 
-from raylaunch._internal.causes import Cause
-from raylaunch._internal.classification import ending_of, watchdog_ending
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import ImportEarly
+from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.classification import ending_of, watchdog_ending
 from raylaunch._internal.workers.forks.failure_details import explain_ending, write_error_file
 from raylaunch.errors import Ending, EndKind
 from tests.helpers.documentation import ROOT

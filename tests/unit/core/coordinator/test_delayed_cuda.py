@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator.decisions.exclusion import START_EXCLUSION_SECONDS
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
+from raylaunch._internal.failures.causes import Cause
 from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import Scenario
 

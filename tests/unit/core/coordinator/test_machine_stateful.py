@@ -14,11 +14,11 @@ import hypothesis.strategies as st
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator.machine import Coordinator, Decision
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
+from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.options import RunSpec, StopLimits, Timeouts
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch.errors import Ending, EndKind

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from raylaunch import errors
-from raylaunch._internal.causes import Cause
-from raylaunch._internal.classification import ending_of
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
+from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.classification import ending_of
 from raylaunch._internal.workers.forks.failure_details import explain_ending, write_error_file
 from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import CLOSED, Scenario, is_fatal

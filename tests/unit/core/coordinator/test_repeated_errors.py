@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
+from raylaunch._internal.failures.causes import Cause
 from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import CLOSED, SIGKILL, Scenario
 

@@ -109,7 +109,7 @@ def test_without_torch_nothing_is_collateral(python):
     program = """
 import socket, sys
 from raylaunch._internal.core.rank.process_group import leave
-from raylaunch._internal.classification import JoinError, is_collateral
+from raylaunch._internal.failures.classification import JoinError, is_collateral
 leave()
 left, right = socket.socketpair()
 right.close()

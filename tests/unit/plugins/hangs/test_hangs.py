@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
+from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.plugins.hangs.commands import KeepStacks
 from raylaunch._internal.plugins.hangs.events import Collective, RankAbsent, RankActive, RankIdle
 from raylaunch._internal.plugins.status.coordinator import status_of

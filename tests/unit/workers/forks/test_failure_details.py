@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raylaunch._internal.causes import Cause, Origin
-from raylaunch._internal.classification import is_collateral
+from raylaunch._internal.failures.causes import Cause, Origin
+from raylaunch._internal.failures.classification import is_collateral
 from raylaunch._internal.workers.forks import failure_details
 from raylaunch._internal.workers.forks.failure_details import explain_ending
 from raylaunch.errors import Ending, EndKind

@@ -24,13 +24,13 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from raylaunch._internal.causes import Origin
 from raylaunch._internal.core.coordinator import restart_policy, root_cause
 from raylaunch._internal.core.coordinator.cluster_state import MEMBER_STATES, Worker, WorkerState
 from raylaunch._internal.core.coordinator.decisions import exclusion, formation, graceful_exit
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import CollectResult, Finish, Level, Log, Outcome
 from raylaunch._internal.core.protocol.events import StopSource
+from raylaunch._internal.failures.causes import Origin
 from raylaunch.errors import SIGTERM, Ending, EndKind, Failure
 
 

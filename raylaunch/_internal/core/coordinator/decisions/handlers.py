@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from raylaunch._internal.causes import Cause
 from raylaunch._internal.core.coordinator.cluster_state import (
     MEMBER_STATES,
     PREPARING_STATES,
@@ -34,6 +33,7 @@ from raylaunch._internal.core.coordinator.decisions import (
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol import events
 from raylaunch._internal.core.protocol.commands import CollectResult, Level, Process
+from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.options import RunSpec, silent_worker_seconds
 from raylaunch._internal.text import plural
 from raylaunch.errors import Ending, EndKind

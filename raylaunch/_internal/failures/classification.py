@@ -16,7 +16,7 @@ import traceback
 from collections.abc import Iterator
 from dataclasses import replace
 
-from raylaunch._internal.causes import Cause
+from raylaunch._internal.failures.causes import Cause
 from raylaunch.errors import (
     SHARED_MEMORY_FULL,
     CheckpointError,

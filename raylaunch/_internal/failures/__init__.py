@@ -1,0 +1,10 @@
+"""Describes a worker's failure, in whichever process observes or reports it. Begin with `causes.py`.
+
+    causes.py              the table that says what each failure means
+    classification.py      finds the row of an exception in that table
+    exception_pickling.py  carries a rank's exception to the driver
+    tracebacks.py          finds the user's failing line in a traceback
+
+`raylaunch/errors.py` has the public records `Ending` and `Failure`. The reaction to a failure is the coordinator's
+decision, and begins in `core/coordinator/decisions/failures.py`.
+"""
