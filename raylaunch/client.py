@@ -480,7 +480,7 @@ def connect(**options: Any) -> None:
 
 def draining_nodes() -> set[str]:
     """Return the ids of the nodes that Ray is draining, as before a preemption. The caller must be connected to Ray."""
-    from raylaunch._internal import ray_private
+    from raylaunch._internal.private_apis import ray_private
 
     return set(ray_private.draining_nodes())
 

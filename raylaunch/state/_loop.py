@@ -42,7 +42,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from raylaunch._internal import torch_private
+from raylaunch._internal.private_apis import torch_private
 from raylaunch.client import Client, CostMeter, StateAction
 from raylaunch.context import STEPS_LIMIT, Context
 from raylaunch.errors import PlannedExit, StateError, StateUsageError

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeGuard
 import torch
 import torch.distributed as dist
 
-from raylaunch._internal import torch_private
+from raylaunch._internal.private_apis import torch_private
 from raylaunch.errors import StateError
 from raylaunch.state.format import Leaf, Mesh, Sharding
 

@@ -30,7 +30,6 @@ import ray.exceptions
 from ray.cluster_utils import Cluster
 from ray.util.placement_group import placement_group_table
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, Member, Status, actor_name
 from raylaunch._internal.core.driver.connection import close_own_connection
 from raylaunch._internal.core.driver.loop import abandon_all_runs
@@ -47,6 +46,7 @@ from raylaunch._internal.core.system.paths import log_root
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
 from raylaunch._internal.job_cluster.keeper import Keeper, KeeperSettings
 from raylaunch._internal.job_cluster.slurm import GPU_DEVICE_FILES
+from raylaunch._internal.private_apis import ray_private
 from raylaunch.errors import ConfigError, check_integer
 from raylaunch.testing._background_run import BackgroundRun, T
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from raylaunch._internal.pytest_private import rewrite_asserts
+from raylaunch._internal.private_apis.pytest_private import rewrite_asserts
 from raylaunch._internal.rank_coverage import RankCoverage
 
 

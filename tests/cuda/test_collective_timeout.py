@@ -7,7 +7,7 @@ import time
 import pytest
 
 from raylaunch import Timeouts
-from raylaunch._internal import torch_private
+from raylaunch._internal.private_apis import torch_private
 from tests.helpers.harness import light_forks
 
 

@@ -26,7 +26,7 @@ runpy.run_path({PROGRAM!r}, run_name="__main__")
 #: Reports success on the board, with everything that a listener at Ray's port could receive from a follower.
 FORGE_SUCCESS = """
 import os, pathlib, sys, time
-from raylaunch._internal import ray_private
+from raylaunch._internal.private_apis import ray_private
 assert pathlib.Path("~/.ray/auth_token").expanduser().read_text() not in str(os.environ)
 store = ray_private.ClusterStore(os.environ["RAY_ADDRESS"], b"raylaunch-job")
 record = store.get(b"job")

@@ -17,8 +17,8 @@ from ray.util.placement_group import placement_group, placement_group_table, rem
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 import raylaunch
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver.caller import CLAIMS_NAMESPACE
+from raylaunch._internal.private_apis import ray_private
 from tests.helpers.harness import LONGEST, eventually, nothing_is_left
 
 pytestmark = pytest.mark.nightly

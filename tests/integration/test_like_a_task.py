@@ -14,9 +14,9 @@ import ray
 import torch
 
 import raylaunch
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver import connection
 from raylaunch._internal.plugins.starvation import driver as starvation
+from raylaunch._internal.private_apis import ray_private
 from tests.helpers.harness import LONGEST, eventually, light_forks, runs
 
 pytestmark = pytest.mark.nightly

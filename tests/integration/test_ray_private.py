@@ -12,9 +12,9 @@ import psutil
 import pytest
 import ray
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.system.paths import log_root
+from raylaunch._internal.private_apis import ray_private
 from tests.helpers.harness import LONGEST, eventually
 
 pytestmark = [pytest.mark.nightly, pytest.mark.matrix]
@@ -52,7 +52,7 @@ def test_the_key_value_store_returns_what_was_written(one_node):
 #: Starts a cluster, drains its node, kills its control store, and then writes to the store.
 OWN_CLUSTER = """
 import contextlib, os, time, psutil, ray
-from raylaunch._internal import ray_private
+from raylaunch._internal.private_apis import ray_private
 from raylaunch._internal.core.system import own_ray
 with own_ray.starting(), ray_private.start_ray_in_new_sessions():
     context = ray.init(address="local", num_cpus=1, **own_ray.HEAD_OPTIONS)

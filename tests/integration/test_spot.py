@@ -14,9 +14,9 @@ import pytest
 
 import raylaunch
 from raylaunch import Timeouts
-from raylaunch._internal import ray_private
 from raylaunch._internal.plugins.spot.metadata import ADDRESS_VARIABLE
 from raylaunch._internal.plugins.spot.watcher import FAILURES_BEFORE_WARNING
+from raylaunch._internal.private_apis import ray_private
 from tests.helpers.harness import LONGEST
 from tests.helpers.jobs import ray_command
 from tests.helpers.metadata_server import MetadataServer

@@ -14,7 +14,6 @@ from unittest import mock
 import ray
 from ray.util.placement_group import placement_group_table
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.actor import actor_name, group_name
 from raylaunch._internal.core.coordinator.machine import Coordinator
 from raylaunch._internal.core.coordinator.state import Phase
@@ -22,6 +21,7 @@ from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.options import RunSpec
+from raylaunch._internal.private_apis import ray_private
 from tests.helpers.specs import make_event
 from tests.simulator import fake_cluster
 from tests.simulator.fake_parts import FakeNode

@@ -9,7 +9,7 @@ import sys
 import pytest
 import ray
 
-from raylaunch._internal import ray_private
+from raylaunch._internal.private_apis import ray_private
 
 pytestmark = pytest.mark.matrix
 
@@ -28,7 +28,7 @@ def test_the_token_mode_can_be_changed():
     program = """
 import os
 from ray._private.authentication.authentication_utils import get_authentication_mode, get_authentication_mode_name
-from raylaunch._internal import ray_private
+from raylaunch._internal.private_apis import ray_private
 for mode in ("token", "disabled"):
     ray_private.set_auth_mode(mode)
     assert get_authentication_mode_name(get_authentication_mode()) == mode

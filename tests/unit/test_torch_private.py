@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from raylaunch._internal import torch_private
+from raylaunch._internal.private_apis import torch_private
 
 pytestmark = pytest.mark.matrix
 
 PROGRAM = """
 import dataclasses, datetime, json, sys
 import torch, torch.distributed as dist
-from raylaunch._internal import torch_private
+from raylaunch._internal.private_apis import torch_private
 from raylaunch._internal.plugins.hangs.rank_flight_recorder import FlightRecorder, longest_timeout
 from raylaunch._internal.core.rank.step_loop import AGREEMENT_GROUP
 

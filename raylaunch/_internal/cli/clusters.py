@@ -16,7 +16,6 @@ from dataclasses import dataclass
 import psutil
 import ray
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.driver.connection import check_address, check_cluster_access
 from raylaunch._internal.core.system.linux import stat_fields
@@ -24,6 +23,7 @@ from raylaunch._internal.core.system.shared_folders import is_own_folder
 from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.coordinator import RunStatus
 from raylaunch._internal.plugins.status.driver import reconcile_statuses
+from raylaunch._internal.private_apis import ray_private
 from raylaunch.errors import ConfigError
 
 #: Ray hides jobs in a namespace with this prefix from its list of jobs.

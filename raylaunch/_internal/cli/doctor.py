@@ -24,7 +24,6 @@ import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.cli import doctor_speed
 from raylaunch._internal.cli.clusters import NoAnswerError, address_from_env, connected, running_clusters
 from raylaunch._internal.cli.doctor_speed import Measurements, Speed
@@ -41,6 +40,7 @@ from raylaunch._internal.core.system.timer import calling_if_slow
 from raylaunch._internal.options import Options, Timeouts
 from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.driver import forget
+from raylaunch._internal.private_apis import ray_private
 from raylaunch._internal.text import plural
 from raylaunch.api import run
 from raylaunch.errors import SHARED_MEMORY_REMEDY, ConfigError, PlacementTimeout, RunFailedError, RunStoppedError

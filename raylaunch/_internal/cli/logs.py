@@ -20,7 +20,6 @@ import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.cli.clusters import FoundCluster
 from raylaunch._internal.cli.node_errors import describe_node_error
 from raylaunch._internal.cli.runs import RunFinder
@@ -31,6 +30,7 @@ from raylaunch._internal.core.node.rank_output import Followers, Output, Source
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.paths import LOG_SUBDIRECTORY, MAX_CLOCK_SKEW, log_root, rank_folder
 from raylaunch._internal.plugins.status.coordinator import ENDED, RunStatus
+from raylaunch._internal.private_apis import ray_private
 from raylaunch.errors import ConfigError
 
 #: The default number of lines to show from each file.

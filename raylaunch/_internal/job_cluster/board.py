@@ -17,10 +17,10 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import TypeVar
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.system import auth_token
 from raylaunch._internal.job_cluster.handshake import Invitation
 from raylaunch._internal.job_cluster.job import Endpoint, Job
+from raylaunch._internal.private_apis import ray_private
 
 #: How long a request is repeated while the GCS accepts connections but doesn't answer, in seconds.
 STALL_TIMEOUT = 15.0

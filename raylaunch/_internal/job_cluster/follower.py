@@ -16,7 +16,6 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.system import auth_token
 from raylaunch._internal.job_cluster.board import Board, JobRecord, is_listening, use_job_token
 from raylaunch._internal.job_cluster.handshake import Invitation, request_invitation
@@ -24,6 +23,7 @@ from raylaunch._internal.job_cluster.identity import LaunchIdentity
 from raylaunch._internal.job_cluster.job import Endpoint, Job
 from raylaunch._internal.job_cluster.ray_node import RayNode, ray_node
 from raylaunch._internal.job_cluster.waiting import StoppedBeforeStart, Wait
+from raylaunch._internal.private_apis import ray_private
 from raylaunch.errors import ConfigError, signal_name
 
 #: The interval at which a follower reads the board during the job, in seconds.

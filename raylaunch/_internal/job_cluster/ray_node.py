@@ -43,7 +43,7 @@ _RAY_COMMAND = (
     """import sys
 del sys.path[0]
 from ray.scripts import scripts
-from raylaunch._internal import ray_private
+from raylaunch._internal.private_apis import ray_private
 scripts.get_ray_client_dependency_error = ImportError
 try:
     with ray_private.supervise_raylet_start():

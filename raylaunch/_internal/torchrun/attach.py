@@ -30,11 +30,11 @@ import ray.cloudpickle
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name
 from raylaunch._internal.core.system.background import log_errors
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
 from raylaunch._internal.plugins.status.driver import end_key, outcome_key
+from raylaunch._internal.private_apis import ray_private
 from raylaunch._internal.torchrun.failure import FollowerExit, exit_code
 from raylaunch.errors import ConfigError, RunFailedError, RunInUseError, RunStoppedError
 from raylaunch.result import RunResult

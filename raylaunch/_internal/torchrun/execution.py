@@ -92,8 +92,8 @@ def launch(
         RunFailedError: The run failed.
         FollowerExit: Another launcher with the same run id has executed the run.
     """
-    from raylaunch._internal import ray_private
     from raylaunch._internal.core.driver.placement import total_resources
+    from raylaunch._internal.private_apis import ray_private
 
     announce(run_id)
     for note in plan.notes:

@@ -31,7 +31,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from raylaunch._internal import torch_private
+from raylaunch._internal.private_apis import torch_private
 from raylaunch.errors import StateUsageError
 from raylaunch.integrations._common import warn_once
 from raylaunch.integrations.lightning._support import WRAPPED_SAMPLER

@@ -26,7 +26,7 @@ from fsspec.implementations.local import LocalFileSystem
 from torch.distributed.checkpoint.filesystem import FileSystemBase
 from torch.distributed.checkpoint.storage import WriteResult
 
-from raylaunch._internal import torch_private
+from raylaunch._internal.private_apis import torch_private
 from raylaunch.state._checkpoints.checksums import ChecksumError, ChecksumWriter, FileChecksums, VerifyingReader
 from raylaunch.state._checkpoints.urls import describe_error, open_file_system, without_password
 

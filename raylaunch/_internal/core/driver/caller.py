@@ -31,12 +31,12 @@ import ray
 import ray.exceptions
 from ray.util.placement_group import PlacementGroup, placement_group_table
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.actor import coordinated_runs
 from raylaunch._internal.core.driver import discovery, placement
 from raylaunch._internal.core.protocol.commands import Command, RequestBundles, StartWorker
 from raylaunch._internal.core.system.background import log_errors
 from raylaunch._internal.options import RunSpec, count_fitting, describe_resources
+from raylaunch._internal.private_apis import ray_private
 
 logger = logging.getLogger("raylaunch")
 

@@ -27,7 +27,6 @@ import psutil
 import ray
 import ray.exceptions
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.driver.console_logging import announcing_wait
 from raylaunch._internal.core.driver.discovery import Raylet, raylets
@@ -38,6 +37,7 @@ from raylaunch._internal.core.system.paths import make_as_rays_user
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
 from raylaunch._internal.core.system.user_forks import restore_in_forks
 from raylaunch._internal.options import Options, RunSpec
+from raylaunch._internal.private_apis import ray_private
 from raylaunch.errors import ConfigError
 
 logger = logging.getLogger("raylaunch")

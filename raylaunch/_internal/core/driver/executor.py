@@ -20,7 +20,6 @@ from typing import Any
 import ray.exceptions
 from ray.util.placement_group import PlacementGroup, remove_placement_group
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.driver.caller import Caller, ClaimedBundles
 from raylaunch._internal.core.driver.console import Console
@@ -45,6 +44,7 @@ from raylaunch._internal.core.protocol.messages import AgentEvent, UserMessage
 from raylaunch._internal.core.system.background import Background, log_errors
 from raylaunch._internal.core.system.masking import without_values
 from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.private_apis import ray_private
 from raylaunch.errors import Ending, EndKind
 
 logger = logging.getLogger("raylaunch")

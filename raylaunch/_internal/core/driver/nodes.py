@@ -26,7 +26,6 @@ import ray.exceptions
 from ray.util.placement_group import PlacementGroup
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.liveness import Address, connect, raylet_addresses
 from raylaunch._internal.core.driver.console import Console
 from raylaunch._internal.core.node.agent import NodeAgent
@@ -38,6 +37,7 @@ from raylaunch._internal.core.protocol.inline import to_pieces
 from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReply, CommandBatch
 from raylaunch._internal.core.system.background import Background, restart_after_errors
 from raylaunch._internal.options import MAX_RETRANSMISSION_SECONDS
+from raylaunch._internal.private_apis import ray_private
 from raylaunch.errors import Ending, EndKind, short_id
 
 if TYPE_CHECKING:

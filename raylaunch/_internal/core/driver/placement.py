@@ -21,13 +21,13 @@ from typing import Any
 import ray
 from ray.util.placement_group import PlacementGroup, placement_group, placement_group_table, remove_placement_group
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.actor import actor_name, group_name
 from raylaunch._internal.core.coordinator.liveness import connect
 from raylaunch._internal.core.driver import demand, discovery
 from raylaunch._internal.core.protocol.commands import RequestBundles
 from raylaunch._internal.core.protocol.events import Growth, OthersWaiting
 from raylaunch._internal.options import RunSpec, count_fitting, describe_resources, matching_exclusion
+from raylaunch._internal.private_apis import ray_private
 from raylaunch.errors import ConfigError, short_id
 
 #: Matches the names that `group_name` generates, and captures the run id, the kind and the id of the group.

@@ -36,7 +36,6 @@ from ray.runtime_env import RuntimeEnv
 from ray.util.placement_group import validate_placement_group
 
 from raylaunch._internal import options as options_module
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.actor import start_coordinator
 from raylaunch._internal.core.coordinator.decisions.graceful_exit import SAVE_REMINDER_INTERVAL
 from raylaunch._internal.core.coordinator.journal import Journal, short_name
@@ -81,6 +80,7 @@ from raylaunch._internal.core.system.paths import (
     ray_session_directory,
 )
 from raylaunch._internal.options import DEFAULT_GRACE_SECONDS, DEFAULT_SAVE_SECONDS, Options, RunSpec, StopLimits, plain
+from raylaunch._internal.private_apis import ray_private
 from raylaunch.errors import ConfigError, signal_name
 from raylaunch.result import RunResult
 from raylaunch.version import versions

@@ -12,7 +12,7 @@ import pickle
 import sys
 from typing import TYPE_CHECKING, Any
 
-from raylaunch._internal import torch_private
+from raylaunch._internal.private_apis import torch_private
 
 if TYPE_CHECKING:
     from torch import TypedStorage, UntypedStorage

@@ -17,11 +17,11 @@ import threading
 import time
 from typing import TYPE_CHECKING, NoReturn
 
-from raylaunch._internal import torch_private
 from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.system import cuda_driver
 from raylaunch._internal.core.system.env import FAKE_GPUS, visible_devices
 from raylaunch._internal.failures.classification import JoinError, is_collateral
+from raylaunch._internal.private_apis import torch_private
 from raylaunch.errors import RaylaunchError
 
 if TYPE_CHECKING:

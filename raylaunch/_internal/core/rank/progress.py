@@ -20,9 +20,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raylaunch._internal import torch_private
 from raylaunch._internal.core.protocol.control_page import ControlPage
 from raylaunch._internal.core.rank.current import step_loop
+from raylaunch._internal.private_apis import torch_private
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer

@@ -17,7 +17,6 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from raylaunch._internal import torch_private
 from raylaunch._internal.core.protocol.agent_socket import MESSAGE_TIMEOUT, show_message
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.control_page import control_page_path
@@ -29,6 +28,7 @@ from raylaunch._internal.core.rank.progress import count_steps
 from raylaunch._internal.core.system import env, shared_folders
 from raylaunch._internal.core.system.import_hooks import when_imported
 from raylaunch._internal.core.system.paths import RankFiles, can_enter, make_rank_directory
+from raylaunch._internal.private_apis import torch_private
 
 
 def create_log_files(config: WorkerConfig, rank: RankSettings) -> RankFiles:

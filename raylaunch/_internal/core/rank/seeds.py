@@ -14,9 +14,9 @@ import sys
 from collections.abc import Collection
 from typing import Any
 
-from raylaunch._internal import torch_private
 from raylaunch._internal.core.system.env import SEED
 from raylaunch._internal.core.system.import_hooks import when_imported
+from raylaunch._internal.private_apis import torch_private
 
 #: The generators by name, each with the module whose import creates it.
 _MODULES = {"random": "random", "numpy.random": "numpy.random", "torch.random": "torch"}

@@ -18,9 +18,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from raylaunch._internal import torch_private
 from raylaunch._internal.core.rank.step_loop import AGREEMENT_GROUP
 from raylaunch._internal.plugins.hangs.events import Collective
+from raylaunch._internal.private_apis import torch_private
 
 #: How long the counters must stand still before a collective counts as incomplete. NCCL's watchdog polls every 0.1 s.
 SETTLE_SECONDS = 0.15

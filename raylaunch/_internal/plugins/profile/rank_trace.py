@@ -28,7 +28,6 @@ from pathlib import Path
 import torch
 from torch.profiler import ProfilerActivity, profile, record_function
 
-from raylaunch._internal import torch_private
 from raylaunch._internal.core.protocol.control_page import control_page_path
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.system.linux import short_path
@@ -40,6 +39,7 @@ from raylaunch._internal.plugins.profile.messages import (
     socket_path,
     step_number,
 )
+from raylaunch._internal.private_apis import torch_private
 
 #: How long the other threads get to notice that the recording has paused, in seconds.
 SETTLE_SECONDS = 0.05

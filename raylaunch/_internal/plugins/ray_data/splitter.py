@@ -24,7 +24,7 @@ from typing import Any
 
 import ray
 
-from raylaunch._internal import ray_private
+from raylaunch._internal.private_apis import ray_private
 from raylaunch._internal.splits import CustomSplit
 
 

@@ -10,9 +10,9 @@ from collections.abc import Callable
 
 import ray
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.protocol.messages import UserMessage
 from raylaunch._internal.plugins.spot.metadata import MetadataService
+from raylaunch._internal.private_apis import ray_private
 
 #: The pause between two polls, and between two attempts to drain, in seconds. Azure recommends one poll per second.
 POLL_INTERVAL = 1.0

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any
 import ray
 import ray.exceptions
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, coordinated_runs
 from raylaunch._internal.core.coordinator.journal import decode, encode, user_name
 from raylaunch._internal.core.driver.discovery import ray_job_id
@@ -32,6 +31,7 @@ from raylaunch._internal.plugins.reports.messages import ReportBatch
 from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, RunStatus
 from raylaunch._internal.plugins.status.driver_metrics import set_gauges
+from raylaunch._internal.private_apis import ray_private
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle

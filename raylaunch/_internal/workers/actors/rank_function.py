@@ -19,7 +19,6 @@ from typing import Any
 import ray
 import ray.cloudpickle
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.pickling.pickled_call import PickledCall, PickledValue
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.config import WorkerConfig
@@ -31,6 +30,7 @@ from raylaunch._internal.core.rank.function_rank import FunctionRank
 from raylaunch._internal.core.rank.rank_setup import replace_environ
 from raylaunch._internal.core.system.env import ray_variables
 from raylaunch._internal.core.system.linux import own_process, start_time
+from raylaunch._internal.private_apis import ray_private
 from raylaunch._internal.user_env import is_rays_debugger
 from raylaunch.errors import Ending
 

@@ -10,7 +10,6 @@ import pytest
 import ray
 from ray.util.placement_group import placement_group_table
 
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.driver.executor import Executor
 from raylaunch._internal.core.driver.placement import _cluster_growth, node_condition, survey
@@ -18,6 +17,7 @@ from raylaunch._internal.core.protocol.commands import RequestBundles, StartWork
 from raylaunch._internal.core.protocol.events import Growth
 from raylaunch._internal.core.system.background import Background
 from raylaunch._internal.options import count_fitting, matching_exclusion
+from raylaunch._internal.private_apis import ray_private
 from raylaunch.errors import ConfigError
 from tests.helpers.specs import make_spec
 

@@ -8,9 +8,9 @@ import pytest
 import ray
 
 import raylaunch
-from raylaunch._internal import ray_private
 from raylaunch._internal.core.driver import runner
 from raylaunch._internal.core.protocol.rank_command import Entry
+from raylaunch._internal.private_apis import ray_private
 from tests.helpers.forkservers import config_for
 
 

@@ -10,7 +10,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from raylaunch._internal.core.protocol.control_page import ControlPage
 from raylaunch._internal.core.rank.progress import OPTIMIZER_SWITCH_STEPS, StepCounter
-from raylaunch._internal.torch_private import hidden_from_dynamo
+from raylaunch._internal.private_apis.torch_private import hidden_from_dynamo
 
 pytestmark = pytest.mark.matrix
 
