@@ -54,8 +54,8 @@ from raylaunch._internal.core.system import env
 from raylaunch._internal.core.system.import_hooks import when_imported
 from raylaunch._internal.core.system.linux import free_memory, open_memory_file
 from raylaunch._internal.core.system.own_ray import import_ray
-from raylaunch._internal.options import Options
-from raylaunch._internal.splits import CustomSplit
+from raylaunch._internal.options.run_options import Options
+from raylaunch._internal.options.splits import CustomSplit
 from raylaunch.context import Notice, get_context
 from raylaunch.errors import ConfigError
 

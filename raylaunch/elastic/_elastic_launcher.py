@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import FrozenInstanceError, replace
 from typing import TYPE_CHECKING, Any, SupportsIndex
 
-from raylaunch._internal.options import Options, R, check_callable, with_argument_hints
+from raylaunch._internal.options.run_options import Options, R, check_callable, with_argument_hints
 from raylaunch.context import get_context
 from raylaunch.elastic._call import LAUNCHER_VARIABLE, active_launcher
 from raylaunch.elastic._device_strings import NodeDevices, parse_devices, resolve

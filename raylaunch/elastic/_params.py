@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any
 
 from raylaunch._internal.core.protocol.rank_command import PerLocalRank
-from raylaunch._internal.options import (
+from raylaunch._internal.options.run_options import (
     BACKENDS,
     Options,
     check_boolean,

@@ -17,7 +17,7 @@ from typing import Any
 from raylaunch._internal.core.driver.console_logging import announce
 from raylaunch._internal.core.protocol.rank_command import Logs
 from raylaunch._internal.core.system.own_ray import import_ray
-from raylaunch._internal.options import DEFAULT_GRACE_SECONDS, Options, Timeouts, random_id
+from raylaunch._internal.options.run_options import DEFAULT_GRACE_SECONDS, Options, Timeouts, random_id
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.torchrun.rendezvous_options import DEFAULT_MASTER_PORT, run_id_for
 from raylaunch._internal.workers import WORKERS_BY_ISOLATION

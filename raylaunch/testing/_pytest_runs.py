@@ -23,7 +23,7 @@ import pytest
 from raylaunch import api
 from raylaunch._internal.core.system.paths import rank_folder
 from raylaunch._internal.failures.causes import Cause
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.private_apis.pytest_private import skip_at_test
 from raylaunch._internal.rank_coverage import RankCoverage
 from raylaunch._internal.text import function_name

@@ -24,7 +24,7 @@ from torch.numa.binding import NumaOptions
 
 from raylaunch._internal.core.protocol.rank_command import Logs
 from raylaunch._internal.core.system.own_ray import import_ray
-from raylaunch._internal.options import Options, Timeouts, random_id
+from raylaunch._internal.options.run_options import Options, Timeouts, random_id
 from raylaunch._internal.torchrun.entry import Entrypoint, command_from_entrypoint, with_identity
 from raylaunch._internal.torchrun.event_records import ElasticEventRecorder
 from raylaunch._internal.torchrun.execution import launch

@@ -127,7 +127,7 @@ def ray_processes(run: CommandLine) -> dict[str, psutil.Process]:
 CONNECTS_TWICE = """
 import os, sys, ray
 from raylaunch._internal.core.driver.connection import connect, disconnecting
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
 
 for address in ("local", sys.argv[1]):
     with disconnecting():

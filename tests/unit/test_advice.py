@@ -14,7 +14,7 @@ import pytest
 import raylaunch
 from raylaunch import ConfigError
 from raylaunch._internal.cli import main
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
 
 #: Options of other programs: Ray, Slurm, Docker, nvidia-smi, pytest, torch.distributed.launch and the user's script.
 FOREIGN = {

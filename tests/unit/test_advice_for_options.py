@@ -13,7 +13,7 @@ import raylaunch
 from raylaunch import ConfigError
 from raylaunch._internal.core.driver.connection import connect
 from raylaunch._internal.core.driver.runner import warn_of_misspelt_keys
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import plan
 from raylaunch.elastic import ElasticLauncher

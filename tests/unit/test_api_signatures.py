@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from raylaunch import api
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
 
 
 def test_the_parameters_equal_the_fields():

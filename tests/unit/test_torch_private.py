@@ -122,7 +122,7 @@ import os
 from unittest import mock
 from torch._inductor.runtime.cache_dir_utils import cache_dir, triton_cache_dir
 from raylaunch._internal.core.driver import environment
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
 
 environment.raylets = list
 environment.ray = mock.Mock(get_runtime_context=lambda: mock.Mock(runtime_env={}))

@@ -19,7 +19,7 @@ from typing import Any
 import raylaunch
 from raylaunch._internal.core.coordinator import journal
 from raylaunch._internal.core.system import shared_folders
-from raylaunch._internal.options import RUN_ID
+from raylaunch._internal.options.run_options import RUN_ID
 from raylaunch.errors import ConfigError, printable
 
 #: The argument of commands that read a journal.

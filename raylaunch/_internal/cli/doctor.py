@@ -37,7 +37,7 @@ from raylaunch._internal.core.driver.placement import node_names
 from raylaunch._internal.core.system import cuda_driver
 from raylaunch._internal.core.system.paths import ray_session_directory
 from raylaunch._internal.core.system.timer import calling_if_slow
-from raylaunch._internal.options import Options, Timeouts
+from raylaunch._internal.options.run_options import Options, Timeouts
 from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.driver import forget
 from raylaunch._internal.private_apis import ray_private

@@ -24,7 +24,7 @@ from raylaunch._internal.core.system.env import JOB_DIRECTORY
 from raylaunch._internal.job_cluster import slurm
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
 from raylaunch._internal.job_cluster.job import Endpoint, Job
-from raylaunch._internal.options import DEFAULT_SAVE_SECONDS, Timeouts
+from raylaunch._internal.options.run_options import DEFAULT_SAVE_SECONDS, Timeouts
 from raylaunch._internal.torchrun import rendezvous_options
 from raylaunch._internal.torchrun.options import DEFAULT_STOP_SIGNALS, DefaultNumber, DefaultText
 from raylaunch._internal.torchrun.plan import (

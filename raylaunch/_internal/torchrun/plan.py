@@ -23,7 +23,13 @@ from typing import Any
 
 from raylaunch._internal.core.driver.discovery import ray_job_id
 from raylaunch._internal.core.protocol.rank_command import Logs, RankCommand
-from raylaunch._internal.options import Options, Timeouts, check_max_restarts, count_fitting, describe_resources
+from raylaunch._internal.options.run_options import (
+    Options,
+    Timeouts,
+    check_max_restarts,
+    count_fitting,
+    describe_resources,
+)
 from raylaunch._internal.torchrun import rendezvous_options, values
 from raylaunch._internal.torchrun.entry import command_from_args, with_identity
 from raylaunch._internal.torchrun.options import MEETING, OPTIONS, WITHOUT_EFFECT, DefaultText

@@ -12,7 +12,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from raylaunch._internal.options import RUN_ID
+from raylaunch._internal.options.run_options import RUN_ID
 from raylaunch._internal.text import spelling_hint
 from raylaunch._internal.torchrun import values
 from raylaunch.errors import ConfigError

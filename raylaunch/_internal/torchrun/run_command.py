@@ -15,7 +15,7 @@ from dataclasses import replace
 
 from raylaunch._internal.core.driver.console_logging import recent_output, show_messages
 from raylaunch._internal.job_cluster.launcher import take_part
-from raylaunch._internal.options import random_id
+from raylaunch._internal.options.run_options import random_id
 from raylaunch._internal.torchrun import event_records
 from raylaunch._internal.torchrun.execution import (
     SignalExit,

@@ -14,7 +14,7 @@ import shlex
 from typing import Any
 
 from raylaunch._internal.core.protocol.rank_command import PerLocalRank, Streams
-from raylaunch._internal.options import LONGEST_TIMEOUT
+from raylaunch._internal.options.run_options import LONGEST_TIMEOUT
 from raylaunch.errors import ConfigError
 
 

@@ -10,7 +10,7 @@ import pytest
 
 import raylaunch
 from raylaunch._internal.core.driver import connection
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
 from raylaunch.elastic import ElasticLauncher
 from raylaunch.errors import ConfigError
 from raylaunch.torchrun import LaunchConfig, elastic_launch

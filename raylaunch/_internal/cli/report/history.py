@@ -28,7 +28,7 @@ from raylaunch._internal.core.protocol.events import (
 )
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.costs import Costs, Recovery, Saved
-from raylaunch._internal.options import RunSpec
+from raylaunch._internal.options.run_options import RunSpec
 from raylaunch._internal.plugins.reports.curves import Summary, decode_summary, summary_path
 from raylaunch.errors import Failure, InternalError
 

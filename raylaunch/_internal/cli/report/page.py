@@ -27,7 +27,7 @@ from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.masking import find_secrets, fingerprints, without_secrets
 from raylaunch._internal.core.system.paths import MAX_CLOCK_SKEW, rank_folder
 from raylaunch._internal.costs import Costs, Recovery, Saved, describe_parts
-from raylaunch._internal.options import Options, SharedOptions
+from raylaunch._internal.options.run_options import Options, SharedOptions
 from raylaunch._internal.plugins.reports.curves import MAX_CURVES, MAX_NAME_LENGTH
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity
 from raylaunch._internal.text import duration, shorten

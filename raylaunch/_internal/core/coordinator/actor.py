@@ -38,7 +38,7 @@ from raylaunch._internal.core.coordinator.machine import Coordinator, Decision
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.events import Event, NodesProbed
 from raylaunch._internal.core.system.linux import open_pidfd
-from raylaunch._internal.options import Timeouts
+from raylaunch._internal.options.run_options import Timeouts
 from raylaunch.errors import InternalError, RunInUseError
 
 NAMESPACE = "raylaunch"

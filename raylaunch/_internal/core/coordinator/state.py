@@ -50,7 +50,7 @@ from raylaunch._internal.core.protocol.commands import (
     StartWorker,
 )
 from raylaunch._internal.core.protocol.events import ClusterMeasured, OthersWaiting, WaitingRequest
-from raylaunch._internal.options import RunSpec
+from raylaunch._internal.options.run_options import RunSpec
 from raylaunch.errors import Ending
 
 #: The fraction of `timeouts.start` after which a worker without a process may be replaced. The value is chosen: it

@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from raylaunch._internal.core.protocol.events import OthersWaiting, WaitingRequest
-from raylaunch._internal.options import RunSpec, count_fitting
+from raylaunch._internal.options.run_options import RunSpec, count_fitting
 
 #: Amounts of resources, by the node's id and the resource's name.
 Resources = Mapping[str, Mapping[str, float]]

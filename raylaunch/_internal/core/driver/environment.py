@@ -18,9 +18,9 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system.env import THREADS
 from raylaunch._internal.core.system.inheritance import DriverEnvironment, DriverVariables, Inheritance
 from raylaunch._internal.core.system.linux import initial_environ
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
+from raylaunch._internal.options.user_env import NEVER_COPIED, matches
 from raylaunch._internal.private_apis import ray_private, torch_private
-from raylaunch._internal.user_env import NEVER_COPIED, matches
 
 #: A runtime_env with one of these keys has its own Python and PATH.
 _KEYS_THAT_REPLACE_PYTHON = frozenset(

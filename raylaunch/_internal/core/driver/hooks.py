@@ -21,7 +21,7 @@ from raylaunch._internal.core.plugin_loader import do_nothing, plugin_modules, p
 from raylaunch._internal.core.protocol.commands import Command
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.messages import UserMessage
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
 from raylaunch.result import RunResult
 
 

@@ -26,7 +26,7 @@ from raylaunch._internal.core.coordinator.liveness import connect
 from raylaunch._internal.core.driver import demand, discovery
 from raylaunch._internal.core.protocol.commands import RequestBundles
 from raylaunch._internal.core.protocol.events import Growth, OthersWaiting
-from raylaunch._internal.options import RunSpec, count_fitting, describe_resources, matching_exclusion
+from raylaunch._internal.options.run_options import RunSpec, count_fitting, describe_resources, matching_exclusion
 from raylaunch._internal.private_apis import ray_private
 from raylaunch.errors import ConfigError, short_id
 

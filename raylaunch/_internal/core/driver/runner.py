@@ -35,7 +35,6 @@ import ray
 from ray.runtime_env import RuntimeEnv
 from ray.util.placement_group import validate_placement_group
 
-from raylaunch._internal import options as options_module
 from raylaunch._internal.core.coordinator.actor import start_coordinator
 from raylaunch._internal.core.coordinator.decisions.graceful_exit import SAVE_REMINDER_INTERVAL
 from raylaunch._internal.core.coordinator.journal import Journal, short_name
@@ -79,7 +78,15 @@ from raylaunch._internal.core.system.paths import (
     make_as_rays_user,
     ray_session_directory,
 )
-from raylaunch._internal.options import DEFAULT_GRACE_SECONDS, DEFAULT_SAVE_SECONDS, Options, RunSpec, StopLimits, plain
+from raylaunch._internal.options import run_options as options_module
+from raylaunch._internal.options.run_options import (
+    DEFAULT_GRACE_SECONDS,
+    DEFAULT_SAVE_SECONDS,
+    Options,
+    RunSpec,
+    StopLimits,
+    plain,
+)
 from raylaunch._internal.private_apis import ray_private
 from raylaunch.errors import ConfigError, signal_name
 from raylaunch.result import RunResult

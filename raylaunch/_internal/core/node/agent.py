@@ -120,7 +120,7 @@ from raylaunch._internal.core.system.paths import (
     remove_old_logs,
 )
 from raylaunch._internal.failures.causes import Cause
-from raylaunch._internal.options import matching_exclusion
+from raylaunch._internal.options.run_options import matching_exclusion
 from raylaunch.errors import Ending, EndKind, short_id
 from raylaunch.version import versions
 

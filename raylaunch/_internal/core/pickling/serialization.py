@@ -25,7 +25,7 @@ import ray.util
 from raylaunch._internal.core.pickling.main_module import ScriptMixin
 from raylaunch._internal.core.pickling.pickled_call import PickledCall, dump
 from raylaunch._internal.core.pickling.storages import StorageMixin
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
 from raylaunch.errors import ConfigError
 
 #: Arrays of at least this many bytes are shared by the ranks of a node, which makes them read-only.

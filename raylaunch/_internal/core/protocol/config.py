@@ -20,7 +20,7 @@ from raylaunch._internal.core.system.env import (
 )
 from raylaunch._internal.core.system.inheritance import Inheritance, pythonpath_entries
 from raylaunch._internal.core.system.paths import can_enter, working_directory
-from raylaunch._internal.options import RunSpec
+from raylaunch._internal.options.run_options import RunSpec
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -18,7 +18,7 @@ import enum
 from dataclasses import dataclass, field
 
 from raylaunch._internal.core.protocol.commands import CleanupDirectory
-from raylaunch._internal.options import RunSpec
+from raylaunch._internal.options.run_options import RunSpec
 from raylaunch.errors import SIGTERM, Ending
 
 #: A `SaveProgress` contains this step number if nothing has been saved.

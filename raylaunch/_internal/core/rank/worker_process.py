@@ -26,7 +26,7 @@ from raylaunch._internal.core.rank.network_interface import gloo_interface
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.linux import own_process
 from raylaunch._internal.core.system.paths import RankFiles
-from raylaunch._internal.options import LEASE_RETRY_SECONDS
+from raylaunch._internal.options.run_options import LEASE_RETRY_SECONDS
 
 if TYPE_CHECKING:
     from torch.distributed import TCPStore

@@ -3,7 +3,7 @@
 The driver, the agents and the workers all use these modules. None of the modules imports torch, or loads Ray at import
 time, so they are cheap to use in any process. They cover five independent topics:
 
-- Environment variables. `_internal/user_env.py` decides which variables are copied or may be set by the user.
+- Environment variables. `_internal/options/user_env.py` decides which variables are copied or may be set by the user.
   `env.py` builds on it to compute the environment of a worker and a rank. `temporary_env.py` changes `os.environ`,
   and `environ_reads.py` counts its reads.
   `masking.py` removes the values of secret variables from messages.

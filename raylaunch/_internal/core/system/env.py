@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from raylaunch._internal.core.system.inheritance import Inheritance, is_upload, pythonpath_entries
-from raylaunch._internal.user_env import NEVER_COPIED, SET_BY_RAYLAUNCH, is_rays_debugger, matches
+from raylaunch._internal.options.user_env import NEVER_COPIED, SET_BY_RAYLAUNCH, is_rays_debugger, matches
 
 if TYPE_CHECKING:  # keeps `import raylaunch` fast
     from raylaunch._internal.core.protocol.commands import Assignment

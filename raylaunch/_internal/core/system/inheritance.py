@@ -19,7 +19,7 @@ import sys
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from raylaunch._internal.user_env import MACHINE_VARIABLES, NEVER_COPIED, is_rays_debugger, matches
+from raylaunch._internal.options.user_env import MACHINE_VARIABLES, NEVER_COPIED, is_rays_debugger, matches
 
 #: Ray 2.60 unpacks the `working_dir` and the `py_modules` of a runtime_env into such directories.
 _UPLOAD_DIRECTORIES = ("/runtime_resources/working_dir_files/", "/runtime_resources/py_modules_files/")

@@ -9,7 +9,7 @@ from typing import Any
 import ray.cloudpickle
 
 from raylaunch._internal.core.protocol.config import WorkerConfig
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.plugins.health_check.agent import Check
 from raylaunch.errors import ConfigError
 

@@ -12,7 +12,7 @@ from types import ModuleType
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.source_store import is_own_code, read_file
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources, SourceKept
 
 

@@ -24,9 +24,9 @@ from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.commands import ImportEarly, KillWorkers, StartWorker
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system.background import Background
-from raylaunch._internal.options import plain
+from raylaunch._internal.options.run_options import plain
+from raylaunch._internal.options.splits import as_split
 from raylaunch._internal.plugins.ray_data.splitter import Splitter
-from raylaunch._internal.splits import as_split
 from raylaunch.errors import ConfigError
 
 #: How long a splitter stays alive after the command to kill the ranks, in seconds. Without this delay, a rank might

@@ -24,8 +24,8 @@ from typing import Any
 
 import ray
 
+from raylaunch._internal.options.splits import CustomSplit
 from raylaunch._internal.private_apis import ray_private
-from raylaunch._internal.splits import CustomSplit
 
 
 @dataclass(kw_only=True)

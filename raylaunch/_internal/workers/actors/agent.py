@@ -29,7 +29,7 @@ from raylaunch._internal.core.protocol.inline import to_pieces
 from raylaunch._internal.core.protocol.worker_calls import unsendable_result_ending
 from raylaunch._internal.core.system.background import mark_exception_retrieved
 from raylaunch._internal.core.system.env import startup_env
-from raylaunch._internal.options import RunSpec
+from raylaunch._internal.options.run_options import RunSpec
 from raylaunch._internal.workers.actors.rank_function import WorkerActor
 from raylaunch.errors import Ending, EndKind
 

@@ -13,7 +13,7 @@ import ray
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand, TerminalStreams
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.workers.forks.latest_placeholder import parse_placeholders
 from raylaunch._internal.workers.forks.terminals.driver import forward_terminal, terminal_streams
 

@@ -21,7 +21,7 @@ from pathlib import Path
 import cloudpickle
 
 from raylaunch._internal.core.pickling import serialization
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
 from raylaunch.errors import ConfigError
 
 FILES = {

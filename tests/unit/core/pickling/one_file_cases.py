@@ -32,7 +32,7 @@ sys.stdout.buffer.write(dumps("fatal") if ending._cause.value == "no_retry" else
 
 def pack(function, *args, isolation="process", no_retry=()):
     from raylaunch._internal.core.pickling import serialization
-    from raylaunch._internal.options import Options
+    from raylaunch._internal.options.run_options import Options
 
     return serialization.pack(Options(function, args=args, no_retry=no_retry, isolation=isolation))
 

@@ -24,7 +24,7 @@ import raylaunch
 from raylaunch._internal.core.pickling.pickled_call import load
 from raylaunch._internal.core.pickling.serialization import pack
 from raylaunch._internal.core.rank import cpu_pickler
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
 from raylaunch.client import Client, CostMeter
 from raylaunch.errors import ConfigError
 
@@ -59,7 +59,7 @@ def test_rays_option_for_tensors_works_before_ray_is_started():
     program = """
 import torch
 from raylaunch._internal.core.pickling.serialization import pack
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
 assert len(pack(Options(print, args=(torch.ones(2**20),))).data) < 2**20
 """
     environ = {**os.environ, "RAY_ENABLE_ZERO_COPY_TORCH_TENSORS": "1"}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.workers.actors.agent import actor_resources
 
 

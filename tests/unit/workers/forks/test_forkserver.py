@@ -31,7 +31,7 @@ from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.exit_record import exit_record_path
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.core.system.linux import start_time
-from raylaunch._internal.options import RunSpec
+from raylaunch._internal.options.run_options import RunSpec
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.workers.forks.agent_command_worker import CommandWorker
 from raylaunch._internal.workers.forks.agent_forkserver import (

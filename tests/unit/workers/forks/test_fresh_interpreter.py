@@ -8,7 +8,7 @@ import pytest
 import ray
 
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
-from raylaunch._internal.options import Options
+from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.workers.forks.driver import _fresh_interpreter_reason
 
 

@@ -32,9 +32,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from raylaunch._internal.splits import as_split
+from raylaunch._internal.options.splits import as_split
+from raylaunch._internal.options.user_env import check_env
 from raylaunch._internal.text import function_name, spelling_hint
-from raylaunch._internal.user_env import check_env
 from raylaunch.errors import ConfigError, check_integer, is_int
 
 if TYPE_CHECKING:
