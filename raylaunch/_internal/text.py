@@ -65,3 +65,9 @@ def duration(seconds: float) -> str:
                 text += f" {minor_count} {symbols[minor_unit]}"
             return text
     raise AssertionError(seconds)
+
+
+def describe_recovery_parts(reforming: float, setup: float | None) -> str:
+    """Format the two parts of a recovery's duration, for example as `re-forming 1 s, set-up 8 s`."""
+    setup_text = "unknown" if setup is None else duration(setup)
+    return f"re-forming {duration(reforming)}, set-up {setup_text}"

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from raylaunch._internal.private_apis.pytest_private import rewrite_asserts
-from raylaunch._internal.rank_coverage import RankCoverage
+from raylaunch._internal.ranks_marker.rank_coverage import RankCoverage
 
 
 # pytest's own exceptions can't leave a rank, because they claim to be defined in `builtins` (pytest 9.2).

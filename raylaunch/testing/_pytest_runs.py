@@ -25,7 +25,7 @@ from raylaunch._internal.core.system.paths import rank_folder
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.private_apis.pytest_private import skip_at_test
-from raylaunch._internal.rank_coverage import RankCoverage
+from raylaunch._internal.ranks_marker.rank_coverage import RankCoverage
 from raylaunch._internal.text import function_name
 from raylaunch.errors import Failure, RunFailedError
 from raylaunch.testing._pytest_rank import RankCall, RankSetup, Skipped, XFailed

@@ -9,10 +9,10 @@ from typing import Any
 
 from raylaunch._internal.core.coordinator.journal import user_name
 from raylaunch._internal.core.protocol.events import Event
-from raylaunch._internal.costs import Costs
 from raylaunch._internal.options.run_options import Options, RunSpec, random_id
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus
+from raylaunch.result import Costs
 
 
 def make_spec(*, run_id: str | None = None, max_restarts: int | None = 3, **options: Any) -> RunSpec:

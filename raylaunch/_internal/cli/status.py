@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from raylaunch._internal.core.coordinator.root_cause import format_ranks
-from raylaunch._internal.costs import Saved
+from raylaunch._internal.core.coordinator.run import Saved
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, NodeRanks, RunStatus
 from raylaunch._internal.text import align_columns, duration, plural, shorten
 from raylaunch.errors import printable, short_id

@@ -21,7 +21,7 @@ from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.system.env import CUDA, THREADS, rank_env
 from raylaunch._internal.failures.classification import is_collateral
 from raylaunch._internal.private_apis import pytest_private, torch_private
-from raylaunch._internal.rank_coverage import RankCoverage
+from raylaunch._internal.ranks_marker.rank_coverage import RankCoverage
 
 #: The limit for a test if neither the marker nor pytest-timeout sets a limit, in seconds.
 DEFAULT_TIMEOUT = 300.0

@@ -12,8 +12,8 @@ from typing import Any, Literal
 import pytest
 
 from raylaunch._internal.private_apis import pytest_private
-from raylaunch._internal.rank_coverage import RankCoverage
 from raylaunch._internal.ranks_marker.rank import CUDA_ADVICE, NO_DEBUGGER, Task, is_subtest, is_unexpected_pass
+from raylaunch._internal.ranks_marker.rank_coverage import RankCoverage
 from raylaunch._internal.ranks_marker.template import Template
 from raylaunch.errors import is_int, signal_name
 

@@ -16,6 +16,7 @@ from raylaunch._internal.core.coordinator.cluster_state import Node
 from raylaunch._internal.core.coordinator.generation import Shortage
 from raylaunch._internal.core.coordinator.machine import Coordinator, Decision
 from raylaunch._internal.core.coordinator.root_cause import Incident
+from raylaunch._internal.core.coordinator.run import Saved
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol.commands import Finish, Promote
 from raylaunch._internal.core.protocol.events import (
@@ -27,10 +28,10 @@ from raylaunch._internal.core.protocol.events import (
     WorkerStarted,
 )
 from raylaunch._internal.core.system import shared_folders
-from raylaunch._internal.costs import Costs, Recovery, Saved
 from raylaunch._internal.options.run_options import RunSpec
 from raylaunch._internal.plugins.reports.curves import Summary, decode_summary, summary_path
 from raylaunch.errors import Failure, InternalError
+from raylaunch.result import Costs, Recovery
 
 
 class Stage(str, enum.Enum):

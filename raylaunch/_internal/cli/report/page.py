@@ -22,16 +22,17 @@ from raylaunch._internal.cli.report import charts
 from raylaunch._internal.cli.report.history import FailureRecord, GenerationRecord, History, RunRecord
 from raylaunch._internal.cli.report.plots import plotly_script
 from raylaunch._internal.cli.report.timeline import timeline
+from raylaunch._internal.core.coordinator.run import Saved
 from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.masking import find_secrets, fingerprints, without_secrets
 from raylaunch._internal.core.system.paths import MAX_CLOCK_SKEW, rank_folder
-from raylaunch._internal.costs import Costs, Recovery, Saved, describe_parts
 from raylaunch._internal.options.run_options import Options, SharedOptions
 from raylaunch._internal.plugins.reports.curves import MAX_CURVES, MAX_NAME_LENGTH
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity
-from raylaunch._internal.text import duration, shorten
+from raylaunch._internal.text import describe_recovery_parts, duration, shorten
 from raylaunch.errors import EndKind, printable, short_id
+from raylaunch.result import Costs, Recovery
 
 #: The placeholders for absent and for unknown values.
 NONE = "-"
@@ -137,7 +138,7 @@ def _goodput_figure(costs: Costs) -> Figure:
 
 def _recoveries_figure(costs: Costs) -> Figure:
     qualifier = "at least " if costs.setup_seconds is None else ""
-    parts = describe_parts(costs.reforming_seconds, costs.setup_seconds)
+    parts = describe_recovery_parts(costs.reforming_seconds, costs.setup_seconds)
     note = f"took {qualifier}{duration(costs.recovery_seconds)}: {parts}"
     return "recoveries", f"{costs.recoveries:,}", note if costs.recoveries else ""
 

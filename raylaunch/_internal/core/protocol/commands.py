@@ -12,8 +12,8 @@ import enum
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
-from raylaunch._internal.costs import Costs, Recovery
 from raylaunch.errors import SIGTERM, Failure
+from raylaunch.result import Costs, Recovery
 
 
 @dataclass(frozen=True)

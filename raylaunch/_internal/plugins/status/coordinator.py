@@ -14,9 +14,10 @@ from typing import Any
 from raylaunch._internal.core.coordinator.decisions.recovery import is_setting_up
 from raylaunch._internal.core.coordinator.generation import Shortage
 from raylaunch._internal.core.coordinator.hooks import CoordinatorHooks
+from raylaunch._internal.core.coordinator.run import Saved
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
-from raylaunch._internal.costs import Costs, Saved
 from raylaunch._internal.plugins.hangs.coordinator import Idleness
+from raylaunch.result import Costs
 
 #: The published JSON uses these values for a missing step and a missing rank.
 NO_STEP = -1

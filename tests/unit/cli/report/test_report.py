@@ -23,10 +23,10 @@ from raylaunch._internal.cli.journals import journal_of
 from raylaunch._internal.cli.report.history import History, Stage
 from raylaunch._internal.cli.report.page import page
 from raylaunch._internal.core.coordinator.journal import Journal
+from raylaunch._internal.core.coordinator.run import Saved
 from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.core.protocol.events import RunRequested
 from raylaunch._internal.core.system.masking import find_secrets, fingerprints
-from raylaunch._internal.costs import Saved
 from raylaunch._internal.job_cluster.journal_copy import copying_journals
 from raylaunch._internal.options.run_options import Timeouts
 from raylaunch._internal.text import duration

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from raylaunch._internal.core.coordinator.run import Saved
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
-from raylaunch._internal.costs import Saved
 from raylaunch._internal.plugins.status.coordinator import Activity, status_of
 from tests.helpers.scenario import Scenario
 

@@ -11,8 +11,7 @@ from raylaunch._internal.core.coordinator.root_cause import RecoveryRecord
 from raylaunch._internal.core.coordinator.state import CoordinatorState
 from raylaunch._internal.core.protocol.commands import Level, Log
 from raylaunch._internal.core.protocol.events import EarlierRanksRemain, StepReached, StepSource
-from raylaunch._internal.costs import describe_parts
-from raylaunch._internal.text import duration, plural
+from raylaunch._internal.text import describe_recovery_parts, duration, plural
 
 
 def record_first_step(state: CoordinatorState, generation: int, at: float) -> None:
@@ -23,7 +22,7 @@ def record_first_step(state: CoordinatorState, generation: int, at: float) -> No
         return
 
     recovery = state.run.recovery(record, state.now)
-    breakdown = describe_parts(recovery.reforming_seconds, recovery.setup_seconds)
+    breakdown = describe_recovery_parts(recovery.reforming_seconds, recovery.setup_seconds)
     message = f"training again {duration(recovery.seconds)} after the failure ({breakdown})"
     interrupted_records = _interrupted_recoveries_before(state, record)
     if interrupted_records:
