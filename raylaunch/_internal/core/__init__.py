@@ -5,7 +5,7 @@ Four kinds of process take part in a run, and each has its own subpackage:
     coordinator/   decides which workers take part, assigns their ranks, and reacts to failures
     driver/        runs in the user's process, reserves resources, and executes the coordinator's commands
     node/          the node agent, which starts, monitors and stops the workers of one node
-    rank/          the worker, which joins the process group and calls the training function
+    rank/          the worker, which sets itself up as a rank and joins the process group
 
 These processes share the remaining subpackages:
 
@@ -13,7 +13,7 @@ These processes share the remaining subpackages:
     system/        calls to Linux and CUDA, shared files, and environment variables
     pickling/      serialization of the training function and of its return value
 
-A worker is a Ray actor or a forked process, and `workers/` has the code that differs between these two kinds. Further
+A worker is a Ray actor or a forked process, and `workers/` runs the program in each of these two kinds. Further
 features are plugins, which the core loads only by name (see `plugin_loader.py`). ARCHITECTURE.md suggests an order in
 which to read the files.
 """

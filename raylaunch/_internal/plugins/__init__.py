@@ -17,7 +17,6 @@ The plugins use the core's terms, such as *generation*, *slot* and *spare*, whic
 
 #: The names of all plugins. Their hooks are independent of each other, so the order doesn't matter.
 PLUGINS: tuple[str, ...] = (
-    "early_imports",
     "gpu_mask_warning",
     "hangs",
     "health_check",

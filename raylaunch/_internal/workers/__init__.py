@@ -4,11 +4,16 @@
     forks/    Each worker is forked from a process that has already imported torch, and isn't connected to Ray. Forks
               run the scripts of `raylaunch run`, and the functions of `elastic_launch` and `isolation="process"`.
 
+Both kinds share the following code:
+
+    function_rank.py   `FunctionRank`, which follows a function's worker from spare to finished rank
+    early_imports/     imports a program's libraries before the program starts
+
 The coordinator treats both kinds alike. The node agent controls them through the interfaces `WorkerKind` and
 `NodeWorker` (`core/node/worker.py`). In both directories, a file's name begins with the process that runs the file:
 
     agent.py           implements `WorkerKind`, which creates the workers
-    rank_function.py   adapts `FunctionRank` (`core/rank/function_rank.py`) to the worker's process
+    rank_function.py   adapts `FunctionRank` to the worker's process
 
 Forks need many more files, because Ray neither starts them nor carries their messages. A run of actors doesn't load
 their machinery.

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from raylaunch._internal.core.protocol.source_store import SourceStore
-from tests.unit.plugins.early_imports.test_forked_scripts import project  # noqa: F401 - a fixture
+from tests.unit.workers.early_imports.test_forked_scripts import project  # noqa: F401 - a fixture
 
 SHOWS_VALUES = """
 import inspect

@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 import raylaunch
 from raylaunch import StateError, StateUsageError
-from raylaunch._internal.core.rank.function_rank import run_function
+from raylaunch._internal.workers.function_rank import run_function
 from tests.unit.state.loops import LOOPS, Noisy, epochs_with_evaluation
 from tests.unit.state.test_entries import said
 

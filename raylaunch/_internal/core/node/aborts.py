@@ -26,7 +26,7 @@ _GLOO_MISMATCH = re.compile(r"what\(\): .*(op\.preamble\.length <= op\.nbytes[^/
 #: A frame in the format of faulthandler.
 _FRAME = re.compile(r'File "(.*)", line (\d+) in (.*)')
 #: The files that call the user's function or script. All frames further out belong to raylaunch or Ray.
-_CALLERS = ("/core/rank/function_rank.py", "/workers/forks/rank_fork.py")
+_CALLERS = ("/workers/function_rank.py", "/workers/forks/rank_fork.py")
 #: A path that contains one of these parts belongs to a library.
 _LIBRARY_PATHS = ("/site-packages/", "/dist-packages/", sysconfig.get_path("stdlib"), f"{Path(__file__).parents[3]}/")
 

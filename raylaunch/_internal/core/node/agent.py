@@ -114,6 +114,7 @@ from raylaunch._internal.core.system.env import (
 from raylaunch._internal.core.system.linux import initial_environ, own_process, start_time, usable_cpus
 from raylaunch._internal.core.system.paths import (
     agent_directory_path,
+    import_record_path,
     log_root,
     make_agent_directory,
     rank_folder,
@@ -428,17 +429,13 @@ class NodeAgent:
     def _import_early(self, command: ImportEarly, _: CommandBatch) -> None:
         if command.worker not in self._workers:
             return
-        records = [plugin.import_record(command) for plugin in self._plugins if plugin.import_record is not None]
-        record = records[0] if records else None
+        record = import_record_path(self._config.directory, rank=command.rank, generation=command.generation)
         self._background.start(self._run_early_imports(command.worker, self._workers[command.worker], record))
 
-    async def _run_early_imports(self, worker_id: int, worker: NodeWorker, record: Path | None) -> None:
-        """Make a spare import the libraries in `record`, and report that the spare is ready again.
-
-        `record` is a file that lists the imports of a rank. The coordinator expects the event even without this file.
-        """
+    async def _run_early_imports(self, worker_id: int, worker: NodeWorker, record: Path) -> None:
+        """Make a spare import the libraries in a rank's import record, and report that the spare is ready again."""
         try:
-            pinned_fields = () if record is None else await worker.import_early(record)
+            pinned_fields = await worker.import_early(record)
         except WorkerFailedError as failure:
             self._emit(WorkerFailed(worker=worker_id, generation=_NO_GENERATION, ending=failure.ending))
         except Exception as error:

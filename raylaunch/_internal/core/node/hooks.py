@@ -15,7 +15,7 @@ from typing import Any
 from raylaunch._internal.core.node.driver_link import DriverLink, OutputReader
 from raylaunch._internal.core.node.worker import NodeWorker
 from raylaunch._internal.core.plugin_loader import do_nothing
-from raylaunch._internal.core.protocol.commands import Assignment, ImportEarly, KillWorkers, Process, StartWorker
+from raylaunch._internal.core.protocol.commands import Assignment, KillWorkers, Process, StartWorker
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.messages import AgentEvent
 from raylaunch.errors import Ending
@@ -76,8 +76,6 @@ class AgentHooks:
     #: Called with a new worker's process and GPUs while the worker is being prepared. Returns an `Ending` that explains
     #: why the node is unusable, or None if the node is healthy.
     check_node: Callable[[StartWorker, Process, tuple[str, ...]], Awaitable[Ending | None]] | None = None
-    #: Returns the path of the file that lists the early imports for a spare. At most one plugin may define this hook.
-    import_record: Callable[[ImportEarly], Path] | None = None
 
     #: Called when a rank has joined. A script starts only after this call.
     rank_joined: Callable[[JoinedRank], None] = do_nothing

@@ -9,7 +9,7 @@ promoted at most once, so no state leaks from one generation into the next.
 Read these modules first:
 
 1. `worker_process.py` has the parts that all workers share: the heartbeat and the TCPStore.
-2. `function_rank.py` follows a worker from spare to finished rank. `workers/` adapts it to actors and to forks.
+2. `workers/function_rank.py` uses this package to lead a function's worker from spare to finished rank.
 3. `rank_setup.py` and `process_group.py` implement the steps of a promotion.
 4. `step_loop.py` lets all ranks save and exit after the same training step. `progress.py` counts the steps.
 

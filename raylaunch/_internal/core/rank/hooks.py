@@ -17,8 +17,6 @@ from types import ModuleType
 from typing import Any
 
 from raylaunch._internal.core.plugin_loader import do_nothing, plugin_modules
-from raylaunch._internal.core.protocol.config import WorkerConfig
-from raylaunch.errors import Ending
 
 #: Returns a rank's shard, given the name of the dataset and the rank.
 ShardGetter = Callable[[str, int], Any]
@@ -31,14 +29,9 @@ class RankHooks:
     #: Called with the path of the worker's exit record when the process begins to publish its progress. For a function,
     #: this happens before the promotion. For a script, it happens just before the script starts.
     progress_published: Callable[[Path], None] = do_nothing
-    #: Called in a spare that will run a function, with the path of a file that lists the imports of a running rank.
-    #: Returns the reply for the agent: see `FunctionRank.import_early`. At most one plugin has this hook.
-    import_early: Callable[[Path], tuple[str, ...] | Ending] | None = None
     #: Called with `CommandBatch.shards` when an actor becomes a rank of a run that has datasets. Returns the function
     #: behind `Context.get_dataset_shard`. At most one plugin has this hook.
     open_shards: Callable[[Any], ShardGetter] | None = None
-    #: Called with the worker's settings during the promotion, just before train_fn is unpickled.
-    before_function_loads: Callable[[WorkerConfig], None] = do_nothing
 
 
 @functools.cache

@@ -1,9 +1,9 @@
 """Functions that set up a new rank's log files, CPU affinity, environment, working directory and progress reporting.
 
 Both kinds of rank share these functions. A worker that runs a function calls them in its own process
-(`function_rank.py`). For a script, the work is split between two processes. The worker, which hosts the TCPStore,
-prepares the log files, the environment and the working directory. The forked process that runs the script then applies
-these settings (`workers/forks/rank_fork.py`).
+(`workers/function_rank.py`). For a script, the work is split between two processes. The worker, which hosts the
+TCPStore, prepares the log files, the environment and the working directory. The forked process that runs the script
+then applies these settings (`workers/forks/rank_fork.py`).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The base class of all workers, and the heartbeat that each worker sends.
 
-The subclasses are in `function_rank.py` and `workers/forks/rank_store.py`. The agent calls them through the proxy in
-`node/worker.py`.
+The subclasses are in `workers/function_rank.py` and `workers/forks/rank_store.py`. The agent calls them through the
+proxy in `node/worker.py`.
 
 A heartbeat shows the coordinator that the worker is alive, and the reply shows the worker that the coordinator is
 alive. The worker sends its heartbeat to the node's agent, which replies after it has passed it on. Each reply

@@ -1,6 +1,6 @@
 """Import hooks that run code around the import of a module.
 
-A rank uses these hooks to set up step counting as soon as the program imports torch, and the `early_imports` plugin
+A rank uses these hooks to set up step counting as soon as the program imports torch, and `workers/early_imports/`
 uses them to record a program's imports. Libraries inspect module specs, so the hooks neither replace a spec nor change
 the type of its loader.
 """

@@ -42,6 +42,11 @@ def make_agent_directory(name: str, token: str) -> str:
     return make_private(agent_directory_path(name, token))
 
 
+def import_record_path(agent_directory: str, rank: int | str, generation: int | str) -> Path:
+    """Return the path of the file in which a rank lists its imports for the spares (`workers/early_imports/`)."""
+    return Path(agent_directory, f"imports-{rank}-{generation}.pickle")
+
+
 def agent_directory_path(name: str, token: str) -> str:
     """Return the path of the agent's directory, in a location where other users can't rename it.
 

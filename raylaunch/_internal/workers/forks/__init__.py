@@ -9,8 +9,8 @@ A worker that calls a function is a single fork. A worker that runs the user's c
 executable) consists of two forks. The *store process* hosts torch's `TCPStore`, as torchrun's agent does. The *rank
 process* runs the user's program, as `python -u script.py` would.
 
-The rank processes of a script come from a forkserver that runs the script's own leading imports (see the
-`early_imports` plugin). If these include torch, the store processes come from the same forkserver. Otherwise a second
+The rank processes of a script come from a forkserver that runs the script's own leading imports (see
+`workers/early_imports/`). If these include torch, the store processes come from the same forkserver. Otherwise a second
 forkserver imports torch for them, because the script may set variables that must take effect before that import.
 
     driver.py                    decides whether the ranks need new interpreters
@@ -25,11 +25,11 @@ forkserver imports torch for them, because the script may set variables that mus
     rank_fork.py                 sets up a new fork, and runs the user's program in it
     rank_store.py                implements the store process
     rank_function.py             implements a fork that calls a function
-    failure_details.py            determines why the user's program failed
+    failure_details.py           determines why the user's program failed
     messages.py                  defines the agent's requests to a fork
     latest_placeholder.py        finds and replaces `{latest:GLOB}` in a script's arguments
     terminals/                   connects a script's ranks to the user's terminal
 
 The agent talks to each fork over a connection to the forkserver's Unix socket. A pickled function reaches the fork in a
-file, and the return value comes back in a memfd. Forks call the plugin `early_imports` directly, not through hooks.
+file, and the return value comes back in a memfd.
 """

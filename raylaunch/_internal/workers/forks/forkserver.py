@@ -66,9 +66,9 @@ from raylaunch._internal.core.rank.preload import (
 )
 from raylaunch._internal.core.system import cuda_driver, shared_folders
 from raylaunch._internal.core.system.linux import is_own_user, short_path, start_time
-from raylaunch._internal.plugins.early_imports.forkserver import ScriptPreamble
-from raylaunch._internal.plugins.early_imports.rank import EarlyImports
-from raylaunch._internal.plugins.early_imports.rank_effects import diff_environ
+from raylaunch._internal.workers.early_imports.forkserver import ScriptPreamble
+from raylaunch._internal.workers.early_imports.rank import EarlyImports
+from raylaunch._internal.workers.early_imports.rank_effects import diff_environ
 from raylaunch._internal.workers.forks.agent_forkserver import (
     SCRIPT_FORKSERVER,
     ExitStatus,

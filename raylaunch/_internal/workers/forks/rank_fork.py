@@ -40,18 +40,18 @@ from raylaunch._internal.core.protocol.agent_socket import show_message
 from raylaunch._internal.core.protocol.exit_record import crash_dump_path, record_session
 from raylaunch._internal.core.protocol.rank_command import Entry
 from raylaunch._internal.core.rank import kept_sources, rank_setup, seeds
-from raylaunch._internal.core.rank.function_rank import ending_from_setup_error
 from raylaunch._internal.core.rank.hooks import load_rank_hooks
 from raylaunch._internal.core.rank.preload import forget_modules, shadowed_modules
 from raylaunch._internal.core.system.linux import high_descriptor, open_memory_file, own_process, set_title
 from raylaunch._internal.core.system.temporary_env import set_environment
-from raylaunch._internal.plugins.early_imports.forkserver import ScriptPreamble
-from raylaunch._internal.plugins.early_imports.forkserver_reader import script_directory
-from raylaunch._internal.plugins.early_imports.rank import EarlyImports
+from raylaunch._internal.workers.early_imports.forkserver import ScriptPreamble
+from raylaunch._internal.workers.early_imports.forkserver_reader import script_directory
+from raylaunch._internal.workers.early_imports.rank import EarlyImports
 from raylaunch._internal.workers.forks.failure_details import HANDLED_SUFFIX, write_error_file
 from raylaunch._internal.workers.forks.messages import SIZE_BYTES, ForkRequest, ImportRequest, encode_message
 from raylaunch._internal.workers.forks.rank_function import ForkedRank
 from raylaunch._internal.workers.forks.rank_store import StoreProcess
+from raylaunch._internal.workers.function_rank import ending_from_setup_error
 
 #: A shell's exit codes for a program that doesn't exist, and for one that can't be executed.
 _EXIT_NOT_FOUND = 127

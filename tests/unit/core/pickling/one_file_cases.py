@@ -21,7 +21,7 @@ RANK = """
 import importlib, sys
 from raylaunch._internal.core.pickling import pickled_call
 from raylaunch._internal.core.rank import cpu_pickler
-from raylaunch._internal.core.rank import function_rank
+from raylaunch._internal.workers import function_rank
 call, no_retry = pickled_call.load(sys.stdin.buffer)
 dumps = lambda value: cpu_pickler.dumps(importlib.import_module(sys.argv[1]), value)
 ending, value, error = function_rank.run_function(call, no_retry=no_retry, dumps=dumps)

@@ -27,11 +27,11 @@ import torch.distributed as dist
 
 from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.rank import cpu_pickler
-from raylaunch._internal.core.rank.function_rank import run_function
 from raylaunch._internal.core.rank.process_group import join, leave, open_store
 from raylaunch._internal.core.system import cuda_driver
 from raylaunch._internal.core.system.env import rank_env
 from raylaunch._internal.failures.classification import JoinError, is_collateral
+from raylaunch._internal.workers.function_rank import run_function
 from raylaunch.context import Context
 
 HOST = "127.0.0.1"

@@ -33,15 +33,15 @@ from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIA
 from raylaunch._internal.core.system.environ_reads import EnvironReads, watch_environ
 from raylaunch._internal.core.system.import_hooks import SpecObserver, load_within
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
-from raylaunch._internal.plugins.early_imports.forkserver_reader import (
+from raylaunch._internal.workers.early_imports.forkserver_reader import (
     Action,
     Import,
     LoadDotenv,
     PreambleReader,
     SetVariable,
 )
-from raylaunch._internal.plugins.early_imports.rank import EarlyImports
-from raylaunch._internal.plugins.early_imports.rank_effects import (
+from raylaunch._internal.workers.early_imports.rank import EarlyImports
+from raylaunch._internal.workers.early_imports.rank_effects import (
     DOTENV_SWITCH,
     EnvChanges,
     Owner,

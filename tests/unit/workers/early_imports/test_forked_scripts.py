@@ -26,9 +26,10 @@ from raylaunch._internal.core.protocol.agent_socket import AGENT_SOCKET
 from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES, rank_env
+from raylaunch._internal.core.system.paths import import_record_path
 from raylaunch._internal.plugins import PLUGINS
-from raylaunch._internal.plugins.early_imports.forkserver_reader import LoadDotenv, PreambleReader
-from raylaunch._internal.plugins.early_imports.rank_record import modified_at, record_path
+from raylaunch._internal.workers.early_imports.forkserver_reader import LoadDotenv, PreambleReader
+from raylaunch._internal.workers.early_imports.rank_record import modified_at
 from raylaunch._internal.workers.forks.agent_forkserver import (
     SCRIPT_FORKSERVER,
     ForkserverSettings,
@@ -133,7 +134,7 @@ class Project:
             except WorkerGoneError:  # an import has crashed; the coordinator starts another worker
                 process = await client.fork(PreloadMode.PRELOAD)
             if generation > 1 and has_spare:
-                client.send(ImportRequest(record_path(directory, rank, generation - 1), self.env))
+                client.send(ImportRequest(import_record_path(directory, rank, generation - 1), self.env))
                 if isinstance(pinned := await client.next_reply(), Ending):
                     return None, pinned
             before_promotion()
@@ -646,7 +647,7 @@ def test_the_ranks_share_sympy_but_not_the_compiler(project):
 #: Makes the import of a library count as slow, but only in a rank.
 SLOW = """
 import sys
-from raylaunch._internal.plugins.early_imports import rank_timing
+from raylaunch._internal.workers.early_imports import rank_timing
 if hasattr(sys.modules["__main__"], "__file__"):
     rank_timing.time = type("Clock", (), {"monotonic": lambda now=rank_timing.time.monotonic: now() + 60})
 """
@@ -824,7 +825,7 @@ def with_lazy_mapping(project, tmp_path, train: str, *, model_count: int) -> Pro
 def test_listing_more_models_takes_no_more_searches_for_patches(project, tmp_path):
     train = """
         from unittest import mock
-        from raylaunch._internal.plugins.early_imports import rank_effects
+        from raylaunch._internal.workers.early_imports import rank_effects
 
         for numbers in (range(2), range(2, 20)):
             with mock.patch.object(rank_effects, "bindings", wraps=rank_effects.bindings) as search:

@@ -28,7 +28,7 @@ from pathlib import Path
 
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.core.rank.kept_sources import kept_text
-from raylaunch._internal.plugins.early_imports.rank_effects import Owner, owner_of
+from raylaunch._internal.workers.early_imports.rank_effects import Owner, owner_of
 
 #: A module may assign the result of these functions to a name, because their calls can't affect a later import.
 _HARMLESS_FUNCTIONS = frozenset(

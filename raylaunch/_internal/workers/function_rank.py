@@ -78,6 +78,8 @@ from raylaunch._internal.core.system.user_forks import restore_in_forks
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.classification import ending_of, is_collateral
 from raylaunch._internal.failures.exception_pickling import pickle_exception
+from raylaunch._internal.workers.early_imports.rank import EarlyImports
+from raylaunch._internal.workers.early_imports.rank_effects import treat_as_frameworks
 from raylaunch.errors import Ending, EndKind
 
 if TYPE_CHECKING:
@@ -114,6 +116,7 @@ class FunctionRank(WorkerProcess):
         super().__init__(worker_id, config)
         self._pickler = pickler
         self._hooks = load_rank_hooks(config.spec.plugins)
+        self._early_imports = EarlyImports()
         set_import_path(config.import_path())
         kept_sources.install(config.directory)
         self._exit_record.serve_exit_requests(self._pending_error)
@@ -182,10 +185,7 @@ class FunctionRank(WorkerProcess):
             The names of the `Assignment` fields on which the imports depend (see `WorkerReady.pinned`), or an `Ending`
             if the imports have made this process unfit to become a rank.
         """
-        for plugin in self._hooks:
-            if plugin.import_early is not None:
-                return plugin.import_early(record)
-        return ()
+        return self._early_imports.replay(record)
 
     def _join(
         self, rank: RankSettings, pickled: IO[bytes], references: Sequence[Any] = (), buffers: Sequence[Any] = ()
@@ -214,8 +214,8 @@ class FunctionRank(WorkerProcess):
 
         current.build_context()
         seeds.seed_rank()
-        for plugin in self._hooks:
-            plugin.before_function_loads(config)
+        treat_as_frameworks(config.preload)
+        self._early_imports.start_program(config.directory)
 
         try:
             call, self._no_retry = load(pickled, references, buffers)

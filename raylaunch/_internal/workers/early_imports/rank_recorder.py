@@ -37,18 +37,18 @@ from raylaunch._internal.core.rank.preload import preload_readers
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
 from raylaunch._internal.core.system.environ_reads import watch_environ
 from raylaunch._internal.core.system.import_hooks import SpecObserver, load_within
+from raylaunch._internal.core.system.paths import import_record_path
 from raylaunch._internal.core.system.temporary_env import set_environment
-from raylaunch._internal.plugins.early_imports import rank_effects as effects
-from raylaunch._internal.plugins.early_imports.rank_effects import EnvChanges, Owner, owner_of
-from raylaunch._internal.plugins.early_imports.rank_record import (
+from raylaunch._internal.workers.early_imports import rank_effects as effects
+from raylaunch._internal.workers.early_imports.rank_effects import EnvChanges, Owner, owner_of
+from raylaunch._internal.workers.early_imports.rank_record import (
     FirstStep,
     Record,
     RecordedImport,
     modified_at,
     read_record,
-    record_path,
 )
-from raylaunch._internal.plugins.early_imports.rank_timing import ImportTimer, explain_missing_spare
+from raylaunch._internal.workers.early_imports.rank_timing import ImportTimer, explain_missing_spare
 
 #: The reasons why a record ends, each with its remedy. They continue "spares stop importing before MODULE, ...".
 _CHANGED_VARIABLE = "which reads {name}, a variable that has changed. If it keeps its value, later restarts are fast"
@@ -86,12 +86,14 @@ class ImportRecorder:
     ) -> None:
         self._pid = os.getpid()
         rank = os.environ.get("RANK", "")
-        self._path = record_path(directory, rank, os.environ.get("RAYLAUNCH_GENERATION", ""))
+        self._path = import_record_path(directory, rank, os.environ.get("RAYLAUNCH_GENERATION", ""))
         with contextlib.suppress(OSError):
             if not replayed.rank_variables:
-                earlier_paths = Path(directory).glob(record_path("", rank, "*").name)
+                earlier_paths = Path(directory).glob(import_record_path("", rank, "*").name)
                 explanation = explain_missing_spare([read_record(path) for path in earlier_paths])
-            for old_file in Path(directory).glob(f"{record_path('', rank, '*').name}*"):  # records and their markers
+            for old_file in Path(directory).glob(
+                f"{import_record_path('', rank, '*').name}*"
+            ):  # records and their markers
                 old_file.unlink()
         self._is_cut_off = False
         self._timer = ImportTimer(

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from raylaunch._internal.core.system.shared_folders import opener
-from raylaunch._internal.plugins.early_imports.rank_effects import EnvChanges
+from raylaunch._internal.workers.early_imports.rank_effects import EnvChanges
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,11 +51,6 @@ class Record:
     imports: list[RecordedImport] = field(default_factory=list)
     #: None if the rank hadn't made a step yet.
     first_step: FirstStep | None = None
-
-
-def record_path(directory: str, rank: int | str, generation: int | str) -> Path:
-    """Return the path of a rank's import record. Only the record of the rank's latest generation is kept."""
-    return Path(directory, f"imports-{rank}-{generation}.pickle")
 
 
 def read_record(path: Path) -> Record:

@@ -1,6 +1,6 @@
 """Imports a program's libraries before the program starts, so that a restart doesn't wait for them (ADR 28).
 
-Importing torch and the libraries built on it takes many seconds. This plugin saves that time in two ways:
+Importing torch and the libraries built on it takes many seconds. This package saves that time in two ways:
 
 - A script's *preamble* is the beginning of the program, which only imports and defines things. Each node's forkserver
   imports the preamble's libraries once, and all ranks that are forked from it share them. This speeds up the first
@@ -28,7 +28,6 @@ The coordinator also decides when spares replay a record (`core/coordinator/deci
     rank_recorder.py      records the imports, decides where the cutoff is, and warns about a changed variable
     rank_effects.py       detects the side effects of an import
     rank_timing.py        tells the user which import has slowed a restart
-    agent.py              tells a spare where its record is
 
 The `rank*.py` modules are loaded before the user's program, so they must not import any third-party library.
 """

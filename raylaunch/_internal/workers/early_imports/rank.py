@@ -16,8 +16,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from raylaunch._internal.core.protocol.config import WorkerConfig
-from raylaunch._internal.core.rank.hooks import RankHooks
 from raylaunch._internal.core.rank.kept_sources import kept_text
 from raylaunch._internal.core.rank.preload import gc_paused
 from raylaunch._internal.core.rank.progress import after_each_step
@@ -29,27 +27,16 @@ from raylaunch._internal.core.system.import_hooks import when_imported
 from raylaunch._internal.core.system.linux import open_memory_file
 from raylaunch._internal.core.system.temporary_env import set_environment
 from raylaunch._internal.failures.classification import ending_of
-from raylaunch._internal.plugins.early_imports import rank_effects as effects
-from raylaunch._internal.plugins.early_imports.rank_effects import EnvChanges
-from raylaunch._internal.plugins.early_imports.rank_record import (
+from raylaunch._internal.workers.early_imports import rank_effects as effects
+from raylaunch._internal.workers.early_imports.rank_effects import EnvChanges
+from raylaunch._internal.workers.early_imports.rank_record import (
     Record,
     RecordedImport,
     modified_at,
     read_record,
 )
-from raylaunch._internal.plugins.early_imports.rank_recorder import ImportRecorder
+from raylaunch._internal.workers.early_imports.rank_recorder import ImportRecorder
 from raylaunch.errors import Ending, EndKind
-
-
-def hooks() -> RankHooks:
-    """Return the hooks for a worker that calls a function. A script's fork calls `EarlyImports` directly."""
-    early_imports = EarlyImports()
-
-    def start_program(config: WorkerConfig) -> None:
-        effects.treat_as_frameworks(config.preload)
-        early_imports.start_program(config.directory)
-
-    return RankHooks(import_early=early_imports.replay, before_function_loads=start_program)
 
 
 class _Markers:

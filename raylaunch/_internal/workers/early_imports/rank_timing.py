@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from raylaunch._internal.core.protocol.agent_socket import show_message
-from raylaunch._internal.plugins.early_imports.rank_record import Record
+from raylaunch._internal.workers.early_imports.rank_record import Record
 
 #: The user is told if a restarted rank spends more than this many seconds on imports, although its spare was ready.
 SLOW_SECONDS = 2.0
