@@ -14,7 +14,7 @@ from typing import Any
 from sphinx.application import Sphinx
 
 from raylaunch._internal.plugins.status.driver_metrics import GAUGES
-from raylaunch.version import __version__
+from raylaunch._version import __version__
 
 project = "raylaunch"
 author = "the raylaunch authors"

@@ -10,6 +10,7 @@ A library runs inside the ranks. It finds the generation in the `Context`, and r
 - `ResumableShard` continues an epoch of Ray Data, and `CustomSplit` divides a dataset in another way.
 - `new_group` and `wait_until` let a library communicate and wait without misleading hang detection.
 - `when_imported` lets a library wait for the program's import of a framework.
+- `check_integer` and `STEPS_LIMIT` let a library check its arguments as the launcher does.
 - `connect` lets a library that starts a run create its own actors first, and `draining_nodes` serves such actors.
 
 The module also works outside a run, where there is no `NodeMemory`, and where announcements have no effect.
@@ -48,12 +49,14 @@ from raylaunch._internal.core.protocol import agent_socket
 from raylaunch._internal.core.protocol.control_page import ControlPage
 from raylaunch._internal.core.protocol.events import StateAction
 from raylaunch._internal.core.rank import current
+from raylaunch._internal.core.rank.current import STEPS_LIMIT
 from raylaunch._internal.core.rank.progress import wait_until
 from raylaunch._internal.core.rank.step_loop import AGREEMENT_GROUP
 from raylaunch._internal.core.system import env
 from raylaunch._internal.core.system.import_hooks import when_imported
 from raylaunch._internal.core.system.linux import free_memory, open_memory_file
 from raylaunch._internal.core.system.own_ray import import_ray
+from raylaunch._internal.options.checks import check_integer
 from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.options.splits import CustomSplit
 from raylaunch.context import Notice, get_context
@@ -64,12 +67,14 @@ if TYPE_CHECKING:
 
 __all__ = [
     "NOT_SAVED",
+    "STEPS_LIMIT",
     "Client",
     "CostMeter",
     "CustomSplit",
     "NodeMemory",
     "ResumableShard",
     "StateAction",
+    "check_integer",
     "connect",
     "draining_nodes",
     "free_memory",

@@ -21,8 +21,10 @@ from typing import TYPE_CHECKING, Any
 
 from raylaunch._internal.core.protocol.agent_socket import IS_CURRENT, ask_agent
 from raylaunch._internal.core.rank import current
+from raylaunch._internal.core.rank.current import STEPS_LIMIT
 from raylaunch._internal.core.system.env import CUDA, NO_GPU_MASKS, USES_GPU, decode_world_sizes
-from raylaunch.errors import ConfigError, check_integer
+from raylaunch._internal.options.checks import check_integer
+from raylaunch.errors import ConfigError
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -31,9 +33,6 @@ if TYPE_CHECKING:
     from ray.data import DataIterator
 
     from raylaunch._internal.core.rank.step_loop import StepLoop
-
-#: The exclusive upper bound for step numbers. `rank/step_loop.py` packs a step and a rank into one 64-bit integer.
-STEPS_LIMIT = 10**14
 
 
 def _always_current() -> bool:
@@ -344,7 +343,7 @@ def get_context() -> Context:
     os.getenv("RAYLAUNCH_GENERATION")
     if _context is None and "TORCHELASTIC_RUN_ID" in os.environ:
         with contextlib.suppress(KeyError, ValueError):  # The program may have changed or removed the variables.
-            enter_context(context_from_environment(os.environ))
+            _enter_context(_context_from_environment(os.environ))
     if _context is not None:
         return _context
 
@@ -352,7 +351,7 @@ def get_context() -> Context:
     return Context()
 
 
-def enter_context(context: Context | None) -> Context | None:
+def _enter_context(context: Context | None) -> Context | None:
     """Set the context that `get_context` returns in this process, and return the previous context.
 
     Both the argument and the result are None for a process that isn't a rank.
@@ -365,13 +364,13 @@ def enter_context(context: Context | None) -> Context | None:
 
 def _build_context() -> None:
     """Build the context of a function's rank, before the program can change the environment."""
-    enter_context(context_from_environment(os.environ))
+    _enter_context(_context_from_environment(os.environ))
 
 
 current.build_context = _build_context
 
 
-def context_from_environment(environ: Mapping[str, str]) -> Context:
+def _context_from_environment(environ: Mapping[str, str]) -> Context:
     """Build a context from the environment variables of a rank.
 
     Raises:

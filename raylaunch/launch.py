@@ -12,7 +12,8 @@ from __future__ import annotations
 import sys
 
 from raylaunch._internal.core.system.own_ray import translate_rocr_mask
-from raylaunch.errors import ConfigError, require_linux
+from raylaunch._internal.options.checks import require_linux
+from raylaunch.errors import ConfigError
 
 if __name__ == "__main__":
     try:

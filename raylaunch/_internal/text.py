@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Sequence
 from typing import Any
 
 _MINUTE = 60
 _HOUR = 60 * _MINUTE
 _DAY = 24 * _HOUR
+
+#: The escape sequences for colors and fonts, which many libraries put into their exceptions.
+_COLOUR_SEQUENCE = re.compile(r"\x1b\[[0-9;:]*m")
+#: Control characters except tab and newline, and the characters that reverse the direction of text. Lone surrogates
+#: are included, because Python writes them as raw bytes in the C locale.
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
 def plural(count: int, singular_noun: str, plural_noun: str | None = None) -> str:
@@ -40,6 +47,21 @@ def function_name(fn: Any) -> str:
 def shorten(text: str, limit: int) -> str:
     """Return at most `limit` characters of a text. A shortened text ends with an ellipsis."""
     return text if len(text) <= limit else f"{text[: limit - 3]}..."
+
+
+def short_id(node: str) -> str:
+    """Return the first 8 characters of a node id, for messages."""
+    return node[:8]
+
+
+def printable(text: str) -> str:
+    """Make text safe to print on a terminal, by removing colors and escaping control characters.
+
+    Messages can contain untrusted text. An exception may quote a dataset, and a journal may come from another user.
+    """
+    text = _COLOUR_SEQUENCE.sub("", text)
+    text = text.replace("\r\n", "\n")
+    return _CONTROL_CHARACTER.sub(lambda match: ascii(match[0]).strip("'"), text)
 
 
 def align_columns(rows: Sequence[Sequence[str]]) -> list[str]:

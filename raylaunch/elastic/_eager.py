@@ -13,7 +13,7 @@ from raylaunch._internal.core.rank import process_group
 from raylaunch._internal.core.system.env import rank_env
 from raylaunch._internal.core.system.linux import usable_cpus
 from raylaunch._internal.core.system.temporary_env import environment
-from raylaunch.context import Context, enter_context
+from raylaunch.context import Context, _enter_context
 from raylaunch.elastic._call import activate_launcher
 from raylaunch.elastic._device_strings import DeviceRequest, NodeDevices, resolve
 from raylaunch.elastic._rank_info import RankInfo
@@ -59,7 +59,7 @@ def run_eagerly(
     """
     store, port = process_group.open_store(HOST)
     context = Context(run_id=RUN_ID, master_addr=HOST, master_port=port, _device_name=device)
-    previous_context = enter_context(context)
+    previous_context = _enter_context(context)
     try:
         with environment(_rank_environment(context, launcher)), activate_launcher(launcher):
             owns_process_group = not process_group.is_joined()
@@ -75,7 +75,7 @@ def run_eagerly(
                 if owns_process_group:
                     process_group.leave()
     finally:
-        enter_context(previous_context)
+        _enter_context(previous_context)
         # Close the store's port now, even if a traceback keeps this frame alive.
         del store
 

@@ -10,7 +10,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from raylaunch.errors import StateUsageError, check_integer
+from raylaunch.client import check_integer
+from raylaunch.errors import StateUsageError
 from raylaunch.state._messages import MISTAKES
 from raylaunch.state._tree import belongs_to
 

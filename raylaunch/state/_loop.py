@@ -43,8 +43,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from raylaunch._internal.private_apis import torch_private
-from raylaunch.client import Client, CostMeter, StateAction
-from raylaunch.context import STEPS_LIMIT, Context
+from raylaunch.client import STEPS_LIMIT, Client, CostMeter, StateAction
+from raylaunch.context import Context
 from raylaunch.errors import PlannedExit, StateError, StateUsageError
 from raylaunch.state._data.batches import BatchSource
 from raylaunch.state._entries.contents import StateContents

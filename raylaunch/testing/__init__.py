@@ -23,7 +23,7 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
-from raylaunch.errors import require_linux
+from raylaunch._internal.options.checks import require_linux
 
 if TYPE_CHECKING:
     from raylaunch._internal.core.coordinator.actor import Member, Status

@@ -46,8 +46,9 @@ from raylaunch._internal.core.system.paths import log_root
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
 from raylaunch._internal.job_cluster.keeper import Keeper, KeeperSettings
 from raylaunch._internal.job_cluster.slurm import GPU_DEVICE_FILES
+from raylaunch._internal.options.checks import check_integer
 from raylaunch._internal.private_apis import ray_private
-from raylaunch.errors import ConfigError, check_integer
+from raylaunch.errors import ConfigError
 from raylaunch.testing._background_run import BackgroundRun, T
 
 logger = logging.getLogger("raylaunch")

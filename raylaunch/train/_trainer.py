@@ -16,7 +16,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch import client
 from raylaunch.api import run
-from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, format_run_error
+from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, _format_run_error
 from raylaunch.train import _ray_train_private, _settings
 from raylaunch.train._controller import FINAL_ERRORS, Controller, portable
 from raylaunch.train._session import Program, fetch, train_on_rank
@@ -179,5 +179,5 @@ def _as_ray_error(error: RunFailedError, controller: Any) -> Any:
 
     exception = error.__cause__ or _ray_train_private.dead_worker_error(root_cause.describe())
     failures = fetch(controller.fail.remote(root_cause.generation, {root_cause.rank: portable(exception)}))
-    message = format_run_error(error, with_traceback=True, quotes_exception=not root_cause.ending.traceback)
+    message = _format_run_error(error, with_traceback=True, quotes_exception=not root_cause.ending.traceback)
     return WorkerGroupError(message, {**failures, root_cause.rank: exception})

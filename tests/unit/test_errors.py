@@ -15,9 +15,9 @@ import pytest
 
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.classification import ending_of
+from raylaunch._internal.failures.tracebacks import TRACEBACK_LIMIT
 from raylaunch.errors import (
-    MESSAGE_LIMIT,
-    TRACEBACK_LIMIT,
+    _MESSAGE_LIMIT,
     Ending,
     EndKind,
     Failure,
@@ -25,7 +25,7 @@ from raylaunch.errors import (
     RunFailedError,
     RunPausedError,
     RunStoppedError,
-    combine_with_cause,
+    _combine_with_cause,
 )
 from tests.helpers.messages import message_pattern
 
@@ -57,7 +57,7 @@ FAILURE = Failure(Ending(EndKind.RAISED, error_type="X", traceback="Traceback: .
 
 
 def failed(cause):
-    return combine_with_cause(RunFailedError("it failed", FAILURE, {2: FAILURE}, "r1", "/j"), cause)
+    return _combine_with_cause(RunFailedError("it failed", FAILURE, {2: FAILURE}, "r1", "/j"), cause)
 
 
 @pytest.mark.parametrize(
@@ -228,7 +228,7 @@ def test_a_placement_timeout_is_a_timeout_error():
 
 
 def test_the_number_of_restarts_survives_a_cause_and_pickling():
-    error = combine_with_cause(RunFailedError("it failed", restarts=2), ValueError())
+    error = _combine_with_cause(RunFailedError("it failed", restarts=2), ValueError())
     assert pickle.loads(pickle.dumps(error)).restarts == 2
 
 
@@ -241,7 +241,7 @@ def test_an_unpicklable_cause_is_left_out():
 
 def test_a_long_exception_text_is_cut():
     ending = ending_of(ValueError("x" * 10**6))
-    assert len(ending.message) <= MESSAGE_LIMIT + 50
+    assert len(ending.message) <= _MESSAGE_LIMIT + 50
     assert len(ending.traceback) <= TRACEBACK_LIMIT + 50
     assert ending.message.startswith("xxx")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import enum
 import importlib
 import inspect
@@ -25,12 +26,54 @@ from tests.helpers.messages import message_pattern
 from tests.helpers.specs import make_spec
 
 PACKAGE = Path(raylaunch.__file__).parent
+REFERENCE = Path(__file__).parents[2] / "docs" / "reference" / "api.rst"
 
 
 def test_the_exported_names_exist() -> None:
     """Some of them are imported only when they are used."""
     assert [name for name in raylaunch.__all__ if not hasattr(raylaunch, name)] == []
     assert not hasattr(raylaunch, "Elastic")
+
+
+def public_modules() -> dict[str, Path]:
+    """Return the source file of each module whose name has no part with a leading underscore."""
+    paths = {}
+    for path in PACKAGE.rglob("*.py"):
+        name = ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__")
+        if "._" not in name:
+            paths[name] = path
+    return paths
+
+
+def public_names(path: Path) -> dict[str, bool]:
+    """Return the names that a module defines or exports, and for each name whether autodoc finds a description.
+
+    The source is parsed, because some modules can't be imported without a training library.
+    """
+    source = path.read_text(encoding="utf-8")
+    lines = source.splitlines()
+    is_described = {}
+    for node in ast.parse(source).body:
+        match node:
+            case ast.FunctionDef(name=name) | ast.ClassDef(name=name):
+                is_described[name] = ast.get_docstring(node) is not None
+            case ast.Assign(targets=[ast.Name("__all__")], value=value):
+                for name in ast.literal_eval(value):
+                    is_described.setdefault(name, not name.isupper())  # autodoc omits an imported constant.
+            case ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name)):
+                is_described[name] = lines[node.lineno - 2].startswith("#:")
+    return {name: value for name, value in is_described.items() if not name.startswith("_")}
+
+
+@pytest.mark.parametrize("module", sorted(public_modules()))
+def test_each_name_without_an_underscore_is_in_the_reference(module: str) -> None:
+    reference = REFERENCE.read_text(encoding="utf-8")
+    assert f"``{module}``" in reference
+
+    listed_names = set(re.findall(r"^\.\. (?:auto|py:)\w+:: (?:\w+\.)*(\w+)", reference, flags=re.MULTILINE))
+    lists_all_members = f".. automodule:: {module}\n   :members:" in reference
+    for name, is_described in public_names(public_modules()[module]).items():
+        assert name in listed_names or (lists_all_members and is_described), name
 
 
 def received_types(value: object) -> set[str]:

@@ -20,7 +20,8 @@ import raylaunch
 from raylaunch._internal.core.coordinator import journal
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.options.run_options import RUN_ID
-from raylaunch.errors import ConfigError, printable
+from raylaunch._internal.text import printable
+from raylaunch.errors import ConfigError
 
 #: The argument of commands that read a journal.
 _JOURNAL_ARGUMENT: dict[str, Any] = {

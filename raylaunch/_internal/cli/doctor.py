@@ -37,15 +37,16 @@ from raylaunch._internal.core.driver.placement import node_names
 from raylaunch._internal.core.system import cuda_driver
 from raylaunch._internal.core.system.paths import ray_session_directory
 from raylaunch._internal.core.system.timer import calling_if_slow
+from raylaunch._internal.core.system.versions import versions
+from raylaunch._internal.failures.causes import SHARED_MEMORY_REMEDY
 from raylaunch._internal.options.run_options import Options, Timeouts
 from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.driver import forget
 from raylaunch._internal.private_apis import ray_private
 from raylaunch._internal.text import plural
 from raylaunch.api import run
-from raylaunch.errors import SHARED_MEMORY_REMEDY, ConfigError, PlacementTimeout, RunFailedError, RunStoppedError
+from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, RunStoppedError
 from raylaunch.result import Report, RunResult
-from raylaunch.version import versions
 
 #: Timeout for each check, in seconds.
 CHECK_TIMEOUT = 600.0

@@ -23,7 +23,7 @@ from raylaunch._internal.core.node.processes import kill_and_wait
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.system import cuda_driver, shared_folders
 from raylaunch._internal.core.system.paths import log_root
-from raylaunch.version import versions
+from raylaunch._internal.core.system.versions import versions
 
 #: How long torch may take to count the GPUs, in seconds.
 TORCH_TIMEOUT = 35.0

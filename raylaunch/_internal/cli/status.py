@@ -13,8 +13,7 @@ from collections.abc import Sequence
 from raylaunch._internal.core.coordinator.root_cause import format_ranks
 from raylaunch._internal.core.coordinator.run import Saved
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, NodeRanks, RunStatus
-from raylaunch._internal.text import align_columns, duration, plural, shorten
-from raylaunch.errors import printable, short_id
+from raylaunch._internal.text import align_columns, duration, plural, printable, short_id, shorten
 
 #: How many ended runs the list of runs shows.
 MAX_ENDED_RUNS = 5

@@ -3,6 +3,7 @@
     causes.py              the table that says what each failure means
     classification.py      finds the row of an exception in that table
     exception_pickling.py  carries a rank's exception to the driver
+    signals.py             names the signals that end a worker
     tracebacks.py          finds the user's failing line in a traceback
 
 `raylaunch/errors.py` has the public records `Ending` and `Failure`. The reaction to a failure is the coordinator's

@@ -14,6 +14,13 @@ To add a cause, add a row and its detection. A test compares the rows with the t
 from __future__ import annotations
 
 import enum
+import re
+
+#: Matches the details of an ncclSystemError that was caused by a lack of shared memory.
+SHARED_MEMORY_FULL = re.compile(r"/shm/nccl-.*No space left on device")
+SHARED_MEMORY_REMEDY = (
+    "start the container with a larger --shm-size; in Kubernetes mount an emptyDir with medium: Memory"
+)
 
 
 class Origin(enum.Enum):

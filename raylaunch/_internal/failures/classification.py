@@ -16,9 +16,8 @@ import traceback
 from collections.abc import Iterator
 from dataclasses import replace
 
-from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.causes import SHARED_MEMORY_FULL, Cause
 from raylaunch.errors import (
-    SHARED_MEMORY_FULL,
     CheckpointError,
     Ending,
     EndKind,

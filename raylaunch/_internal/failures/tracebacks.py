@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import re
 
+#: The traceback of an `Ending` is truncated to this number of characters.
+TRACEBACK_LIMIT = 20_000
+
 #: A frame, and its source line if there is one. torch and exception groups add a prefix to each line.
 _FRAME = re.compile(
     r'^(?P<prefix>.*?)  (?P<place>File "(?P<path>.+)", line \d+(, in .+)?)$(\n(?P=prefix)    (?P<source>.+))?',

@@ -32,10 +32,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
+from raylaunch._internal.options.checks import check_integer, is_int
 from raylaunch._internal.options.splits import as_split
 from raylaunch._internal.options.user_env import check_env
 from raylaunch._internal.text import function_name, spelling_hint
-from raylaunch.errors import ConfigError, check_integer, is_int
+from raylaunch.errors import ConfigError
 
 if TYPE_CHECKING:
     from raylaunch.result import Report

@@ -11,11 +11,12 @@ from typing import Any, Literal
 
 import pytest
 
+from raylaunch._internal.failures.signals import signal_name
+from raylaunch._internal.options.checks import is_int
 from raylaunch._internal.private_apis import pytest_private
 from raylaunch._internal.ranks_marker.rank import CUDA_ADVICE, NO_DEBUGGER, Task, is_subtest, is_unexpected_pass
 from raylaunch._internal.ranks_marker.rank_coverage import RankCoverage
 from raylaunch._internal.ranks_marker.template import Template
-from raylaunch.errors import is_int, signal_name
 
 #: The types that each keyword of the marker accepts.
 _KEYWORDS: dict[str, tuple[type, ...]] = {"backend": (str, type(None)), "use_gpu": (bool,), "timeout": (int, float)}

@@ -17,6 +17,8 @@ from typing import Any
 
 from raylaunch._internal.core.driver.console_logging import recent_output
 from raylaunch._internal.core.system import shared_folders
+from raylaunch._internal.failures.signals import signal_name
+from raylaunch._internal.text import printable
 from raylaunch.errors import (
     ConfigError,
     EndKind,
@@ -25,9 +27,7 @@ from raylaunch.errors import (
     RunFailedError,
     RunPausedError,
     RunStoppedError,
-    format_run_error,
-    printable,
-    signal_name,
+    _format_run_error,
 )
 
 #: The exit code for a `RunPausedError`. It is EX_TEMPFAIL of sysexits.h, which asks the caller to try again later.
@@ -120,7 +120,7 @@ def failure_report(program: str, error: RunFailedError) -> str:
     """Return what the launcher prints after a failed run. The text is empty if the driver has logged everything."""
     parts = [failure_table(program, error)] if _needs_table(error) else []
     if _is_ranks_exception(error):
-        parts.append(format_run_error(error, with_traceback=False))
+        parts.append(_format_run_error(error, with_traceback=False))
     return "\n".join(parts)
 
 

@@ -24,7 +24,7 @@ from raylaunch._internal.torchrun.options import (
     Option,
     names_in_torchrun,
 )
-from raylaunch.version import __version__
+from raylaunch._version import __version__
 
 _SHORT_HELP = """\
 usage: {prog} [options] PROGRAM [arguments ...]

@@ -30,8 +30,8 @@ from raylaunch._internal.core.system.paths import MAX_CLOCK_SKEW, rank_folder
 from raylaunch._internal.options.run_options import Options, SharedOptions
 from raylaunch._internal.plugins.reports.curves import MAX_CURVES, MAX_NAME_LENGTH
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity
-from raylaunch._internal.text import describe_recovery_parts, duration, shorten
-from raylaunch.errors import EndKind, printable, short_id
+from raylaunch._internal.text import describe_recovery_parts, duration, printable, short_id, shorten
+from raylaunch.errors import EndKind
 from raylaunch.result import Costs, Recovery
 
 #: The placeholders for absent and for unknown values.

@@ -15,7 +15,7 @@ import threading
 from typing import Any
 
 from raylaunch._internal.core.system.timer import calling_if_slow
-from raylaunch.errors import printable
+from raylaunch._internal.text import printable
 
 #: The escape sequence that erases the rest of a terminal line. It removes the console's status line before a message.
 ERASE = "\x1b[K"

@@ -38,7 +38,8 @@ from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReply, C
 from raylaunch._internal.core.system.background import Background, restart_after_errors
 from raylaunch._internal.options.run_options import MAX_RETRANSMISSION_SECONDS
 from raylaunch._internal.private_apis import ray_private
-from raylaunch.errors import Ending, EndKind, short_id
+from raylaunch._internal.text import short_id
+from raylaunch.errors import Ending, EndKind
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle

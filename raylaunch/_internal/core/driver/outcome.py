@@ -13,13 +13,7 @@ import ray.cloudpickle
 
 from raylaunch._internal.core.driver.console_logging import recent_output
 from raylaunch._internal.core.protocol.commands import Finish, Outcome
-from raylaunch.errors import (
-    PlacementTimeout,
-    RunFailedError,
-    RunPausedError,
-    RunStoppedError,
-    combine_with_cause,
-)
+from raylaunch.errors import PlacementTimeout, RunFailedError, RunPausedError, RunStoppedError, _combine_with_cause
 from raylaunch.result import RunResult
 
 
@@ -54,7 +48,7 @@ def build_error(
     error_class = PlacementTimeout if finish.outcome is Outcome.NO_ROOM else RunFailedError
     error = error_class(message, finish.root_cause, failures, run_id, journal, restarts=finish.restarts)
     _wrap_excepthook()
-    return combine_with_cause(error, _load_exception(exception))
+    return _combine_with_cause(error, _load_exception(exception))
 
 
 @functools.cache

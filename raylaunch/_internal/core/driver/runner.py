@@ -78,6 +78,8 @@ from raylaunch._internal.core.system.paths import (
     make_as_rays_user,
     ray_session_directory,
 )
+from raylaunch._internal.core.system.versions import versions
+from raylaunch._internal.failures.signals import signal_name
 from raylaunch._internal.options import run_options as options_module
 from raylaunch._internal.options.run_options import (
     DEFAULT_GRACE_SECONDS,
@@ -88,9 +90,8 @@ from raylaunch._internal.options.run_options import (
     plain,
 )
 from raylaunch._internal.private_apis import ray_private
-from raylaunch.errors import ConfigError, signal_name
+from raylaunch.errors import ConfigError
 from raylaunch.result import RunResult
-from raylaunch.version import versions
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle

@@ -16,7 +16,8 @@ from raylaunch._internal.core.protocol.exit_record import crash_stack
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.classification import watchdog_ending
-from raylaunch.errors import SIGABRT, Ending
+from raylaunch._internal.failures.signals import SIGABRT
+from raylaunch.errors import Ending
 
 #: The size of the tail of stderr that is searched. It is large because stack dumps follow the reason.
 _SEARCH_BYTES = 200_000

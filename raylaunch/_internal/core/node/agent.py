@@ -120,10 +120,11 @@ from raylaunch._internal.core.system.paths import (
     rank_folder,
     remove_old_logs,
 )
+from raylaunch._internal.core.system.versions import versions
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.options.run_options import matching_exclusion
-from raylaunch.errors import Ending, EndKind, short_id
-from raylaunch.version import versions
+from raylaunch._internal.text import short_id
+from raylaunch.errors import Ending, EndKind
 
 if TYPE_CHECKING:
     from ray.util.placement_group import PlacementGroup

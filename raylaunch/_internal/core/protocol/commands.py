@@ -12,7 +12,8 @@ import enum
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
-from raylaunch.errors import SIGTERM, Failure
+from raylaunch._internal.failures.signals import SIGTERM
+from raylaunch.errors import Failure
 from raylaunch.result import Costs, Recovery
 
 

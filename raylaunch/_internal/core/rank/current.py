@@ -15,6 +15,9 @@ if TYPE_CHECKING:
 
     from raylaunch._internal.core.rank.step_loop import StepLoop
 
+#: The exclusive upper bound for step numbers. `step_loop.py` packs a step and a rank into one 64-bit integer.
+STEPS_LIMIT = 10**14
+
 #: Builds the context of a function's rank from the environment. `raylaunch.context` sets this function during
 #: `import raylaunch`, because the core lies below that module.
 build_context: Callable[[], None]

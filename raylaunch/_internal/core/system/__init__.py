@@ -12,5 +12,5 @@ time, so they are cheap to use in any process. They cover five independent topic
 - Starting Ray. `own_ray.py` has the settings of a Ray that raylaunch starts, and `auth_token.py` provides its token.
 - Forks. `user_forks.py` keeps signal handlers and Ray's objects from harming the processes that a program forks.
 - Thin wrappers. `linux.py` wraps system calls and /proc, `cuda_driver.py` wraps libcuda, `background.py` wraps
-  background tasks and threads, and `import_hooks.py` observes imports.
+  background tasks and threads, `import_hooks.py` observes imports, and `versions.py` reads the libraries' versions.
 """

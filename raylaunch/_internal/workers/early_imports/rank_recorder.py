@@ -86,14 +86,13 @@ class ImportRecorder:
     ) -> None:
         self._pid = os.getpid()
         rank = os.environ.get("RANK", "")
-        self._path = import_record_path(directory, rank, os.environ.get("RAYLAUNCH_GENERATION", ""))
+        self._path = import_record_path(directory, rank=rank, generation=os.environ.get("RAYLAUNCH_GENERATION", ""))
+        record_pattern = import_record_path(directory, rank=rank, generation="*").name
         with contextlib.suppress(OSError):
             if not replayed.rank_variables:
-                earlier_paths = Path(directory).glob(import_record_path("", rank, "*").name)
+                earlier_paths = Path(directory).glob(record_pattern)
                 explanation = explain_missing_spare([read_record(path) for path in earlier_paths])
-            for old_file in Path(directory).glob(
-                f"{import_record_path('', rank, '*').name}*"
-            ):  # records and their markers
+            for old_file in Path(directory).glob(f"{record_pattern}*"):  # records and their markers
                 old_file.unlink()
         self._is_cut_off = False
         self._timer = ImportTimer(

@@ -31,7 +31,8 @@ from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import CollectResult, Finish, Level, Log, Outcome
 from raylaunch._internal.core.protocol.events import StopSource
 from raylaunch._internal.failures.causes import Origin
-from raylaunch.errors import SIGTERM, Ending, EndKind, Failure
+from raylaunch._internal.failures.signals import SIGTERM
+from raylaunch.errors import Ending, EndKind, Failure
 
 
 def end_generation(state: CoordinatorState, *, cause: Ending | None = None, kill_delay: float = 0.0) -> None:

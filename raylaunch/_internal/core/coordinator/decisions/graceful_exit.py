@@ -25,7 +25,7 @@ from raylaunch._internal.core.coordinator.generation import Deadline
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Level, Notify, StopWorkers
 from raylaunch._internal.core.protocol.events import StopSource
-from raylaunch.errors import SIGTERM
+from raylaunch._internal.failures.signals import SIGTERM
 
 #: How long the remaining ranks may take to exit after the first rank has exited, unless they may still be saving.
 EXIT_SECONDS = 10.0

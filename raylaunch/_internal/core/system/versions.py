@@ -1,11 +1,11 @@
-"""The version of raylaunch, and the versions that must be the same on the driver and on every node."""
+"""The versions that must be the same on the driver and on every node."""
 
 from __future__ import annotations
 
 import functools
 import sys
 
-__version__ = "0.1.0"
+from raylaunch._version import __version__
 
 
 @functools.cache  # Reading the package metadata takes 15 ms.
