@@ -1,4 +1,4 @@
-"""The advice for a launcher whose parent holds the GPUs. tests/integration/test_callers.py has the message."""
+"""The advice for a launcher whose parent holds the GPUs. tests/integration/driver/test_callers.py has the message."""
 
 from __future__ import annotations
 

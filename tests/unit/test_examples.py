@@ -1,6 +1,6 @@
 """The examples for clusters load, have only existing fields and options, and start existing scripts.
 
-The Python examples themselves are run by `make demo`, `make examples` and tests/integration/test_jobs.py.
+The Python examples themselves are run by `make demo`, `make examples` and tests/integration/driver/test_jobs.py.
 """
 
 from __future__ import annotations
@@ -147,7 +147,7 @@ def test_the_ray_job_starts_an_example(ray_job: Any, monkeypatch: pytest.MonkeyP
 
 @pytest.mark.parametrize(("code", "succeeds"), [(0, True), (130, True), (1, False), (143, False)])
 def test_the_guides_entry_point_works_however_it_is_submitted(code: int, succeeds: bool) -> None:
-    """tests/integration/test_jobs.py submits the entry point to a real job server, but only with one release of Ray."""
+    """test_jobs.py submits the entry point to a real job server, but only with one release of Ray."""
     entry_point = stoppable_entry_point(f"(exit {code})")
     words = shlex.split(entry_point)
     lines = {

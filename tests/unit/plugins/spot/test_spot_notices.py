@@ -1,4 +1,4 @@
-"""Reading each cloud's notice, and acting on it. `tests/integration/test_spot.py` shows a real drain."""
+"""Reading each cloud's notice, and acting on it. `tests/integration/plugins/test_spot.py` shows a real drain."""
 
 from __future__ import annotations
 

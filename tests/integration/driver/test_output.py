@@ -1,6 +1,6 @@
 """The output of functions: in files, and on the driver's console.
 
-For the output of actors, see test_function_processes.py. For the output of commands, see test_commands.py.
+For the output of actors, see workers/test_function_processes.py. For that of scripts, see workers/test_scripts.py.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-PROGRAM = Path(__file__).parent / "programs" / "child_processes.py"
+PROGRAM = Path(__file__).parents[1] / "programs" / "child_processes.py"
 
 
 @pytest.mark.parametrize("interface", ["run", pytest.param("launcher", marks=pytest.mark.nightly)])

@@ -15,7 +15,7 @@ from tests.helpers.pytest_sessions import BUSY, Session
 
 pytestmark = pytest.mark.matrix
 
-SUITE = Path(__file__).parent.joinpath("programs", "marked_suite.py").read_text()
+SUITE = Path(__file__).parents[1].joinpath("programs", "marked_suite.py").read_text()
 
 
 def read_junit(path: Path) -> dict[str, tuple[str, str]]:

@@ -183,7 +183,7 @@ def test_slow_steps_are_saved_with_the_advised_wait_time(cluster, tmp_path):
 
 def test_the_example_for_clusters_succeeds_as_a_job(cluster, tmp_path):
     job = Job(cluster, tmp_path, "")
-    job.code = Path(__file__).parents[2] / "examples"
+    job.code = Path(__file__).parents[3] / "examples"
     checkpoints = tmp_path / "checkpoints"
     job.entrypoint[1:] = ["cluster_job.py", "--cpu", "--workers=1", "--steps=100", f"--checkpoints={checkpoints}"]
     job.submit_by_sdk()

@@ -25,7 +25,7 @@ QUICK = {"spares": 0, "backend": None}
 
 
 def test_classes_of_the_script_can_be_pickled_in_a_rank(one_node, tmp_path):
-    line = [sys.executable, Path(__file__).parent.joinpath("programs", "one_file_program.py"), tmp_path]
+    line = [sys.executable, Path(__file__).parents[1].joinpath("programs", "one_file_program.py"), tmp_path]
     subprocess.run(line, env={**os.environ, "RAY_ADDRESS": one_node.address}, timeout=3 * LONGEST, check=True)
 
 

@@ -13,7 +13,7 @@ import pytest
 from tests.helpers.harness import eventually
 from tests.helpers.pytest_sessions import BUSY
 
-PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "testing.md"
+PAGE = Path(__file__).parents[3] / "docs" / "how-to" / "testing.md"
 
 
 @pytest.mark.parametrize("import_mode", ["prepend", "importlib"])

@@ -13,7 +13,7 @@ from tests.helpers.harness import LONGEST, nothing_is_left
 
 pytestmark = pytest.mark.nightly
 
-PROGRAM = Path(__file__).parent.joinpath("programs", "loader_program.py")
+PROGRAM = Path(__file__).parents[1].joinpath("programs", "loader_program.py")
 
 
 @pytest.mark.matrix

@@ -1,6 +1,6 @@
 """run() works wherever Python does, and a driver that is interrupted or stopped leaves nothing behind.
 
-For killed drivers, see test_nothing_left.py. For Ray tasks as drivers, see test_callers.py.
+For killed drivers, see test_killed_driver.py. For Ray tasks as drivers, see test_callers.py.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tests.helpers.harness import (
 from tests.integration.programs.steps import wait_for_file
 
 #: Ray tasks and actors that call run() need this module, as they would with a working_dir.
-CODE = {"env_vars": {"PYTHONPATH": str(Path(__file__).parents[2])}}
+CODE = {"env_vars": {"PYTHONPATH": str(Path(__file__).parents[3])}}
 
 
 @pytest.fixture

@@ -200,7 +200,7 @@ def test_every_panel_of_the_dashboard_has_data(two_nodes, start, tmp_path):
                 found = [json.load(urllib.request.urlopen(url, timeout=10))["data"]["result"] for url in urls]
                 return any(found)
 
-            dashboard = Path(__file__).parents[2] / "docs" / "how-to" / "grafana-dashboard.json"
+            dashboard = Path(__file__).parents[3] / "docs" / "how-to" / "grafana-dashboard.json"
             for panel in json.loads(dashboard.read_text())["panels"]:
                 run.wait_until(lambda panel=panel: answers(panel), f"data for the panel {panel['title']}")
         finally:

@@ -98,7 +98,7 @@ dist.barrier()
 
 @pytest.mark.nightly
 def test_nodes_that_join_and_cannot_run_a_rank_are_excluded(two_nodes, start, gate, tmp_path, caplog):
-    """In the first generation, each of these faults would end the run: see test_what_cannot_work.py.
+    """In the first generation, each of these faults would end the run: see test_permanent_errors.py.
 
     This test comes last, because it adds nodes.
     """

@@ -1,0 +1,1 @@
+"""`ElasticLauncher` and `distutils`."""

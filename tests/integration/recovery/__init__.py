@@ -1,0 +1,1 @@
+"""Failures of ranks, nodes and raylaunch's own processes, and the restarts that follow."""

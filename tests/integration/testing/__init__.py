@@ -1,0 +1,1 @@
+"""`raylaunch.testing`, the pytest plugin and its marker."""

@@ -1,0 +1,1 @@
+"""`raylaunch run`, `raylaunch wrap` and `elastic_launch`."""
