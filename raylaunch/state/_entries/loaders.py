@@ -50,7 +50,8 @@ class StatefulLoaders:
             if any(map(_has_shuffle_buffer, streams)):
                 self._messages.warn_once_per_run(
                     f"{key} has a shuffle buffer, which Hugging Face doesn't save, so each resume skips the samples in"
-                    " that buffer. Shuffle in a batched map, as the guide to State shows under 'Shuffle a stream'",
+                    " that buffer. Shuffle in a batched map, as the guide 'Recipes for State' shows under"
+                    " 'Shuffle a stream'",
                     topic="shuffle buffer",
                 )
             if not isinstance(value, DataLoader):

@@ -1,4 +1,4 @@
-"""Our own advice trains correctly: the code blocks of docs/how-to/state.md, its table, and the remedies in messages.
+"""Our own advice trains correctly: the code blocks of the guide to State, its table, and the remedies in messages.
 
 Each program is interrupted in a later epoch, resumed with new objects, and compared with an undisturbed run.
 """
@@ -24,10 +24,11 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Subset, random_split
 
 import raylaunch
+from tests.helpers.documentation import DOCS, text_of
 from tests.unit.state.test_entries import said
 from tests.unit.state.test_loops import InjectedError, pytestmark  # noqa: F401 - the same warnings occur here
 
-GUIDE = Path(__file__).parents[3] / "docs/how-to/state.md"
+GUIDE_PAGES = (DOCS / "how-to/state.md", DOCS / "how-to/state-recipes.md")
 
 
 def attempt(program, folder, *, fails_at=None, epochs=3, steps=9):
@@ -109,7 +110,8 @@ def batches_of(state):
 
 def recipe(heading):
     """Return the first code block under a heading of the guide."""
-    return re.search(rf"# {heading}\n.*?```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)[1]
+    guide = "\n".join(text_of(page) for page in GUIDE_PAGES)
+    return re.search(rf"# {heading}\n.*?```python\n(.*?)```", guide, re.DOTALL)[1]
 
 
 def run_recipe(code, training, **names):
