@@ -19,7 +19,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent import futures
-from dataclasses import replace
 from types import ModuleType
 from typing import Any
 
@@ -406,20 +405,20 @@ def _call_in_lasting_thread(function: Callable[[], None]) -> None:
     outcome.result()
 
 
-def fit_private_ray(spec: RunSpec) -> RunSpec:
-    """Reduce the CPUs that each worker reserves, if a private Ray instance was started for a smaller run.
+def fitting_worker_resources(spec: RunSpec) -> dict[str, float]:
+    """Return the resources of each worker, with fewer CPUs if a private Ray instance was started for a smaller run.
 
     A node's CPUs can't change, and without the earlier run, the instance would have declared enough CPUs.
     """
     if ray.get_runtime_context().get_session_name() not in _own_sessions:
-        return spec
+        return spec.resources_per_worker
     declared_cpus = ray.cluster_resources().get("CPU", 0.0)
     needed_cpus = cpus_to_declare(spec)
     if "CPU" not in spec.resources_per_worker or not 0 < declared_cpus < needed_cpus:
-        return spec
+        return spec.resources_per_worker
     # The share is rounded down, because Ray counts resources in fixed steps.
     share = math.floor(spec.resources_per_worker["CPU"] * declared_cpus / needed_cpus * 1000) / 1000
-    return replace(spec, resources_per_worker={**spec.resources_per_worker, "CPU": share})
+    return {**spec.resources_per_worker, "CPU": share}
 
 
 def cpus_to_declare(spec: RunSpec) -> int:

@@ -43,7 +43,7 @@ from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.driver.caller import Caller, raise_if_cancelled
 from raylaunch._internal.core.driver.connection import (
     connect,
-    fit_private_ray,
+    fitting_worker_resources,
     is_own_connection,
     upload_runtime_env,
     with_string_paths,
@@ -158,15 +158,7 @@ def execute_run(
         _warn_of_run_in_each_rank(environment.variables)
     connect(options)
 
-    spec = replace(fit_private_ray(options.spec(run_id)), versions=versions(), plugins=plugins)
-    has_own_ray = ray_private.has_private_ray() or JOB_DIRECTORY in os.environ
-    spec = replace(
-        spec,
-        stop_limits=stop_limits,
-        has_own_ray=has_own_ray,
-        has_long_ray_limits=(has_own_ray and is_own_connection()) or JOB_DIRECTORY in os.environ,
-        runs_script=command is not None and command.entry is not Entry.FUNCTION,
-    )
+    spec = _build_spec(options, run_id, plugins=plugins, stop_limits=stop_limits, command=command)
     placement.check_topology_label(spec)
     for node in placement.unknown_node_names(spec.exclude_nodes):
         logger.warning("exclude_nodes: no node is called %s; one that joins later will not be used", node)
@@ -189,6 +181,7 @@ def execute_run(
             )
             on_error.callback(ray.kill, coordinator)
 
+        # A claim needs the coordinator, so the claimed bundles can't be a part of the spec from the beginning.
         caller = Caller.current()
         spec = caller.claim(spec)
         if spec.claimed_bundles:
@@ -229,6 +222,25 @@ def execute_run(
             raise
         finally:
             _wait_for_shutdown(loop, stop_timeout, is_interrupted=is_interrupted)
+
+
+def _build_spec(
+    options: Options, run_id: str, *, plugins: tuple[str, ...], stop_limits: StopLimits, command: RankCommand | None
+) -> RunSpec:
+    """Combine the options with the facts about the front end and the cluster. This needs a connection to Ray."""
+    requested_spec = options.spec(run_id)
+    is_job_cluster = JOB_DIRECTORY in os.environ
+    has_private_ray = ray_private.has_private_ray()
+    return replace(
+        requested_spec,
+        resources_per_worker=fitting_worker_resources(requested_spec),
+        versions=versions(),
+        plugins=plugins,
+        stop_limits=stop_limits,
+        has_own_ray=is_job_cluster or has_private_ray,
+        has_long_ray_limits=is_job_cluster or (has_private_ray and is_own_connection()),
+        runs_script=command is not None and command.entry is not Entry.FUNCTION,
+    )
 
 
 def warn_of_top_level_context() -> None:
