@@ -339,12 +339,12 @@ def child_failed_error(name: str, error: RunFailedError) -> ChildFailedError | N
 
     The `get_first_failure` method of the result returns the root cause.
     """
-    cause = error.root_cause
-    if cause is None:
+    root_cause = error.root_cause
+    if root_cause is None:
         return None
-    write_error_file(error, cause)
-    root_failure = _process_failure(error, cause)
-    root_rank = _NO_RANK if cause.rank is None else cause.rank
+    write_error_file(error, root_cause)
+    root_failure = _process_failure(error, root_cause)
+    root_rank = _NO_RANK if root_cause.rank is None else root_cause.rank
     failures = {root_rank: root_failure}
 
     for rank, failure in sorted(error.failures.items()):

@@ -368,7 +368,7 @@ class FakeCluster:
         generation.broken = True
         audible = by is not None and not (by.cut or by.frozen or by.killed)
         if ending is not None and audible and not ending._cause.is_collateral and ending.kind in KNOWABLE:
-            generation.cause = ending
+            generation.true_ending = ending
         for worker in generation.members:
             if worker.alive and worker.state in ("joining", "running"):
                 if self.clock.rng.random() < 0.7:

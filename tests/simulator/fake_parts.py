@@ -73,7 +73,7 @@ class FakeGroup:
 class FakeGeneration:
     """One formed (or forming) group of processes."""
 
-    __slots__ = ("arrived", "broken", "cause", "deaths", "members", "number", "world_size")
+    __slots__ = ("arrived", "broken", "deaths", "members", "number", "true_ending", "world_size")
 
     def __init__(self, number: int, world_size: int) -> None:
         self.number = number
@@ -82,7 +82,7 @@ class FakeGeneration:
         self.arrived = 0
         self.broken = False
         #: What really ended it, if that can be known.
-        self.cause: Ending | None = None
+        self.true_ending: Ending | None = None
         #: How many members have died without being killed by the coordinator.
         self.deaths = 0
 

@@ -139,8 +139,8 @@ def _needs_table(error: RunFailedError) -> bool:
 
 def _is_ranks_exception(error: RunFailedError) -> bool:
     """Return whether a script's exception has ended the run. The driver then logs only the exception's type."""
-    cause = error.root_cause
-    return cause is not None and cause.ending.kind is EndKind.RAISED and not isinstance(error, PlacementTimeout)
+    has_raised = error.root_cause is not None and error.root_cause.ending.kind is EndKind.RAISED
+    return has_raised and not isinstance(error, PlacementTimeout)
 
 
 def failure_table(program: str, error: RunFailedError) -> str:
@@ -249,12 +249,12 @@ def write_error_file(error: RunFailedError, failure: Failure) -> str | None:
 def propagate_error_file(error: RunFailedError) -> None:
     """Write the root cause to the file named by TORCHELASTIC_ERROR_FILE if that variable is set, as torchrun does."""
     path = os.environ.get(ERROR_FILE_VARIABLE)
-    cause = error.root_cause
-    if not path or cause is None:
+    root_cause = error.root_cause
+    if not path or root_cause is None:
         return
-    data = error_data(error, cause)
+    data = error_data(error, root_cause)
     if isinstance(data["message"], dict):
-        data["message"]["errorCode"] = process_exit_code(cause)
+        data["message"]["errorCode"] = process_exit_code(root_cause)
     try:
         shared_folders.write_text(path, json.dumps(data), named_by_user=True)
     except OSError as refusal:

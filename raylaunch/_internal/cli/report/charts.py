@@ -259,9 +259,9 @@ def _reached_positions(generation: GenerationRecord, curves: Sequence[Curve]) ->
 
 
 def _describe_failure(failure: FailureRecord) -> str:
-    if failure.cause.ending.kind is EndKind.NODE_LOST:
+    if failure.root_cause.ending.kind is EndKind.NODE_LOST:
         return "node lost"
-    return "failure" if failure.cause.rank is None else f"rank {failure.cause.rank} failed"
+    return "failure" if failure.root_cause.rank is None else f"rank {failure.root_cause.rank} failed"
 
 
 def _describe_change(before: GenerationRecord, after: GenerationRecord | None) -> str:

@@ -81,8 +81,8 @@ class FailureRecord:
     at: float
     #: The generation that failed, or 0 if no generation had formed yet.
     generation: int
-    cause: Failure
-    #: A sentence about the cause.
+    root_cause: Failure
+    #: A sentence about the root cause.
     text: str
     #: An incident usually has a single recovery. It has no recovery if the run didn't restart.
     recoveries: Sequence[Recovery] = ()
@@ -280,8 +280,8 @@ class History:
 
     def _add_failure(self, incident: Incident) -> None:
         at = incident.failed_at + self._clock_offset
-        _, cause = incident.cause()
-        self.failures.append(FailureRecord(at, incident.generation, cause, incident.describe()))
+        _, root_cause = incident.root_cause()
+        self.failures.append(FailureRecord(at, incident.generation, root_cause, incident.describe()))
 
     def _watch_exclusions(self) -> None:
         cluster = self._coordinator.cluster

@@ -182,7 +182,7 @@ def _failure_rows(history: History) -> list[Row]:
         {
             "cause": (_describe_cause(group[-1]), group),
             "rank": _summarize_names([_describe_rank(record) for record in group]),
-            "node": _summarize_names([_node_name(history, record.cause.node) for record in group]),
+            "node": _summarize_names([_node_name(history, record.root_cause.node) for record in group]),
             **_cost_cells([recovery for record in group for recovery in record.recoveries]),
         }
         for group in sorted(groups.values(), key=lambda group: -len(group))
@@ -209,13 +209,13 @@ def _mask_numbers(text: str) -> str:
 
 
 def _describe_cause(failure: FailureRecord) -> str:
-    ending = failure.cause.ending
+    ending = failure.root_cause.ending
     return "the node was lost" if ending.kind is EndKind.NODE_LOST else shorten(ending.describe(), TEXT_LENGTH)
 
 
 def _describe_rank(failure: FailureRecord) -> str:
-    rank = failure.cause.rank
-    if failure.cause.ending.kind is EndKind.NODE_LOST:
+    rank = failure.root_cause.rank
+    if failure.root_cause.ending.kind is EndKind.NODE_LOST:
         return "all on the node"
     return NONE if rank is None else str(rank)
 
@@ -239,8 +239,8 @@ def _last_failure(history: History, ask_cluster: bool) -> tuple[str, str, list[t
     logs = []
     if history.failures:
         failure = history.failures[-1]
-        logs = [] if failure.cause.rank is None else _masked_log_tails(history, failure, ask_cluster)
-        traceback = failure.cause.ending.traceback[-LOG_BYTES:].strip()
+        logs = [] if failure.root_cause.rank is None else _masked_log_tails(history, failure, ask_cluster)
+        traceback = failure.root_cause.ending.traceback[-LOG_BYTES:].strip()
         if any(traceback in text for _, text in logs):
             traceback = ""
         reason = failure.text if traceback or logs else ""
@@ -259,23 +259,24 @@ def _masked_log_tails(history: History, failure: FailureRecord, ask_cluster: boo
             f"The logs are omitted, because they may contain the run's values of {names}.\n"
             "If you run `raylaunch report` with the same values, it masks them and includes the logs."
         )
-        return [(f"the logs of rank {failure.cause.rank}", explanation)]
+        return [(f"the logs of rank {failure.root_cause.rank}", explanation)]
     return [(name, without_secrets(text, secrets)) for name, text in _log_tails(history, failure, ask_cluster)]
 
 
 def _log_tails(history: History, failure: FailureRecord, ask_cluster: bool) -> Iterator[tuple[str, str]]:
     """Yield the name and the last lines of each log of the failed rank, from this machine or else from the cluster."""
     root = Path(history.path).absolute().parent.parent
-    cause = failure.cause
+    root_cause = failure.root_cause
     run = history.run
-    directory = Path(rank_folder(str(root), run.spec.run_id, cause.generation, cause.rank or 0))
+    directory = Path(rank_folder(str(root), run.spec.run_id, root_cause.generation, root_cause.rank or 0))
     # The journal and its directory may belong to other users. Trust their files, because the user chose this journal.
     owners = [os.stat(path).st_uid for path in (history.path, Path(history.path).absolute().parent)]
     if ask_cluster and not os.path.isdir(directory):
         from raylaunch._internal.cli.logs import fetch_log_tails
 
-        for name, data in fetch_log_tails(run.spec.run_id, cause.generation, cause.rank or 0, LOG_LINES).items():
-            yield f"{name} of rank {cause.rank}", _last_lines(data[-LOG_BYTES:].decode(errors="replace"))
+        tails = fetch_log_tails(run.spec.run_id, root_cause.generation, root_cause.rank or 0, LOG_LINES)
+        for name, data in tails.items():
+            yield f"{name} of rank {root_cause.rank}", _last_lines(data[-LOG_BYTES:].decode(errors="replace"))
     with contextlib.suppress(OSError):  # The directory is on another node, or was removed.
         if directory.stat().st_mtime < run.began - MAX_CLOCK_SKEW:  # An earlier run with the same id wrote it.
             return
@@ -310,7 +311,7 @@ def _node_rows(history: History) -> list[Row]:
     """Return the nodes with failures or other events. Those with the most failures come first."""
     rows = []
     for node in history.nodes:
-        failures = sum(record.cause.node == node.id for record in history.failures)
+        failures = sum(record.root_cause.node == node.id for record in history.failures)
         exclusions = [record for record in history.exclusions if record.node == node.id]
         seconds = sum((record.ended or history.ended) - record.began for record in exclusions)
         notes = []

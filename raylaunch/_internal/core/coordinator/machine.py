@@ -34,15 +34,17 @@ each other, because an event such as the loss of a node can occur in any phase. 
 deciding what to do next, and `Coordinator.handle` works in three steps:
 
 1. Validate the event. An impossible event raises `InternalError`, and leaves the state unchanged.
-2. Call the event's *handler*, in `decisions/handlers.py` or in a plugin. The handler records the event in the state.
-3. Call the *transition function* of the current phase, in `decisions/transitions.py`. This function sees only the
-   state, not the event, and may enter another phase. Repeat this step until the phase no longer changes.
+2. Call the event's *handler*, which records the event in the state. Most handlers are in `decisions/handlers.py`, and
+   the others are in further modules of `decisions/` or in plugins.
+3. Call the *transition function* of the current phase, in `decisions/transitions.py`, or in `decisions/stopping.py`
+   for STOPPING. This function sees only the state, not the event, and may enter another phase. Repeat this step until
+   the phase no longer changes.
 
 An event is *late* if it concerns something that is already over, such as a worker of an earlier generation. Late
 events are normal. The handler calls `state.output.ignore` for them, which skips step 3.
 
-To add an event, add its handler to `HANDLERS`. To add a kind of failure, add an `EndKind`, and give it a priority in
-`root_cause.py`.
+To add an event, add its handler to `HANDLERS`. To add a cause of failure, give it a row with its priority and its
+remedy in `_internal/failures/causes.py`, and detect it in `_internal/failures/classification.py`.
 """
 
 from __future__ import annotations

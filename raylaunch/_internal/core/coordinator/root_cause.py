@@ -120,8 +120,8 @@ class Incident:
     settled: bool = False
     #: Whether the other ranks were left running, to see whether they raise the same exception as the failed rank.
     compares_nodes: bool = False
-    #: The preliminary root cause that was logged when the generation ended, if any.
-    logged_cause: str | None = None
+    #: The description of the preliminary root cause that was logged when the generation ended, if any.
+    logged_description: str | None = None
 
     def add(self, worker_id: int, failure: Failure, now: float) -> None:
         """Add a worker's failure. If the worker has already failed, keep the more informative of the two events."""
@@ -177,11 +177,11 @@ class Incident:
 
     def suspect_nodes(self) -> set[str]:
         """Return the nodes whose loss could explain the incident. Without a primary failure, any of its nodes could."""
-        if self.settled or is_primary(self.cause().failure.ending):
+        if self.settled or is_primary(self.root_cause().failure.ending):
             return set()
         return self.member_nodes()
 
-    def cause(self) -> RootCause:
+    def root_cause(self) -> RootCause:
         """Return the root cause according to the failures that have arrived so far."""
         failures = self.failures
         if self.lost_nodes:
@@ -215,24 +215,24 @@ class Incident:
 
     def blamed_node(self) -> str | None:
         """Return the id of the node that caused the incident, or None if the failures don't point to a single node."""
-        worker_id, cause = self.cause()
-        if cause.ending._cause.origin is Origin.PROGRAM:
+        worker_id, root_cause = self.root_cause()
+        if root_cause.ending._cause.origin is Origin.PROGRAM:
             return None
         if self.compares_nodes:
-            return None if self._is_raised_on_most_nodes(cause.ending.error_type) else cause.node
-        nodes = {cause.node}
-        if cause.ending._cause.origin is Origin.PEER_OR_NODE:
+            return None if self._is_raised_on_most_nodes(root_cause.ending.error_type) else root_cause.node
+        nodes = {root_cause.node}
+        if root_cause.ending._cause.origin is Origin.PEER_OR_NODE:
             if self.returned_ranks:  # A rank that has left the process group explains the error just as well.
                 return None
             failures = self.failures.values()
-            nodes.update(failure.node for failure in failures if failure.ending._cause is cause.ending._cause)
+            nodes.update(failure.node for failure in failures if failure.ending._cause is root_cause.ending._cause)
         else:
-            if cause.ending._cause.priority >= Priority.COLLATERAL:
+            if root_cause.ending._cause.priority >= Priority.COLLATERAL:
                 return None
             nodes.update(failure.node for failure in self.failures.values() if is_primary(failure.ending))
-            if cause is self.absences.get(worker_id):
+            if root_cause is self.absences.get(worker_id):
                 nodes.update(failure.node for failure in self.absences.values())
-        return cause.node if len(nodes) == 1 else None
+        return root_cause.node if len(nodes) == 1 else None
 
     def _is_raised_on_most_nodes(self, error_type: str) -> bool:
         """Compare only the types of the exceptions, because a message may name a rank's own file.
@@ -244,25 +244,25 @@ class Incident:
         return len(nodes) > len(self.member_nodes()) / 2
 
     def describe(self) -> str:
-        cause = self.cause().failure
-        text = cause.describe()
-        if cause.ending.kind is EndKind.NODE_LOST:
-            node_failures = [failure for failure in self.failures.values() if failure.node == cause.node]
+        root_cause = self.root_cause().failure
+        text = root_cause.describe()
+        if root_cause.ending.kind is EndKind.NODE_LOST:
+            node_failures = [failure for failure in self.failures.values() if failure.node == root_cause.node]
             ranks = [failure.rank for failure in node_failures if failure.rank is not None]
             if ranks:
                 text = text.replace(" lost", f" lost with {format_ranks(ranks)}", 1)
-        elif cause.ending._cause.priority >= Priority.AMBIGUOUS:
+        elif root_cause.ending._cause.priority >= Priority.AMBIGUOUS:
             # The failure explains little by itself, so mention the ranks that were missing from the process group.
             if self.joining_ranks:
                 text += f"; {format_ranks(self.joining_ranks)} had not joined by then"
             elif self.returned_ranks:
                 text += f"; {format_ranks(self.returned_ranks)} had already returned and left the group"
 
-        has_timed_out = any(fragment in cause.ending.message for fragment in (*_TIMED_OUT, _STORE_TIMED_OUT))
-        has_waited_too_long = has_timed_out and cause.ending._cause.is_collateral and not self.joining_ranks
-        if has_waited_too_long or cause in self.absences.values():
+        has_timed_out = any(fragment in root_cause.ending.message for fragment in (*_TIMED_OUT, _STORE_TIMED_OUT))
+        has_waited_too_long = has_timed_out and root_cause.ending._cause.is_collateral and not self.joining_ranks
+        if has_waited_too_long or root_cause in self.absences.values():
             text += f"; {self.timeout_advice}"
-        if SHARED_MEMORY_FULL.search(cause.ending.message):
+        if SHARED_MEMORY_FULL.search(root_cause.ending.message):
             text += f"; the node has too little shared memory: {SHARED_MEMORY_REMEDY}"
         return text
 
@@ -290,15 +290,15 @@ class RecoveryRecord:
     first_step_generation: int | None = None
     repeated_steps: int | None = None
     #: The description of the root cause, once the incident is settled.
-    cause: str = ""
+    description: str = ""
 
     def describe(self) -> str:
         """Describe the root cause, which may not be final yet."""
-        return self.cause if self.incident is None else self.incident.describe()
+        return self.description if self.incident is None else self.incident.describe()
 
     def settle(self) -> None:
         """Replace the incident with the description of its root cause."""
-        self.cause = self.describe()
+        self.description = self.describe()
         self.incident = None
 
 

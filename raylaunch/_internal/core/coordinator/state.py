@@ -289,11 +289,11 @@ class CoordinatorState:
         self.run.restarts.begin_generation(number)
         self.enter(Phase.FORMING)
 
-    def end_generation(self, *, cause: Ending | None, kill_delay: float = 0.0) -> None:
-        """Fence the live generation and kill its workers. See `kill` for `cause`."""
+    def end_generation(self, *, ending: Ending | None, kill_delay: float = 0.0) -> None:
+        """Fence the live generation and kill its workers. See `kill` for `ending`."""
         members = self.members()
         self.generation = self.generation.summary()
-        self.kill(members, cause=cause, delay=kill_delay)
+        self.kill(members, ending=ending, delay=kill_delay)
 
     def enter(self, phase: Phase) -> None:
         """Change the phase. `Coordinator.handle` checks the change against `TABLE`."""
@@ -377,16 +377,16 @@ class CoordinatorState:
             )
         )
 
-    def kill(self, workers: list[Worker], *, cause: Ending | None = None, delay: float = 0.0) -> None:
-        """Kill the given workers. `cause` is the failure that has ended their generation, if there is one."""
+    def kill(self, workers: list[Worker], *, ending: Ending | None = None, delay: float = 0.0) -> None:
+        """Kill the given workers. If a failed rank has ended their generation, `ending` describes that failure."""
         live_workers = [worker for worker in workers if worker.state not in (WorkerState.DYING, WorkerState.GONE)]
         if not live_workers:
             return
         worker_ids = tuple(worker.id for worker in live_workers)
         self.cluster.set_states(live_workers, WorkerState.DYING)
-        root_cause_is_unknown = cause is not None and cause._cause.is_collateral
+        root_cause_is_unknown = ending is not None and ending._cause.is_collateral
         self.output.add(
             KillWorkers(
-                workers=worker_ids, collect_errors=root_cause_is_unknown, after_failure=cause is not None, delay=delay
+                workers=worker_ids, collect_errors=root_cause_is_unknown, after_failure=ending is not None, delay=delay
             )
         )

@@ -295,8 +295,8 @@ def _stop(loop: DriverLoop, future: futures.Future[RunResult], interrupt: BaseEx
     After a second interrupt, the driver waits only briefly, because the coordinator may be the process that hangs.
     """
     is_signal_exit = isinstance(interrupt, SystemExit) and "forwarded_signal" in vars(interrupt)
-    cause = signal_name(signal_for_ranks(interrupt)) if is_signal_exit else type(interrupt).__name__
-    reason = f"{cause} in the driver"
+    interrupt_name = signal_name(signal_for_ranks(interrupt)) if is_signal_exit else type(interrupt).__name__
+    reason = f"{interrupt_name} in the driver"
     try:
         _cancel_abort(interrupt)
         loop.stop(reason, source=_source_of(interrupt), signal=signal_for_ranks(interrupt))

@@ -172,8 +172,8 @@ class Hang:
         suspects = set(self.suspects)
         self._place_groups = self._group_by_place(suspects)
         #: The suspect that is reported as the root cause.
-        self.cause = next(worker for worker in self._place_groups[0] if worker in suspects)
-        self.place = idle_events[self.cause].place
+        self.main_suspect = next(worker for worker in self._place_groups[0] if worker in suspects)
+        self.place = idle_events[self.main_suspect].place
 
     def _find_stopped_ranks(self) -> HangProof | None:
         """Return a proof if a signal such as SIGSTOP has stopped any rank."""
@@ -334,15 +334,15 @@ def _fail_generation(state: CoordinatorState, hang: Hang) -> None:
     if hang.proof is None:
         state.run.plugins.get(HangHistory).add(hang.positions, state.generation.number)
     _keep_stacks(state, hang)
-    ending = hang.ending(hang.cause)
+    ending = hang.ending(hang.main_suspect)
     has_reached_group_timeout = hang.proof is None and state.spec.timeouts.hang == "auto"
     if has_reached_group_timeout:
         ending = replace(ending, message=f"{ending.message}; {state.spec.collective_advice}")
-    failures.fail(state, hang.cause, ending, ago=hang.seconds)
+    failures.fail(state, hang.main_suspect, ending, ago=hang.seconds)
 
     # If the suspects are spread over several nodes, no single node should be blamed. To keep the core from blaming
-    # the node of `hang.cause`, also record the failure of a suspect on another node.
-    remote_suspect = next((worker for worker in hang.suspects if worker.node != hang.cause.node), None)
+    # the node of the main suspect, also record the failure of a suspect on another node.
+    remote_suspect = next((worker for worker in hang.suspects if worker.node != hang.main_suspect.node), None)
     if remote_suspect is not None:
         failures.record_late_failure(state, remote_suspect.id, hang.ending(remote_suspect))
 

@@ -160,9 +160,9 @@ def status_of(state: CoordinatorState, epoch: float) -> RunStatus:
     two clocks, `time.time() - time.monotonic()`.
     """
     recoveries = state.run.incidents.recoveries
-    cause = ""
+    preceding_failure = ""
     if recoveries and recoveries[-1].generation == state.generation.number:
-        cause = recoveries[-1].describe()
+        preceding_failure = recoveries[-1].describe()
 
     steps = state.run.progress.steps.latest
     steps_per_second = 0.0
@@ -178,7 +178,7 @@ def status_of(state: CoordinatorState, epoch: float) -> RunStatus:
         max_ranks=bounds.max_workers,
         generation=state.generation.number,
         formed=0.0 if state.generation.formed_at is None else state.generation.formed_at + epoch,
-        cause=cause,
+        cause=preceding_failure,
         failed=_failed_rank(state),
         restarts=state.run.restarts.total,
         restarts_used=state.run.restarts.used,
@@ -221,10 +221,10 @@ def _failed_rank(state: CoordinatorState) -> FailedRank | None:
     """Return the rank that caused the latest incident, or None if no rank did."""
     if state.run.incidents.newest is None or not state.run.incidents.newest.failures:
         return None
-    _, cause = state.run.incidents.newest.cause()
-    if cause.rank is None:
+    _, root_cause = state.run.incidents.newest.root_cause()
+    if root_cause.rank is None:
         return None
-    return FailedRank(generation=cause.generation, rank=cause.rank, node=cause.node)
+    return FailedRank(generation=root_cause.generation, rank=root_cause.rank, node=root_cause.node)
 
 
 def _idle_ranks(state: CoordinatorState) -> tuple[IdleRanks, ...]:

@@ -75,13 +75,13 @@ def test_a_journal_tells_the_whole_run(path: str):
     assert [one.world_size for one in history.generations] == [4, 4, 2, 4]
     assert [bool(one.planned) for one in history.generations] == [False, False, True, False]
     raised, lost = history.failures
-    assert (raised.generation, raised.cause.rank, raised.cause.ending.error_type) == (1, 3, "ValueError")
+    assert (raised.generation, raised.root_cause.rank, raised.root_cause.ending.error_type) == (1, 3, "ValueError")
     (recovery,) = raised.recoveries
     assert recovery.repeated_steps == pytest.approx(1100 - 20 - 1000, abs=3)  # the checkpoint is at step 1000
     assert 0 < recovery.reforming_seconds < 1
     assert recovery.setup_seconds == pytest.approx(LOAD_SECONDS, abs=0.1)
     assert history.spent[Stage.SETUP] == pytest.approx(4 * LOAD_SECONDS, abs=1)
-    assert [one.id for one in history.nodes if one.lost] == [lost.cause.node]
+    assert [one.id for one in history.nodes if one.lost] == [lost.root_cause.node]
     run = history.run
     assert run.finish is not None
     assert (run.finish.outcome, run.step) == (Outcome.SUCCEEDED, 10_000)
@@ -91,7 +91,7 @@ def test_a_journal_tells_the_whole_run(path: str):
     for fact in (
         "scenario",
         "ValueError: no such column",
-        lost.cause.node,
+        lost.root_cause.node,
         "10,000",
         duration(run.costs.elapsed_seconds),
     ):

@@ -153,7 +153,7 @@ def may_exclude_soon(state: CoordinatorState) -> bool:
     if not state.run.blame:  # This is the usual case.
         return False
     for incident in state.run.incidents.open:
-        candidates = incident.suspect_nodes() | {incident.cause().failure.node}
+        candidates = incident.suspect_nodes() | {incident.root_cause().failure.node}
         if any(_reason_to_exclude(state, node_id, incident) for node_id in candidates & state.run.blame.keys()):
             return True
     return False

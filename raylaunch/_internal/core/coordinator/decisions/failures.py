@@ -24,9 +24,10 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from raylaunch._internal.core.coordinator import restart_policy, root_cause
+from raylaunch._internal.core.coordinator import restart_policy
 from raylaunch._internal.core.coordinator.cluster_state import MEMBER_STATES, Worker, WorkerState
 from raylaunch._internal.core.coordinator.decisions import exclusion, formation, graceful_exit
+from raylaunch._internal.core.coordinator.root_cause import Incident, is_primary, may_be_lost_node
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import CollectResult, Finish, Level, Log, Outcome
 from raylaunch._internal.core.protocol.events import StopSource
@@ -35,8 +36,8 @@ from raylaunch._internal.failures.signals import SIGTERM
 from raylaunch.errors import Ending, EndKind, Failure
 
 
-def end_generation(state: CoordinatorState, *, cause: Ending | None = None, kill_delay: float = 0.0) -> None:
-    """Fence the live generation and kill its ranks. If a failure ends the generation, `cause` is that failure."""
+def end_generation(state: CoordinatorState, *, ending: Ending | None = None, kill_delay: float = 0.0) -> None:
+    """Fence the live generation and kill its ranks. If a rank's failure is the reason, `ending` describes it."""
     formed_at = state.generation.formed_at
     if state.phase is Phase.RUNNING and formed_at is not None:
         state.run.restarts.record_running_time(formed_at=formed_at, now=state.now)
@@ -46,7 +47,7 @@ def end_generation(state: CoordinatorState, *, cause: Ending | None = None, kill
         sizes.latest_working = state.generation.world_size
         sizes.working_layout = state.rank_order.last_layout
     state.run.record_final_step(state.generation.number)
-    state.end_generation(cause=cause, kill_delay=kill_delay)
+    state.end_generation(ending=ending, kill_delay=kill_delay)
 
 
 def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float = 0.0) -> None:
@@ -60,7 +61,7 @@ def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float 
     _require_health_check(state, worker, ending)
     graceful_exit.log_interrupted_save(state)
     kill_delay = exclusion.begin_comparison(state, incident, failure)
-    end_generation(state, cause=ending, kill_delay=kill_delay)
+    end_generation(state, ending=ending, kill_delay=kill_delay)
 
     if _is_unproven_growth(state, incident) and ending._cause.origin is not Origin.NODE:
         state.run.sizes.undecided = incident
@@ -68,11 +69,11 @@ def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float 
         return  # The run has failed.
 
     state.run.incidents.begin_recovery(incident)
-    incident.logged_cause = incident.describe()
-    cause = incident.logged_cause if incident.generation == state.generation.number else failure.describe()
-    state.log(f"generation {state.generation.number} ended: {cause}; re-forming{_advice(incident)}", Level.WARNING)
+    incident.logged_description = incident.describe()
+    text = incident.logged_description if incident.generation == state.generation.number else failure.describe()
+    state.log(f"generation {state.generation.number} ended: {text}; re-forming{_advice(incident)}", Level.WARNING)
     formation.begin_rendezvous(state)
-    if root_cause.may_be_lost_node(ending):
+    if may_be_lost_node(ending):
         state.rendezvous.require_probe(state.now)
 
 
@@ -84,16 +85,16 @@ def _has_trained(state: CoordinatorState) -> bool:
     return generation.exit_request is not None or state.now >= generation.formed_at + restart_policy.PROGRESS_SECONDS
 
 
-def advice_on_unequal_nodes(state: CoordinatorState, incident: root_cause.Incident) -> str:
+def advice_on_unequal_nodes(state: CoordinatorState, incident: Incident) -> str:
     """Return sentences to append to a message if the program has failed at its start on unequal nodes, or else "".
 
     Lightning 2.6 rejects such a layout before it calls any callback, so the integration can't give this advice.
     """
-    cause = incident.cause().failure
-    nodes = [member.node for member in incident.members.values() if member.worker.generation == cause.generation]
+    root_cause = incident.root_cause().failure
+    nodes = [member.node for member in incident.members.values() if member.worker.generation == root_cause.generation]
     rank_counts = set(Counter(nodes).values())
     has_stepped = state.generation.first_step_at is not None
-    if len(rank_counts) <= 1 or has_stepped or not cause.ending._cause.is_program_error:
+    if len(rank_counts) <= 1 or has_stepped or not root_cause.ending._cause.is_program_error:
         return ""
     return (
         f". The nodes had unequal numbers of ranks, from {min(rank_counts)} to {max(rank_counts)}. If the program needs"
@@ -101,7 +102,7 @@ def advice_on_unequal_nodes(state: CoordinatorState, incident: root_cause.Incide
     )
 
 
-def _is_unproven_growth(state: CoordinatorState, incident: root_cause.Incident) -> bool:
+def _is_unproven_growth(state: CoordinatorState, incident: Incident) -> bool:
     """Return whether an incident may be due to a world size that the run has chosen, and that has never trained."""
     sizes = state.run.sizes
     world_size = state.generation.world_size
@@ -125,11 +126,11 @@ def review_failed_growth(state: CoordinatorState) -> bool:
         return incident is None
     sizes.undecided = None
 
-    worker_id, cause = incident.cause()
+    worker_id, root_cause = incident.root_cause()
     has_stepped = state.generation.first_step_at is not None  # The event of the step may have been late.
-    if has_stepped or incident.lost_nodes or not cause.ending._cause.is_program_error:
+    if has_stepped or incident.lost_nodes or not root_cause.ending._cause.is_program_error:
         worker = incident.members[worker_id].worker
-        if not _apply_verdict(state, incident, cause) or not charge_restart(state, incident, worker):
+        if not _apply_verdict(state, incident, root_cause) or not charge_restart(state, incident, worker):
             return False
         exclusion.blame(state, incident)
         return True
@@ -159,11 +160,11 @@ def _failure_time(state: CoordinatorState, ago: float) -> float:
     return max(state.now - ago, generation.first_step_at or 0, started_at)
 
 
-def _apply_verdict(state: CoordinatorState, incident: root_cause.Incident, failure: Failure) -> bool:
+def _apply_verdict(state: CoordinatorState, incident: Incident, failure: Failure) -> bool:
     """Carry out what the restart policy decides about a rank's failure. Return whether the run continues."""
     restarts = state.run.restarts
     # An exception may be a mere consequence of a killed rank, or of a drain.
-    is_charged = incident.cause().failure == failure and failure.node not in state.cluster.draining_nodes
+    is_charged = incident.root_cause().failure == failure and failure.node not in state.cluster.draining_nodes
     has_returned = restarts.errors.record(failure, next_generation=state.generation.number + 1, is_charged=is_charged)
     verdict = restart_policy.decide(
         failure.ending._cause,
@@ -182,7 +183,7 @@ def _apply_verdict(state: CoordinatorState, incident: root_cause.Incident, failu
     return not verdict.end_reason
 
 
-def _advice(incident: root_cause.Incident) -> str:
+def _advice(incident: Incident) -> str:
     return f"; {restart_policy.ONLY_RESTART}" if incident.is_only_restart else ""
 
 
@@ -197,15 +198,15 @@ def make_failure(state: CoordinatorState, worker: Worker, ending: Ending) -> Fai
     return replace(failure, node_name=state.cluster.name_of(failure.node))  # The worker may not have started yet.
 
 
-def find_or_open_incident(state: CoordinatorState, worker: Worker, ending: Ending) -> root_cause.Incident:
+def find_or_open_incident(state: CoordinatorState, worker: Worker, ending: Ending) -> Incident:
     """Return the newest incident if it is still open and may explain a worker's failure, or else open a new one."""
     incident = state.run.incidents.newest
     if incident is not None and not incident.settled:
         is_spare = worker.generation == 0
         is_same_generation = worker.generation == incident.generation
         # The next generation can fail to form because of the same problem that ended the previous generation.
-        may_be_consequence = state.phase is not Phase.RUNNING and not root_cause.is_primary(ending)
-        was_on_lost_node = worker.node in incident.lost_nodes and root_cause.may_be_lost_node(ending)
+        may_be_consequence = state.phase is not Phase.RUNNING and not is_primary(ending)
+        was_on_lost_node = worker.node in incident.lost_nodes and may_be_lost_node(ending)
         if is_spare or is_same_generation or may_be_consequence or was_on_lost_node:
             return incident
     return state.run.incidents.begin(
@@ -213,7 +214,7 @@ def find_or_open_incident(state: CoordinatorState, worker: Worker, ending: Endin
     )
 
 
-def charge_restart(state: CoordinatorState, incident: root_cause.Incident, worker: Worker) -> bool:
+def charge_restart(state: CoordinatorState, incident: Incident, worker: Worker) -> bool:
     """Count a restart for an incident, and return whether the run may continue.
 
     Each incident is counted at most once. If the restart policy refuses the restart, this function fails the run.
@@ -248,15 +249,13 @@ def kill_spares(state: CoordinatorState) -> None:
     state.kill([worker for worker in state.cluster.workers.values() if worker.state not in MEMBER_STATES])
 
 
-def finish_run(
-    state: CoordinatorState, outcome: Outcome, reason: str, incident: root_cause.Incident | None = None
-) -> None:
-    """End the run, and report its outcome to the driver. If the run has failed, `incident` is the cause."""
+def finish_run(state: CoordinatorState, outcome: Outcome, reason: str, incident: Incident | None = None) -> None:
+    """End the run, and report its outcome to the driver. If the run has failed, `incident` has ended it."""
     culprit = 0  # Worker ids count from 1.
-    cause: Failure | None = None
+    root_cause: Failure | None = None
     failures: tuple[Failure, ...] = ()
     if incident is not None:
-        culprit, cause = incident.cause()
+        culprit, root_cause = incident.root_cause()
         failures = tuple(incident.failures.values())
     workers = tuple(state.generation.members[rank] for rank in sorted(state.generation.members))
 
@@ -270,7 +269,7 @@ def finish_run(
         state.log(reason)
     else:
         is_announced = state.phase is Phase.STOPPING  # The user has been told when the stop began.
-        state.log(reason, Level.DEBUG if is_announced else Level.WARNING, summary=_summary(state, outcome, cause))
+        state.log(reason, Level.DEBUG if is_announced else Level.WARNING, summary=_summary(state, outcome, root_cause))
         # This bypasses `state.log`, so that the reason remains the last message in the run's status.
         state.output.add(Log(text=f"run {state.spec.run_id} took {costs.with_time()}"))
 
@@ -284,7 +283,7 @@ def finish_run(
             reason=reason,
             is_paused=stop is not None and StopSource.PAUSE in stop.sources,
             kills_at_once=stop is not None and stop.kills_at_once,
-            root_cause=cause,
+            root_cause=root_cause,
             failures=failures,
             culprit=culprit,
             workers=workers,
@@ -300,29 +299,29 @@ def finish_run(
     state.enter(Phase.DONE)
 
 
-def _summary(state: CoordinatorState, outcome: Outcome, cause: Failure | None) -> str:
+def _summary(state: CoordinatorState, outcome: Outcome, root_cause: Failure | None) -> str:
     """Return a short last line if the run's error will show the full reason, and otherwise an empty text."""
     if outcome is Outcome.NO_ROOM:
-        return f"run {state.spec.run_id} failed: its workers could not be placed" if cause is None else ""
-    if cause is None or cause.rank is None or cause.ending.kind is not EndKind.RAISED:
+        return f"run {state.spec.run_id} failed: its workers could not be placed" if root_cause is None else ""
+    if root_cause is None or root_cause.rank is None or root_cause.ending.kind is not EndKind.RAISED:
         return ""
-    return f"run {state.spec.run_id} failed: rank {cause.rank} raised {cause.ending.error_type}"
+    return f"run {state.spec.run_id} failed: rank {root_cause.rank} raised {root_cause.ending.error_type}"
 
 
-def settle(state: CoordinatorState, incident: root_cause.Incident) -> None:
-    """Make an incident's root cause final. If the cause differs from the first guess, log a correction."""
+def settle(state: CoordinatorState, incident: Incident) -> None:
+    """Make an incident's root cause final. If it differs from the first guess, log a correction."""
     state.run.incidents.settle(incident)
     text = incident.describe()
-    if incident.logged_cause and text != incident.logged_cause:
+    if incident.logged_description and text != incident.logged_description:
         state.log(f"generation {incident.generation} ended because {text}{_advice(incident)}", Level.WARNING)
 
     # The console hides collateral exceptions. If the incident ends the run, the run's error shows the traceback.
-    cause = incident.cause().failure
-    is_hidden = cause.ending._cause.is_collateral and cause.ending.kind is not EndKind.SIGNALED
-    if incident.logged_cause and is_hidden and cause.ending.traceback:
-        title = f"no other failure explains the error of rank {cause.rank} in generation {cause.generation}"
+    root_cause = incident.root_cause().failure
+    is_hidden = root_cause.ending._cause.is_collateral and root_cause.ending.kind is not EndKind.SIGNALED
+    if incident.logged_description and is_hidden and root_cause.ending.traceback:
+        title = f"no other failure explains the error of rank {root_cause.rank} in generation {root_cause.generation}"
         # This bypasses `state.log`, which would copy the traceback into the run's status.
-        state.output.add(Log(text=f"{title}:\n{cause.ending.traceback.rstrip()}", level=Level.WARNING))
+        state.output.add(Log(text=f"{title}:\n{root_cause.ending.traceback.rstrip()}", level=Level.WARNING))
     exclusion.blame(state, incident)
 
 

@@ -118,7 +118,7 @@ def _choose_backoff(state: CoordinatorState) -> float:
 
     incident = state.run.incidents.recovering[-1]
     outage_delay = policy.outage_delay(
-        incident.cause().failure.ending._cause,
+        incident.root_cause().failure.ending._cause,
         generation_seconds=state.now - state.generation.promoted_at,
         is_only_restart=incident.is_only_restart,
     )

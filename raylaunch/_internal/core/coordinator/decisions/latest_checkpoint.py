@@ -43,7 +43,7 @@ def record_outcome(state: CoordinatorState) -> None:
     if state.generation.first_step_at is not None:
         choice.clear_failures()
     elif incidents:
-        root_cause = incidents[-1].cause()[1]
+        root_cause = incidents[-1].root_cause().failure
         if root_cause.ending.kind is not EndKind.NODE_LOST:  # a bad checkpoint can't cause the loss of a node
             choice.count_failure()
 
