@@ -20,6 +20,14 @@ from tests.helpers.other_runs import hiding_other_runs
 from tests.helpers.pytest_sessions import Session
 from tests.helpers.s3_server import Bucket, S3Server
 
+# pytest shows the values in a failed assertion only for test modules, and for the modules that are registered here.
+pytest.register_assert_rewrite(
+    "tests.helpers.recipes",
+    "tests.unit.core.coordinator.growth",
+    "tests.unit.core.coordinator.replacements",
+    "tests.unit.state.counters",
+)
+
 # An example's time depends on what else runs on the machine.
 settings.register_profile("raylaunch", deadline=None)
 settings.load_profile("raylaunch")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raylaunch.testing import check_resume
-from tests.unit.state.test_recipes import assert_resumes_exactly, recipe, run_recipe
+from tests.helpers.recipes import assert_resumes_exactly, recipe, run_recipe
 
 pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
 

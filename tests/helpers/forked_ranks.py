@@ -21,6 +21,7 @@ from typing import Any
 import cloudpickle
 import torch.distributed as dist
 
+import raylaunch
 from raylaunch._internal.core.coordinator.run import Run
 from raylaunch._internal.core.protocol.agent_socket import (
     AGENT_SOCKET,
@@ -36,6 +37,7 @@ from raylaunch._internal.core.protocol.agent_socket import (
 from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.protocol.events import StateAction, StateUsed
 from raylaunch._internal.core.rank import seeds
+from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.system.env import rank_env
 from raylaunch._internal.plugins.snapshots.agent import SnapshotHolder
 from raylaunch.errors import RaylaunchError
@@ -182,6 +184,11 @@ class Cluster:
     def lose(self, names: str) -> None:
         for name in list(names):
             self.nodes.pop(name).end()
+
+
+def become_a_rank() -> None:
+    """Let the step loop of the calling fork behave as in a rank, and not as in a child process of a rank."""
+    step_loop(raylaunch.get_context()._control_page)._is_child = False  # These ranks are started by multiprocessing.
 
 
 def _rank(env: dict[str, str], store: Path, call: bytes) -> None:

@@ -34,6 +34,12 @@ RAISED = Ending(EndKind.RAISED, error_type="ValueError", message="no such column
 FATAL = Ending(EndKind.RAISED, error_type="KeyError", message="'model'", _cause=Cause.NO_RETRY)
 
 
+def nan(finite_step: int, step: int, cause: Cause = Cause.DIVERGENCE) -> tuple[dict[str, Any], Ending]:
+    """Return the steps that State reports for a NaN, and the rank's failure."""
+    steps = {"first_suspect_step": finite_step, "last_suspect_step": max(0, step - 1)}
+    return steps, Ending(EndKind.RAISED, _cause=cause)
+
+
 def is_fatal(ending: Ending) -> bool:
     """Return whether a rank's failure ends a new run, whatever `max_restarts` is."""
     return bool(decide(ending._cause, is_spare=False, is_first_start=True).end_reason)

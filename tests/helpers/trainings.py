@@ -34,6 +34,10 @@ class Outcome:
     samples: dict[int, list[int]] = field(default_factory=dict)
 
 
+class InjectedError(Exception):
+    """The failure with which a test interrupts a training run in its own process."""
+
+
 def die() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 

@@ -5,32 +5,16 @@ from __future__ import annotations
 import os
 import sys
 import time
-from dataclasses import dataclass
 from pathlib import Path
 
 from tests.helpers.harness import eventually, journal_lines
 from tests.helpers.several_hosts import BIN, Hosts
+from tests.hosts.recorded_steps import PROGRAM, Step, steps
 
-PROGRAM = str(Path(__file__).with_name("trains_until_told.py"))
 #: Within how many seconds after a cut the others must train again, with default settings.
 LIMIT = 15.0
 #: Within how many seconds after a failure its cause is settled.
 CAUSE_SECONDS = 4.0
-
-
-@dataclass(frozen=True)
-class Step:
-    """One step of a rank, or a commit."""
-
-    at: float
-    host: str
-    pid: int
-
-
-def steps(path: Path) -> list[Step]:
-    """Return what has been written there, without an unfinished line."""
-    lines = [line.split() for line in path.read_text().splitlines(keepends=True) if line.endswith("\n")]
-    return [Step(float(at), host, int(pid)) for at, host, pid in lines]
 
 
 class Training:

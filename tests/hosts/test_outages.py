@@ -14,7 +14,7 @@ import pytest
 from raylaunch._internal.core.system import own_ray
 from tests.helpers.harness import eventually
 from tests.helpers.several_hosts import Hosts
-from tests.hosts.test_lost_hosts import PROGRAM, steps
+from tests.hosts.recorded_steps import PROGRAM, steps
 
 #: How long the training may take to continue, in seconds. After a long cut, TCP retransmits only every two minutes.
 PATIENCE = 180

@@ -141,3 +141,10 @@ def test_imports_have_no_cycles() -> None:
         for name, path in names.items()
     }
     TopologicalSorter(graph).prepare()  # raises CycleError
+
+
+def test_no_module_imports_a_test_module() -> None:
+    """Code that several test modules share belongs in a helper module, or in a conftest.py."""
+    test_module = re.compile(r"tests(\.\w+)*\.test_")
+    for path in (ROOT / "tests").rglob("*.py"):
+        assert not [name for name in imports(path) if test_module.match(name)], path

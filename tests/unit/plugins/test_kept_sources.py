@@ -8,7 +8,6 @@ import time
 import pytest
 
 from raylaunch._internal.core.protocol.source_store import SourceStore
-from tests.unit.workers.early_imports.test_forked_scripts import project  # noqa: F401 - a fixture
 
 SHOWS_VALUES = """
 import inspect
@@ -39,7 +38,7 @@ if __name__ == "__main__":
 
 
 @pytest.fixture
-def kept_project(project):  # noqa: F811
+def kept_project(project):
     """Return a function that makes a project whose run keeps its sources, and whose first generation has begun."""
 
     def make(files, **options):

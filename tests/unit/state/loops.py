@@ -9,11 +9,19 @@ from __future__ import annotations
 import random
 
 import numpy as np
+import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
 
 import raylaunch
+
+#: The marks of the test modules that run training loops with loaders in pytest's process.
+IGNORE_LOOP_WARNINGS = [
+    pytest.mark.filterwarnings("ignore:TypedStorage is deprecated"),  # in torch 2.9
+    pytest.mark.filterwarnings("ignore:.set_vital. is deprecated"),  # torchdata 0.11 calls it
+    pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning"),  # Python 3.12 forks
+]
 
 
 class Noisy:

@@ -8,7 +8,7 @@ MODULES = (
     "s3fs",
     "raylaunch.state._loading",
     "tests.unit.state.loops",
-    "tests.unit.state.test_state",
+    "tests.unit.state.observations",
 )
 
 for module in MODULES:

@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 import raylaunch
 from raylaunch.state._checkpoints import storage
-from tests.unit.state.test_state import error_of
+from tests.unit.state.observations import error_of
 
 
 def counts(path, total, entries=(), per_rank=(), during=lambda *_: None):

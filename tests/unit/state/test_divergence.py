@@ -19,7 +19,7 @@ from raylaunch.errors import Failure, NotFiniteError
 from raylaunch.state._checkpoints.storage import CheckpointStore
 from raylaunch.state._tensors import local_shard
 from tests.helpers.trainings import AppState, train
-from tests.unit.state.test_state import error_of, steps_in
+from tests.unit.state.observations import error_of, steps_in
 
 
 def diverges_at(bad_step):

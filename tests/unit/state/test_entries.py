@@ -26,6 +26,8 @@ from torch import nn
 
 import raylaunch
 from raylaunch import StateError
+from tests.unit.state.entries import Holder, adapted_model, descend, tied_model
+from tests.unit.state.observations import said
 
 pytestmark = pytest.mark.filterwarnings("ignore:TypedStorage is deprecated")  # in torch 2.9
 
@@ -62,14 +64,6 @@ def plain(value):
     if isinstance(value, list | tuple | collections.deque):
         return type(value).__name__, [plain(item) for item in value]
     return value
-
-
-def descend(model, *optimizers, shape=(8, 4)):
-    dtype = next(model.parameters()).dtype
-    model(torch.randn(shape, dtype=dtype)).square().mean().backward()
-    for optimizer in optimizers:
-        optimizer.step()
-    model.zero_grad()
 
 
 TRAININGS = []
@@ -333,17 +327,6 @@ class Namespace(dict):
         self.__dict__ = self
 
 
-class Holder:
-    def __init__(self, **attributes):
-        vars(self).update(attributes)
-
-    def state_dict(self):
-        return dict(vars(self))
-
-    def load_state_dict(self, state):
-        vars(self).update(state)
-
-
 @training
 def entries_that_are_also_in_a_state_dict():
     history = []
@@ -358,12 +341,6 @@ def entries_that_are_also_in_a_state_dict():
     return Training(entries, step, lambda _: (history, holder.counters))
 
 
-def tied_model():
-    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
-    model[1].weight = model[0].weight
-    return model
-
-
 @training
 def tied_weights_and_constant_infinities():
     model = tied_model()
@@ -373,24 +350,12 @@ def tied_weights_and_constant_infinities():
     return Training({"model": model, "optimizer": optimizer}, lambda *_: descend(model, optimizer), lambda _: model)
 
 
-def adapted_model(width=4):
-    return nn.Sequential(nn.Linear(4, width).requires_grad_(False), nn.Linear(width, 1))
-
-
 @training
 def a_frozen_base():
     model = adapted_model()
     optimizer = torch.optim.Adam(model[1].parameters())
     entries = {"model": model, "optimizer": optimizer}
     return Training(entries, lambda *_: descend(model, optimizer), lambda _: model, {"skip_frozen": ["model"]})
-
-
-def said(caplog) -> list[str]:
-    """Return State's warnings, except those that only say where training continues."""
-    messages = [
-        record.getMessage() for record in caplog.records if record.name == "raylaunch" and record.levelname != "INFO"
-    ]
-    return [message for message in messages if "continuing from" not in message]
 
 
 @pytest.mark.parametrize("build", TRAININGS, ids=lambda build: build.__name__)

@@ -16,13 +16,8 @@ from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
 import raylaunch
 from tests.helpers.trainings import AppState
-from tests.unit.state.test_state import error_of, steps_in
-
-
-def whole(value):
-    if isinstance(value, dict):
-        return {name: whole(item) for name, item in value.items()}
-    return (value.full_tensor() if isinstance(value, DTensor) else value).tolist()
+from tests.unit.state.entries import whole
+from tests.unit.state.observations import error_of, steps_in
 
 
 def late_shards(path, total):

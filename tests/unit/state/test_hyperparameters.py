@@ -14,7 +14,8 @@ from torch.optim import lr_scheduler as schedules
 
 import raylaunch
 from raylaunch import StateError
-from tests.unit.state.test_entries import Holder, said
+from tests.unit.state.entries import Holder
+from tests.unit.state.observations import said
 
 SCHEDULES = {
     "cosine": schedules.CosineAnnealingLR,

@@ -30,10 +30,10 @@ from raylaunch.state._data.permutation import index_blocks
 from raylaunch.state._entries import captured
 from raylaunch.state._snapshots import memory, parts, reader
 from raylaunch.state.format import DataOrder
+from tests.helpers.forked_ranks import become_a_rank
 from tests.helpers.trainings import die, train
-from tests.unit.state.test_entries_on_ranks import whole
-from tests.unit.state.test_loops_on_ranks import become_a_rank
-from tests.unit.state.test_state import error_of, first_step, steps_in
+from tests.unit.state.entries import train_stages, whole
+from tests.unit.state.observations import error_of, first_step, steps_in
 
 
 def inodes(cluster):
@@ -303,28 +303,6 @@ def test_page_cache_counts_as_free_memory_but_snapshots_do_not(tmp_path):
     (tmp_path / "memory.current").write_text("990")
     (tmp_path / "memory.stat").write_text("anon 100\nshmem 200\nfile 890\nactive_file 600\ninactive_file 90\n")
     assert free_memory(str(tmp_path)) == (700, 1000)
-
-
-def train_stages(total, *, is_sharded, path=None):
-    """Train two stages whose optimizers have the same keys and shapes. Only the first stage has a frozen parameter."""
-    mesh = init_device_mesh("cpu", (2, dist.get_world_size() // 2), mesh_dim_names=("pp", "dp"))
-    stage = mesh["pp"].get_local_rank()
-    torch.manual_seed(stage)
-    model = nn.Sequential()
-    model.add_module(f"linear{stage}", nn.Linear(4, 4))
-    model.add_module(f"norm{stage}", nn.BatchNorm1d(4))
-    model[0].bias.requires_grad_(stage > 0)
-    if is_sharded:
-        fully_shard(model, mesh=mesh["dp"])
-    optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
-    entries = {"model": model, "optimizer": optimizer, "own": torch.tensor(dist.get_rank())}
-    with raylaunch.State(entries, path=path, skip_frozen=["model"], pipeline_stage=stage) as state:
-        loaded_step = state.step
-        for _ in state.steps(total):
-            model(torch.randn(3, 4)).exp().sum().backward()
-            optimizer.step()
-            optimizer.zero_grad()
-    return loaded_step, whole({"model": model.state_dict(), "optimizer": optimizer.state_dict()["state"]})
 
 
 @pytest.mark.nightly

@@ -16,9 +16,7 @@ from torch.distributed.fsdp import fully_shard
 import raylaunch
 from raylaunch import StateError
 from tests.helpers.trainings import train
-from tests.unit.state.test_entries import adapted_model, descend, tied_model
-from tests.unit.state.test_entries_on_ranks import whole
-from tests.unit.state.test_large_states import train_stages
+from tests.unit.state.entries import adapted_model, descend, tied_model, train_stages, whole
 
 
 def test_any_step_of_a_sharded_model_is_loaded_and_nothing_is_written(cluster, tmp_path):

@@ -15,9 +15,11 @@ from torch.utils.data import BatchSampler, DistributedSampler, Subset, WeightedR
 import raylaunch
 from raylaunch import StateUsageError
 from raylaunch.state._data import sampling
-from tests.unit.state.loops import Noisy
-from tests.unit.state.test_entries import said
-from tests.unit.state.test_loops import InjectedError, pytestmark  # noqa: F401 - the same warnings occur here
+from tests.helpers.trainings import InjectedError
+from tests.unit.state.loops import IGNORE_LOOP_WARNINGS, Noisy
+from tests.unit.state.observations import said
+
+pytestmark = IGNORE_LOOP_WARNINGS
 
 
 class Buckets:

@@ -22,18 +22,11 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 import raylaunch
 from raylaunch import StateError, StateUsageError
 from raylaunch._internal.workers.function_rank import run_function
-from tests.unit.state.loops import LOOPS, Noisy, epochs_with_evaluation
-from tests.unit.state.test_entries import said
+from tests.helpers.trainings import InjectedError
+from tests.unit.state.loops import IGNORE_LOOP_WARNINGS, LOOPS, Noisy, epochs_with_evaluation
+from tests.unit.state.observations import said
 
-pytestmark = [
-    pytest.mark.filterwarnings("ignore:TypedStorage is deprecated"),  # in torch 2.9
-    pytest.mark.filterwarnings("ignore:.set_vital. is deprecated"),  # torchdata 0.11 calls it
-    pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning"),  # Python 3.12 forks
-]
-
-
-class InjectedError(Exception):
-    pass
+pytestmark = IGNORE_LOOP_WARNINGS
 
 
 def fails_at(number):

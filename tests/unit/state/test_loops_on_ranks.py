@@ -16,9 +16,10 @@ import torch.distributed as dist
 import raylaunch
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch.state import _messages, _peers
+from tests.helpers.forked_ranks import become_a_rank
 from tests.helpers.trainings import die
 from tests.unit.state.loops import epochs_with_accumulation_and_early_stopping, epochs_with_evaluation
-from tests.unit.state.test_state import error_of
+from tests.unit.state.observations import error_of
 
 
 def dies_at(number):
@@ -45,10 +46,6 @@ def announce_a_planned_change():
     page = step_loop(raylaunch.get_context()._control_page).page
     page.leaves = 1
     page.notice = 1
-
-
-def become_a_rank():
-    step_loop(raylaunch.get_context()._control_page)._is_child = False  # These ranks are started by multiprocessing.
 
 
 def test_no_sample_is_repeated_or_skipped_by_planned_changes_to_other_sizes(cluster):

@@ -22,7 +22,7 @@ from raylaunch.state._saver import Saver
 from raylaunch.state._snapshots import parts
 from tests.helpers.harness import eventually
 from tests.helpers.trainings import die
-from tests.unit.state.test_state import error_of, steps_in
+from tests.unit.state.observations import error_of, steps_in
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from raylaunch import CheckpointError, PlannedExit, StateUsageError
 from raylaunch._internal.core.protocol.events import StateAction
 from raylaunch.state._checkpoints.storage import CheckpointStore
 from tests.unit.state.loops import Noisy, Trainer, epochs_with_evaluation
-from tests.unit.state.test_state import error_of
+from tests.unit.state.observations import error_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:TypedStorage is deprecated")  # in torch 2.9
 

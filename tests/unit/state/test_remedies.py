@@ -1,6 +1,6 @@
 """A user who receives a message of State, and follows its advice, gets a training run that resumes exactly.
 
-test_recipes.py has the harness, and the remedies that only change the form of a program.
+test_recipes.py has the remedies that only change the form of a program.
 """
 
 from __future__ import annotations
@@ -19,9 +19,11 @@ from torch.utils.data import Subset, WeightedRandomSampler
 
 import raylaunch
 from raylaunch import StateError
-from tests.unit.state.test_entries import said
-from tests.unit.state.test_loops import pytestmark  # noqa: F401 - the same warnings occur here
-from tests.unit.state.test_recipes import assert_resumes_exactly, attempt, batches_of, values_of
+from tests.helpers.recipes import assert_resumes_exactly, attempt, batches_of, values_of
+from tests.unit.state.loops import IGNORE_LOOP_WARNINGS
+from tests.unit.state.observations import said
+
+pytestmark = IGNORE_LOOP_WARNINGS
 
 
 def train(training, state=None, after_step=lambda: None):

@@ -13,8 +13,8 @@ import torch.distributed as dist
 import raylaunch
 from raylaunch.state._checkpoints import storage
 from tests.helpers.trainings import die, train
-from tests.unit.state import test_storage
-from tests.unit.state.test_state import error_of, first_step
+from tests.unit.state import counters
+from tests.unit.state.observations import error_of, first_step
 
 
 def train_at(bucket, *args, **options):
@@ -100,8 +100,8 @@ def test_any_character_may_occur_in_a_key(cluster, bucket):
         found = []
         for name in ("a1", "a[1]", "a*", "a?b=c#d %20 e::f@g:ü"):
             url = f"s3://{bucket.name}/{name}"
-            test_storage.train(url, 1, 2, keep=1)
-            found.append(test_storage.resumed_step(url))
+            counters.train(url, 1, 2, keep=1)
+            found.append(counters.resumed_step(url))
         return found
 
     assert cluster.run("a", resume_and_prune, agents=False) == [[2] * 4]
@@ -114,9 +114,9 @@ def test_any_character_may_occur_in_a_key(cluster, bucket):
 def test_a_truncated_object_is_damage_although_s3_answers_with_an_error(cluster, bucket):
     def truncate_and_resume():
         os.environ.update(bucket.env)
-        test_storage.train(bucket.path, 1, 2)
+        counters.train(bucket.path, 1, 2)
         file_system, root = fsspec.url_to_fs(bucket.path)
         file_system.pipe_file(max(file_system.glob(f"{root}/*/*.distcp")), b"")
-        return test_storage.resumed_step(bucket.path)
+        return counters.resumed_step(bucket.path)
 
     assert cluster.run("a", truncate_and_resume, agents=False) == [1]

@@ -31,22 +31,7 @@ from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._snapshots import memory, parts, reader
 from tests.helpers.trainings import BATCH, SAMPLES, die, dies_at, train
-
-
-def first_step(outcomes) -> int:
-    assert not any(isinstance(one, Exception) or one is None for one in outcomes), outcomes
-    (first,) = {min(outcome.samples) for outcome in outcomes}
-    return first
-
-
-def error_of(outcomes) -> str:
-    errors = [str(one) for one in outcomes if isinstance(one, StateError)]
-    assert errors, outcomes
-    return errors[0]
-
-
-def steps_in(path: Path) -> list[int]:
-    return sorted(int(one.parent.name.split("-")[1]) for one in path.glob(f"*/{storage.COMMIT_MARKER}"))
+from tests.unit.state.observations import error_of, first_step, steps_in
 
 
 def killed_in(owner, method: str, call: int, kind: str, **options):

@@ -30,34 +30,12 @@ from raylaunch._internal.failures.classification import ending_of
 from raylaunch.errors import CheckpointError, StateError
 from raylaunch.state._checkpoints import checksums, files, storage
 from tests.helpers.scenario import is_fatal
+from tests.unit.state.counters import finish, new_state, resumed_step, train
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:TypedStorage is deprecated",  # in torch 2.9
     "ignore:torch.distributed is disabled",
 )
-
-
-def new_state(path, *, size=4, entries=None, **options):
-    return raylaunch.State({"count": torch.zeros(size), **(entries or {})}, path=path, **options)
-
-
-def finish(state, total):
-    """Run the one loop of a State, which ends with a checkpoint."""
-    with state:
-        for _ in state.steps(total):
-            state["count"] += 1
-
-
-def train(path, *totals, **options):
-    """Write a checkpoint at each of these steps, each in a run of its own."""
-    for total in totals:
-        finish(new_state(path, **options), total)
-
-
-def resumed_step(path, **options):
-    state = new_state(path, **options)
-    assert (state["count"] == state.step).all()
-    return state.step
 
 
 def folders(path):

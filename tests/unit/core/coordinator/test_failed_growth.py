@@ -6,50 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from raylaunch._internal.core.coordinator.cluster_state import WorkerState
 from raylaunch._internal.core.coordinator.decisions.scaling import COLLECTION_PERIOD_SECONDS, COLLECTION_SECONDS
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch.errors import Ending
-from tests.helpers.scenario import CLOSED, FATAL, NODE_LOST, RAISED, SIGABRT, SIGKILL, Scenario
-from tests.unit.core.coordinator.test_repeated_errors import nan
-from tests.unit.core.coordinator.test_world_sizes import add_bundles, nodes_of_ranks, pending_groups
-
-
-def form(scenario: Scenario) -> str:
-    """Let the next generation form, and return the nodes of its ranks."""
-    generation = scenario.generation
-    deadline = scenario.now + 60
-    while scenario.generation == generation:
-        assert scenario.now < deadline, "no generation is formed"
-        scenario.start()
-        workers = scenario.coordinator.cluster.workers.values()
-        scenario.get_ready(*[spare.id for spare in workers if spare.state is WorkerState.WARMING])  # early imports
-        scenario.wait(0.5)
-    scenario.join()
-    return nodes_of_ranks(scenario)
-
-
-def step(scenario: Scenario) -> None:
-    scenario.send(e.FirstStep, scenario.generation)
-
-
-def grown(new_nodes: str = "c", *, maximum: int = 8, max_restarts: int = 0) -> Scenario:
-    """Return a run that has trained on the nodes a and b, and has just grown onto the new nodes."""
-    scenario = Scenario((2, maximum), max_restarts=max_restarts).run("a", "b")
-    step(scenario)
-    add_bundles(scenario, new_nodes)
-    assert form(scenario) == f"ab{new_nodes}"
-    return scenario
-
-
-def returned(new_nodes: str = "c", *, maximum: int = 8) -> Scenario:
-    scenario = grown(new_nodes, maximum=maximum)
-    scenario.fail(0)
-    assert form(scenario) == "ab"
-    step(scenario)
-    return scenario
+from tests.helpers.scenario import CLOSED, FATAL, NODE_LOST, RAISED, SIGABRT, SIGKILL, Scenario, nan
+from tests.unit.core.coordinator.growth import add_bundles, form, grown, nodes_of_ranks, pending_groups, returned, step
 
 
 @pytest.mark.parametrize("ending", [RAISED, FATAL, SIGABRT])

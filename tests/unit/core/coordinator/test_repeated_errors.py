@@ -9,18 +9,12 @@ from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.failures.causes import Cause
 from raylaunch.errors import Ending, EndKind
-from tests.helpers.scenario import CLOSED, SIGKILL, Scenario
+from tests.helpers.scenario import CLOSED, SIGKILL, Scenario, nan
 
 BUG = Ending(EndKind.RAISED, error_type="ValueError", message="no such column")
 OUTAGE = Ending(EndKind.RAISED, error_type="OSError")
 MISMATCH = Ending(EndKind.SIGNALED, signal=6, _cause=Cause.MISMATCH)
 CUDA_ERROR = Ending(EndKind.RAISED, error_type="torch.AcceleratorError", _cause=Cause.DEVICE_ERROR)
-
-
-def nan(finite_step, step, cause=Cause.DIVERGENCE):
-    """Return the steps that State reports, and the rank's failure."""
-    steps = {"first_suspect_step": finite_step, "last_suspect_step": max(0, step - 1)}
-    return steps, Ending(EndKind.RAISED, _cause=cause)
 
 
 def start(nodes="aa", *, max_restarts=None):

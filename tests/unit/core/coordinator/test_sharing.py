@@ -10,7 +10,7 @@ from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from tests.helpers.scenario import Scenario
-from tests.unit.core.coordinator.test_replacements import notices, offer, pending, reserved_nodes, restart, training
+from tests.unit.core.coordinator.replacements import notices, offer, pending, reserved_nodes, restart, training
 
 IN_MEMORY = e.SaveProgress(snapshot=5)
 

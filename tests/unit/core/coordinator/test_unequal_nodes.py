@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.helpers.scenario import RAISED, SIGKILL, Scenario
-from tests.unit.core.coordinator.test_failed_growth import returned, step
+from tests.unit.core.coordinator.growth import returned, step
 
 
 @pytest.mark.parametrize(

@@ -15,17 +15,7 @@ from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.options.run_options import RunSpec
 from raylaunch.state._candidates import mirror_targets
 from tests.helpers.scenario import Scenario
-
-
-def pending_groups(scenario: Scenario) -> list[int]:
-    return [group.id for group in scenario.coordinator.cluster.groups.values() if not group.bundles[0].placed]
-
-
-def add_bundles(scenario: Scenario, nodes: str) -> None:
-    """Place one requested growth bundle on each of these nodes, and start the workers."""
-    for node in nodes:
-        scenario.place(pending_groups(scenario)[0], node)
-    scenario.start()
+from tests.unit.core.coordinator.growth import add_bundles, nodes_of_ranks, pending_groups
 
 
 def running(sizes: tuple[int, ...], nodes: str, **options) -> Scenario:
@@ -37,10 +27,6 @@ def running(sizes: tuple[int, ...], nodes: str, **options) -> Scenario:
     scenario.wait(3)
     scenario.join()
     return scenario.warm()
-
-
-def nodes_of_ranks(scenario: Scenario) -> str:
-    return "".join(node for node, *_ in scenario.ranks())
 
 
 def settle(scenario: Scenario) -> None:
