@@ -79,6 +79,7 @@ PROGRAMS = {
     "skips a State without a path": ([f"{train('1')}, began 2", train("1")], "number 2"),
     "repeats all": ([f"{train('/a')}, began /a-2", f"{train('/a')}, {train('/a-2')}"], None),
     "skips a finished phase": ([f"{train('/a')}, began /b", train("/b")], None),
+    "is killed between two phases": ([train("/a"), train("/b")], None),
     "fails after the loop": ([train("/a"), ""], None),
     "skips a phase that it has left": ([f"began /a, {train('/b')}", ""], None),
     "leaves its last loop": (["began /a", "opened /a, began /a"], None),
@@ -89,6 +90,13 @@ PROGRAMS = {
 }
 
 
+def announce(scenario, generation, use):
+    """Send one use of a State, such as "began /a". A number stands for a State without a path."""
+    action, name = use.split()
+    identity = {"number": int(name)} if name.isdigit() else {"path": name}
+    scenario.send(e.StateUsed, generation, StateAction(action), **identity)
+
+
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_run_succeeds_only_if_its_interrupted_trainings_were_opened_again(program):
     generations, missing = PROGRAMS[program]
@@ -97,9 +105,26 @@ def test_a_run_succeeds_only_if_its_interrupted_trainings_were_opened_again(prog
         if index:
             restart_after(scenario)
         for use in filter(None, uses.split(", ")):
-            action, name = use.split()
-            identity = {"number": int(name)} if name.isdigit() else {"path": name}
-            scenario.send(e.StateUsed, scenario.generation, StateAction(action), **identity)
+            announce(scenario, scenario.generation, use)
+    finish = scenario.succeed()
+    assert finish.outcome is (Outcome.FAILED if missing else Outcome.SUCCEEDED)
+    assert not missing or missing in finish.reason
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_an_announcement_counts_although_it_arrives_after_the_next_promotion(program):
+    """The first generation's last announcement is late, so the second generation's assignments can't reflect it."""
+    (first_uses, *later_generations), missing = PROGRAMS[program]
+    *punctual_uses, late_use = first_uses.split(", ")
+    scenario = Scenario(2, max_restarts=-1).run("a", "a")
+    for use in punctual_uses:
+        announce(scenario, generation=1, use=use)
+    for index, uses in enumerate(later_generations):
+        restart_after(scenario)
+        if index == 0:
+            announce(scenario, generation=1, use=late_use)
+        for use in filter(None, uses.split(", ")):
+            announce(scenario, scenario.generation, use)
     finish = scenario.succeed()
     assert finish.outcome is (Outcome.FAILED if missing else Outcome.SUCCEEDED)
     assert not missing or missing in finish.reason
