@@ -115,7 +115,10 @@ def two_nodes(clusters: Any) -> Iterator[Any]:
 
 @pytest.fixture
 def changing_nodes(clusters: Any) -> Iterator[Any]:
-    """Two nodes with two CPUs each, for a test that adds and loses nodes. It runs last: it leaves a changed cluster."""
+    """Two nodes with two CPUs each, for a test that leaves a changed cluster.
+
+    Such a test may stand anywhere in its module, because `_cluster_order` puts it after the tests on shared nodes.
+    """
     yield clusters.take({"nodes": 2, "cpus": 2})
     clusters.give_back()
 

@@ -190,10 +190,7 @@ def test_a_launcher_names_the_parent_that_holds_its_resources(gpu_node, kind):
 
 
 def test_a_callers_lost_node_leaves_nothing_reserved(gpu_node, tmp_path, gate):
-    """The coordinator, which should remove the placement groups, was on the same node.
-
-    This test comes last, because it changes the cluster.
-    """
+    """The coordinator, which should remove the placement groups, was on the same node."""
     node = gpu_node.add_node(cpus=0, gpus=0, resources={"driver": 1})
     mark = gate("running")
     options = {"resources_per_worker": {"CPU": 4}, **QUICK}

@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -24,8 +25,7 @@ pytestmark = pytest.mark.nightly
 HEAD_VARIABLES = {"NCCL_SOCKET_IFNAME": "lo", "HF_HOME": "/head", "NCCL_DEBUG": "WARN", "WANDB_MODE": "disabled"}
 
 
-@pytest.fixture(scope="module")
-def cluster():
+def run_cluster() -> Iterator[JobCluster]:
     # By default, Ray's nodes wait 60 s for a lost head.
     cluster = JobCluster(token=True, RAY_gcs_rpc_server_reconnect_timeout_s="10", **HEAD_VARIABLES)
     try:
@@ -33,6 +33,18 @@ def cluster():
         yield cluster
     finally:
         cluster.end()
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    """The cluster that the module's tests share."""
+    yield from run_cluster()
+
+
+@pytest.fixture
+def own_cluster():
+    """A cluster for one test, which may destroy it."""
+    yield from run_cluster()
 
 
 def nothing_is_left(job: Job, *, port: int | None = None) -> None:
@@ -295,10 +307,9 @@ options = dict(workers_per_node=1, resources_per_worker={"CPU": 2}, runtime_env=
 """
 
 
-def test_nodes_keep_their_variables_unless_the_job_changes_them_and_a_lost_head_ends_the_run(cluster, tmp_path):
-    """This test destroys the module's cluster, so it must be the last one."""
-    cluster.add_node(NCCL_SOCKET_IFNAME="other,lo", HF_HOME="/other")
-    job = Job(cluster, tmp_path, VARIABLES + TRAIN, library="PLACE = 'root'")
+def test_nodes_keep_their_variables_unless_the_job_changes_them_and_a_lost_head_ends_the_run(own_cluster, tmp_path):
+    own_cluster.add_node(NCCL_SOCKET_IFNAME="other,lo", HF_HOME="/other")
+    job = Job(own_cluster, tmp_path, VARIABLES + TRAIN, library="PLACE = 'root'")
     (job.code / "first").mkdir()
     (job.code / "first" / "library.py").write_text("PLACE = 'first'")
     job.runtime_env["env_vars"].update(HF_FOLD="1", HF_JOB="passed", HF_ENTRY="passed", PYTHONPATH=str(tmp_path))
@@ -308,6 +319,6 @@ def test_nodes_keep_their_variables_unless_the_job_changes_them_and_a_lost_head_
     assert on_head == ["lo", "/head", "INFO", "-", "2", "passed", "entry", "2"]
     assert on_other_node == ["other,lo", "/other", "INFO", "-", "2", "passed", "entry", "2"]
 
-    cluster.kill_head()
+    own_cluster.kill_head()
 
     eventually(lambda: not job.processes(), "the processes on the other node have ended too")

@@ -97,11 +97,8 @@ dist.barrier()
 
 
 @pytest.mark.nightly
-def test_nodes_that_join_and_cannot_run_a_rank_are_excluded(two_nodes, start, gate, tmp_path, caplog):
-    """In the first generation, each of these faults would end the run: see test_permanent_errors.py.
-
-    This test comes last, because it adds nodes.
-    """
+def test_nodes_that_join_and_cannot_run_a_rank_are_excluded(changing_nodes, start, gate, tmp_path, caplog):
+    """In the first generation, each of these faults would end the run: see test_permanent_errors.py."""
     other_torch = tmp_path / "other_torch"
     (other_torch / "torch-9.9.9.dist-info").mkdir(parents=True)
     (other_torch / "torch-9.9.9.dist-info/METADATA").write_text("Metadata-Version: 2.1\nName: torch\nVersion: 9.9.9\n")
@@ -112,7 +109,7 @@ def test_nodes_that_join_and_cannot_run_a_rank_are_excluded(two_nodes, start, ga
         wait_for_file,
         args=(gate("enough"),),
         num_workers=(1, 2),
-        exclude_nodes=[two_nodes.nodes[1].node_id],  # One good node is enough.
+        exclude_nodes=[changing_nodes.nodes[1].node_id],  # One good node is enough.
         resources_per_worker={"CPU": 2},
         backend=None,
         preload=("tabnanny",),
@@ -120,9 +117,9 @@ def test_nodes_that_join_and_cannot_run_a_rank_are_excluded(two_nodes, start, ga
     )
     good_nodes = nodes_of(run.running())
 
-    two_nodes.add_node(env_vars={"PYTHONPATH": str(other_torch)})
+    changing_nodes.add_node(env_vars={"PYTHONPATH": str(other_torch)})
     run.wait_until(lambda: "torch 9.9.9" in caplog.text, "the warning about the version")
-    without_module = two_nodes.add_node(env_vars={"PYTHONPATH": str(no_module)})
+    without_module = changing_nodes.add_node(env_vars={"PYTHONPATH": str(no_module)})
     run.wait_until(lambda: without_module.node_id[:8] in caplog.text, "the warning about the node")
     assert "tabnanny" in run.events("WorkerFailed")[-1]["ending"]["message"]
     assert run.running().generation == 1
@@ -132,7 +129,7 @@ def test_nodes_that_join_and_cannot_run_a_rank_are_excluded(two_nodes, start, ga
     obstacle = run.journal.parent / "generation_2" / "1"
     obstacle.parent.mkdir()
     obstacle.touch()
-    without_logs = two_nodes.add_node()
+    without_logs = changing_nodes.add_node()
     assert nodes_of(run.running(generation=3)) == good_nodes
 
     gate("enough").touch()

@@ -203,13 +203,10 @@ def test_under_uv_a_killed_raylet_leaves_nothing(two_nodes, start, gate):
 
 
 @pytest.mark.nightly
-def test_two_killed_raylets_are_one_recovery_and_leave_nothing(two_nodes, start, gate):
-    """One of their ranks is stopped, so it can't notice the end of its raylet.
-
-    This test comes last, because it doesn't replace the lost nodes.
-    """
-    two_nodes.add_node()
-    lost = two_nodes.nodes[1:]
+def test_two_killed_raylets_are_one_recovery_and_leave_nothing(changing_nodes, start, gate):
+    """One of their ranks is stopped, so it can't notice the end of its raylet."""
+    changing_nodes.add_node()
+    lost = changing_nodes.nodes[1:]
     pids = gate("pids")
     pids.mkdir()
     run = start(
@@ -222,16 +219,16 @@ def test_two_killed_raylets_are_one_recovery_and_leave_nothing(two_nodes, start,
     status = run.wait_until(lambda: len((now := run.running()).members) == 3 and now, "a rank on each node")
     rank_on = {member.node: rank for rank, member in status.members.items()}
     eventually(lambda: len(list(pids.glob(f"{status.generation}-*"))) == 9, "three ranks have their children")
-    doomed = [agent_pid(two_nodes, node.node_id) for node in lost]
+    doomed = [agent_pid(changing_nodes, node.node_id) for node in lost]
     for node in lost:
         files = pids.glob(f"{status.generation}-{rank_on[node.node_id]}-*")
         doomed += [int(file.name.rpartition("-")[2]) for file in files]
 
-    two_nodes.pause_worker(run.id, rank_on[lost[0].node_id])
+    changing_nodes.pause_worker(run.id, rank_on[lost[0].node_id])
     signal_all([raylet_of(node) for node in lost], signal.SIGKILL)
     eventually(lambda: not any(runs(pid) for pid in doomed), "nothing is left on the nodes")
     for node in lost:
-        two_nodes.forget_node(node)
+        changing_nodes.forget_node(node)
     gate("enough").touch()
     result = run.result()
     assert (result.world_size, result.restarts) == (1, 1)

@@ -119,12 +119,11 @@ def pending_groups() -> set[str]:
 
 
 @pytest.mark.nightly
-def test_growth_yields_to_other_jobs_and_an_agent_stays_only_while_it_is_useful(two_nodes, occupy, start, tmp_path):
-    """An early agent saves time, and an agent on a drained node would keep an autoscaler from removing that node.
-
-    This test comes last, because it doesn't replace the drained node.
-    """
-    node = two_nodes.nodes[1]
+def test_growth_yields_to_other_jobs_and_an_agent_stays_only_while_it_is_useful(
+    changing_nodes, occupy, start, tmp_path
+):
+    """An early agent saves time, and an agent on a drained node would keep an autoscaler from removing the node."""
+    node = changing_nodes.nodes[1]
     enough = tmp_path / "enough"
 
     def agent_pids() -> list[int]:
@@ -150,7 +149,7 @@ def test_growth_yields_to_other_jobs_and_an_agent_stays_only_while_it_is_useful(
     (agent_pid,) = agent_pids()
     assert agent_pid in early_pids
 
-    two_nodes.drain_node(node, seconds=600)
+    changing_nodes.drain_node(node, seconds=600)
     eventually(lambda: not agent_pids(), "the agent leaves the drained node")
     enough.touch()
     result = run.result()

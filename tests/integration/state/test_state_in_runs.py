@@ -182,15 +182,17 @@ def replace_all_nodes(cluster, run, folder: Path) -> int:
 
 
 @pytest.mark.nightly
-def test_with_a_path_the_state_follows_a_run_to_another_node_and_is_saved_at_a_stop(one_node, start, tmp_path, caplog):
-    """This test drains the module's node, so it must be the last test on that cluster."""
+def test_with_a_path_the_state_follows_a_run_to_another_node_and_is_saved_at_a_stop(
+    changing_nodes, start, tmp_path, caplog
+):
+    changing_nodes.kill_node(changing_nodes.nodes[1])  # The run begins on the only node.
     path = tmp_path / "checkpoints"
-    options = {**ELASTIC, "resources_per_worker": {"CPU": 4}, "max_restarts": 0}
+    options = {**ELASTIC, "max_restarts": 0}
     run = start(count_until, args=(tmp_path / "never",), kwargs={"path": path}, num_workers=(1, 2), **options)
     wait_for_steps(run, tmp_path, ranks=1, steps=3)
 
-    replace_all_nodes(one_node, run, tmp_path)
-    cli(one_node, "stop", run.id).communicate(timeout=LONGEST)
+    replace_all_nodes(changing_nodes, run, tmp_path)
+    cli(changing_nodes, "stop", run.id).communicate(timeout=LONGEST)
 
     assert isinstance(run.error(), raylaunch.RunStoppedError)
     assert exporting_generations(tmp_path) == [], "a drain and a stop skip the code after the loop"

@@ -91,7 +91,6 @@ def test_disconnecting_ends_the_runs_before_the_connection(one_node, start, gate
 
 
 def test_a_test_can_leave_and_rejoin_the_cluster(one_node, monkeypatch):
-    """This test must be the last in the file: it restores the environment while it is disconnected."""
     handler = signal.getsignal(signal.SIGTERM)
     monkeypatch.delenv("PYTHONBREAKPOINT", raising=False)
     address = one_node.address

@@ -52,16 +52,16 @@ wait_for("enough")
 """
 
 
-def test_changing_nodes_re_form_the_group_and_late_gpus_are_mentioned(two_nodes, command, monkeypatch):
+def test_changing_nodes_re_form_the_group_and_late_gpus_are_mentioned(changing_nodes, command, monkeypatch):
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)  # An empty mask would confirm the CPUs.
     waits_for_both_nodes = "--rdzv-conf=last_call_timeout=60"
     run = command(f"LOGS --nnodes=1:2 --nproc-per-node=2 --max-restarts=3 {waits_for_both_nodes} train.py", ELASTIC)
     assert json.loads(run.wait_for("1-3-of-4")) == "2"
-    two_nodes.kill_node(two_nodes.nodes[1])
+    changing_nodes.kill_node(changing_nodes.nodes[1])
     assert json.loads(run.wait_for("2-1-of-2")) == "1"
-    two_nodes.add_node()
+    changing_nodes.add_node()
     assert json.loads(run.wait_for("3-3-of-4")) == "2"
-    two_nodes.add_node(gpus=1)  # The run already has its maximum size, so it misses this node.
+    changing_nodes.add_node(gpus=1)  # The run already has its maximum size, so it misses this node.
     (run.out / "enough").touch()
     assert run.exit_code() == 0, run.stderr
     assert "--use-gpu" in run.stderr
