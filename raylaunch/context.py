@@ -410,7 +410,7 @@ def _context_from_environment(environ: Mapping[str, str]) -> Context:
 
 
 def _exit_record_path(environ: Mapping[str, str]) -> Path:
-    """Return the path of this rank's exit record. See `protocol/exit_record.py` for RAYLAUNCH_TOKEN."""
+    """Return the path of this rank's exit record. See `core/protocol/exit_record.py` for RAYLAUNCH_TOKEN."""
     # At the top of the module, this import would take a tenth of the time of `import raylaunch`.
     from pathlib import Path
 

@@ -3,7 +3,7 @@
     core/          the specification: the coordinator, the driver, the node agents and the ranks
     workers/       the two kinds of worker, which are Ray actors and forked processes, and their early imports
     plugins/       the features beyond the specification
-    torchrun/      `raylaunch run` and `raylaunch wrap`
+    torchrun/      `raylaunch run`, `raylaunch wrap` and `raylaunch cluster`
     job_cluster/   forms a Ray cluster from the launchers of one job
     cli/           the other subcommands
     ranks_marker/  `pytest.mark.ranks`, which needs no Ray

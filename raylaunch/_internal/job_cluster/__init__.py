@@ -17,5 +17,6 @@ Read the modules in this order:
   and kills Ray when the launcher exits.
 - `handshake.py` lets a follower verify the head, and find the cluster.
 - `board.py` is then the channel between the head and the followers. `identity.py` compares their commands.
+- `waiting.py` records a launcher's signals, and implements its waits.
 - `journal_copy.py` keeps the journals after the job.
 """

@@ -14,6 +14,8 @@ The other modules serve these stages:
     values.py               parses the values of options
     rendezvous_options.py   interprets torchrun's rendezvous options
     logs_specs.py           translates torch's `LogsSpecs`
+    job_plan.py             describes the job of launchers that form their own Ray cluster
+    cluster_command.py      implements `raylaunch cluster`
     attach.py               lets several launchers with the same run id share one run
     event_records.py        reports the outcome through `torch.distributed.elastic.events`
     wrap/                   puts `raylaunch run` in the place of the torchrun that another tool calls

@@ -7,5 +7,6 @@ A checkpoint is on storage that all nodes share, either at a path or at an fsspe
     directories.py  names, commits and deletes checkpoint directories
     files.py        file operations, and the adapter for DCP
     checksums.py    detects damaged files
+    room.py         keeps an integration's own checkpoints from taking the space for the program's results
     urls.py         parses URLs, and hides their passwords
 """

@@ -44,7 +44,7 @@ An event is *late* if it concerns something that is already over, such as a work
 events are normal. The handler calls `state.output.ignore` for them, which skips step 3.
 
 To add an event, add its handler to `HANDLERS`. To add a cause of failure, give it a row with its priority and its
-remedy in `_internal/failures/causes.py`, and detect it in `_internal/failures/classification.py`.
+remedy in `failures/causes.py`, and detect it in `failures/classification.py`.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ code, a segmentation fault or a lost node. The order of the events doesn't ident
 node more than a second after the other ranks have noticed that their connections are broken.
 
 So the first failure opens an `Incident`, which collects further failures for a short time window. Each failure has a
-`Priority`, which the table in `causes.py` defines. The *root cause* is the failure with the best priority, and
+`Priority`, which the table in `failures/causes.py` defines. The *root cause* is the failure with the best priority, and
 the order of arrival only breaks ties. The window lasts up to `LONGEST_WINDOW` while all known failures could be
 collateral, and closes soon after a primary failure has arrived. The incident is then *settled*.
 

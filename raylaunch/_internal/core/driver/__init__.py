@@ -21,10 +21,11 @@ The remaining modules can be read in any order:
     outcome.py            turns the outcome of a run into a result or an exception
     connection.py         connects to Ray or starts Ray, and uploads local directories
     discovery.py          finds the Ray clusters on this host
+    environment.py        derives the variables that the ranks inherit from the driver
     caller.py             supports runs that are started by a Ray task or actor, such as a Tune trial
     console.py            shows the output of the ranks
     console_logging.py    shows raylaunch's own messages
-    signals.py            installs the handlers for SIGINT, SIGTERM and SIGUSR1; runner.py then stops the run
+    signals.py            debounces SIGINT and SIGTERM, and handles SIGUSR1; runner.py stops the run
     hooks.py              defines the interface between the driver and the plugins
 
 Many functions check `ray.is_initialized()` before they call Ray. The user may call `ray.shutdown()` at any time, and

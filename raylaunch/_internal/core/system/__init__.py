@@ -3,9 +3,10 @@
 The driver, the agents and the workers all use these modules. None of the modules imports torch, or loads Ray at import
 time, so they are cheap to use in any process. They cover five independent topics:
 
-- Environment variables. `_internal/options/user_env.py` decides which variables are copied or may be set by the user.
+- Environment variables. `options/user_env.py` decides which variables are copied or may be set by the user.
   `env.py` builds on it to compute the environment of a worker and a rank. `temporary_env.py` changes `os.environ`,
   and `environ_reads.py` counts its reads.
+  `inheritance.py` decides which variables and import paths a rank inherits from the driver.
   `masking.py` removes the values of secret variables from messages.
 - Files. `paths.py` defines where a run stores its files on a node. Other users can often write to these locations, so
   the files are opened through `shared_folders.py`.
@@ -13,4 +14,5 @@ time, so they are cheap to use in any process. They cover five independent topic
 - Forks. `user_forks.py` keeps signal handlers and Ray's objects from harming the processes that a program forks.
 - Thin wrappers. `linux.py` wraps system calls and /proc, `cuda_driver.py` wraps libcuda, `background.py` wraps
   background tasks and threads, `import_hooks.py` observes imports, and `versions.py` reads the libraries' versions.
+  `timer.py` calls a function if a block takes unexpectedly long.
 """

@@ -1,7 +1,7 @@
 """Parses, matches and replaces the placeholder `{latest:GLOB}` in a script's arguments.
 
 The driver calls `parse_placeholders`, and rank 0's store process calls `find_matches`. When the coordinator has
-chosen among the matches (`coordinator/decisions/latest_checkpoint.py`), each node agent calls `fill_in`.
+chosen among the matches (`core/coordinator/decisions/latest_checkpoint.py`), each node agent calls `fill_in`.
 """
 
 from __future__ import annotations

@@ -24,5 +24,5 @@ Planned changes and stops:
     scaling.py            growing, and moving off nodes that are being drained
     sharing.py            releasing resources for other jobs
     graceful_exit.py      asking the ranks to save and exit
-    stopping.py           the whole of a stop
+    stopping.py           beginning and ending a stop
 """

@@ -1,4 +1,4 @@
-"""Stops a run. This module has all decisions of a stop, and `Stop` in `run.py` has its state.
+"""Begins and ends the stop of a run. `Stop` in `run.py` has the state of the stop.
 
 1. The first request asks the live ranks to save a checkpoint and exit, as a planned change does (`graceful_exit.py`).
    The run enters `Phase.STOPPING`. A run without ranks ends at once.
