@@ -12,6 +12,7 @@ from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.options.run_options import Timeouts
 from raylaunch._internal.plugins.hangs.events import RankIdle
+from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import CLOSED, NODE_LOST, Scenario
 from tests.helpers.specs import make_spec
 
@@ -78,6 +79,16 @@ def test_a_frozen_node_is_given_up_when_its_leases_have_expired():
     assert scenario.generation == 1
     stay_silent(scenario, range(60, 62), accepted=True)
     assert [node for node, *_ in scenario.ranks()] == ["a"]
+
+
+def test_the_silence_of_a_replaced_agent_is_no_loss_of_its_node():
+    """The last report of the silence may arrive just after the driver has given up the agent."""
+    scenario = Scenario(2, timeouts={"unreachable": 5}).run("a", "b")
+    stay_silent(scenario, range(10, 48), accepted=True)
+    scenario.lose(scenario.rank(1), Ending(EndKind.KILLED, message="the agent of its node is gone"))
+    stay_silent(scenario, range(48, 49), accepted=True)
+    assert "agent" in scenario.logged()
+    assert "was lost" not in scenario.logged()
 
 
 def test_a_node_that_refuses_connections_is_replaced_at_once():

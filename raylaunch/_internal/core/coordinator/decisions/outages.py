@@ -80,7 +80,9 @@ def node_unreachable(state: CoordinatorState, event: events.NodeUnreachable) -> 
 
     is_lost = seconds_left <= 0
     explains_incident = event.seconds >= SUSPECT_SECONDS and node.id in state.run.incidents.suspect_nodes()
-    if is_lost or explains_incident:
+    # Only the agent may have been silent. This event can arrive just after the driver has given up that agent.
+    is_about_lost_agent = event.accepted and not node.may_have_ranks
+    if is_lost or (explains_incident and not is_about_lost_agent):
         failures.attribute_to_node(state, node.id)
 
     is_awaited = node.occupied or outage.cuts_off_ranks
