@@ -56,9 +56,12 @@ class Ranks:
     async def upload(self, text, name=None):
         """Upload a checkpoint as rank 0, and return that rank's value for the commit."""
         from raylaunch.train._controller import RankReport, Upload
+        from raylaunch.train._preemption import RankNotice
 
         intent = Upload(directory=name or "", has_checkpoint=True, is_async=False)
-        directory = (await self.call("report", intent, intent)).directory
+        value = (intent, RankNotice())
+        upload, _ = await self.call("report", value, value)
+        directory = upload.directory
         (self.directory / directory).mkdir(exist_ok=True)
         (self.directory / directory / "weights").write_text(text)
         return RankReport(metrics={"text": text}, directory=directory)
