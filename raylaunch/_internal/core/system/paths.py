@@ -5,7 +5,7 @@
   the `log_dir` option or, by default, a directory in Ray's session directory. On the driver's node, `<root>/<run id>/`
   also contains the journal and the metrics.
 
-The module also has two helpers for choosing the working directory of a process, and one that waits for a file.
+Further functions locate a rank's import record, choose the working directory of a process, and wait for a file.
 """
 
 from __future__ import annotations
