@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import time
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from raylaunch._internal.core.node.rank_requests import RequestServer
 from raylaunch._internal.core.protocol.source_store import SourceStore
+from raylaunch._internal.plugins.kept_sources import agent
+from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources
+from tests.helpers.specs import make_spec
 
 SHOWS_VALUES = """
 import inspect
@@ -43,6 +50,7 @@ def kept_project(project):
 
     def make(files, **options):
         made = project(files, **options)
+        made.agent.close()  # This socket never replies, and a rank waits for the reply when it reports an edit.
         store = SourceStore(made.config.directory)
         store.directory.mkdir()
         store.set_times(started_at=time.time(), first_generation_at=time.time())
@@ -165,3 +173,31 @@ def test_another_nodes_text_replaces_only_a_file_that_has_changed_during_the_run
     store.set_times(started_at=module.stat().st_ctime + (-1 if is_edited_during_run else 1))
     store.receive(str(module), b"of another node")
     assert store.keep(str(module)) == (b"of another node" if is_edited_during_run else b"of this node")
+
+
+def test_a_rank_goes_on_only_after_one_message_has_named_all_edits(tmp_path):
+    """The rank's end may finish the run, and the driver would miss a later message. The files take a while to read."""
+    texts = {str(tmp_path / f"module_{number}.py"): b"old" for number in range(2000)}
+    for path, text in texts.items():
+        Path(path).write_bytes(text)
+    edited, deleted, *_ = texts
+    Path(edited).write_text("edited")
+    Path(deleted).unlink()
+
+    messages = []
+    config = SimpleNamespace(spec=make_spec(), directory=str(tmp_path))
+    settings = ReceiveSources(texts=texts, started_at=0.0)
+    hooks = agent.hooks(SimpleNamespace(config=config, emit=messages.append, take_settings=lambda _: settings))
+    requests = RequestServer(None, config, None, heartbeat=None, plugin_handlers=hooks.requests)
+
+    def rank():
+        SourceStore(str(tmp_path)).report_edit(edited)
+        return list(messages)
+
+    async def serve():
+        await requests.serve()
+        return await asyncio.to_thread(rank)
+
+    (message,) = asyncio.run(serve())
+    requests._listener.close()
+    assert [path for path in texts if path in message.text] == [edited, deleted]

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from raylaunch._internal.core.node.driver_link import DriverLink, OutputReader
+from raylaunch._internal.core.node.rank_requests import RequestHandler
 from raylaunch._internal.core.node.worker import NodeWorker
 from raylaunch._internal.core.plugin_loader import do_nothing
 from raylaunch._internal.core.protocol.commands import Assignment, KillWorkers, Process, StartWorker
@@ -70,8 +71,8 @@ class AgentHooks:
 
     #: The handlers of the driver's commands, by the type of the command.
     commands: Mapping[type, Callable[[Any], None]] = field(default_factory=dict)
-    #: The handlers of requests on the agent's socket, by request name. A handler takes the payload and returns a reply.
-    requests: Mapping[str, Callable[[Any], bool]] = field(default_factory=dict)
+    #: The handlers of requests on the agent's socket, by request name.
+    requests: Mapping[str, RequestHandler] = field(default_factory=dict)
 
     #: Called with a new worker's process and GPUs while the worker is being prepared. Returns an `Ending` that explains
     #: why the node is unusable, or None if the node is healthy.

@@ -37,6 +37,9 @@ if TYPE_CHECKING:
 #: Retry interval for calls to a coordinator that is restarting, in seconds.
 RETRY_SECONDS = 0.2
 
+#: Takes the payload of a request, and returns the reply. A handler that has to wait is a coroutine function.
+RequestHandler = Callable[[Any], bool | Awaitable[bool]]
+
 
 class RequestServer:
     """The request server of one node. Runs on the agent's event loop."""
@@ -48,17 +51,17 @@ class RequestServer:
         emit: Callable[[AgentEvent], None],
         *,
         heartbeat: Callable[[int], Awaitable[bool]],
-        plugin_handlers: Mapping[str, Callable[[Any], bool]],
+        plugin_handlers: Mapping[str, RequestHandler],
     ) -> None:
         self._coordinator = coordinator
         self._lease = config.spec.lease_seconds
         self._emit = emit
-        self._plugin_handlers = plugin_handlers
-        self._handlers: dict[str, Callable[[Any], Awaitable[bool]]] = {
+        self._handlers: dict[str, RequestHandler] = {
             IS_CURRENT: self._is_current,
             HEARTBEAT: heartbeat,
             SHOW_MESSAGE: lambda message: self._forward(UserMessage(text=message["text"], topic=message["topic"])),
             STATE_USED: lambda fields: self._forward(StateUsed(**{**fields, "action": StateAction(fields["action"])})),
+            **plugin_handlers,
         }
         self._listener = _listen(config.directory)
         self._server: asyncio.Task[asyncio.AbstractServer] | None = None
@@ -88,11 +91,10 @@ class RequestServer:
         writer.close()
 
     async def _handle(self, kind: str, payload: Any) -> bool:
-        if kind in self._plugin_handlers:
-            return self._plugin_handlers[kind](payload)
-        return await self._handlers[kind](payload)
+        reply = self._handlers[kind](payload)
+        return await reply if isinstance(reply, Awaitable) else reply
 
-    async def _forward(self, event: AgentEvent) -> bool:
+    def _forward(self, event: AgentEvent) -> bool:
         self._emit(event)
         return True
 

@@ -19,13 +19,13 @@ import sysconfig
 import threading
 from pathlib import Path
 
-from raylaunch._internal.core.protocol.agent_socket import ask_agent
+from raylaunch._internal.core.protocol.agent_socket import MESSAGE_TIMEOUT, ask_agent
 
 #: Tells the agent that a worker has kept the file with the given path.
 SOURCE_KEPT = "source_kept"
-#: Tells the agent that the file with the given path differs from its copy.
+#: Tells the agent that the file with the given path differs from its copy. The reply follows the message to the user.
 SOURCE_EDITED = "source_edited"
-#: How long a worker waits for the agent's reply, in seconds. The wait only keeps the socket's queue from overflowing.
+#: How long a worker waits for the reply to `SOURCE_KEPT`, in seconds. The wait keeps the socket's queue short.
 REPLY_SECONDS = 0.1
 _LIBRARY_PREFIXES = (f"{sysconfig.get_path('stdlib')}{os.sep}", f"{Path(__file__).parents[3]}{os.sep}")
 
@@ -91,11 +91,12 @@ class SourceStore:
             if text is None or _changed_at(path) > first_generation_at:
                 return None
         if self._add(path, text, kind="own"):
-            self.tell_agent(SOURCE_KEPT, path)
+            ask_agent(self.agent_directory, f"{SOURCE_KEPT} {json.dumps(path)}", REPLY_SECONDS)
         return self.own_copy(path)  # Another rank may have been faster.
 
-    def tell_agent(self, request: str, path: str) -> None:
-        ask_agent(self.agent_directory, f"{request} {json.dumps(path)}", REPLY_SECONDS)
+    def report_edit(self, path: str) -> None:
+        """Wait until the agent has named the edited files. The worker's end may otherwise finish the run first."""
+        ask_agent(self.agent_directory, f"{SOURCE_EDITED} {json.dumps(path)}", MESSAGE_TIMEOUT)
 
     def _copy(self, path: str, *, kind: str) -> Path:
         return self.directory / f"{hashlib.sha256(os.fsencode(os.path.abspath(path))).hexdigest()}.{kind}"

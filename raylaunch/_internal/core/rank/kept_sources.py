@@ -26,7 +26,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NoReturn
 
-from raylaunch._internal.core.protocol.source_store import SOURCE_EDITED, SourceStore, is_own_code, read_file
+from raylaunch._internal.core.protocol.source_store import SourceStore, is_own_code, read_file
 from raylaunch._internal.core.system.import_hooks import SpecObserver
 
 #: A spawned child runs this program before it gets its parent's `sys.path`, which may be the only way to raylaunch.
@@ -76,7 +76,7 @@ def use(path: str) -> bytes | None:
     if text == read_file(path):
         return None
     edited_paths.add(path)
-    _store.tell_agent(SOURCE_EDITED, path)
+    _store.report_edit(path)
     return text
 
 

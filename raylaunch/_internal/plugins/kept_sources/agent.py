@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+from concurrent.futures import Future
 
 from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices
 from raylaunch._internal.core.protocol.messages import UserMessage
@@ -32,20 +33,21 @@ def hooks(agent: AgentServices) -> AgentHooks:
             agent.emit(SourceKept(node=agent.node, path=path, text=text))
         return True
 
-    def notice_edit(path: str) -> bool:
+    async def notice_edit(path: str) -> bool:
         if path not in edited_paths:
             edited_paths.add(path)
-            arguments = (sorted(known_paths), asyncio.get_running_loop())
-            threading.Thread(target=name_edits, args=arguments, name="raylaunch-sources", daemon=True).start()
+            comparison: Future[list[str]] = Future()
+            arguments = (sorted(known_paths), comparison)
+            threading.Thread(target=find_edits, args=arguments, name="raylaunch-sources", daemon=True).start()
+            if edits := await asyncio.wrap_future(comparison):
+                edited_paths.update(edits)
+                text = _describe(edits)
+                agent.emit(UserMessage(text, topic=text))
         return True
 
-    def name_edits(paths: list[str], loop: asyncio.AbstractEventLoop) -> None:
+    def find_edits(paths: list[str], comparison: Future[list[str]]) -> None:
         """Compare all files, so that one line names all edits. This runs in a thread, because a mount may hang."""
-        edits = [path for path in paths if store.look_up(path) not in (None, read_file(path))]
-        edited_paths.update(edits)
-        if edits:
-            text = _describe(edits)
-            loop.call_soon_threadsafe(agent.emit, UserMessage(text, topic=text))
+        comparison.set_result([path for path in paths if store.look_up(path) not in (None, read_file(path))])
 
     if (settings := agent.take_settings("kept_sources")) is not None:
         with contextlib.suppress(OSError):  # The disk may be full.
