@@ -121,10 +121,10 @@ def _finish(state: CoordinatorState, reason: str) -> None:
     saved = steps.saved()
     if saved is not None and steps.latest is not None and saved.steps_since_checkpoint:
         state.log(
-            f"step {steps.latest.step} wasn't saved to storage, so the next run continues from"
+            f"step {steps.latest.step} wasn't saved to storage, so a run with the same path continues from"
             f" {graceful_exit.describe_checkpoint(saved.checkpoint_step)}",
             Level.WARNING,
         )
     elif saved is not None and saved.checkpoint_step is not None:
-        state.log(f"saved step {saved.checkpoint_step}, from which the next run continues", Level.WARNING)
+        state.log(f"saved step {saved.checkpoint_step}, from which a run with the same path continues", Level.WARNING)
     failures.finish_run(state, Outcome.STOPPED, f"run {state.spec.run_id} was stopped: {reason}")
