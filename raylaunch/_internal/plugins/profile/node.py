@@ -130,7 +130,7 @@ class _RankLink:
             self.compressed_trace = gzip.compress(data, compresslevel=1)
         except MissingKernelsError as missing:
             self._progress.reply = Reply(error=str(missing))
-        except (OSError, ValueError):  # The profiler only logs its errors (torch 2.13).
+        except (OSError, ValueError):  # The export has failed, so the file is missing or incomplete.
             error = f"the trace couldn't be written to {path.parent}. If the disk is full, free space or lower --steps"
             self._progress.reply = Reply(error=error)
         path.unlink(missing_ok=True)
