@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import logging.handlers
 import os
 import sys
 import threading
@@ -244,7 +245,7 @@ class Simulation:
             (placement, "create_group", self._create_group),
             (placement, "node_names", lambda _nodes: {node: node for node in survey.needed}),
             (placement, "nodes_of", lambda group: group.placed),
-            (placement, "survey", lambda _spec, _unhealthy: survey),
+            (placement, "survey", lambda *_: survey),
             (executor, "remove_placement_group", lambda _: None),
             (nodes.Nodes, "_is_reachable", _is_reachable),
             (nodes, "ACK_TIMEOUT", 600.0),  # hundreds of agents share a process here
@@ -356,7 +357,14 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=1000)
     parser.add_argument("--json", action="store_true", help="as one JSON object")
     chosen = parser.parse_args()
+    # The driver survives an error in a background task, as from an outdated replacement, but then does less work.
+    errors = logging.handlers.BufferingHandler(capacity=sys.maxsize)
+    errors.setLevel(logging.ERROR)
+    logging.getLogger("raylaunch").addHandler(errors)
     figures = {name: round(value, 3) for name, value in measure(chosen.nodes).items()}
+    if errors.buffer:
+        print(f"The figures are invalid. The driver has logged: {errors.format(errors.buffer[0])}", file=sys.stderr)
+        os._exit(1)
     print(json.dumps(figures) if chosen.json else "\n".join(f"{name:15} {value}" for name, value in figures.items()))
     sys.stdout.flush()
     os._exit(0)  # the simulated run can't be stopped cleanly
