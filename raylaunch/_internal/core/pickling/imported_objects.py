@@ -33,6 +33,7 @@ from raylaunch._internal.core.pickling.module_objects import (
     differing_keys,
     fill,
     find_objects,
+    keys_holding,
     origin_of,
 )
 from raylaunch._internal.core.system.environ_reads import RankReads, watch_environ
@@ -164,8 +165,8 @@ class Unpickler(pickle.Unpickler):
         self._reads = RankReads()
         #: The modules during whose import the project's code has read a variable such as RANK.
         self._rank_readers: set[str] = set()
-        #: The objects of those modules that keep this rank's values, while the call uses copies.
-        self._separate_addresses: set[Address] = set()
+        #: The ids of the originals that keep this rank's values, while the call uses copies.
+        self._separate_ids: set[int] = set()
         self._filled_lists: list[list[Any]] = []
 
     def load(self) -> Any:
@@ -203,9 +204,9 @@ class Unpickler(pickle.Unpickler):
             return self._originals[address]
 
         original = self._originals.get(address)
-        if is_first and module in self._rank_readers and type(original) is type(copy):
+        if is_first and self._rank_readers and type(original) is type(copy):
             self._separate_if_different(address, copy)
-        if address in self._separate_addresses:
+        if id(original) in self._separate_ids:
             return copy
         value = original if type(original) is type(copy) else copy
         # The fallback's objects aren't in the header, and keep their values.
@@ -225,15 +226,19 @@ class Unpickler(pickle.Unpickler):
 
     def _separate_if_different(self, address: Address, copy: Any) -> None:
         """Leave a module's object unchanged if the driver's copy differs, because the copy may hold another rank."""
-        keys = differing_keys(self._originals[address], copy)
+        original = self._originals[address]
+        # An object's parts are loaded before the object. Filling it would replace a separate part with the copy.
+        keys = keys_holding(original, part_ids=self._separate_ids)
+        if address[0] in self._rank_readers:
+            keys += differing_keys(original, copy)
         if not keys or address not in self._header.variables:
             return
-        self._separate_addresses.add(address)
+        self._separate_ids.add(id(original))
         name = ".".join(map(str, address))
         warnings.warn(
-            f"the import of {address[0]} reads a variable such as RANK, and {name} differs from the driver's object in"
-            f" {keys[:_MAX_LISTED_KEYS]}. So the modules use this rank's object, but train_fn has a copy with the"
-            " driver's values. To use one object, import it only inside train_fn, and set its values there",
+            f"the import of {address[0]} depends on a variable such as RANK, and {name} differs from the driver's"
+            f" object in {keys[:_MAX_LISTED_KEYS]}. So the modules use this rank's object, but train_fn has a copy with"
+            " the driver's values. To use one object, import it only inside train_fn, and set its values there",
             stacklevel=1,
         )
 

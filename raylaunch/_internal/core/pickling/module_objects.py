@@ -14,7 +14,8 @@ import sys
 import sysconfig
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable
-from types import MemberDescriptorType, SimpleNamespace
+from pathlib import PosixPath
+from types import MemberDescriptorType, NoneType, SimpleNamespace
 from typing import Any
 
 Address = tuple[Any, ...]
@@ -80,18 +81,28 @@ def _class_attributes(value: Any, module: str) -> dict[str, Any]:
     return {name: attribute for name, attribute in vars(value).items() if not name.startswith("_")}
 
 
+def keys_holding(value: Any, part_ids: Collection[int]) -> list[Any]:
+    """Return the keys under which an object holds any of the parts with the given ids."""
+    return [key for key, part in _parts_of(value) if id(part) in part_ids]
+
+
 def differing_keys(original: Any, copy: Any) -> list[Any]:
-    """Return the keys of the numbers, strings and devices that differ between two objects, without their parts."""
+    """Return the keys of the simple values that differ between two objects. The objects' parts aren't searched."""
     original_values = _simple_values(original)
     copied_values = _simple_values(copy)
     return [key for key in original_values | copied_values if original_values.get(key) != copied_values.get(key)]
 
 
 def _simple_values(value: Any) -> dict[Any, str]:
-    """Return an object's numbers, strings and devices by key. They are given as text, so that NaN equals NaN."""
+    """Return an object's simple values by key. They are given as text, so that NaN equals NaN."""
+    return {key: repr(part) for key, part in _parts_of(value) if _is_simple(part)}
+
+
+def _is_simple(value: Any) -> bool:
+    if issubclass(type(value), tuple):
+        return all(map(_is_simple, tuple.__iter__(value)))
     torch = sys.modules.get("torch")
-    simple_types = (bool, int, float, str, *([torch.device] if torch else []))
-    return {key: repr(part) for key, part in _parts_of(value) if type(part) in simple_types}
+    return type(value) in (NoneType, bool, int, float, str, PosixPath, *([torch.device] if torch else []))
 
 
 def fill(original: Any, copy: Any) -> None:

@@ -96,9 +96,13 @@ def counted(function):
     return wrapper
 """,
     "shards.py": """
-import os, types
-cfg = types.SimpleNamespace(rate=1, rank=int(os.environ.get("RANK", 0)))
+import os, pathlib, types
+RANK = int(os.environ.get("RANK", 0))
+cfg = types.SimpleNamespace(rate=1, rank=RANK)
 settings = {"width": 4}
+nested = types.SimpleNamespace(data={"shard": {"index": RANK}})
+holder = [cfg]
+others = [{"shard": (RANK, 4)}, {"log": pathlib.Path(f"{RANK}.log")}, {"group": [RANK] if RANK else None}]
 """,
     "presets.py": """
 class Presets:
@@ -419,6 +423,14 @@ def case_a_module_keeps_the_rank_that_it_has_read():
 
     shards.cfg.rate = 2
     assert in_rank(train, shards.cfg, shards.settings) == (2, 3, True)
+
+
+def case_a_module_keeps_the_rank_in_a_part_of_its_object():
+    def train(*_):
+        return shards.nested.data, shards.holder[0].rank, shards.others
+
+    others = [{"shard": (3, 4)}, {"log": Path("3.log")}, {"group": [3]}]
+    assert in_rank(train, shards.nested, shards.holder, shards.others) == ({"shard": {"index": 3}}, 3, others)
 
 
 def case_choosing_a_preset_leaves_the_default_preset_alone():
