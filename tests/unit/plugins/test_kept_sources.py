@@ -175,8 +175,8 @@ def test_another_nodes_text_replaces_only_a_file_that_has_changed_during_the_run
     assert store.keep(str(module)) == (b"of another node" if is_edited_during_run else b"of this node")
 
 
-def test_a_rank_goes_on_only_after_one_message_has_named_all_edits(tmp_path):
-    """The rank's end may finish the run, and the driver would miss a later message. The files take a while to read."""
+def test_the_ranks_go_on_only_after_one_message_has_named_all_edits(tmp_path):
+    """A rank's end may finish the run, and the driver would miss a later message. The files take a while to read."""
     texts = {str(tmp_path / f"module_{number}.py"): b"old" for number in range(2000)}
     for path, text in texts.items():
         Path(path).write_bytes(text)
@@ -196,8 +196,10 @@ def test_a_rank_goes_on_only_after_one_message_has_named_all_edits(tmp_path):
 
     async def serve():
         await requests.serve()
-        return await asyncio.to_thread(rank)
+        return await asyncio.gather(asyncio.to_thread(rank), asyncio.to_thread(rank))
 
-    (message,) = asyncio.run(serve())
+    seen_messages = asyncio.run(serve())
     requests._listener.close()
+    (message,) = messages
+    assert seen_messages == [[message], [message]]
     assert [path for path in texts if path in message.text] == [edited, deleted]

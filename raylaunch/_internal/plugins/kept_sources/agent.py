@@ -20,6 +20,7 @@ def hooks(agent: AgentServices) -> AgentHooks:
     store = SourceStore(agent.config.directory)
     known_paths: set[str] = set()
     edited_paths: set[str] = set()
+    comparison_lock = asyncio.Lock()
 
     def receive(command: ReceiveSources) -> None:
         store.set_times(started_at=command.started_at, first_generation_at=command.first_generation_at)
@@ -34,7 +35,9 @@ def hooks(agent: AgentServices) -> AgentHooks:
         return True
 
     async def notice_edit(path: str) -> bool:
-        if path not in edited_paths:
+        async with comparison_lock:  # The other ranks wait for the message too.
+            if path in edited_paths:
+                return True
             edited_paths.add(path)
             comparison: Future[list[str]] = Future()
             arguments = (sorted(known_paths), comparison)
