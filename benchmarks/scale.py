@@ -27,6 +27,7 @@ import psutil
 import ray
 
 from raylaunch._internal.core.driver import executor, nodes, placement
+from raylaunch._internal.core.driver.console_logging import show_messages
 from raylaunch._internal.core.driver.loop import DriverLoop
 from raylaunch._internal.core.driver.runner import execute_run, find_stop_limits
 from raylaunch._internal.core.node.driver_link import DriverLink
@@ -357,6 +358,7 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=1000)
     parser.add_argument("--json", action="store_true", help="as one JSON object")
     chosen = parser.parse_args()
+    show_messages()  # The driver wouldn't show its messages after the next handler has been added.
     # The driver survives an error in a background task, as from an outdated replacement, but then does less work.
     errors = logging.handlers.BufferingHandler(capacity=sys.maxsize)
     errors.setLevel(logging.ERROR)
