@@ -177,8 +177,9 @@ def test_cited_design_records_exist() -> None:
 
 def test_the_architecture_names_existing_files() -> None:
     text = text_of(ROOT / "ARCHITECTURE.md")
-    named = {name.rpartition("/")[2] for name in re.findall(r"`([\w/]+\.py)`", text)} - {"script.py"}
-    assert named <= {path.name for path in (ROOT / "raylaunch").rglob("*.py")}
+    paths = [path.as_posix() for path in (ROOT / "raylaunch").rglob("*.py")]
+    names = re.findall(r"`([\w/]+\.py)`", text)
+    assert [name for name in names if not any(path.endswith(f"/{name}") for path in paths)] == []
 
 
 def test_frameworks_are_shown_as_the_tests_run_them() -> None:
