@@ -23,11 +23,12 @@ from raylaunch._internal.options.run_options import RUN_ID
 from raylaunch._internal.text import printable
 from raylaunch.errors import ConfigError
 
+_RUN_HELP = "the id of the run or of its Ray job"
 #: The argument of commands that read a journal.
 _JOURNAL_ARGUMENT: dict[str, Any] = {
     "metavar": "RUN|JOURNAL",
     "nargs": "?",
-    "help": "the run's id, or the path of its journal; default: the only active run, or the one that ended last",
+    "help": f"{_RUN_HELP}, or the path of a journal; default: the only active run, or the one that ended last",
 }
 
 
@@ -78,7 +79,7 @@ def _add_status(commands: Any) -> None:
         "even after a run has ended. Without RAY_ADDRESS it shows all clusters on this machine, even those that have "
         "ended. Exit code: 0, or 2 if there is no such run.",
     )
-    status.add_argument("run", metavar="RUN", nargs="?", help="the run's id")
+    status.add_argument("run", metavar="RUN", nargs="?", help=_RUN_HELP)
     status.add_argument("--json", action="store_true", help="print JSON: one object with RUN, otherwise a list")
     status.set_defaults(handler=_status)
 
@@ -111,7 +112,7 @@ def _add_stop(commands: Any) -> None:
         description="Stops a run, and waits for its end. Its ranks can save a checkpoint, even if you repeat the "
         "command. Works on every node of the cluster. Exit code: 0, or 2 if there is no such run.",
     )
-    stop.add_argument("run", metavar="RUN", nargs="?", help="the run's id; optional if yours is the only run")
+    stop.add_argument("run", metavar="RUN", nargs="?", help=f"{_RUN_HELP}; optional if yours is the only run")
     stop.add_argument("--now", action="store_true", help="stop the run immediately, without a checkpoint")
     stop.set_defaults(handler=_stop)
 
@@ -133,7 +134,7 @@ def _add_logs(commands: Any) -> None:
         "output.",
     )
     logs.add_argument(
-        "run", metavar="RUN", nargs="?", help="the run's id; default: the only active run, or the one that ended last"
+        "run", metavar="RUN", nargs="?", help=f"{_RUN_HELP}; default: the only active run, or the one that ended last"
     )
     logs.add_argument("--rank", metavar="RANKS", help="ranks and ranges of ranks, such as 3,8-15")
     logs.add_argument("--generation", metavar="N", type=int, help="the generation's number; default: the newest")
@@ -170,7 +171,7 @@ def _add_stacks(commands: Any) -> None:
         description="Prints the Python stacks of a run's ranks. Ranks with the same stack are shown together. Works on "
         "every node of the cluster, even during a hang. Exit code: 0, or 2 if there is no such run.",
     )
-    stacks.add_argument("run", metavar="RUN", nargs="?", help="the run's id; optional if there is only one run")
+    stacks.add_argument("run", metavar="RUN", nargs="?", help=f"{_RUN_HELP}; optional if there is only one run")
     stacks.add_argument("--json", action="store_true", help="print one JSON object")
     stacks.set_defaults(handler=_stacks)
 
@@ -191,7 +192,7 @@ def _add_profile(commands: Any) -> None:
         "the cluster. On GPUs, the command is experimental: it has never run on a real GPU, and NVIDIA's CUPTI can "
         "leave the training slower until its next restart. Exit code: 0, or 2 if the run can't be traced.",
     )
-    profile.add_argument("run", metavar="RUN", nargs="?", help="the run's id; optional if there is only one run")
+    profile.add_argument("run", metavar="RUN", nargs="?", help=f"{_RUN_HELP}; optional if there is only one run")
     profile.add_argument("--steps", type=int, default=10, metavar="N", help="how many steps to trace; default: 10")
     profile.add_argument("--json", action="store_true", help="print one JSON object, which has all ranks")
     profile.set_defaults(handler=_profile)
