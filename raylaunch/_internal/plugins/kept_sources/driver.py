@@ -19,7 +19,7 @@ from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources, So
 def configure(config: WorkerConfig, options: Options) -> WorkerConfig:
     if options.apply_edits:
         return config
-    # The ranks of a function must get the modules that the driver has, even if the run first waits for its nodes.
+    # The driver's modules are read now, because the run may wait for its nodes before any rank imports them.
     sources = ReceiveSources(started_at=time.time(), texts=_imported_sources() if config.calls_function else {})
     return replace(config, plugin_settings={**config.plugin_settings, "kept_sources": sources})
 
