@@ -174,6 +174,8 @@ class LoaderPosition(_Record):
     initial_data: tuple[int, str | None] | None = None
     #: All positions of an epoch share this object, which is updated before each save.
     trained_rows: TrainedRows = field(default_factory=TrainedRows, compare=False)
+    #: Whether a shard's last batch was short, so that the epoch has no further batch.
+    is_after_short_batch: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -105,7 +105,11 @@ class ShardSource:
     def take_batch(self) -> Any:
         ids, batch = self._ready.popleft()
         self._step_ids.append(ids)
-        self.position = replace(self.position, items=self.position.items + self.order.global_batch_size)
+        self.position = replace(
+            self.position,
+            items=self.position.items + self.order.global_batch_size,
+            is_after_short_batch=len(ids) < self._batch_size,
+        )
         return batch
 
     def take_endless_batch(self) -> Any:
@@ -131,7 +135,9 @@ class ShardSource:
         self.store_ids()
         self._step_ids = []
         self._trained_ids = BitMap64()
-        self.position = replace(self.position, epoch=epoch, items=0, trained_rows=TrainedRows())
+        self.position = replace(
+            self.position, epoch=epoch, items=0, trained_rows=TrainedRows(), is_after_short_batch=False
+        )
 
     def close(self) -> None:
         """Stop reading the current epoch."""
@@ -149,6 +155,8 @@ class ShardSource:
         if len(self._new_ids) >= MERGE_BATCHES:
             self._merge()
         if self._batches is None:
+            if self.position.is_after_short_batch:
+                return False  # Fewer ranks would make one more step of the rows that the even split has dropped.
             self._batches = self._read_remainder() if self.position.items else self._read(self._shard.iterator)
         try:
             self._ready.extend(itertools.islice(self._batches, count))

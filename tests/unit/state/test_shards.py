@@ -71,6 +71,22 @@ def test_an_epoch_has_no_more_steps_than_the_guide_says(world_size, drop_last):
             assert len(batches[0]["id"]) * world_size < batch_size + world_size
 
 
+def test_a_resume_after_the_last_batch_adds_no_step_for_the_dropped_rows():
+    """Three ranks train 246 of 248 rows, in the 21 steps of the guide's formula. One rank then continues."""
+    from pyroaring import BitMap64
+
+    peers = SimpleNamespace(rank=0, size=3)
+    source = new_source(ListShard(range(248), world_size=3), global_batch_size=12, peers=peers)
+    assert len([source.take_batch() for _ in source.batch_indices(0)]) == 21
+    position = source.finish_step()
+    position.trained_rows.ids = BitMap64(range(246)).serialize()
+
+    resumed_source = new_source(ListShard(range(248)), global_batch_size=12)
+    resumed_source.restore(position, is_new_run=False)
+    assert [resumed_source.take_batch() for _ in resumed_source.batch_indices(0)] == []
+    assert len([resumed_source.take_batch() for _ in resumed_source.batch_indices(1)]) == 21
+
+
 def resume_with(ids, **options):
     """Train the ids below 50 of 100, and return a source that continues this epoch with other ids."""
     source = new_source(ListShard(range(100)))
