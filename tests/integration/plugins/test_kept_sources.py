@@ -5,8 +5,12 @@ tests/unit/plugins/test_kept_sources.py has the kinds of program and of edit.
 
 from __future__ import annotations
 
+import importlib
+import signal
+
 import pytest
 
+import raylaunch
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from tests.helpers.harness import eventually
 
@@ -61,3 +65,29 @@ def test_a_new_node_runs_the_first_version(
 
     assert (tmp_path / "result-2-0").read_text() == ("20" if apply_edits else "1")
     assert caplog.text.count(str(module)) == (0 if apply_edits else 1)
+
+
+@pytest.mark.nightly
+def test_the_drivers_modules_are_kept_through_a_wait_and_growth(changing_nodes, start, tmp_path, monkeypatch):
+    module = tmp_path / "drivers_objective.py"
+    module.write_text("def target():\n    return 1\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    target = importlib.import_module(module.stem).target
+
+    def train():
+        if raylaunch.get_context().world_size == 1:
+            (tmp_path / f"small-{target()}").touch()
+            signal.pause()
+        return target()
+
+    options = {"env": {"PYTHONPATH": str(tmp_path)}, "resources_per_worker": {"edits": 1}, "spares": 0}
+    run = start(train, num_workers=(1, 2), **options)
+    run.wait_for_event("RunRequested")
+    module.write_text("def target():\n    return 20\n")
+    changing_nodes.add_node(resources={"edits": 1})
+    eventually(lambda: list(tmp_path.glob("small-*")), "the first generation's result")
+
+    module.write_text("def target(")
+    changing_nodes.add_node(resources={"edits": 1})
+    assert list(run.result()) == [1, 1]
+    assert (tmp_path / "small-1").exists()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import re
 import signal
 import time
 from pathlib import Path
@@ -30,8 +31,11 @@ class Samples(torch.utils.data.IterableDataset):
 
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
-for sample in torch.utils.data.DataLoader(Samples()):
-    model(sample).sum().backward()
+for step, sample in enumerate(torch.utils.data.DataLoader(Samples())):
+    while (folder / "evaluate").exists():
+        time.sleep(0.1)
+    with torch.profiler.record_function(f"step {step}"):
+        model(sample).sum().backward()
     optimizer.step()
     if dist.get_rank() == 0:
         (folder / "state.new").write_text("traced" if torch.autograd.profiler._is_profiler_enabled else "training")
@@ -81,8 +85,16 @@ def test_interrupted_profiles_leave_the_run_alone(two_nodes, start, program):
     for number in (signal.SIGINT, signal.SIGKILL):
         command = begin_profile()
         command.send_signal(number)
-        assert "Traceback" not in command.communicate()[1]
+        errors = command.communicate()[1]
+        assert "Traceback" not in errors
+        assert ("the run continues" in errors) == (number == signal.SIGINT)
         wait_for_state("training")
+
+    command = begin_profile()
+    Path("evaluate").touch()
+    assert "no step" in command.communicate()[1]
+    Path("evaluate").unlink()
+    wait_for_state("training")
 
     def assert_gives_up(command):
         assert "can't be traced" in command.communicate()[1]
@@ -126,10 +138,14 @@ def test_a_standalone_script_is_profiled_and_then_stopped_during_a_trace(request
     profile = CommandLine(None, tmp_path, [run_id], module=("raylaunch", "profile"))
     assert profile.exit_code() == 0, profile.stderr
     assert "for rank 1" in profile.stdout
+    traces = [gzip.decompress(path.read_bytes()) for path in tmp_path.glob("profile-*/rank-*.json.gz")]
+    steps, other_steps = (set(re.findall(rb'"step \d+"', trace)) for trace in traces)
+    assert steps == other_steps != set()
 
     wait_for_state("training")
     profile = CommandLine(None, tmp_path, [run_id, "--steps=100"], module=("raylaunch", "profile"))
     wait_for_state("traced")
     run.signal(signal.SIGTERM)
     assert profile.exit_code() == 2, profile.stderr
+    assert "can't be traced" in profile.stderr
     assert run.exit_code() == 128 + signal.SIGTERM
