@@ -89,12 +89,14 @@ def command_from_args(args: argparse.Namespace, environ: Mapping[str, str], cwd:
         )
     if "\0" in program or not program:
         raise ConfigError(f"{program!r} is not the name of a program")
+    # Coverage 7.18 reads these variables only when an interpreter starts, so it would silently omit a fork's lines.
+    measures_coverage = bool(environ.get("COVERAGE_PROCESS_START") or environ.get("COVERAGE_PROCESS_CONFIG"))
     return RankCommand(
         entry,
         program,
         script_args,
         cwd=cwd,
-        fresh_interpreter=args.no_preload,
+        fresh_interpreter=args.no_preload or measures_coverage,
         client_setup="raylaunch.integrations._resume_trainer:install" if args.resume_trainer else "",
         role=args.role,
         master_port=_master_port(args),

@@ -159,6 +159,11 @@ def test_the_program_is_found_in_the_line(line, command):
     assert planned(line).command == command
 
 
+@pytest.mark.parametrize("variable", ["COVERAGE_PROCESS_START", "COVERAGE_PROCESS_CONFIG"])
+def test_ranks_that_coverage_measures_start_new_interpreters(variable):
+    assert planned("train.py", **{variable: ".coveragerc"}).command.fresh_interpreter
+
+
 @pytest.mark.parametrize(
     ("line", "entry", "args"),
     [

@@ -21,7 +21,7 @@ from raylaunch._internal.workers.forks.terminals.driver import forward_terminal,
 def _fresh_interpreter_reason(options: Options, command: RankCommand) -> str | None:
     """Return the reason why each rank needs a new interpreter, or None if a plain fork will do."""
     if command.entry is not Entry.FUNCTION:
-        return "--no-preload is set" if command.fresh_interpreter else None
+        return "--no-preload is set, or coverage is measured" if command.fresh_interpreter else None
     if not options.preload:
         return "preload is empty"
     for runtime_env in (options.runtime_env or {}, ray.get_runtime_context().runtime_env):
