@@ -9,6 +9,7 @@ which is saved together with the weights. After a resume, the launcher omits the
 from __future__ import annotations
 
 import array
+import contextlib
 import itertools
 import math
 from collections import deque
@@ -173,7 +174,17 @@ class ShardSource:
         return has_enough
 
     def _read(self, iterator: Any) -> Generator[tuple[torch.Tensor, Any]]:
-        return batches_with_ids(iterator, shard=self._shard, batch_size=self._batch_size, options=self._options)
+        """Yield the ids and the rows of each batch. A short batch comes last, so all ranks get it in the same step."""
+        batches = batches_with_ids(iterator, shard=self._shard, batch_size=self._batch_size, options=self._options)
+        # If it prefetches, Ray Data 2.60 collates in several threads, so a short batch can overtake full batches.
+        short_batches = []
+        with contextlib.closing(batches):
+            for ids, batch in batches:
+                if len(ids) < self._batch_size:
+                    short_batches.append((ids, batch))
+                else:
+                    yield ids, batch
+        yield from short_batches
 
     def _read_remainder(self) -> Generator[tuple[torch.Tensor, Any]]:
         """Yield the batches of the untrained rows, and then verify that no other row was omitted."""

@@ -87,6 +87,28 @@ def test_a_resume_after_the_last_batch_adds_no_step_for_the_dropped_rows():
     assert len([resumed_source.take_batch() for _ in resumed_source.batch_indices(1)]) == 21
 
 
+class OvertakingShard(ListShard):
+    """A shard whose short batch is collated sooner than two full batches, as with `prefetch_batches=3`."""
+
+    def iter_torch_batches(self, **options):
+        batches = list(super().iter_torch_batches(**options))
+        batches.insert(-2, batches.pop())
+        return iter(batches)
+
+
+@pytest.mark.parametrize("saved_step", range(1, 7))
+def test_a_resume_loses_no_row_if_the_short_batch_overtakes_others(saved_step):
+    source = new_source(OvertakingShard(range(53)))
+    batches = [source.take_endless_batch() for _ in range(saved_step)]
+    position = source.finish_step()
+    source.store_ids()
+
+    resumed_source = new_source(OvertakingShard(range(53)))
+    resumed_source.restore(position, is_new_run=False)
+    batches += [resumed_source.take_batch() for _ in resumed_source.batch_indices(0)]
+    assert sorted(torch.cat([batch["id"] for batch in batches]).tolist()) == list(range(53))
+
+
 def resume_with(ids, **options):
     """Train the ids below 50 of 100, and return a source that continues this epoch with other ids."""
     source = new_source(ListShard(range(100)))
