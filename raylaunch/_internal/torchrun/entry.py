@@ -89,18 +89,21 @@ def command_from_args(args: argparse.Namespace, environ: Mapping[str, str], cwd:
         )
     if "\0" in program or not program:
         raise ConfigError(f"{program!r} is not the name of a program")
-    # Coverage 7.18 reads these variables only when an interpreter starts, so it would silently omit a fork's lines.
-    measures_coverage = bool(environ.get("COVERAGE_PROCESS_START") or environ.get("COVERAGE_PROCESS_CONFIG"))
     return RankCommand(
         entry,
         program,
         script_args,
         cwd=cwd,
-        fresh_interpreter=args.no_preload or measures_coverage,
+        fresh_interpreter=args.no_preload or _measures_coverage(environ),
         client_setup="raylaunch.integrations._resume_trainer:install" if args.resume_trainer else "",
         role=args.role,
         master_port=_master_port(args),
     )
+
+
+def _measures_coverage(environ: Mapping[str, str]) -> bool:
+    # Coverage 7.18 reads these variables only when an interpreter starts, so it would silently omit a fork's lines.
+    return bool(environ.get("COVERAGE_PROCESS_START") or environ.get("COVERAGE_PROCESS_CONFIG"))
 
 
 def _refuse_other_command(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> None:
@@ -166,10 +169,11 @@ def command_from_entrypoint(entrypoint: Entrypoint, args: Sequence[Any]) -> Rank
     # The entrypoint is the current Python interpreter. Extract the script or module from its arguments, so that the
     # ranks can be forked from a process that has already imported torch.
     python_args = string_args[1:] if string_args[:1] == ("-u",) else string_args
+    fresh_interpreter = _measures_coverage(os.environ)
     if python_args[:1] == ("-m",) and len(python_args) > 1:
-        return RankCommand(Entry.MODULE, python_args[1], python_args[2:])
+        return RankCommand(Entry.MODULE, python_args[1], python_args[2:], fresh_interpreter=fresh_interpreter)
     if python_args and not python_args[0].startswith("-"):
-        return RankCommand(Entry.SCRIPT, python_args[0], python_args[1:])
+        return RankCommand(Entry.SCRIPT, python_args[0], python_args[1:], fresh_interpreter=fresh_interpreter)
     return RankCommand(Entry.PROGRAM, entrypoint, string_args)
 
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import re
 import signal
+import sys
 
 import pytest
 
 from raylaunch._internal.core.driver import connection
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand, Streams
+from raylaunch._internal.torchrun.entry import command_from_entrypoint
 from raylaunch._internal.torchrun.options import WITHOUT_EFFECT
 from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import Plan, Size, plan, size_for
@@ -160,8 +162,12 @@ def test_the_program_is_found_in_the_line(line, command):
 
 
 @pytest.mark.parametrize("variable", ["COVERAGE_PROCESS_START", "COVERAGE_PROCESS_CONFIG"])
-def test_ranks_that_coverage_measures_start_new_interpreters(variable):
+def test_ranks_that_coverage_measures_start_new_interpreters(variable, monkeypatch):
     assert planned("train.py", **{variable: ".coveragerc"}).command.fresh_interpreter
+
+    monkeypatch.setenv(variable, ".coveragerc")
+    assert command_from_entrypoint(sys.executable, ["train.py"]).fresh_interpreter
+    assert command_from_entrypoint(sys.executable, ["-m", "train"]).fresh_interpreter
 
 
 @pytest.mark.parametrize(
