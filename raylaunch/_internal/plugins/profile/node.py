@@ -70,8 +70,10 @@ class _RankLink:
 
     def request(self, *, first_step: int, steps: int) -> None:
         """Offer the rank a socket, unless another command is tracing the rank."""
+        # The exit record can't be the lock, because a process that has that file open is killed with the worker.
+        lock_file = self.cleanup.enter_context(control_page_path(self._exit_record).open("rb"))
         try:
-            fcntl.flock(self.cleanup.enter_context(self._exit_record.open("rb")), fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             self._progress.reply = Reply(error="another `raylaunch profile` is active. Try again when it has finished")
             return

@@ -11,6 +11,7 @@ import os
 import random
 import resource
 import signal
+import subprocess
 import sys
 import threading
 import traceback
@@ -20,6 +21,7 @@ import torch
 from torch._dynamo.utils import counters
 from torch.profiler import profile, record_function, schedule
 
+from raylaunch._internal.core.node.processes import find_descendants
 from raylaunch._internal.core.protocol.exit_record import ExitRecord
 from raylaunch._internal.core.rank.rank_setup import publish_progress
 from raylaunch._internal.core.system.linux import own_process
@@ -169,6 +171,24 @@ def case_a_second_command_is_refused():
     with request() as first, request() as second:
         assert "another" in second.poll()[0].reply.error
         assert train_until_result(first).times
+
+
+def case_the_command_is_not_among_the_processes_that_die_with_the_rank():
+    program = f"""
+from raylaunch._internal.core.protocol.commands import Process
+from raylaunch._internal.plugins.profile.node import NodeProfiler
+node = NodeProfiler({{0: {own_process()!r}}})
+node.request({{0: 0}}, {STEPS})
+input(node.poll()[0].reply.error + "\\n")
+node.close()
+"""
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as command:
+        error = command.stdout.readline().strip()
+        descendants = find_descendants("token", sys.argv[1])
+        command.communicate(b"\n")
+    assert not error
+    assert command.returncode == 0
+    assert command.pid not in [process.pid for process, _ in descendants]
 
 
 def case_a_full_disk_costs_only_the_trace():
