@@ -13,6 +13,7 @@ These packages build on the following modules:
     options/       defines and validates the options of a run
     failures/      says what a worker's failure means
     private_apis/  wraps the private calls of Ray, torch and pytest
+    own_code.py    tells the user's own code from libraries
     text.py        formats counts, durations and ids for messages
 
 ARCHITECTURE.md suggests an order in which to read the files.

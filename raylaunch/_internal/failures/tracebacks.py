@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import re
 
+from raylaunch._internal.own_code import PYTHON, is_own_code, library_of
+
 #: The traceback of an `Ending` is truncated to this number of characters.
 TRACEBACK_LIMIT = 20_000
 
@@ -16,13 +18,10 @@ _FRAME = re.compile(
     r'^(?P<prefix>.*?)  (?P<place>File "(?P<path>.+)", line \d+(, in .+)?)$(\n(?P=prefix)    (?P<source>.+))?',
     re.MULTILINE,
 )
-#: The paths of Python, torch, Ray and raylaunch, and of the code that torch generates.
-_RUNTIME_PATH = re.compile(
-    r"/lib(64)?/python3[^/]*/(?!\w+-packages/)|-packages/(torch|ray|raylaunch)/|/torchinductor_|^<frozen |^<eval_with_"
-    f"|^{re.escape(__file__.rpartition('_internal')[0])}"
-)
-#: The paths of installed packages, and of code without a file. Such code is usually a library, but may be the program.
-_LIBRARY_PATH = re.compile(r"/(site|dist)-packages/|^<(?!ipython-)")
+#: The paths of the code that torch generates.
+_GENERATED_BY_TORCH = re.compile(r"/torchinductor_|^<eval_with_")
+#: These libraries are never the program, whereas another installed package or code without a file may be.
+_RUNTIME = (PYTHON, "torch", "ray", "raylaunch")
 
 
 def failing_frame(traceback: str) -> list[str]:
@@ -30,7 +29,8 @@ def failing_frame(traceback: str) -> list[str]:
     frames = list(_FRAME.finditer(traceback))
     if not frames:
         return []
-    for foreign_path in (_RUNTIME_PATH, _LIBRARY_PATH):
-        frames = [frame for frame in frames if not foreign_path.search(frame["path"])] or frames
+    frames = [frame for frame in frames if not _GENERATED_BY_TORCH.search(frame["path"])] or frames
+    frames = [frame for frame in frames if library_of(frame["path"]) not in _RUNTIME] or frames
+    frames = [frame for frame in frames if is_own_code(frame["path"])] or frames
     place, source = frames[-1].group("place", "source")
     return [f"  {place}", f"    {source}"] if source else [f"  {place}"]

@@ -6,6 +6,7 @@ tests/unit/plugins/test_kept_sources.py has the kinds of program and of edit.
 from __future__ import annotations
 
 import importlib
+import shutil
 import signal
 
 import pytest
@@ -65,6 +66,38 @@ def test_a_new_node_runs_the_first_version(
 
     assert (tmp_path / "result-2-0").read_text() == ("20" if apply_edits else "1")
     assert caplog.text.count(str(module)) == (0 if apply_edits else 1)
+
+
+def test_the_error_of_a_run_names_an_edit(one_node, start, tmp_path):
+    """The program stands for a user who renames a key in both the code and its configuration."""
+    module = tmp_path / "reader.py"
+    module.write_text("KEY = 'lr'")
+
+    def train():
+        key = importlib.import_module("reader").KEY
+        module.write_text("KEY = 'rate'")
+        raise KeyError(key)
+
+    with pytest.raises(raylaunch.RunFailedError) as raised:
+        start(train, env={"PYTHONPATH": str(tmp_path)}, max_restarts=1).result()
+    assert str(module) in raised.value.message
+    assert "apply_edits" in raised.value.message
+
+
+@pytest.mark.nightly
+def test_an_upload_wins_over_the_drivers_files_that_a_node_lacks(changing_nodes, start, tmp_path, monkeypatch):
+    package = tmp_path / "uploaded_package"
+    package.mkdir()
+    (package / "labels.txt").write_text("cat dog")
+    (package / "__init__.py").write_text("def labels():\n    return open(f'{__path__[0]}/labels.txt').read()")
+    monkeypatch.syspath_prepend(tmp_path)
+    labels = importlib.import_module(package.name).labels
+    upload = shutil.copytree(tmp_path, f"{tmp_path}-upload")
+    run = start(labels, runtime_env={"working_dir": upload}, resources_per_worker={"edits": 1}, spares=0)
+    run.wait_for_event("RunRequested")
+    shutil.rmtree(package)  # All nodes of this cluster share one disk.
+    changing_nodes.add_node(resources={"edits": 1})
+    assert list(run.result()) == ["cat dog"]
 
 
 @pytest.mark.nightly

@@ -12,7 +12,7 @@ import pytest
 
 from raylaunch._internal.core.node.rank_requests import RequestServer
 from raylaunch._internal.core.protocol.source_store import SourceStore
-from raylaunch._internal.plugins.kept_sources import agent
+from raylaunch._internal.plugins.kept_sources import agent, driver
 from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources
 from tests.helpers.specs import make_spec
 
@@ -53,7 +53,7 @@ def kept_project(project):
         made.agent.close()  # This socket never replies, and a rank waits for the reply when it reports an edit.
         store = SourceStore(made.config.directory)
         store.directory.mkdir()
-        store.set_times(started_at=time.time(), first_generation_at=time.time())
+        store.set_times(unedited_at=time.time(), first_generation_at=time.time())
         return made
 
     return make
@@ -90,6 +90,80 @@ def test_another_program_sees_the_edit_although_the_run_has_imported_the_module_
     made.fork(0, 1)
     assert made.fork(0, 2, lambda: edit_all_files(made.folder))[0] == "old module\n"
     assert made.python(0, 1) == "edited module\n"
+
+
+@pytest.mark.parametrize("file", ["app", "train"])
+@pytest.mark.parametrize(
+    ("library", "decorator"),
+    [("joblib", "joblib.Memory('cache', verbose=0).cache"), ("numba", "numba.njit(cache=True)")],
+    ids=["joblib", "numba"],
+)
+def test_a_disk_cache_gives_the_next_program_the_edited_result(kept_project, library, decorator, file):
+    pytest.importorskip(library)
+    text = f"import {library}\n@{decorator}\ndef value():\n    return 'old'\nprint(value())"
+    made = kept_project({"train": "import app", file: text})
+    made.fork(0, 1)
+    path = made.folder / f"{file}.py"
+    assert made.fork(0, 2, lambda: path.write_text(text.replace("old", "edited")))[0] == "old\n"
+    assert made.python(0, 1) == "edited\n"
+
+
+def test_edited_code_still_finds_the_files_around_it(kept_project):
+    """Hydra searches beside a function's code, and python-dotenv also in the directories above."""
+    text = """
+        import inspect, pathlib, dotenv
+        def main():
+            folder = pathlib.Path(inspect.getfile(main)).parent.resolve()
+            print("old", (folder / "conf/lr.yaml").read_text(), dotenv.dotenv_values()["KEY"])
+        main()
+        print(inspect.getfile(inspect.currentframe()) == __file__)
+    """
+    made = kept_project({"train": text})
+    (made.folder / "conf").mkdir()
+    (made.folder / "conf/lr.yaml").write_text("0.1")
+    (made.folder.parent / ".env").write_text("KEY=above")
+    assert made.fork(0, 1)[0] == "old 0.1 above\nTrue\n"
+    assert made.fork(0, 2, lambda: edit_all_files(made.folder))[0] == "old 0.1 above\nTrue\n"
+
+
+def test_the_lines_of_a_module_are_read_on_demand_and_from_the_copy(kept_project):
+    train = """
+        import inspect, linecache, pathlib
+        import app
+        print(app.__file__ in linecache.cache)
+        pathlib.Path(app.__file__).write_text("")
+        print("old module" in inspect.getsource(app.value))
+    """
+    assert kept_project({"train": train, "app": MODULE}).fork(0, 1)[0] == "False\nTrue\n"
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_module_that_only_another_machine_has_had_is_found_only_after_a_deletion(kept_project, is_deleted):
+    train = """
+        from importlib.util import find_spec
+        print([find_spec(name) is not None for name in ("app", "app_package", "app_namespace")])
+        print("site-packages" in find_spec("pytest").origin)
+    """
+    made = kept_project({"train": train})
+    store = SourceStore(made.config.directory)
+    store.set_times(unedited_at=made.folder.stat().st_ctime + (-1 if is_deleted else 1))
+    for name in ("app.py", "app_package/__init__.py", "app_namespace/net.py", "pytest.py"):
+        store.receive(str(made.folder / name), b"")
+    assert made.fork(0, 1)[0] == f"{[is_deleted] * 3}\nTrue\n"
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_the_files_of_a_node_that_boots_during_the_run_count_as_edits_only_if_the_driver_sees_one(tmp_path, is_edited):
+    module = tmp_path / "local_settings.py"
+    module.write_text("edited" if is_edited else "old")
+    settings = {"kept_sources": ReceiveSources(texts={str(module): b"old"}, unedited_at=0.0)}
+    commands = {}
+    workers = SimpleNamespace(reply=commands.__setitem__)
+    hooks = driver.hooks(SimpleNamespace(config=SimpleNamespace(plugin_settings=settings), workers=workers))
+    booted_at = time.time()
+    hooks.before_generation([1], ["new node"])
+    assert (booted_at > commands["new node"].unedited_at) == is_edited
+    assert (str(module) in hooks.explain_failure()) == is_edited
 
 
 def test_a_traceback_shows_the_kept_lines(kept_project):
@@ -170,7 +244,7 @@ def test_another_nodes_text_replaces_only_a_file_that_has_changed_during_the_run
     module.write_text("of this node")
     store = SourceStore(str(tmp_path))
     store.directory.mkdir()
-    store.set_times(started_at=module.stat().st_ctime + (-1 if is_edited_during_run else 1))
+    store.set_times(unedited_at=module.stat().st_ctime + (-1 if is_edited_during_run else 1))
     store.receive(str(module), b"of another node")
     assert store.keep(str(module)) == (b"of another node" if is_edited_during_run else b"of this node")
 
@@ -186,7 +260,7 @@ def test_the_ranks_go_on_only_after_one_message_has_named_all_edits(tmp_path):
 
     messages = []
     config = SimpleNamespace(spec=make_spec(), directory=str(tmp_path))
-    settings = ReceiveSources(texts=texts, started_at=0.0)
+    settings = ReceiveSources(texts=texts, unedited_at=0.0)
     hooks = agent.hooks(SimpleNamespace(config=config, emit=messages.append, take_settings=lambda _: settings))
     requests = RequestServer(None, config, None, heartbeat=None, plugin_handlers=hooks.requests)
 
@@ -202,4 +276,4 @@ def test_the_ranks_go_on_only_after_one_message_has_named_all_edits(tmp_path):
     requests._listener.close()
     (message,) = messages
     assert seen_messages == [[message], [message]]
-    assert [path for path in texts if path in message.text] == [edited, deleted]
+    assert message.paths == [edited, deleted]

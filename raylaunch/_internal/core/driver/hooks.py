@@ -88,6 +88,8 @@ class RunHooks:
     before_result: Callable[[], None] | None = None
     #: Returns the result of a successful run, with the plugin's own fields filled in.
     complete_result: Callable[[RunResult], RunResult] = lambda result: result
+    #: Returns a line for the error of a run in which a worker has failed, or an empty string.
+    explain_failure: Callable[[], str] = str
     #: Releases the plugin's resources in the cluster. Awaited after the agents have exited, if Ray is still connected.
     release: Callable[[], Coroutine[Any, Any, None]] | None = None
     #: Always called last, when the loop has stopped, before the console writes its last lines.

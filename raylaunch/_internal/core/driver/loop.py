@@ -264,10 +264,10 @@ class DriverLoop:
                 result = hooks.complete_result(result)
             self._future.set_result(result)
         else:
+            notes = [hooks.explain_failure() for hooks in self.hooks] if finish.root_cause is not None else []
+            details = "\n".join(filter(None, [self._shortage, *notes]))
             # Unpickling the exception runs the user's code, which may block.
-            error = await asyncio.to_thread(
-                build_error, finish, exception, self._shortage, run_id=run_id, journal=journal
-            )
+            error = await asyncio.to_thread(build_error, finish, exception, details, run_id=run_id, journal=journal)
             self._future.set_exception(error)
 
     def _explain_early_exit(self) -> BaseException:

@@ -32,19 +32,19 @@ def build_result(finish: Finish, values: Sequence[Any], *, run_id: str, journal:
 
 
 def build_error(
-    finish: Finish, exception: bytes | None, shortage: str | None, *, run_id: str, journal: str
+    finish: Finish, exception: bytes | None, details: str | None, *, run_id: str, journal: str
 ) -> RunFailedError | RunStoppedError:
     """Return the error of a run that has failed or was stopped.
 
-    `exception` is the pickled root cause, if it is available. `shortage` describes the missing resources, if the run
-    couldn't be placed.
+    `exception` is the pickled root cause, if it is available. `details` follows the reason of a failure, and describes
+    the missing resources, for example.
     """
     if finish.outcome is Outcome.STOPPED:
         stop_class = RunPausedError if finish.is_paused else RunStoppedError
         return stop_class(finish.reason, run_id=run_id, journal=journal)
 
     failures = {failure.rank: failure for failure in finish.failures if failure.rank is not None}
-    message = f"{finish.reason}\n{shortage}" if shortage else finish.reason
+    message = f"{finish.reason}\n{details}" if details else finish.reason
     error_class = PlacementTimeout if finish.outcome is Outcome.NO_ROOM else RunFailedError
     error = error_class(message, finish.root_cause, failures, run_id, journal, restarts=finish.restarts)
     _wrap_excepthook()

@@ -7,16 +7,15 @@ print their reason to stderr, and then abort the process.
 from __future__ import annotations
 
 import re
-import sysconfig
 import traceback
 from dataclasses import replace
-from pathlib import Path
 
 from raylaunch._internal.core.protocol.exit_record import crash_stack
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.classification import watchdog_ending
 from raylaunch._internal.failures.signals import SIGABRT
+from raylaunch._internal.own_code import is_own_code
 from raylaunch.errors import Ending
 
 #: The size of the tail of stderr that is searched. It is large because stack dumps follow the reason.
@@ -28,8 +27,6 @@ _GLOO_MISMATCH = re.compile(r"what\(\): .*(op\.preamble\.length <= op\.nbytes[^/
 _FRAME = re.compile(r'File "(.*)", line (\d+) in (.*)')
 #: The files that call the user's function or script. All frames further out belong to raylaunch or Ray.
 _CALLERS = ("/workers/function_rank.py", "/workers/forks/rank_fork.py")
-#: A path that contains one of these parts belongs to a library.
-_LIBRARY_PATHS = ("/site-packages/", "/dist-packages/", sysconfig.get_path("stdlib"), f"{Path(__file__).parents[3]}/")
 
 
 def explain_abort(ending: Ending, stderr_path: str, crash_dump: str) -> Ending | None:
@@ -47,7 +44,7 @@ def explain_abort(ending: Ending, stderr_path: str, crash_dump: str) -> Ending |
 
     # A program may have directed faulthandler to stderr, as torch's `@record` does.
     frames = _program_frames(crash_stack(crash_dump or stderr))
-    own_frames = [frame for frame in frames if not any(part in frame.filename for part in _LIBRARY_PATHS)]
+    own_frames = [frame for frame in frames if is_own_code(frame.filename)]
     location = f", and this rank was at {own_frames[-1].filename}:{own_frames[-1].lineno}" if own_frames else ""
     message = (
         f"the ranks have probably called different collectives{location}. All ranks must call the same collectives in"

@@ -2,7 +2,8 @@
 
 The store has two kinds of copy. An *own* copy is the text that the node's ranks use, and never changes. A *received*
 copy is a text that the driver or another node has read. Machines may deliberately have different files at one path, so
-a received copy is used only if the node's file has changed or vanished since the run began.
+a received copy is used only if the node's file has changed or vanished since the code was last known to be
+unedited. Each kind of copy has a directory, in which a copy has the absolute path of its file.
 
 The agent creates the store (`plugins/kept_sources/`), and the workers read it (`rank/kept_sources.py`). If the run
 applies edits, there is no store, so nothing is kept.
@@ -15,11 +16,11 @@ import hashlib
 import json
 import math
 import os
-import sysconfig
 import threading
 from pathlib import Path
 
 from raylaunch._internal.core.protocol.agent_socket import MESSAGE_TIMEOUT, ask_agent
+from raylaunch._internal.core.system.paths import working_directory
 
 #: Tells the agent that a worker has kept the file with the given path.
 SOURCE_KEPT = "source_kept"
@@ -27,20 +28,12 @@ SOURCE_KEPT = "source_kept"
 SOURCE_EDITED = "source_edited"
 #: How long a worker waits for the reply to `SOURCE_KEPT`, in seconds. The wait keeps the socket's queue short.
 REPLY_SECONDS = 0.1
-_LIBRARY_PREFIXES = (f"{sysconfig.get_path('stdlib')}{os.sep}", f"{Path(__file__).parents[3]}{os.sep}")
 
 
-def is_own_code(path: str) -> bool:
-    """Return whether a file or a directory lies outside Python, raylaunch and the installed packages."""
-    path += os.sep
-    is_installed = "/site-packages/" in path or "/dist-packages/" in path
-    return not is_installed and not path.startswith(_LIBRARY_PREFIXES)
-
-
-def read_file(path: str | Path) -> bytes | None:
+def read_file(path: str) -> bytes | None:
     """Return a file's contents, or None if the file can't be read."""
-    with contextlib.suppress(OSError):
-        return Path(path).read_bytes()
+    with contextlib.suppress(OSError), open(path, "rb", buffering=0) as file:
+        return file.read()
     return None
 
 
@@ -51,29 +44,31 @@ class SourceStore:
         self.agent_directory = agent_directory
         self.directory = Path(agent_directory, "sources")
 
-    def set_times(self, *, started_at: float, first_generation_at: float = math.inf) -> None:
-        """Record the Unix times at which the run and its first generation began."""
+    def set_times(self, *, unedited_at: float, first_generation_at: float = math.inf) -> None:
+        """Record the Unix times at which the code was last known to be unedited, and the first generation began."""
         with contextlib.suppress(OSError):
             temporary = self.directory / "new-times"
-            temporary.write_text(json.dumps([started_at, first_generation_at]))
+            temporary.write_text(json.dumps([unedited_at, first_generation_at]))
             temporary.replace(self.directory / "times")
 
     def receive(self, path: str, text: bytes) -> None:
         self._add(path, text, kind="received")
 
-    def has_copies_in(self, folder: str) -> bool:
-        """Return whether the store has a copy of any file below a folder."""
-        return os.path.exists(self._copy(folder, kind="folder"))
+    def copy_path(self, path: str, *, kind: str = "own") -> str:
+        absolute_path = path if os.path.isabs(path) else f"{working_directory()}/{path}"
+        return f"{self.directory}/{kind}{os.path.normpath(absolute_path)}"
 
-    def own_copy(self, path: str) -> bytes | None:
-        return read_file(self._copy(path, kind="own"))
+    def is_deleted(self, path: str, *, kind: str) -> bool:
+        """Return whether a file or a directory has a copy of this kind, and has vanished during the run."""
+        if not os.access(self.copy_path(path, kind=kind), os.F_OK) or os.path.exists(path):
+            return False
+        return kind == "own" or self._has_changed(path)
 
     def look_up(self, path: str) -> bytes | None:
         """Return the copy that takes the place of a file, or None if the file itself is the first version."""
-        text = self.own_copy(path)
-        if text is None and (received := read_file(self._copy(path, kind="received"))) is not None:
-            started_at, _ = self._times()
-            return received if _changed_at(path) > started_at else None
+        text = read_file(self.copy_path(path))
+        if text is None and (received := read_file(self.copy_path(path, kind="received"))) is not None:
+            return received if self._has_changed(path) else None
         return text
 
     def keep(self, path: str) -> bytes | None:
@@ -82,7 +77,7 @@ class SourceStore:
         The result is None if the file is missing, or if it has changed between the beginning of the first generation
         and the run's first reading. The program has probably generated such a file, so the file must stay current.
         """
-        if (text := self.own_copy(path)) is not None:
+        if (text := read_file(self.copy_path(path))) is not None:
             return text
         text = self.look_up(path)
         if text is None:
@@ -90,37 +85,69 @@ class SourceStore:
             _, first_generation_at = self._times()
             if text is None or _changed_at(path) > first_generation_at:
                 return None
-        if self._add(path, text, kind="own"):
+        is_known_to_agent = os.path.exists(self.copy_path(path, kind="received"))
+        if self._add(path, text, kind="own") and not is_known_to_agent:
             ask_agent(self.agent_directory, f"{SOURCE_KEPT} {json.dumps(path)}", REPLY_SECONDS)
-        return self.own_copy(path)  # Another rank may have been faster.
+        return read_file(self.copy_path(path))  # Another rank may have been faster.
+
+    def stand_in(self, path: str) -> str:
+        """Return a path with the kept text of an edited file, around which links imitate the file's directories.
+
+        Hydra and python-dotenv search for their files beside a function's code, and in the directories above.
+        """
+        file = Path(working_directory(), os.path.normpath(path))
+        # Each directory has its own tree, so that the way to a stand-in never leads through a link to the user's files.
+        kind = f"kept-{hashlib.sha256(os.fsencode(file.parent)).hexdigest()[:8]}"
+        stand_in = self.copy_path(str(file), kind=kind)
+        if os.path.exists(stand_in):
+            return stand_in
+        with contextlib.suppress(OSError):
+            os.makedirs(os.path.dirname(stand_in), exist_ok=True)
+            for folder in file.parents:
+                _link_entries(folder, into=self.copy_path(str(folder), kind=kind), except_for=file.name)
+            os.link(self.copy_path(path), stand_in)
+        return stand_in if os.path.exists(stand_in) else self.copy_path(path)  # The disk may be full.
 
     def report_edit(self, path: str) -> None:
         """Wait until the agent has named the edited files. The worker's end may otherwise finish the run first."""
         ask_agent(self.agent_directory, f"{SOURCE_EDITED} {json.dumps(path)}", MESSAGE_TIMEOUT)
 
-    def _copy(self, path: str, *, kind: str) -> Path:
-        return self.directory / f"{hashlib.sha256(os.fsencode(os.path.abspath(path))).hexdigest()}.{kind}"
+    def _has_changed(self, path: str) -> bool:
+        unedited_at, _ = self._times()
+        return _changed_at(path) > unedited_at
 
     def _times(self) -> list[float]:
-        return list(json.loads(read_file(self.directory / "times") or b"[Infinity, Infinity]"))
+        return list(json.loads(read_file(f"{self.directory}/times") or b"[Infinity, Infinity]"))
 
     def _add(self, path: str, text: bytes, *, kind: str) -> bool:
         """Create a copy atomically, unless it exists. Return whether this call has created the copy."""
-        temporary = self.directory / f"new-{threading.get_native_id()}"
+        copy = self.copy_path(path, kind=kind)
+        temporary = f"{self.directory}/new-{threading.get_native_id()}"
         with contextlib.suppress(OSError):
-            for folder in Path(path).absolute().parents:
-                self._copy(str(folder), kind="folder").touch()
             try:
-                temporary.write_bytes(text)
-                os.link(temporary, self._copy(path, kind=kind))
+                with open(temporary, "wb") as file:
+                    file.write(text)
+                os.makedirs(os.path.dirname(copy), exist_ok=True)
+                os.link(temporary, copy)
             finally:
-                temporary.unlink()
+                os.unlink(temporary)
             return True
         return False
 
 
-def _changed_at(path: str) -> float:
-    """Return when a file last changed, or infinity if the file is missing."""
+def _link_entries(folder: Path, *, into: str, except_for: str) -> None:
+    """Link to the entries of a directory, but not to its modules and their cache, in which numba stores its code."""
     with contextlib.suppress(OSError):
-        return os.stat(path).st_ctime  # Unlike the modification time, this time also notices `mv` and `rsync -a`.
+        for name in set(os.listdir(folder)).difference(os.listdir(into)):
+            if name not in (except_for, "__pycache__") and not name.endswith(".py"):
+                with contextlib.suppress(FileExistsError):  # Another rank has been faster.
+                    os.symlink(folder / name, os.path.join(into, name))
+
+
+def _changed_at(path: str) -> float:
+    """Return when a file last changed. For a missing file, return when the nearest directory above it last changed."""
+    while path:
+        with contextlib.suppress(OSError):
+            return os.stat(path).st_ctime  # Unlike the modification time, this time also notices `mv` and `rsync -a`.
+        path = path.rpartition(os.sep)[0]
     return math.inf

@@ -2,32 +2,33 @@
 
 `install` adds a meta path finder, which lets Python's other finders locate a module, and then consults the node's
 `SourceStore`. An unedited module keeps its usual loader and its cached bytecode. For an edited or deleted module, the
-loader reads the store's copy instead of the file. The module's path is the same in both cases.
+loader reads the store's copy instead of the file. The module's `__file__` is the same in both cases.
 
-Tracebacks, `inspect`, TorchScript and Triton get a module's text from `linecache`, so the copy goes there too.
+Tracebacks, `inspect`, TorchScript and Triton get a module's text from `linecache`, so `linecache` reads the copy too.
+The disk caches of numba and joblib read the file that a function's code names, so the functions of an edited module
+name a stand-in with the kept text. Their results would otherwise be stored under the edited text.
 
 A child that `multiprocessing` spawns imports the program again, so the child installs the same finder.
 """
 
 from __future__ import annotations
 
-import contextlib
 import importlib.util
-import io
 import linecache
 import multiprocessing.process
 import multiprocessing.reduction
 import operator
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any, NoReturn
 
-from raylaunch._internal.core.protocol.source_store import SourceStore, is_own_code, read_file
+from raylaunch._internal.core.protocol.source_store import SourceStore, read_file
 from raylaunch._internal.core.system.import_hooks import SpecObserver
+from raylaunch._internal.own_code import is_own_code
 
 #: A spawned child runs this program before it gets its parent's `sys.path`, which may be the only way to raylaunch.
 _CHILD_PROGRAM = """
@@ -42,6 +43,8 @@ kept_sources.prepare_run_path(script)
 
 #: The store of this process, or None if the run keeps no sources.
 _store: SourceStore | None = None
+#: The files that this process has imported, and for which `linecache` reads the copy.
+_kept_paths: set[str] = set()
 #: The files for which this process has used a copy that differs from the file.
 edited_paths: set[str] = set()
 
@@ -54,6 +57,7 @@ def install(agent_directory: str) -> None:
         _store = store
         _Finder(store)
         _cover_derived_loaders()
+        _cover_linecache(store)
         # A spawned child unpickles its parent's key before it imports anything. Python has no hook for that moment.
         multiprocessing.reduction.register(type(multiprocessing.process.current_process().authkey), _reduce_key)
 
@@ -69,15 +73,20 @@ def use(path: str) -> bytes | None:
     text = _store.keep(path) if _store is not None and is_own_code(path) else None
     if _store is None or text is None:
         return None
-    with contextlib.suppress(SyntaxError, ValueError):  # Python reports a wrong encoding when it compiles the text.
-        lines = io.StringIO(importlib.util.decode_source(text).removesuffix("\n") + "\n").readlines()
-        # Without a modification time, `linecache.checkcache` keeps the entry.
-        linecache.cache[path] = (len(text), None, lines, path)
+    _kept_paths.add(path)
+    linecache.cache.pop(path, None)
     if text == read_file(path):
         return None
     edited_paths.add(path)
     _store.report_edit(path)
     return text
+
+
+def compile_as(path: str, compile_with_filename: Callable[[str], CodeType]) -> CodeType:
+    """Compile the text of a file. If the file has been edited, its functions name a stand-in with the kept text."""
+    filename = _store.stand_in(path) if _store is not None and path in edited_paths else path
+    # The top-level code keeps the file's path, because some modules locate themselves by their frame.
+    return compile_with_filename(filename).replace(co_filename=path)
 
 
 def prepare_run_path(script: str) -> None:
@@ -96,31 +105,35 @@ class _Finder(SpecObserver):
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if target is not None:  # With `importlib.reload`, the program asks for the current text.
-            linecache.cache.pop(getattr(target, "__file__", ""), None)
+            file = getattr(target, "__file__", "")
+            _kept_paths.discard(file)
+            linecache.cache.pop(file, None)
             return None
-        entries = sys.path if path is None else path
-        spec = self._find_deleted(name, entries)
-        if spec is None:
-            return super().find_spec(name, path, target) or self._find_deleted_namespace(name, entries)
-        _use_kept_text(spec.loader)
-        return spec
+        entries = [entry for entry in (sys.path if path is None else path) if isinstance(entry, str)]
+        stems = [os.path.join(entry, name.rpartition(".")[2]) for entry in entries if is_own_code(entry)]
+        if spec := self._find_deleted(name, stems, kind="own"):
+            return spec
+        spec = super().find_spec(name, path, target)
+        if spec is not None and spec.loader is not None:
+            return spec
+        # Another machine's copy is the last resort, because this node may have the module in another place.
+        return self._find_deleted(name, stems, kind="received") or spec or self._find_deleted_namespace(name, stems)
 
-    def _find_deleted(self, name: str, entries: Sequence[str]) -> ModuleSpec | None:
+    def _find_deleted(self, name: str, stems: list[str], *, kind: str) -> ModuleSpec | None:
         """Return the spec of a module that the run has read, and that has since been deleted or moved."""
-        last_name = name.rpartition(".")[2]
-        for entry in entries:
-            if isinstance(entry, str) and is_own_code(entry):
-                for path in (os.path.join(entry, last_name, "__init__.py"), os.path.join(entry, f"{last_name}.py")):
-                    if self._store.look_up(path) is not None and not os.path.exists(path):
-                        return importlib.util.spec_from_file_location(name, path)
+        for path in (stem + suffix for stem in stems for suffix in ("/__init__.py", ".py")):
+            if self._store.is_deleted(path, kind=kind) and (spec := importlib.util.spec_from_file_location(name, path)):
+                _use_kept_text(spec.loader)
+                return spec
         return None
 
-    def _find_deleted_namespace(self, name: str, entries: Sequence[str]) -> ModuleSpec | None:
+    def _find_deleted_namespace(self, name: str, stems: list[str]) -> ModuleSpec | None:
         """Return the spec of a deleted or moved package that had no `__init__.py`."""
         spec = ModuleSpec(name, loader=None)
-        folders = [os.path.join(entry, name.rpartition(".")[2]) for entry in entries if isinstance(entry, str)]
-        spec.submodule_search_locations = [folder for folder in folders if self._store.has_copies_in(folder)]
-        return spec if spec.submodule_search_locations else None
+        is_deleted = self._store.is_deleted
+        folders = [stem for stem in stems if is_deleted(stem, kind="own") or is_deleted(stem, kind="received")]
+        spec.submodule_search_locations = folders
+        return spec if folders else None
 
 
 class _ScriptFinder:
@@ -154,6 +167,20 @@ def _cover_derived_loaders() -> None:
     SourceFileLoader.__init__ = initialize_and_keep  # type: ignore[method-assign, assignment]
 
 
+def _cover_linecache(store: SourceStore) -> None:
+    """Make `linecache` read the copies on demand. Holding the lines of all modules would cost each rank memory."""
+    read_lines = linecache.updatecache
+
+    def updatecache(filename: str, module_globals: dict[str, Any] | None = None) -> list[str]:
+        if filename in _kept_paths and (lines := read_lines(store.copy_path(filename))):
+            # Without a modification time, `linecache.checkcache` keeps the entry.
+            linecache.cache[filename] = (0, None, lines, filename)
+            return lines
+        return read_lines(filename, module_globals)
+
+    linecache.updatecache = updatecache
+
+
 def _use_kept_text(loader: Any) -> None:
     if isinstance(loader, SourceFileLoader) and (text := use(loader.path)) is not None:
         _replace_text(loader, text)
@@ -162,6 +189,7 @@ def _use_kept_text(loader: Any) -> None:
 def _replace_text(loader: SourceFileLoader, text: bytes) -> None:
     """Make the loader of one module read `text`. The loader keeps its class, which libraries inspect (ADR 22)."""
     read_data = loader.get_data
+    compile_text = loader.source_to_code
 
     def get_data(path: str) -> bytes:
         return text if path == loader.path else read_data(path)
@@ -170,7 +198,10 @@ def _replace_text(loader: SourceFileLoader, text: bytes) -> None:
         """Keep the loader from reading or writing the cached bytecode, which belongs to the edited file."""
         raise OSError(f"{path} has been edited")
 
-    vars(loader).update(get_data=get_data, path_stats=path_stats)
+    def source_to_code(data: bytes, path: str, *args: Any, **options: Any) -> CodeType:
+        return compile_as(path, lambda filename: compile_text(data, filename, *args, **options))
+
+    vars(loader).update(get_data=get_data, path_stats=path_stats, source_to_code=source_to_code)
 
 
 def _reduce_key(key: Any) -> tuple[Any, ...]:

@@ -16,6 +16,7 @@ from importlib.machinery import PathFinder
 
 from raylaunch._internal.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
 from raylaunch._internal.core.system.environ_reads import watch_environ
+from raylaunch._internal.own_code import PYTHON, library_of
 
 #: Every worker of a function needs these packages.
 _WORKER_PACKAGES = ("torch", "raylaunch")
@@ -85,8 +86,8 @@ def modules_for_start(preload: Sequence[str]) -> Iterator[str]:
     """
     for name in preload:
         package = name.partition(".")[0]
-        is_installed = "-packages/" in (getattr(PathFinder.find_spec(package), "origin", None) or "")
-        if package in _WORKER_PACKAGES or not is_installed:
+        library = library_of(getattr(PathFinder.find_spec(package), "origin", None) or "")
+        if package in _WORKER_PACKAGES or library in (None, PYTHON):
             yield name
 
 

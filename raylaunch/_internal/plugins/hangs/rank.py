@@ -36,6 +36,7 @@ from raylaunch._internal.core.rank.hooks import RankHooks
 from raylaunch._internal.core.rank.progress import wait_until
 from raylaunch._internal.core.system.linux import high_descriptor, short_path
 from raylaunch._internal.failures.classification import is_collateral
+from raylaunch._internal.own_code import is_own_code
 from raylaunch._internal.plugins.hangs.messages import ANSWER_TIMEOUT, STACKS_SIGNAL, Inspection
 from raylaunch._internal.plugins.hangs.rank_flight_recorder import (
     FlightRecorder,
@@ -44,8 +45,6 @@ from raylaunch._internal.plugins.hangs.rank_flight_recorder import (
     longest_timeout,
 )
 
-#: Matches the file names of installed packages, the standard library, raylaunch and generated code.
-_LIBRARY_FILE = re.compile(rf"/(site|dist)-packages/|/lib/python3|^{re.escape(str(Path(__file__).parents[3]))}/|^<")
 #: Matches the modules of debuggers: pdb and its relatives, Ray's debugger, debugpy and PyCharm.
 _DEBUGGER_MODULE = re.compile(r"(bdb|pdb|ray\.util\.rpdb)$|.*pydevd")
 _TRAINING_MODULES = ("torch.distributed.", "torch.utils.data.")
@@ -245,6 +244,6 @@ def describe_place(frames: list[Frame], operation: str | None) -> str:
     """
     if not frames:
         return "the end of the program"
-    user_frames = (frame for frame in frames if not _LIBRARY_FILE.search(frame.file))
+    user_frames = (frame for frame in frames if is_own_code(frame.file))
     frame = next(user_frames, frames[0])
     return f"{operation or frame.function} ({os.path.basename(frame.file)}:{frame.line})"

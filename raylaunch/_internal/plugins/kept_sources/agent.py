@@ -1,4 +1,4 @@
-"""Creates the node's store, forwards new copies, and names the edited files. See the package's docstring."""
+"""Creates the node's store, forwards new copies, and reports the edited files. See the package's docstring."""
 
 from __future__ import annotations
 
@@ -8,12 +8,8 @@ import threading
 from concurrent.futures import Future
 
 from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices
-from raylaunch._internal.core.protocol.messages import UserMessage
 from raylaunch._internal.core.protocol.source_store import SOURCE_EDITED, SOURCE_KEPT, SourceStore, read_file
-from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources, SourceKept
-
-#: The maximum number of files that the message names.
-MAX_LISTED_FILES = 10
+from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources, SourceKept, SourcesEdited
 
 
 def hooks(agent: AgentServices) -> AgentHooks:
@@ -23,13 +19,13 @@ def hooks(agent: AgentServices) -> AgentHooks:
     comparison_lock = asyncio.Lock()
 
     def receive(command: ReceiveSources) -> None:
-        store.set_times(started_at=command.started_at, first_generation_at=command.first_generation_at)
+        store.set_times(unedited_at=command.unedited_at, first_generation_at=command.first_generation_at)
         known_paths.update(command.texts)
         for path, text in command.texts.items():
             store.receive(path, text)
 
     def forward(path: str) -> bool:
-        if path not in known_paths and (text := store.own_copy(path)) is not None:
+        if path not in known_paths and (text := store.look_up(path)) is not None:
             known_paths.add(path)
             agent.emit(SourceKept(node=agent.node, path=path, text=text))
         return True
@@ -44,8 +40,7 @@ def hooks(agent: AgentServices) -> AgentHooks:
             threading.Thread(target=find_edits, args=arguments, name="raylaunch-sources", daemon=True).start()
             if edits := await asyncio.wrap_future(comparison):
                 edited_paths.update(edits)
-                text = _describe(edits)
-                agent.emit(UserMessage(text, topic=text))
+                agent.emit(SourcesEdited(paths=edits))
         return True
 
     def find_edits(paths: list[str], comparison: Future[list[str]]) -> None:
@@ -57,13 +52,3 @@ def hooks(agent: AgentServices) -> AgentHooks:
             store.directory.mkdir()
         receive(settings)
     return AgentHooks(commands={ReceiveSources: receive}, requests={SOURCE_KEPT: forward, SOURCE_EDITED: notice_edit})
-
-
-def _describe(paths: list[str]) -> str:
-    files = ", ".join(paths[:MAX_LISTED_FILES])
-    if len(paths) > MAX_LISTED_FILES:
-        files += f" and {len(paths) - MAX_LISTED_FILES} more files"
-    return (
-        f"the run keeps its first version of {files}, although the code there has been edited or deleted. To let a"
-        " restart use such edits, start the run with apply_edits=True (--apply-edits)"
-    )

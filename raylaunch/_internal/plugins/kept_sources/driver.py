@@ -1,26 +1,34 @@
-"""Collects the copies, and gives each node the copies that it lacks. See the package's docstring."""
+"""Collects the copies, gives each node those that it lacks, and names the edits. See the package's docstring."""
 
 from __future__ import annotations
 
 import sys
+import threading
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from types import ModuleType
 
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.config import WorkerConfig
-from raylaunch._internal.core.protocol.source_store import is_own_code, read_file
+from raylaunch._internal.core.protocol.messages import UserMessage
+from raylaunch._internal.core.protocol.source_store import read_file
 from raylaunch._internal.options.run_options import Options
-from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources, SourceKept
+from raylaunch._internal.own_code import is_own_code
+from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources, SourceKept, SourcesEdited
+
+#: The maximum number of files that a message names.
+MAX_LISTED_FILES = 10
+#: How long the driver waits for a comparison of its files with their copies, in seconds. A mount may hang.
+COMPARISON_SECONDS = 1.0
 
 
 def configure(config: WorkerConfig, options: Options) -> WorkerConfig:
     if options.apply_edits:
         return config
     # The driver's modules are read now, because the run may wait for its nodes before any rank imports them.
-    sources = ReceiveSources(started_at=time.time(), texts=_imported_sources() if config.calls_function else {})
+    sources = ReceiveSources(unedited_at=time.time(), texts=_imported_sources() if config.calls_function else {})
     return replace(config, plugin_settings={**config.plugin_settings, "kept_sources": sources})
 
 
@@ -45,6 +53,7 @@ def hooks(driver: Driver) -> RunHooks:
     texts: dict[str, bytes] = settings["kept_sources"].texts
     initial_paths = set(texts)
     paths_by_node: dict[str, set[str]] = defaultdict(initial_paths.copy)
+    edited_paths: set[str] = set()
 
     def collect(message: SourceKept) -> None:
         texts.setdefault(message.path, message.text)
@@ -52,11 +61,54 @@ def hooks(driver: Driver) -> RunHooks:
 
     def distribute(_workers: Sequence[int], nodes: list[str]) -> None:
         sources = settings["kept_sources"]
-        sources = replace(sources, first_generation_at=min(sources.first_generation_at, time.time()))
+        now = time.time()
+        sources = replace(sources, first_generation_at=min(sources.first_generation_at, now))
+        if _differing_files(texts) == set():
+            # A node that has booted during the run has new files too, but their differences are no edits.
+            sources = replace(sources, unedited_at=now)
         settings["kept_sources"] = sources
         for node in set(nodes):
             new_texts = {path: texts[path] for path in texts.keys() - paths_by_node[node]}
             paths_by_node[node].update(new_texts)
             driver.workers.reply(node, replace(sources, texts=new_texts))
 
-    return RunHooks(messages={SourceKept: collect}, before_generation=distribute)
+    def show_edits(message: SourcesEdited) -> None:
+        edited_paths.update(message.paths)
+        text = _describe(message.paths)
+        driver.show_message(UserMessage(text, topic=text))
+
+    def explain_failure() -> str:
+        # No rank imports the script of a function, so only the driver can notice an edit of that file.
+        paths = edited_paths.union(_differing_files({path: texts[path] for path in initial_paths}) or ())
+        return f"An edit may have caused this failure: {_describe(paths)}." if paths else ""
+
+    return RunHooks(
+        messages={SourceKept: collect, SourcesEdited: show_edits},
+        before_generation=distribute,
+        explain_failure=explain_failure,
+    )
+
+
+def _differing_files(texts: dict[str, bytes]) -> set[str] | None:
+    """Return the paths at which the driver's machine has another text or no file, or None after a timeout."""
+    copies = list(texts.items())
+    results: list[set[str]] = []
+
+    def compare() -> None:
+        results.append({path for path, text in copies if read_file(path) != text})
+
+    thread = threading.Thread(target=compare, name="raylaunch-sources", daemon=True)
+    thread.start()
+    thread.join(COMPARISON_SECONDS)
+    return results[0] if results else None
+
+
+def _describe(paths: Collection[str]) -> str:
+    files = ", ".join(sorted(paths)[:MAX_LISTED_FILES])
+    if len(paths) > MAX_LISTED_FILES:
+        files += f" and {len(paths) - MAX_LISTED_FILES} more files"
+    return (
+        f"the run keeps its first version of {files}, despite an edit or a deletion. Edits of other files, such as a"
+        " configuration, may still reach the ranks. To let a restart import the edited modules, start the run with"
+        " apply_edits=True (--apply-edits)"
+    )

@@ -18,10 +18,17 @@ class SourceKept:
 
 
 @dataclass(frozen=True, kw_only=True)
+class SourcesEdited:
+    """These files differ from the copies that a node's workers use."""
+
+    paths: list[str]
+
+
+@dataclass(frozen=True, kw_only=True)
 class ReceiveSources(Command):
     """Gives an agent the run's copies, by path. A new agent gets this command as the plugin's settings."""
 
     texts: dict[str, bytes]
     #: See `SourceStore.set_times`.
-    started_at: float
+    unedited_at: float
     first_generation_at: float = math.inf

@@ -22,7 +22,6 @@ import pickle
 import random
 import re
 import sys
-import sysconfig
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.machinery import ModuleSpec
@@ -30,6 +29,8 @@ from pathlib import Path
 from traceback import walk_stack
 from types import FunctionType, ModuleType
 from typing import Any, cast
+
+from raylaunch._internal.own_code import PYTHON, UNKNOWN, library_of
 
 #: The new values of environment variables, by name. The value None means that the variable is removed.
 EnvChanges = dict[str, str | None]
@@ -75,10 +76,6 @@ _GENERATED_BY_TORCH = "_remote_module_non_scriptable"
 _OFTEN_REPLACED = frozenset({"sys.stdout", "sys.stderr", "torch.default_dtype"})
 #: These methods of Transformers' lazy mappings import a module for each model.
 _LISTING_METHODS = frozenset({"keys", "values", "items"})
-_RAYLAUNCH_PREFIX = f"{Path(__file__).parents[3]}{os.sep}"
-#: Captures the top-level package of an installed file.
-_INSTALLED_PACKAGE = re.compile(r".*/(?:site|dist)-packages/(\w*)")
-_STDLIB_PREFIXES = tuple(f"{sysconfig.get_path(name)}{os.sep}" for name in ("stdlib", "platstdlib"))
 
 
 class Owner(enum.Enum):
@@ -116,13 +113,12 @@ def owner_of(spec: ModuleSpec) -> Owner:
 
 @functools.cache
 def owner_of_file(path: str) -> Owner:
-    if installed := _INSTALLED_PACKAGE.match(path):
-        return Owner.FRAMEWORK if installed[1] in FRAMEWORKS else Owner.INSTALLED
-    if path.startswith(_RAYLAUNCH_PREFIX):
-        return Owner.FRAMEWORK
-    if path.startswith((*_STDLIB_PREFIXES, "<frozen ")):
+    library = library_of(path)
+    if library in (None, UNKNOWN):
+        return Owner.USER
+    if library == PYTHON:
         return Owner.PYTHON
-    return Owner.USER
+    return Owner.FRAMEWORK if library in FRAMEWORKS else Owner.INSTALLED
 
 
 def copy_environ() -> dict[str, str]:
