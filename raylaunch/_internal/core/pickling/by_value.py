@@ -27,6 +27,16 @@ CachedFunction = type(functools.cache(len))
 _FULL_REDUCE_LENGTH = 6
 
 
+class Call:
+    """An object that is unpickled as the result of `function(*arguments)`."""
+
+    def __init__(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+        self._reduce_tuple = function, arguments
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._reduce_tuple
+
+
 def look_up_name(definition: Any) -> Any:
     """Return the object to which the qualified name of a class or function currently refers, or None."""
     outer_name, *inner_names = getattr(definition, "__qualname__", "").split(".")

@@ -30,15 +30,24 @@ class StorageMixin:
     has_shared_memory = False
 
     def reducer_override(self, value: Any) -> Any:
-        torch = sys.modules.get("torch")
-        if type(value) is getattr(torch, "TypedStorage", None):
-            return torch_private.reduce_typed_storage(value)
-        if type(value) is getattr(torch, "UntypedStorage", None):
+        if type(value) is getattr(sys.modules.get("torch"), "UntypedStorage", None):
             self.has_shared_memory |= value.device.type == "cpu" and value.is_shared()
-            memory = _memory_of(value.cpu())
-            data = pickle.PickleBuffer(memory) if memory.nbytes >= LARGE_BYTES else bytes(memory)
-            return _load_storage, (data, "cpu" if self.moves_to_cpu else str(value.device))
-        return super().reducer_override(value)  # type: ignore[misc]
+        reduce_tuple = reduce_storage(value, moves_to_cpu=self.moves_to_cpu)
+        if reduce_tuple is None:
+            return super().reducer_override(value)  # type: ignore[misc]
+        return reduce_tuple
+
+
+def reduce_storage(value: Any, *, moves_to_cpu: bool = False) -> Any:
+    """Return the reduce tuple for a storage, and None for any other object."""
+    torch = sys.modules.get("torch")
+    if type(value) is getattr(torch, "TypedStorage", None):
+        return torch_private.reduce_typed_storage(value)
+    if type(value) is getattr(torch, "UntypedStorage", None):
+        memory = _memory_of(value.cpu())
+        data = pickle.PickleBuffer(memory) if memory.nbytes >= LARGE_BYTES else bytes(memory)
+        return _load_storage, (data, "cpu" if moves_to_cpu else str(value.device))
+    return None
 
 
 def _load_storage(data: Any, device: str) -> TypedStorage:

@@ -1,4 +1,4 @@
-"""An object that the driver has imported exists only once in a rank. Without a cluster."""
+"""An imported global variable is the rank's own object, or a copy if the driver's differs. Without a cluster."""
 
 from __future__ import annotations
 

@@ -1,0 +1,75 @@
+"""Compares an object of one process with an object of another process, for `imported_objects.py`.
+
+The operator `==` can't do that, because most classes compare identities. Pickles can't be compared either: their bytes
+depend on the order of sets, on the addresses of tensors, and on which equal strings are the same object. A
+*fingerprint* is therefore a hash of the values that a pickle would contain, without these accidents.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import logging
+import pickle
+import sys
+from collections.abc import Iterable
+from operator import methodcaller
+from types import FunctionType, ModuleType, NoneType
+from typing import Any
+
+import xxhash
+
+from raylaunch._internal.core.pickling.storages import reduce_storage
+
+#: Python may use one instance of these types for unrelated variables.
+CONSTANT_TYPES = frozenset({NoneType, bool, int, float, str, bytes, tuple})
+
+
+def fingerprint(value: Any, parts: dict[int, tuple[Any, str]] | None = None) -> str:
+    """Return a text that is equal for objects with equal values, even if the objects can't be pickled.
+
+    The function adds the object and each of its parts to `parts`, by id and together with their fingerprints.
+    """
+    if type(value) in (bytes, pickle.PickleBuffer):
+        return xxhash.xxh3_128_hexdigest(pickle.PickleBuffer(value).raw())
+    if type(value) in CONSTANT_TYPES and type(value) is not tuple:
+        return repr(value)
+    parts = {} if parts is None else parts
+    if id(value) not in parts:
+        parts[id(value)] = value, "a cycle"
+        try:
+            contents = [fingerprint(part, parts) for part in _contents_of(value)]
+        except Exception:  # The object can't be pickled, as a lock or a file can't.
+            contents = [fingerprint(getattr(value, "__dict__", None), parts)]
+        if type(value) in (dict, set, frozenset):
+            contents.sort()
+        parts[id(value)] = value, xxhash.xxh3_128_hexdigest(repr([type(value).__name__, contents]).encode())
+    return parts[id(value)][1]
+
+
+def find_parameters(value: Any) -> set[int]:
+    """Return the ids of the instances of `torch.nn.Parameter` in an object."""
+    parts: dict[int, tuple[Any, str]] = {}
+    fingerprint(value, parts)
+    parameter_class = getattr(sys.modules.get("torch.nn"), "Parameter", ())
+    return {part_id for part_id, (part, _) in parts.items() if issubclass(type(part), parameter_class)}
+
+
+def _contents_of(value: Any) -> Iterable[Any]:
+    """Return the objects that determine the value of an object."""
+    cls = type(value)
+    if cls in (dict, list, tuple, set, frozenset):
+        return list(value.items() if cls is dict else value)
+    if cls is FunctionType:
+        cells = [cell.cell_contents for cell in value.__closure__ or ()]
+        return value.__module__, value.__qualname__, value.__code__.co_firstlineno, value.__defaults__, cells
+    if issubclass(cls, (type, ModuleType)):
+        return value.__name__, vars(value).get("__module__")
+    # A logger is set up by each process. Its name may contain the rank, and loguru 0.8 changes a cache when it logs.
+    if issubclass(cls, logging.Logger) or cls.__module__ == "loguru._logger":
+        return ()
+    if "__wrapped__" in getattr(value, "__dict__", ()):  # A decorated function, such as numba's, may have a random id.
+        return [value.__wrapped__]
+    reduce = copyreg.dispatch_table.get(cls, methodcaller("__reduce_ex__", pickle.HIGHEST_PROTOCOL))
+    reduce_tuple = reduce_storage(value) or reduce(value)
+    # The fourth and fifth items are iterators over the items of a list and of a dictionary.
+    return *reduce_tuple[:3], *(list(items or ()) for items in reduce_tuple[3:5])
