@@ -7,13 +7,17 @@ depend on the order of sets, on the addresses of tensors, and on which equal str
 
 from __future__ import annotations
 
+import contextlib
 import copyreg
+import gc
 import logging
+import marshal
 import pickle
 import sys
+from collections import defaultdict
 from collections.abc import Iterable
 from operator import methodcaller
-from types import FunctionType, ModuleType, NoneType
+from types import FunctionType, MappingProxyType, ModuleType, NoneType
 from typing import Any
 
 import xxhash
@@ -22,12 +26,16 @@ from raylaunch._internal.core.pickling.storages import reduce_storage
 
 #: Python may use one instance of these types for unrelated variables.
 CONSTANT_TYPES = frozenset({NoneType, bool, int, float, str, bytes, tuple})
+#: The order of these containers may depend on the hashes of strings, which differ between processes.
+_MAPPINGS = (dict, defaultdict, MappingProxyType)
+_SETS = (set, frozenset)
+_MANY_ITEMS = 1000
 
 
 def fingerprint(value: Any, parts: dict[int, tuple[Any, str]] | None = None) -> str:
     """Return a text that is equal for objects with equal values, even if the objects can't be pickled.
 
-    The function adds the object and each of its parts to `parts`, by id and together with their fingerprints.
+    `parts` holds the objects that the recursion has visited, by id and together with their fingerprints.
     """
     if type(value) in (bytes, pickle.PickleBuffer):
         return xxhash.xxh3_128_hexdigest(pickle.PickleBuffer(value).raw())
@@ -40,25 +48,44 @@ def fingerprint(value: Any, parts: dict[int, tuple[Any, str]] | None = None) -> 
             contents = [fingerprint(part, parts) for part in _contents_of(value)]
         except Exception:  # The object can't be pickled, as a lock or a file can't.
             contents = [fingerprint(getattr(value, "__dict__", None), parts)]
-        if type(value) in (dict, set, frozenset):
+        if type(value) in (*_MAPPINGS, *_SETS):
             contents.sort()
         parts[id(value)] = value, xxhash.xxh3_128_hexdigest(repr([type(value).__name__, contents]).encode())
     return parts[id(value)][1]
 
 
-def find_parameters(value: Any) -> set[int]:
-    """Return the ids of the instances of `torch.nn.Parameter` in an object."""
-    parts: dict[int, tuple[Any, str]] = {}
-    fingerprint(value, parts)
-    parameter_class = getattr(sys.modules.get("torch.nn"), "Parameter", ())
-    return {part_id for part_id, (part, _) in parts.items() if issubclass(type(part), parameter_class)}
+def find_mutable_parts(values: Iterable[Any]) -> set[int]:
+    """Return the ids of the mutable objects among `values` and their parts, without entering definitions."""
+    # By Python's convention, only an immutable object has a hash of its value. A tensor's own hash is its id.
+    tensor_class = getattr(sys.modules.get("torch"), "Tensor", object)
+    identity_hashes = (None, object.__hash__, tensor_class.__hash__)
+    visited_ids = {id(None)}
+    mutable_ids: set[int] = set()
+    while values:
+        parts = {id(part): part for part in values if id(part) not in visited_ids and not is_definition(part)}
+        visited_ids.update(parts)
+        mutable_ids.update(key for key, part in parts.items() if type(part).__hash__ in identity_hashes)
+        # Tuples and bound methods are immutable, but lead to other objects.
+        containers = [
+            part for key, part in parts.items() if key in mutable_ids or type(part) is tuple or callable(part)
+        ]
+        values = gc.get_referents(*containers)
+    return mutable_ids
+
+
+def is_definition(value: Any) -> bool:
+    return issubclass(type(value), (type, FunctionType, ModuleType))
 
 
 def _contents_of(value: Any) -> Iterable[Any]:
     """Return the objects that determine the value of an object."""
     cls = type(value)
-    if cls in (dict, list, tuple, set, frozenset):
-        return list(value.items() if cls is dict else value)
+    if cls in (list, tuple, *_MAPPINGS, *_SETS):
+        if cls is list and len(value) > _MANY_ITEMS:
+            # This is many times faster for plain data. Version 2 of the format doesn't depend on shared strings.
+            with contextlib.suppress(ValueError):
+                return [marshal.dumps(value, 2)]
+        return list(value.items() if cls in _MAPPINGS else value)
     if cls is FunctionType:
         cells = [cell.cell_contents for cell in value.__closure__ or ()]
         return value.__module__, value.__qualname__, value.__code__.co_firstlineno, value.__defaults__, cells

@@ -36,6 +36,9 @@ arguments = None
 def width(settings=cfg):
     return settings.width
 
+def make_train():
+    return lambda: cfg.width
+
 def is_unset(value=UNSET):
     return value is UNSET
 """,
@@ -66,6 +69,7 @@ def make():
         numpy.zeros(2**18),
         torch.nn.Linear(2, 2),
         [pathlib.Path("data"), re.compile("a"), logging.getLogger(f"rank {os.getpid()}")],
+        [{"index": index, "label": "cat"} for index in range(2000)],
     ]
 
 objects = make()
@@ -240,6 +244,7 @@ def case_each_kind_of_change_is_noticed():
         lambda: objects[4].put(1000, 1),
         lambda: objects[5].bias.data.zero_(),
         lambda: objects[5].eval(),
+        lambda: objects[7][-1].update(index=None),
     ]
     seen = {fingerprint(objects)}
     for change in changes:
@@ -263,6 +268,28 @@ arguments = {"rate": 2}
 def case_a_variable_that_the_driver_has_assigned():
     config.arguments = arguments
     assert in_rank(lambda: (arguments, config.arguments), warns_about=["arguments"]) == ({"rate": 2}, None)
+
+
+def case_a_function_from_a_factory_uses_its_modules_objects():
+    assert in_rank(config.make_train()) == 4
+    cfg.width = 8
+    assert in_rank(config.make_train(), warns_about=["cfg"]) == 4
+
+
+loader = {"settings": cfg}
+paths = objects[6][0], objects[6][2], objects[3]["mode"]
+
+
+def case_an_object_stays_a_copy_if_another_copy_uses_it():
+    def train():
+        cfg.width = 64
+        return loader["settings"].width
+
+    assert in_rank(train, warns_about=["cfg"]) == 64
+
+
+def case_sharing_immutable_parts_and_singletons_is_harmless():
+    assert in_rank(lambda: paths and objects is kinds.objects)
 
 
 def take_a_step():
