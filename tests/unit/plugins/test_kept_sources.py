@@ -126,6 +126,30 @@ def test_edited_code_still_finds_the_files_around_it(kept_project):
     assert made.fork(0, 2, lambda: edit_all_files(made.folder))[0] == "old 0.1 above\nTrue\n"
 
 
+def test_files_that_edited_code_writes_beside_itself_arrive_in_the_project(kept_project):
+    text = """
+        import inspect, os, pathlib
+        def save():
+            folder = pathlib.Path(inspect.getfile(save)).parent
+            count = int((folder / "last").read_text()) + 1
+            (folder / f"old-{count}").mkdir()
+            (folder / f"old-{count}/weights").touch()
+            (folder / "new").write_text(str(count))
+            os.replace(folder / "new", folder / "last")
+        save()
+    """
+    made = kept_project({"train": text})
+    (made.folder / "last").write_text("0")
+    made.fork(0, 1)
+    made.fork(0, 2, lambda: edit_all_files(made.folder))
+    edited_text = (made.folder / "train.py").read_text()
+
+    agent.hooks(SimpleNamespace(config=made.config, take_settings=lambda _: None)).close()
+    assert (made.folder / "last").read_text() == "2"
+    assert (made.folder / "old-2/weights").exists()
+    assert (made.folder / "train.py").read_text() == edited_text
+
+
 def test_the_lines_of_a_module_are_read_on_demand_and_from_the_copy(kept_project):
     train = """
         import inspect, linecache, pathlib
@@ -167,7 +191,9 @@ def test_the_files_of_a_node_that_boots_during_the_run_count_as_edits_only_if_th
 
 
 def test_a_traceback_shows_the_kept_lines(kept_project):
-    made = kept_project({"train": "import app\napp.fail('old')", "app": "def fail(_):\n    raise KeyError('old')"})
+    # torch's `init_process_group` wraps the hook in this way.
+    train = "import app, sys\nhook = sys.excepthook\nsys.excepthook = lambda *error: hook(*error)\napp.fail('old')"
+    made = kept_project({"train": train, "app": "def fail(_):\n    raise KeyError('old')"})
     first_output, _ = made.fork(0, 1)
     output, _ = made.fork(0, 2, lambda: edit_all_files(made.folder))
     for line in ("app.fail('old')", "raise KeyError('old')"):

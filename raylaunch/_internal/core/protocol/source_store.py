@@ -16,6 +16,7 @@ import hashlib
 import json
 import math
 import os
+import shutil
 import threading
 from pathlib import Path
 
@@ -107,6 +108,21 @@ class SourceStore:
                 _link_entries(folder, into=self.copy_path(str(folder), kind=kind), except_for=file.name)
             os.link(self.copy_path(path), stand_in)
         return stand_in if os.path.exists(stand_in) else self.copy_path(path)  # The disk may be full.
+
+    def move_created_files(self) -> None:
+        """Move the files that the program has created around the stand-ins to the directories that it has meant."""
+        for tree in self.directory.glob("kept-*"):
+            for folder, _, names in os.walk(tree):  # The walk doesn't follow the links to the user's directories.
+                for file in (Path(folder, name) for name in names):
+                    original = Path(os.sep, file.relative_to(tree))
+                    # numba's cache holds the kept code, and a stand-in is a hard link to a copy.
+                    is_ours = file.is_symlink() or "__pycache__" in file.parts or file.stat().st_nlink > 1
+                    # With a shared file system, another node may have moved a newer version.
+                    is_outdated = original.exists() and original.stat().st_mtime > file.lstat().st_mtime
+                    if not is_ours and not is_outdated:
+                        with contextlib.suppress(OSError):  # The program couldn't have written there either.
+                            original.parent.mkdir(parents=True, exist_ok=True)
+                            shutil.move(file, original)
 
     def report_edit(self, path: str) -> None:
         """Wait until the agent has named the edited files. The worker's end may otherwise finish the run first."""

@@ -20,6 +20,7 @@ import multiprocessing.reduction
 import operator
 import os
 import sys
+import traceback
 from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from pathlib import Path
@@ -78,6 +79,9 @@ def use(path: str) -> bytes | None:
     if text == read_file(path):
         return None
     edited_paths.add(path)
+    # Before Python 3.13, the default hook reads the files instead of `linecache`. torch later wraps the current hook.
+    if sys.excepthook is sys.__excepthook__:
+        sys.excepthook = traceback.print_exception
     _store.report_edit(path)
     return text
 

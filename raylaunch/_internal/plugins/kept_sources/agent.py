@@ -51,4 +51,8 @@ def hooks(agent: AgentServices) -> AgentHooks:
         with contextlib.suppress(OSError):  # The disk may be full.
             store.directory.mkdir()
         receive(settings)
-    return AgentHooks(commands={ReceiveSources: receive}, requests={SOURCE_KEPT: forward, SOURCE_EDITED: notice_edit})
+    return AgentHooks(
+        commands={ReceiveSources: receive},
+        requests={SOURCE_KEPT: forward, SOURCE_EDITED: notice_edit},
+        close=store.move_created_files,
+    )

@@ -32,7 +32,7 @@ import types
 import zipfile
 from collections.abc import Callable
 from pathlib import Path
-from traceback import print_exception, walk_tb
+from traceback import walk_tb
 from types import TracebackType
 from typing import Any, NoReturn
 
@@ -392,9 +392,6 @@ def _hide_raylaunch_frames(hook: ExceptHook) -> ExceptHook:
         for _ in range(_count_raylaunch_frames(trace)):
             assert trace is not None, "the traceback has at least as many frames as were counted"
             trace = trace.tb_next
-        # Before Python 3.13, the default hook reads the files themselves instead of `linecache`.
-        would_show_edits = hook is sys.__excepthook__ and bool(kept_sources.edited_paths)
-        show = print_exception if would_show_edits else hook
-        show(error_type, error.with_traceback(trace), trace)
+        hook(error_type, error.with_traceback(trace), trace)
 
     return trimming_hook
