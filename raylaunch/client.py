@@ -56,7 +56,7 @@ from raylaunch._internal.core.system import env
 from raylaunch._internal.core.system.import_hooks import when_imported
 from raylaunch._internal.core.system.linux import free_memory, open_memory_file
 from raylaunch._internal.core.system.own_ray import import_ray
-from raylaunch._internal.options.checks import check_integer
+from raylaunch._internal.options.checks import check_integer, refuse_other_accelerators, require_linux
 from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.options.splits import CustomSplit
 from raylaunch.context import Notice, get_context
@@ -473,10 +473,12 @@ def connect(**options: Any) -> None:
         options: The keyword arguments for `raylaunch.run`, except `run_id`. They determine the size of a new instance.
 
     Raises:
-        ConfigError: An option is invalid.
+        ConfigError: An option is invalid, or the system isn't Linux.
         ConnectionError: The cluster doesn't answer, or Ray can't start.
     """
+    require_linux()
     checked_options = Options(**options)
+    refuse_other_accelerators(checked_options.resources_per_worker)
     import_ray()
     from raylaunch._internal.core.driver import connection
 

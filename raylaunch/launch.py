@@ -13,12 +13,14 @@ import sys
 
 from raylaunch._internal.core.system.own_ray import translate_rocr_mask
 from raylaunch._internal.options.checks import require_linux
+from raylaunch._internal.torchrun.parser import parse
 from raylaunch.errors import ConfigError
 
 if __name__ == "__main__":
     try:
         require_linux()
     except ConfigError as error:
+        parse(sys.argv[1:], prog="raylaunch.launch", launch_style=True)  # This call answers --help.
         sys.exit(str(error))
     from raylaunch._internal.torchrun.run_command import main
 

@@ -17,6 +17,7 @@ from typing import Any
 from raylaunch._internal.core.driver.console_logging import announce
 from raylaunch._internal.core.protocol.rank_command import Logs
 from raylaunch._internal.core.system.own_ray import import_ray
+from raylaunch._internal.options.checks import refuse_other_accelerators
 from raylaunch._internal.options.run_options import DEFAULT_GRACE_SECONDS, Options, Timeouts, random_id
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.torchrun.rendezvous_options import DEFAULT_MASTER_PORT, run_id_for
@@ -130,6 +131,7 @@ def build_options(params: Params, node_devices: NodeDevices, backend: str | None
         raise ConfigError(
             f"run_options['resources_per_worker']={user_resources!r}: must map names of resources to numbers"
         )
+    refuse_other_accelerators(user_resources)
     resources = dict(user_resources)
     if "GPU" in resources:
         raise ConfigError(

@@ -24,7 +24,7 @@ from torch.numa.binding import NumaOptions
 
 from raylaunch._internal.core.protocol.rank_command import Logs
 from raylaunch._internal.core.system.own_ray import import_ray
-from raylaunch._internal.options.checks import require_linux
+from raylaunch._internal.options.checks import refuse_other_accelerators, require_linux
 from raylaunch._internal.options.run_options import Options, Timeouts, random_id
 from raylaunch._internal.torchrun.entry import Entrypoint, command_from_entrypoint, with_identity
 from raylaunch._internal.torchrun.event_records import ElasticEventRecorder
@@ -194,6 +194,8 @@ def launch_agent(
     """
     require_linux()
     plan = plan_from_config(config, entrypoint, args)
+    if callable(entrypoint):
+        refuse_other_accelerators(plan.size_request.resources)
     import_ray()
     metrics.initialize_metrics(metrics.MetricsConfig(config.metrics_cfg))
     recorder = ElasticEventRecorder(plan)

@@ -18,6 +18,15 @@ for name in set(signal.Signals.__members__) - {"SIGABRT", "SIGFPE", "SIGILL", "S
 for name in ("fork", "register_at_fork", "sched_getaffinity", "getuid", "geteuid", "killpg", "O_NOFOLLOW", "sysconf"):
     delattr(os, name)
 """
+#: Removes what macOS lacks. The libraries are imported first, because they would load their extensions for macOS.
+MAC = """
+import os, runpy, select, signal, socket, sys, time
+import psutil, ray, torch.distributed.launcher.api
+
+sys.platform = "darwin"
+del os.sched_getaffinity, os.sched_setaffinity, os.memfd_create, os.pipe2, os.O_PATH, os.O_TMPFILE, os.posix_fallocate
+del signal.SIGRTMIN, signal.SIGRTMAX, signal.pidfd_send_signal, select.epoll, socket.SO_PEERCRED, time.CLOCK_BOOTTIME
+"""
 
 
 def error_lines(program: str, *, before: str = "") -> list[str]:
@@ -50,3 +59,45 @@ def test_elastic_launch_is_refused():
 def test_a_command_is_refused(module):
     (line,) = error_lines(f"sys.argv += ['run', 'train.py']; runpy.run_module({module!r}, run_name='__main__')")
     assert "only on Linux" in line
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("raylaunch --help", "doctor"),
+        ("raylaunch --version", "raylaunch "),
+        ("raylaunch status -h", "--json"),
+        ("raylaunch run --help", "--nproc-per-node"),
+        ("raylaunch run --help-all", "--rdzv-conf"),
+        ("raylaunch wrap --help", "accelerate launch"),
+        ("raylaunch cluster --help", "--rdzv-endpoint"),
+        ("raylaunch.launch --help", "--nproc-per-node"),
+    ],
+)
+def test_the_help_works(command, expected):
+    module, *arguments = command.split()
+    program = f"sys.argv += {arguments}; runpy.run_module({module!r}, run_name='__main__')"
+    assert expected in subprocess.check_output([sys.executable, "-c", IMITATION + program], text=True)
+
+
+@pytest.mark.parametrize("command", ["run train.py --help", "wrap -- accelerate --help", "cluster python -h", "doctor"])
+def test_a_programs_own_help_is_refused(command):
+    (line,) = error_lines(f"sys.argv += {command.split()}; runpy.run_module('raylaunch', run_name='__main__')")
+    assert "only on Linux" in line
+
+
+def error_on_a_mac(program: str, *, before: str = "") -> str:
+    done = subprocess.run([sys.executable, "-c", before + MAC + program], capture_output=True, text=True, check=False)
+    return done.stderr.splitlines()[-1]
+
+
+def test_a_library_is_refused_on_a_mac():
+    program = "from raylaunch import State, client, distutils; client.connect(num_workers=2)"
+    assert "ConfigError: raylaunch runs only on Linux" in error_on_a_mac(program)
+
+
+@pytest.mark.frameworks
+def test_torch_trainer_is_refused_on_a_mac():
+    program = "from raylaunch.train import TorchTrainer; TorchTrainer(lambda: None).fit()"
+    error = error_on_a_mac(program, before="import ray.data, ray.train.torch")
+    assert "ConfigError: raylaunch runs only on Linux" in error

@@ -29,12 +29,13 @@ from raylaunch.errors import ConfigError
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command line, and return its exit code."""
+    arguments = sys.argv[1:] if arguments is None else arguments
     try:
         require_linux()
     except ConfigError as error:
+        _answer_help(arguments)
         sys.exit(str(error))
 
-    arguments = sys.argv[1:] if arguments is None else arguments
     # These subcommands have their own parsers, because their command lines contain the user's command line.
     if arguments and arguments[0] == "wrap":
         from raylaunch._internal.torchrun.wrap.command import main as wrap
@@ -54,3 +55,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
     from raylaunch._internal.cli.commands import run_subcommand
 
     return run_subcommand(arguments)
+
+
+def _answer_help(arguments: Sequence[str]) -> None:
+    """Show the help or the version and exit, if the command line asks for that. Only the parsers work without Linux."""
+    from raylaunch._internal.cli.commands import parse_subcommand
+    from raylaunch._internal.torchrun.parser import parse, parse_cluster_command, wrap_parser
+
+    if not {"-h", "--help", "--help-all", "--version"}.intersection(arguments):
+        return
+    if arguments[0] == "run":
+        parse(arguments[1:])
+    elif arguments[0] == "cluster":
+        parse_cluster_command(arguments[1:])
+    elif arguments[0] == "wrap":
+        wrap_parser().parse_known_args(arguments[1:])
+    else:
+        parse_subcommand(arguments)

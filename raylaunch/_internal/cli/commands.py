@@ -32,8 +32,8 @@ _JOURNAL_ARGUMENT: dict[str, Any] = {
 }
 
 
-def run_subcommand(arguments: Sequence[str]) -> int:
-    """Run the subcommand that the first argument names, and return its exit code."""
+def parse_subcommand(arguments: Sequence[str]) -> argparse.Namespace:
+    """Parse a command line. The attribute `handler` is the function that runs the subcommand."""
     parser = argparse.ArgumentParser(prog="raylaunch", description="Starts PyTorch distributed training on Ray.")
     parser.add_argument("--version", action="version", version=f"raylaunch {raylaunch.__version__}")
     commands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND", dest="command")
@@ -56,7 +56,12 @@ def run_subcommand(arguments: Sequence[str]) -> int:
     is_launch = first.endswith(".py") or (first.startswith("-") and first not in ("-h", "--help", "--version"))
     if is_launch:
         parser.error(f"a command must come first. Did you mean `raylaunch run {shlex.join(arguments)}`?")
-    args = parser.parse_args(arguments)
+    return parser.parse_args(arguments)
+
+
+def run_subcommand(arguments: Sequence[str]) -> int:
+    """Run the subcommand that the first argument names, and return its exit code."""
+    args = parse_subcommand(arguments)
     try:
         code: int = args.handler(args)
         sys.stdout.flush()

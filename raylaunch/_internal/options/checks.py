@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import operator
 import sys
+from collections.abc import Mapping
 from typing import Any
 
 from raylaunch.errors import ConfigError
+
+#: Ray's names for the training devices that it doesn't count as GPUs: Ascend, Gaudi, Google's TPUs and AWS Trainium.
+OTHER_ACCELERATORS = ("NPU", "HPU", "TPU", "neuron_cores")
 
 
 def require_linux() -> None:
@@ -14,6 +18,21 @@ def require_linux() -> None:
     if sys.platform != "linux":
         raise ConfigError(
             f"raylaunch runs only on Linux, but this system is {sys.platform}: use a Linux machine, a container or WSL"
+        )
+
+
+def other_accelerator(resources: Mapping[str, float] | None) -> str | None:
+    """Return the first of `OTHER_ACCELERATORS` that the resources of a worker or a node include, or None."""
+    return next((name for name in OTHER_ACCELERATORS if resources and resources.get(name)), None)
+
+
+def refuse_other_accelerators(resources_per_worker: Mapping[str, float] | None) -> None:
+    """Raise `ConfigError` if the ranks of a function would reserve such a device, but be set up for the CPU."""
+    if name := other_accelerator(resources_per_worker):
+        raise ConfigError(
+            f"resources_per_worker[{name!r}]: raylaunch sets up a function's ranks only for CPUs and GPUs, so the"
+            f" function wouldn't train on the {name}. Use Ray Train's own trainer, or write a script for torchrun and"
+            " start it with `raylaunch run --nproc-per-node=auto`. To train on CPUs, remove the resource"
         )
 
 

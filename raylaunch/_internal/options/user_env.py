@@ -42,6 +42,12 @@ NEVER_COPIED = (
     "HOSTNAME",  # Each node has its own hostname.
     "NCCL_HOSTID",  # With one value on all nodes, NCCL 2.30 would take them for a single host.
 )
+#: The masks of Ascend's NPUs, Gaudi's HPUs, TPUs, Neuron cores and Intel's GPUs. raylaunch never sets these masks.
+OTHER_DEVICE_MASKS = (
+    *("ASCEND_RT_VISIBLE_DEVICES", "ASCEND_VISIBLE_DEVICES", "HABANA_VISIBLE_MODULES", "HABANA_VISIBLE_DEVICES"),
+    *("TPU_VISIBLE_CHIPS", "TPU_VISIBLE_DEVICES", "NEURON_RT_VISIBLE_CORES"),
+    *("ZE_AFFINITY_MASK", "ONEAPI_DEVICE_SELECTOR"),
+)
 #: These variables describe a host and its user, so they reach other machines only if `copy_env` has their names.
 #: Variables such as PYTHONPATH and LD_PRELOAD aren't listed, because users set them for all ranks.
 MACHINE_VARIABLES = (
@@ -55,6 +61,7 @@ MACHINE_VARIABLES = (
     *("POD_NAME", "POD_NAMESPACE", "POD_IP", "POD_UID", "KUBERNETES_*"),
     # `wandb.init` stores the socket of its helper process here, and fails if that socket is missing (W&B 0.32).
     "WANDB_SERVICE",
+    *OTHER_DEVICE_MASKS,
 )
 
 

@@ -133,6 +133,13 @@ def with_unreserved_gpus(
     Under torchrun, a rank sees all GPUs of its node, and may use several, as with `device_map="auto"`. The same holds
     in a cluster that exists only for this job. In a shared cluster, those GPUs belong to other runs.
     """
+    if size.accelerator and not size.use_gpu:
+        log(
+            f"the workers reserve the resource {size.accelerator}, on which raylaunch is untested. As under torchrun,"
+            " each worker sees all such devices of its node, so don't let runs share a node"
+        )
+        return plan
+
     has_one_gpu_per_worker = size.use_gpu and plan.size_request.resources.get("GPU", 1) == 1
     if has_one_gpu_per_worker and owns_cluster:
         return replace(plan, command=replace(plan.command, visible_gpus=node_gpus))

@@ -95,7 +95,7 @@ WORKERS = (
     Option(
         ("--nproc-per-node",),
         help="number of workers on each node. 'gpu' and 'cpu' start as many workers as a node's GPUs or CPUs allow."
-        " 'auto' means 'gpu' if the cluster has GPUs, and 'cpu' otherwise",
+        " 'auto' counts the GPUs, or else the other accelerators, or else the CPUs. 'xpu' and 'npu' are accepted too",
         default=DefaultText("1"),
         metavar="N|auto|gpu|cpu",
     ),

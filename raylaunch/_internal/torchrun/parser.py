@@ -320,3 +320,15 @@ def parse_cluster_command(arguments: Sequence[str]) -> argparse.Namespace:
     if not args.program:
         parser.error("name the program to run, as in `raylaunch cluster -- python train.py`")
     return args
+
+
+def wrap_parser() -> argparse.ArgumentParser:
+    """Return the parser of `raylaunch wrap`, which knows only --help. `parse` handles the other options."""
+    return argparse.ArgumentParser(
+        prog="raylaunch wrap",
+        usage="%(prog)s [options] -- COMMAND [arguments ...]",
+        description="Run a tool or a shell script, with `raylaunch run` in torchrun's place. The options are those of"
+        " `raylaunch run`, and override the options that the command gives to torchrun.",
+        epilog="Example: raylaunch wrap --max-restarts=3 -- accelerate launch --config_file fsdp2.yaml train.py",
+        allow_abbrev=False,
+    )

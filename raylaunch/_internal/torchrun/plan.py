@@ -23,6 +23,7 @@ from typing import Any
 
 from raylaunch._internal.core.driver.discovery import ray_job_id
 from raylaunch._internal.core.protocol.rank_command import Logs, RankCommand
+from raylaunch._internal.options.checks import other_accelerator
 from raylaunch._internal.options.run_options import (
     Options,
     Timeouts,
@@ -39,7 +40,7 @@ from raylaunch.errors import ConfigError
 DEFAULT_SHUTDOWN_SECONDS = 30.0
 
 #: The values of --nproc-per-node that derive the number of workers from the devices of a node.
-DEVICE_KEYWORDS = ("auto", "cpu", "gpu")
+DEVICE_KEYWORDS = ("auto", "cpu", "gpu", "npu", "xpu")
 
 
 @dataclass(frozen=True)
@@ -63,6 +64,8 @@ class Size:
     #: The number of workers on each node. None lets Ray distribute the workers freely.
     per_node: int | None
     use_gpu: bool
+    #: The name of the Ray resource if the workers use one of `OTHER_ACCELERATORS`.
+    accelerator: str | None = None
 
 
 def size_for(request: SizeRequest, nodes: Sequence[Mapping[str, float]]) -> Size:
@@ -78,7 +81,8 @@ def size_for(request: SizeRequest, nodes: Sequence[Mapping[str, float]]) -> Size
     """
     per_node = request.per_node
     use_gpu = request.use_gpu
-    if use_gpu is None:
+    accelerator = _choose_accelerator(request, nodes)
+    if use_gpu is None and not accelerator:
         gpus = most_gpus(nodes)
         use_gpu = per_node == "gpu" or (gpus > 0 and per_node != "cpu")
         if isinstance(per_node, int) and 0 < gpus < per_node:
@@ -92,20 +96,30 @@ def size_for(request: SizeRequest, nodes: Sequence[Mapping[str, float]]) -> Size
             )
 
     if isinstance(per_node, str):
-        per_node = _max_workers_per_node(request, nodes, use_gpu=use_gpu)
-    return Size(per_node=per_node, use_gpu=use_gpu)
+        per_node = _max_workers_per_node(request, nodes, device="GPU" if use_gpu else accelerator)
+    return Size(per_node=per_node, use_gpu=bool(use_gpu), accelerator=accelerator)
+
+
+def _choose_accelerator(request: SizeRequest, nodes: Sequence[Mapping[str, float]]) -> str | None:
+    """Return the accelerator other than a GPU that the user has requested, or that a cluster without GPUs has."""
+    if requested := other_accelerator(request.resources):
+        return requested
+    if request.use_gpu is not None or request.per_node in ("cpu", "gpu") or most_gpus(nodes):
+        return None
+    found = next(filter(None, map(other_accelerator, nodes)), None)
+    return None if found in request.resources else found  # The user has set the amount to 0.
 
 
 def most_gpus(nodes: Sequence[Mapping[str, float]]) -> int:
     return int(max((node.get("GPU", 0) for node in nodes), default=0))
 
 
-def _max_workers_per_node(request: SizeRequest, nodes: Sequence[Mapping[str, float]], *, use_gpu: bool) -> int:
+def _max_workers_per_node(request: SizeRequest, nodes: Sequence[Mapping[str, float]], *, device: str | None) -> int:
     """Return how many workers each node can run, if the run uses the `request.min_nodes` largest nodes."""
     resources = {"CPU": 1.0, **request.resources}
-    if use_gpu:
-        resources.setdefault("GPU", 1.0)
-    device_type = "GPU" if use_gpu and request.per_node != "cpu" else "CPU"
+    if device:
+        resources.setdefault(device, 1.0)
+    device_type = device if device and request.per_node != "cpu" else "CPU"
 
     capacities = [count_fitting(resources, node) for node in nodes if node.get(device_type)]
     capacities = [capacity for capacity in capacities if capacity]
@@ -113,7 +127,7 @@ def _max_workers_per_node(request: SizeRequest, nodes: Sequence[Mapping[str, flo
         raise ConfigError(
             f"--nproc-per-node={request.per_node}: no node of the cluster has {describe_resources(resources)}"
             " for one worker. If such a node will join the cluster, give the number of workers per node instead"
-            f"{', and add --use-gpu' if use_gpu else ''}"
+            f"{', and add --use-gpu' if device == 'GPU' else ''}"
         )
 
     # All nodes run the same number of workers, so the smallest of the required nodes sets the limit.
@@ -206,6 +220,8 @@ def _size_options(bounds: tuple[int, int], request: SizeRequest, size: Size) -> 
     resources = dict(request.resources)
     if not size.use_gpu:
         resources.pop("GPU", None)
+    if size.accelerator:
+        resources.setdefault(size.accelerator, 1.0)
     return {
         "num_workers": (minimum * unit, maximum * unit),
         "workers_per_node": size.per_node,
@@ -245,9 +261,14 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str, *, for_
     address = _cluster_address(args, environ, notes)
     world_sizes = values.parse_world_sizes("--world-sizes", args.world_sizes)
     bounds, per_node = _bounds_and_workers_per_node(args, world_sizes, notes)
+    if per_node == "npu":
+        resources = {"NPU": 1.0, **resources}
+    if per_node == "xpu":  # Ray counts Intel's devices as GPUs.
+        per_node = "gpu"
     if per_node == "gpu" and use_gpu is False:
         raise ConfigError(
-            "--nproc-per-node=gpu starts a worker for each GPU, and can't be used together with --no-use-gpu"
+            f"--nproc-per-node={args.nproc_per_node} starts a worker for each GPU, and can't be used together with"
+            " --no-use-gpu"
         )
     request = SizeRequest(per_node=per_node, use_gpu=use_gpu, resources=resources, min_nodes=bounds[0])
 

@@ -315,7 +315,7 @@ def test_the_port_on_which_a_jobs_launchers_have_met_causes_no_message():
         ("--nnodes=two t.py", "whole number ... MIN:MAX"),
         ("--nnodes=: t.py", "whole number ... MIN:MAX"),
         ("--nproc-per-node=lots t.py", "Unsupported nproc_per_node value: lots"),
-        ("--nproc-per-node=xpu t.py", "Unsupported nproc_per_node value: xpu"),
+        ("--nproc-per-node=all t.py", "Unsupported nproc_per_node value: all"),
         ("--nproc-per-node=0 t.py", "--nproc-per-node=0: ... 1"),
         ("--max-restarts=-2 t.py", "max_restarts=-2: ... whole number ... 0 ... -1"),
         ("--health-check=it's t.py", "--health-check=it's: ... command: No closing quotation"),

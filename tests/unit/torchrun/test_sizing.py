@@ -11,6 +11,7 @@ from raylaunch.errors import ConfigError
 
 GPU_NODES = [{"CPU": 16, "GPU": 8}, {"CPU": 16, "GPU": 8}, {"CPU": 16, "GPU": 4}, {"CPU": 4}]
 CPU_NODES = [{"CPU": 4}, {"CPU": 2}]
+NPU_NODES = [{"CPU": 32}, {"CPU": 16, "NPU": 8}]
 
 
 def request(per_node, *, use_gpu=None, min_nodes=1, **resources) -> SizeRequest:
@@ -39,10 +40,26 @@ def request(per_node, *, use_gpu=None, min_nodes=1, **resources) -> SizeRequest:
         (request(None), GPU_NODES, Size(None, use_gpu=True)),
         (request(None), CPU_NODES, Size(None, use_gpu=False)),
         (request(4, use_gpu=True), CPU_NODES, Size(4, use_gpu=True)),  # it will wait for them
+        (request("auto"), NPU_NODES, Size(8, use_gpu=False, accelerator="NPU")),
+        (request("auto"), [{"CPU": 8, "neuron_cores": 2}], Size(2, use_gpu=False, accelerator="neuron_cores")),
+        (request(4), NPU_NODES, Size(4, use_gpu=False, accelerator="NPU")),
+        (request("cpu"), NPU_NODES, Size(32, use_gpu=False)),
+        (request("auto", use_gpu=False), NPU_NODES, Size(32, use_gpu=False)),
+        (request("auto", NPU=0), NPU_NODES, Size(32, use_gpu=False)),
+        (request("auto"), NPU_NODES + GPU_NODES, Size(8, use_gpu=True)),
+        (request("auto", NPU=2), NPU_NODES + GPU_NODES, Size(4, use_gpu=False, accelerator="NPU")),
+        (request(4, TPU=1), CPU_NODES, Size(4, use_gpu=False, accelerator="TPU")),  # it will wait for them
     ],
 )
 def test_size(asked, nodes, size):
     assert size_for(asked, nodes) == size
+
+
+@pytest.mark.parametrize(("keyword", "resource"), [("xpu", "GPU"), ("npu", "NPU")])
+def test_torchruns_other_keywords_start_a_worker_for_each_device(keyword, resource):
+    asked = plan(parse([f"--nproc-per-node={keyword}", "train.py"]), {}, "/")
+    options = asked.options_for(size_for(asked.size_request, NPU_NODES + GPU_NODES))
+    assert options.spec("run").bundle_resources == {"CPU": 8, resource: 8}
 
 
 @pytest.mark.parametrize(

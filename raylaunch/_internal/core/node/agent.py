@@ -123,6 +123,7 @@ from raylaunch._internal.core.system.paths import (
 from raylaunch._internal.core.system.versions import versions
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.options.run_options import matching_exclusion
+from raylaunch._internal.options.user_env import OTHER_DEVICE_MASKS
 from raylaunch._internal.text import short_id
 from raylaunch.errors import Ending, EndKind
 
@@ -780,6 +781,7 @@ def _make_node_config(config: WorkerConfig, *, token: str) -> WorkerConfig:
         inherited=inherited_locally or config.inherited,
         inherited_locally=None,
         node_threads=initial_environ().get(THREADS),
+        node_masks={name: value for name, value in initial_environ().items() if name in OTHER_DEVICE_MASKS},
         log_dir=config.log_dir or log_root(),
         directory=make_agent_directory(config.spec.run_id, token),
         host=ray.util.get_node_ip_address(),

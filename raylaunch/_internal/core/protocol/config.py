@@ -20,7 +20,9 @@ from raylaunch._internal.core.system.env import (
 )
 from raylaunch._internal.core.system.inheritance import Inheritance, pythonpath_entries
 from raylaunch._internal.core.system.paths import can_enter, working_directory
+from raylaunch._internal.options.checks import other_accelerator
 from raylaunch._internal.options.run_options import RunSpec
+from raylaunch._internal.options.user_env import OTHER_DEVICE_MASKS
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,6 +84,8 @@ class WorkerConfig:
     raylet: Process = Process(0, 0)  # noqa: RUF009 - it is frozen
     #: The OMP_NUM_THREADS of the node or the runtime_env, if any. Otherwise Ray 2.60 sets a value in each worker.
     node_threads: str | None = None
+    #: The node's values of `OTHER_DEVICE_MASKS`. Ray 2.55 empties these masks in an actor that has no such device.
+    node_masks: dict[str, str] = field(default_factory=dict)
 
     @property
     def calls_function(self) -> bool:
@@ -96,6 +100,10 @@ class WorkerConfig:
     @property
     def use_gpu(self) -> bool:
         return bool(self.spec.gpus_per_worker)
+
+    @property
+    def use_cpu(self) -> bool:
+        return not self.use_gpu and not other_accelerator(self.spec.resources_per_worker)
 
     @property
     def slot_seconds(self) -> float:
@@ -115,7 +123,9 @@ class WorkerConfig:
 
     def process_env(self) -> dict[str, str]:
         """Return the base environment for processes on this node, without per-rank variables such as RANK."""
-        node_env = {name: value for name, value in os.environ.items() if name != THREADS}
+        emptied_masks = [name for name in OTHER_DEVICE_MASKS if os.environ.get(name) == ""]
+        node_env = {name: value for name, value in os.environ.items() if name not in (THREADS, *emptied_masks)}
+        node_env.update(self.node_masks)
         if self.node_threads is not None:
             node_env[THREADS] = self.node_threads
         return process_env(
@@ -123,7 +133,7 @@ class WorkerConfig:
             run_id=self.spec.run_id,
             inherited=self.inherited,
             env=self.env,
-            use_gpu=self.use_gpu,
+            use_cpu=self.use_cpu,
             cwd=self.cwd,
         )
 

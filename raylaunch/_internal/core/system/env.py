@@ -102,7 +102,7 @@ def import_env(*, use_gpu: bool) -> dict[str, str]:
 
 
 def process_env(
-    node: Mapping[str, str], *, run_id: str, inherited: Inheritance, env: Mapping[str, str], use_gpu: bool, cwd: str
+    node: Mapping[str, str], *, run_id: str, inherited: Inheritance, env: Mapping[str, str], use_cpu: bool, cwd: str
 ) -> dict[str, str]:
     """Return the environment of a worker's process, without the variables that `rank_env` adds.
 
@@ -112,12 +112,12 @@ def process_env(
         run_id: The id of the run.
         inherited: The variables that the worker inherits from the driver.
         env: The user's `env` option, which overrides all other values.
-        use_gpu: Whether the ranks use GPUs.
+        use_cpu: Whether the ranks have neither GPUs nor other accelerators.
         cwd: The rank's working directory. Relative entries of PYTHONPATH are resolved against it, because the
             forkserver runs in a different directory.
     """
     environ = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", **inherited.defaults}
-    if not use_gpu:
+    if use_cpu:
         # Without this variable, accelerate treats each CPU rank as an independent job.
         environ.setdefault("ACCELERATE_USE_CPU", "true")
 

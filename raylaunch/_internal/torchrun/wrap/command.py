@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
 import shutil
@@ -18,7 +17,7 @@ from raylaunch._internal.core.node.processes import find_marked, kill_tree, sign
 from raylaunch._internal.job_cluster.waiting import POLL_INTERVAL
 from raylaunch._internal.torchrun.cluster_command import check_program_exists
 from raylaunch._internal.torchrun.entry import refuse_deepspeed
-from raylaunch._internal.torchrun.parser import parse
+from raylaunch._internal.torchrun.parser import parse, wrap_parser
 from raylaunch._internal.torchrun.plan import plan
 from raylaunch._internal.torchrun.run_command import checked_working_directory
 from raylaunch._internal.torchrun.wrap.environment import (
@@ -42,14 +41,7 @@ _SI_KERNEL = 0x80
 
 def main(arguments: Sequence[str]) -> int:
     """Execute the arguments that follow `raylaunch wrap`, and return the exit code for the process."""
-    parser = argparse.ArgumentParser(
-        prog="raylaunch wrap",
-        usage="%(prog)s [options] -- COMMAND [arguments ...]",
-        description="Run a tool or a shell script, with `raylaunch run` in torchrun's place. The options are those of"
-        " `raylaunch run`, and override the options that the command gives to torchrun.",
-        epilog="Example: raylaunch wrap --max-restarts=3 -- accelerate launch --config_file fsdp2.yaml train.py",
-        allow_abbrev=False,
-    )
+    parser = wrap_parser()
     separator = arguments.index("--") if "--" in arguments else len(arguments)
     _, options = parser.parse_known_args(arguments[:separator])
     command = arguments[separator + 1 :]

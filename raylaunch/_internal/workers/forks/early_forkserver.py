@@ -56,7 +56,7 @@ class ForkserverOffer:
 
 def _import_settings(config: WorkerConfig) -> tuple[object, ...]:
     command = config.command
-    return command.entry, command.target, command.args, command.cwd, config.preload, config.use_gpu
+    return command.entry, command.target, command.args, command.cwd, config.preload, config.use_gpu, config.use_cpu
 
 
 def adopt(name: str, config: WorkerConfig, environ: Mapping[str, str]) -> tuple[Process, IO[bytes]] | None:

@@ -57,7 +57,7 @@ def copied_env(environ: dict[str, str], patterns: tuple[str, ...]) -> dict[str, 
 
 
 def worker(node: dict[str, str], inherited: Inheritance, env=None, *, use_gpu: bool = False) -> dict[str, str]:
-    return process_env(node, run_id="abc", inherited=inherited, env=env or {}, use_gpu=use_gpu, cwd="/work")
+    return process_env(node, run_id="abc", inherited=inherited, env=env or {}, use_cpu=not use_gpu, cwd="/work")
 
 
 def test_a_nodes_own_variable_overrides_the_default():
@@ -361,7 +361,7 @@ def test_each_entry_of_pythonpath_has_pythons_meaning(tmp_path, value):
         return subprocess.check_output([sys.executable, "-c", "import sys; print(sys.path)"], env=variables, cwd=cwd)
 
     shell = {**os.environ, "PYTHONPATH": value}
-    rank = process_env({}, run_id="abc", inherited=Inheritance(changes=shell), env={}, use_gpu=False, cwd=str(tmp_path))
+    rank = process_env({}, run_id="abc", inherited=Inheritance(changes=shell), env={}, use_cpu=True, cwd=str(tmp_path))
     assert import_path(rank, cwd="/") == import_path(shell, cwd=tmp_path)
 
 
