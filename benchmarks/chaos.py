@@ -54,7 +54,7 @@ MARKER_VARIABLE = "CHAOS_DIRECTORY"
 IDLE_COMMANDS = ("ray::IDLE", "ray::DashboardAgent", "ray::RuntimeEnvAgent")
 #: While a lost bundle can't be placed, the GCS of Ray 2.60 retries without a pause, and records a metric for each
 #: attempt (ray-project/ray#65970). On a small machine, that work must not starve the ranks.
-RAY_SETTINGS = {"RAY_worker_niceness": "0", "RAY_enable_metrics_collection": "0"}
+RAY_SETTINGS = {"RAY_enable_metrics_collection": "0"}
 
 
 class Chaos:

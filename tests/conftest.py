@@ -36,7 +36,7 @@ settings.load_profile("raylaunch")
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # Ray 2.60 starts its workers with a nice value of 15. Beside any busy program, they then get 3 % of a core, and miss
-# their timeouts. All clusters that the tests start inherit this variable.
+# their timeouts. All clusters that the tests start inherit this variable, except for a `JobCluster`.
 os.environ.setdefault("RAY_worker_niceness", "0")
 
 # No test may contact a real cloud's metadata service. Nothing listens on this port.

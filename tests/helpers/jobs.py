@@ -47,7 +47,11 @@ _PORTS = (
 
 
 class JobCluster:
-    """One node with two CPUs and its own ports and folder, with or without token authentication."""
+    """One node with two CPUs and its own ports and folder, with or without token authentication.
+
+    The cluster has Ray's default settings, apart from those that prevent outside requests. Don't tune it, because
+    the other clusters of the tests are tuned already, and each setting can hide a fault (see CONTRIBUTING.md).
+    """
 
     def __init__(self, *, token: bool, python: str = sys.executable, **environment: str) -> None:
         self._python = python
@@ -58,7 +62,6 @@ class JobCluster:
         self.address = f"127.0.0.1:{self._port}"
         self.http = f"http://127.0.0.1:{ports['dashboard-port']}"
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
-        self.environment["RAY_worker_niceness"] = "0"  # tests/conftest.py says why.
         self.environment |= {"RAY_AUTH_MODE": "token" if token else "disabled", **environment}
         self.environment |= offline_head(self.folder)
         self.headers: dict[str, str] = {}

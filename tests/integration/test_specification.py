@@ -195,21 +195,28 @@ JOB_SCRIPT = """
 import model
 
 result = raylaunch.run(model.train, num_workers=2)
-print("the ranks have returned", list(result))
+print("the ranks have returned", [rank for rank, _niceness in result])
+
+# Ray's workers have a low priority by default, but ranks have the launcher's priority.
+assert [niceness for _rank, niceness in result] == [os.nice(0)] * 2
+script = [sys.executable, "-m", "raylaunch", "run", "--spares=0", "--no-python", "nice"]
+assert int(subprocess.check_output(["nice", "-n", "3", *script])) == min(os.nice(0) + 3, 19)
 """
 
 #: A module that the ranks can get only from the job's working directory.
 JOB_MODULE = """
+import os
+
 def train():
     import torch.distributed as dist
 
     dist.barrier()
-    return dist.get_rank()
+    return dist.get_rank(), os.nice(0)
 """
 
 
 def test_a_run_is_submitted_with_ray_job_submit(tmp_path):
-    cluster = JobCluster(token=False)  # This test needs Ray's job server, so it has its own cluster.
+    cluster = JobCluster(token=False)  # This cluster has Ray's job server, and Ray's default settings.
     try:
         job = Job(cluster, tmp_path, JOB_SCRIPT, model=JOB_MODULE)
 

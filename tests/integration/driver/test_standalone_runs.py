@@ -177,16 +177,17 @@ def test_a_killed_job_leaves_no_variable_on_the_disk(machine, tmp_path):
     eventually(lambda: not files_with_secret(), "the removal of the record")
 
 
-#: Runs on a cluster with Ray's own settings, from a launcher with a nice value of 3.
+#: Runs on a cluster with Ray's own settings, from a launcher with a nice value of 3. The raylet's value is 1.
 PRIORITIES = """
 import os, subprocess, sys, ray, raylaunch
 from raylaunch._internal.core.system import own_ray
 
+os.nice(1)
 ray.init(address="local", num_cpus=2, **own_ray.HEAD_OPTIONS)
-os.nice(3)
+os.nice(2)
 niceness = os.nice(0)
 assert raylaunch.run(os.nice, args=(0,), spares=0)[0] == niceness
-chosen = {"env_vars": {"RAY_worker_niceness": str(niceness + 2)}}
+chosen = {"env_vars": {"RAY_worker_niceness": "4"}}  # Ray adds this value to the raylet's.
 assert raylaunch.run(os.nice, args=(0,), spares=0, runtime_env=chosen)[0] == niceness + 2
 
 script = [f"--address={ray.get_runtime_context().gcs_address}", "--spares=0", "--no-python", "nice"]

@@ -61,9 +61,9 @@ def priority_variables(driver: DriverEnvironment, options: Options) -> dict[str,
     variables = _trace_variables(dict(driver.variables), options)
     if _NICENESS in variables.node or _NICENESS in variables.passed_names:
         return {}
-    # The driver of a job or in a task has inherited Ray's value.
-    niceness = 0 if variables.descends_from_node else max(0, os.nice(0))
-    return {_NICENESS: driver.variables.get(_NICENESS, str(niceness))}
+    # Ray adds the variable to the raylet's nice value. A driver in a task doesn't pass on the value of Ray's worker.
+    increment = max(0, os.nice(0) - variables.node_niceness)
+    return {_NICENESS: variables.current.get(_NICENESS, str(increment))}
 
 
 def runtime_env_variables(config: WorkerConfig) -> dict[str, str]:
@@ -78,6 +78,7 @@ def _trace_variables(current: dict[str, str], options: Options) -> DriverVariabl
     context = ray.get_runtime_context()
     earlier_names = set(initial_environ())
     node: dict[str, str] = {}
+    node_niceness = 0
     descends_from_node = False
     for raylet in raylets():
         if raylet.is_own and raylet.node_id == context.get_node_id():
@@ -86,7 +87,14 @@ def _trace_variables(current: dict[str, str], options: Options) -> DriverVariabl
                 lineage = [psutil.Process(), *psutil.Process().parents()]
                 workers = [process for process in lineage if process.ppid() == raylet.process.pid]
                 descends_from_node = bool(workers)
-                node = (workers[0] if workers else raylet.process).environ()
+                origin = workers[0] if workers else raylet.process
+                node = origin.environ()
+                node_niceness = origin.nice()
+                # Ray 2.60 sets this variable for a job's supervisor and driver, but not for the job's other workers.
+                if _NICENESS in node and _NICENESS not in raylet.process.environ():
+                    workers_value = node.pop(_NICENESS)
+                    if current.get(_NICENESS) == workers_value:
+                        del current[_NICENESS]
                 if node.get("LD_PRELOAD", "").endswith(_RAYS_ALLOCATOR):
                     del node["LD_PRELOAD"]
                 is_started_by_driver = raylet.process.ppid() == os.getpid()
@@ -113,6 +121,7 @@ def _trace_variables(current: dict[str, str], options: Options) -> DriverVariabl
         earlier_names=earlier_names,
         passed_names=passed_names,
         descends_from_node=descends_from_node,
+        node_niceness=node_niceness,
     )
 
 

@@ -110,6 +110,8 @@ class DriverVariables:
     passed_names: Collection[str] = ()
     #: Whether the driver has received its environment from its node, as a Ray job does, and not from the user's shell.
     descends_from_node: bool = False
+    #: The nice value of the Ray worker from which the driver descends, or else that of the raylet of the driver's node.
+    node_niceness: int = 0
 
     def inheritance(self, patterns: Sequence[str], *, is_local: bool, has_other_python: bool = False) -> Inheritance:
         """Return the variables that the ranks of a node inherit.
