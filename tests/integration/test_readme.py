@@ -101,6 +101,33 @@ def test_the_job_brings_raylaunch_along_and_recovers(python_without_raylaunch, t
     assert ": 1.00" in job.stdout
 
 
+#: Ships raylaunch to a cluster that lacks it. The arguments are the directories of the driver's and an older version.
+SHIPS_RAYLAUNCH = """
+import os, sys, pytest, ray, raylaunch
+
+current, older = ({"env_vars": {"PYTHONPATH": path}} for path in sys.argv[1:])
+with ray.init(), pytest.raises(raylaunch.ConfigError, match=r"'raylaunch'.*ray[.]init[(]runtime_env="):
+    raylaunch.run(os.getpid, runtime_env=current)
+with ray.init(runtime_env=older), pytest.raises(raylaunch.ConfigError, match="raylaunch 0.0.1"):
+    raylaunch.run(os.getpid)
+with ray.init(runtime_env=current):
+    raylaunch.run(os.getpid, spares=0, backend=None)
+"""
+
+
+@pytest.mark.nightly
+def test_raylaunch_in_the_runs_runtime_env_gets_advice_that_works(python_without_raylaunch, tmp_path, request):
+    older = tmp_path / "older"
+    older.mkdir()
+    (older / "raylaunch.py").write_text("__version__ = '0.0.1'")
+    current = os.pathsep.join([str(ROOT), sysconfig.get_path("purelib")])
+    cluster = JobCluster(token=False, python=python_without_raylaunch)
+    request.addfinalizer(cluster.end)
+    driver = [sys.executable, "-c", SHIPS_RAYLAUNCH, current, str(older)]
+    environment = {**cluster.environment, "RAY_ADDRESS": cluster.address}
+    subprocess.run(driver, cwd=tmp_path, env=environment, check=True)
+
+
 @pytest.mark.nightly
 def test_a_job_that_brings_raylaunch_along_is_inspected_and_stopped(python_without_raylaunch, tmp_path, request):
     project = tmp_path / "project"

@@ -64,6 +64,23 @@ def test_a_node_without_raylaunch_is_named(one_node, start, tmp_path):
 
 
 @pytest.mark.nightly
+@pytest.mark.parametrize("has_agent_module", [False, True])
+def test_a_node_with_a_much_older_raylaunch_names_its_version(one_node, start, tmp_path, has_agent_module):
+    """The old version lacks the agent's module, or that module lacks the agent's class."""
+    package = tmp_path / "raylaunch"
+    package.mkdir()
+    (package / "__init__.py").write_text("__version__ = '0.0.1'")
+    if has_agent_module:
+        (package / "_internal/core/node").mkdir(parents=True)
+        (package / "_internal/core/node/agent.py").touch()
+    # Ray would put the driver's directory, which may be the checkout, before PYTHONPATH.
+    (tmp_path / "sitecustomize.py").write_text("import raylaunch")
+    error = fails_at_once(start(os.getpid, runtime_env={"env_vars": {"PYTHONPATH": str(tmp_path)}}))
+    assert re.search(message_pattern(f"raylaunch 0.0.1 ... {raylaunch.__version__}"), str(error))
+    assert socket.gethostname() in str(error)
+
+
+@pytest.mark.nightly
 def test_an_import_that_crashes_is_shown(one_node, start, tmp_path):
     (tmp_path / "crashes.py").write_text("import ctypes; ctypes.string_at(0)")
     error = start(os.getpid, preload=("crashes",), env={"PYTHONPATH": str(tmp_path)}).error()

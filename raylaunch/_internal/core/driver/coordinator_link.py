@@ -26,6 +26,7 @@ import ray.exceptions
 from raylaunch._internal.core.coordinator.actor import ReplayRequest
 from raylaunch._internal.core.coordinator.liveness import connect
 from raylaunch._internal.core.coordinator.machine import Decision
+from raylaunch._internal.core.driver.other_version import blame_other_version
 from raylaunch._internal.core.node.ray_errors import ending_from
 from raylaunch._internal.core.protocol.events import Event
 from raylaunch.errors import ConfigError, EndKind
@@ -122,10 +123,13 @@ class CoordinatorLink:
                     " another node"
                 ) from error
             except (ray.exceptions.RayActorError, ray.exceptions.RuntimeEnvSetupError) as error:
-                ending = ending_from(error)
+                ending = await blame_other_version(ending_from(error))
                 if ending.kind is EndKind.CANNOT_WORK:
                     reason = self._without_secrets(f"{ending.message}\n{ending.traceback}")
-                    raise ConfigError(f"the coordinator can't be started on the driver's node: {reason}") from None
+                    raise ConfigError(
+                        "the coordinator, which doesn't use the run's own runtime_env, can't be started on the driver's"
+                        f" node: {reason}"
+                    ) from None
                 if not ray.is_initialized():
                     raise
                 if waited_seconds > self._outage_timeout:

@@ -28,6 +28,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch._internal.core.coordinator.liveness import Address, connect, raylet_addresses
 from raylaunch._internal.core.driver.console import Console
+from raylaunch._internal.core.driver.other_version import blame_other_version
 from raylaunch._internal.core.node.agent import NodeAgent
 from raylaunch._internal.core.node.processes import KILL_TIMEOUT
 from raylaunch._internal.core.node.ray_errors import AGENT_LOST, RefusedError, ending_of_agent
@@ -327,7 +328,8 @@ class Nodes:
                 await asyncio.sleep(RETRY_INTERVAL)
                 _resend(link)
             except ray.exceptions.RayError as error:
-                ending = ending_of_agent(error)
+                runtime_env = self._config.ray_options.get("runtime_env")
+                ending = await blame_other_version(ending_of_agent(error), node=link.node, runtime_env=runtime_env)
                 if ending is AGENT_LOST and not await self._is_reachable(link.node):
                     # The whole node is unreachable. Report the loss now, without waiting for Ray to declare it dead.
                     ending = Ending(EndKind.NODE_LOST)

@@ -24,6 +24,8 @@ _SEARCH_LENGTH = 2000
 #: Ray lists "the OOM killer" as a possible cause of every death. Only these phrases indicate an actual OOM kill.
 _OUT_OF_MEMORY = re.compile(r"NODE_OUT_OF_MEMORY|running low on memory|memory monitor")
 _NODE_LOST = re.compile(r"because its node has died|node died|node is dead", re.IGNORECASE)
+#: An `ActorDiedError` contains this phrase if the actor's class can't be loaded, or if its constructor has raised.
+CONSTRUCTOR_ERROR = "creation task"
 
 
 class RefusedError(Exception):
@@ -41,6 +43,8 @@ _WORKER_LOSS_ERRORS = (
 )
 #: The `Ending` of each worker on a node whose agent has died.
 AGENT_LOST = Ending(EndKind.KILLED, message="the agent of its node is gone")
+#: The runtime_env of `ray.init` also reaches the coordinator, unlike the runtime_env of a run.
+INSTALLATION_ADVICE = "install the driver's version on every node, or ship it with `ray.init(runtime_env=...)`"
 _NO_MODULE = re.compile(r"No module named '?([\w.]+)'?")
 
 
@@ -55,7 +59,7 @@ def ending_from(error: BaseException) -> Ending:
         return Ending(EndKind.CANNOT_WORK, message=message, traceback=str(error), _cause=Cause.WRONG_SETUP)
     if isinstance(error, ray.exceptions.OutOfMemoryError) or (is_actor_error and _OUT_OF_MEMORY.search(text)):
         return Ending(EndKind.NODE_OUT_OF_MEMORY, message="Ray's memory monitor killed it")
-    if isinstance(error, ray.exceptions.ActorDiedError) and "creation task" in text:
+    if isinstance(error, ray.exceptions.ActorDiedError) and CONSTRUCTOR_ERROR in text:
         return _ending_from_constructor_error(str(error))
     if (is_actor_error or isinstance(error, ray.exceptions.NodeDiedError)) and _NODE_LOST.search(text):
         return Ending(EndKind.NODE_LOST)
@@ -87,7 +91,7 @@ def _ending_from_constructor_error(text: str) -> Ending:
     missing_module = _NO_MODULE.search(text)
     if missing_module is not None:
         name = missing_module.group(1)
-        message = f"the module {name!r} can't be imported there: install it on every node"
+        message = f"the module {name!r} can't be imported there: {INSTALLATION_ADVICE}"
         return Ending(
             EndKind.CANNOT_WORK,
             error_type="ModuleNotFoundError",
