@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
 
 from raylaunch import EndKind
+from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 
 #: The limit applies to the whole machine, so it must leave room for the tests that run at the same time.
 ROOM = 4 << 30
@@ -57,3 +59,15 @@ def test_an_out_of_memory_kill_is_named(one_node, start, limit):
     assert error.root_cause.ending.kind is EndKind.NODE_OUT_OF_MEMORY
     assert error.root_cause.rank == 0
     assert "out of memory" in str(error)
+
+
+@pytest.mark.nightly
+def test_the_error_says_why_ray_has_killed_the_agent_instead_of_a_scripts_rank(
+    one_node, start_command, limit, tmp_path
+):
+    script = tmp_path / "train.py"
+    script.write_text(f"from {__name__} import exceed\nexceed({limit})")
+    variables = {"PYTHONPATH": str(Path(__file__).parents[3])}
+    error = start_command(RankCommand(Entry.SCRIPT, str(script)), max_restarts=0, env=variables).error()
+    assert error.root_cause.ending.kind is EndKind.NODE_OUT_OF_MEMORY
+    assert "RAY_memory_monitor_refresh_ms=0" in str(error)

@@ -216,6 +216,7 @@ HANDLERS: dict[type[events.Event], Handler[CoordinatorState]] = {
     events.NodesProbed: outages.nodes_probed,
     events.NodeDraining: handlers.node_draining,
     events.PreemptionAnnounced: handlers.preemption_announced,
+    events.MemoryExhausted: handlers.memory_exhausted,
     events.NoticeIgnored: handlers.notice_ignored,
     events.SaveChecked: handlers.save_checked,
     events.OthersWaiting: handlers.others_waiting,

@@ -333,6 +333,8 @@ class Run:
     checkpoint_choice: CheckpointChoice = field(default_factory=CheckpointChoice)
     plugins: PluginState = field(default_factory=PluginState)
     save_request: SaveRequest | None = None
+    #: Whether a node has run out of memory. No spare then waits beside a rank. See `decisions/spares.py`.
+    lacks_memory: bool = False
     #: The newest log messages with their times, for the run's status.
     messages: deque[tuple[float, str]] = field(default_factory=lambda: deque(maxlen=10))
     #: Why the run isn't restarted, once it has failed.

@@ -88,6 +88,7 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.control_page import control_page_path, write_notice
 from raylaunch._internal.core.protocol.events import (
     CudaDelayed,
+    MemoryExhausted,
     NoticeIgnored,
     WorkerFailed,
     WorkerJoined,
@@ -111,7 +112,7 @@ from raylaunch._internal.core.system.env import (
     requested_node_rank,
     rocm_conflict,
 )
-from raylaunch._internal.core.system.linux import initial_environ, own_process, start_time, usable_cpus
+from raylaunch._internal.core.system.linux import count_oom_kills, initial_environ, own_process, start_time, usable_cpus
 from raylaunch._internal.core.system.paths import (
     agent_directory_path,
     import_record_path,
@@ -184,6 +185,7 @@ class NodeAgent:
         forward_errors(self._emit_own_error)
         self._output = OutputReader()
         self._workers: dict[int, NodeWorker] = {}
+        self._oom_kills = count_oom_kills()
 
         # The reaper and a forkserver each need 0.1 s of CPU time to start. The first ranks wait for
         # both, so they start in parallel.
@@ -676,6 +678,10 @@ class NodeAgent:
         if isinstance(event, (WorkerReturned, WorkerFailed, WorkerLost)):
             for plugin in self._plugins:
                 plugin.worker_ended(event.worker)
+        # The kernel's kill looks like any other SIGKILL, and may also hit a rank's child, such as a loader's worker.
+        if isinstance(event, (WorkerFailed, WorkerLost)) and (oom_kills := count_oom_kills()) > self._oom_kills:
+            self._oom_kills = oom_kills
+            self._driver.emit(MemoryExhausted(node=self._node))
         self._driver.emit(event)
 
     def _emit_own_error(self, summary: str, text: str) -> None:

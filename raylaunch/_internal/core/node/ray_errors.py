@@ -45,6 +45,11 @@ _WORKER_LOSS_ERRORS = (
 AGENT_LOST = Ending(EndKind.KILLED, message="the agent of its node is gone")
 #: The runtime_env of `ray.init` also reaches the coordinator, unlike the runtime_env of a run.
 INSTALLATION_ADVICE = "install the driver's version on every node, or ship it with `ray.init(runtime_env=...)`"
+_AGENT_OUT_OF_MEMORY = (
+    "Ray's memory monitor killed the node's agent with its snapshots. The monitor doesn't know a script's ranks, and"
+    " kills actors instead, also those of other jobs. Use less memory, or start Ray with"
+    " RAY_memory_monitor_refresh_ms=0, so that the kernel kills the largest process"
+)
 _NO_MODULE = re.compile(r"No module named '?([\w.]+)'?")
 
 
@@ -74,6 +79,8 @@ def ending_from(error: BaseException) -> Ending:
 def ending_of_agent(error: BaseException) -> Ending:
     """Return the `Ending` for all workers on a node, given the exception from a call to the node's agent."""
     ending = ending_from(error)
+    if ending.kind is EndKind.NODE_OUT_OF_MEMORY:
+        return replace(ending, message=_AGENT_OUT_OF_MEMORY)
     return AGENT_LOST if ending.kind is EndKind.KILLED else ending
 
 

@@ -291,6 +291,13 @@ class HeartbeatMissed(Event):
 
 
 @dataclass(kw_only=True)
+class MemoryExhausted(Event):
+    """The kernel's OOM killer has killed a process on a node. An agent checks that before it reports a failure."""
+
+    node: str
+
+
+@dataclass(kw_only=True)
 class FirstStep(Event):
     """A rank finished its first step `ago` seconds before this event.
 

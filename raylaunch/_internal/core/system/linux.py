@@ -338,6 +338,18 @@ def free_memory(cgroups: str = "/sys/fs/cgroup") -> tuple[int, int]:
     return min(candidates)
 
 
+def count_oom_kills(cgroups: str = "/sys/fs/cgroup") -> int:
+    """Return how many processes of this process's cgroup the OOM killer has killed, or 0 if that is unknown."""
+    # Only the innermost cgroup counts, because its ancestors also contain other users' jobs.
+    directories = sorted((directory for directory, *_ in _memory_cgroups(cgroups)), key=lambda path: -len(path.parts))
+    for directory in directories:
+        for name in ("memory.events", "memory.oom_control"):  # cgroups v2 and v1
+            with contextlib.suppress(OSError, ValueError, KeyError):
+                counts = dict(line.split() for line in Path(directory, name).read_text().splitlines())
+                return int(counts["oom_kill"])
+    return 0
+
+
 def _memory_cgroups(cgroups: str) -> Iterator[tuple[Path, str, str, str]]:
     """Yield each cgroup that may limit this process's memory.
 

@@ -26,6 +26,8 @@ VARIABLES = {
     # As under torchrun, ranks keep the launcher's priority, and aren't killed when other jobs fill the memory.
     "RAY_worker_niceness": "0",
     "RAY_memory_monitor_refresh_ms": "0",
+    # With the default of 1000, the OOM killer would choose the agent, and not the script's rank that fills the memory.
+    "RAY_worker_oom_score_adjustment": "0",
     # The default of 30 s is too short on a busy machine.
     "RAY_raylet_start_wait_time_s": "120",
     # `ray start` has the same default. The old autoscaler would delay each `ray.shutdown` by a second.

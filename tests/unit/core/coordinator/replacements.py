@@ -12,7 +12,7 @@ from tests.helpers.scenario import Scenario
 
 def training(num_workers: int | tuple[int, int], nodes: str, *, asks: bool = True, **spec: Any) -> Scenario:
     """Return a run with one rank and one ready spare on each node. Each letter is a node."""
-    scenario = Scenario(num_workers, **{"max_restarts": 0, **spec})
+    scenario = Scenario(num_workers, **{"max_restarts": 0, "spares": 8, **spec})
     scenario.asks = asks
     minimum = scenario.spec.bounds.min_units
     scenario.place(1, *nodes[:minimum])

@@ -217,7 +217,7 @@ def with_a_returned_bundle(saved: e.SaveProgress | None = None, **spec: Any) -> 
     return scenario
 
 
-@pytest.mark.parametrize("spares", [0, "auto"])
+@pytest.mark.parametrize("spares", [0, 8])
 @pytest.mark.parametrize("saved", [None, e.SaveProgress(snapshot=50, checkpoint=40)])
 def test_the_run_keeps_no_idle_node_when_a_replaced_bundle_returns(saved, spares):
     scenario = with_a_returned_bundle(saved, spares=spares)

@@ -12,6 +12,7 @@ from raylaunch._internal.core.coordinator.decisions.spares import (
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
+from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import Scenario
 
 
@@ -168,3 +169,32 @@ def test_a_planned_change_starts_all_spares_at_once(change):
     scenario.start()
     scenario.wait(3)
     assert scenario.phase is not Phase.RUNNING or scenario.coordinator.generation.exit_request
+
+
+@pytest.mark.parametrize("killer", ["Ray", "kernel"])
+@pytest.mark.parametrize("victim", ["rank", "spare"])
+def test_after_a_kill_for_lack_of_memory_no_spare_waits_beside_a_rank(killer, victim):
+    scenario = Scenario(2, cpus=8).run("a", "b").warm()
+    worker = scenario.rank(0) if victim == "rank" else scenario.spare_of(0)
+    other_spare = scenario.spare_of(1)
+    if killer == "Ray":
+        scenario.lose(worker, Ending(EndKind.NODE_OUT_OF_MEMORY))
+    else:
+        scenario.send(e.MemoryExhausted, "a")
+        scenario.lose(worker)
+    assert other_spare in scenario.killed()
+
+    if victim == "spare":
+        scenario.wait(100)
+        assert (scenario.generation, scenario.due()) == (1, [])
+        scenario.lose(scenario.rank(1))
+    scenario.start()
+    scenario.join()
+    make_first_step(scenario)
+    scenario.wait(100)
+    assert (scenario.phase, scenario.generation, scenario.due()) == (Phase.RUNNING, 2, [])
+
+
+@pytest.mark.parametrize(("spares", "count"), [("auto", 0), (1, 1)])
+def test_by_default_a_run_that_cannot_restart_risks_no_memory_for_spares(spares, count):
+    assert len(Scenario(2, cpus=8, max_restarts=0, spares=spares).run("a", "a").due()) == count

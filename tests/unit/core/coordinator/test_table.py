@@ -43,6 +43,7 @@ FIELDS: dict[type[e.Event], tuple[Any, ...]] = {
     RankAbsent: (1, 1, "load (data.py:12)"),
     RankActive: (1, 1),
     e.PreemptionAnnounced: ("SIGUSR1",),
+    e.MemoryExhausted: ("a",),
     e.NoticeIgnored: (1,),
     e.SaveChecked: (1, True),
     e.CudaDelayed: ("a", "cuInit returns 802", 150.0),

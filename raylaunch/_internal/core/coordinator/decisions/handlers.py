@@ -280,6 +280,9 @@ def worker_failed(state: CoordinatorState, event: events.WorkerFailed) -> None:
 
 def worker_lost(state: CoordinatorState, event: events.WorkerLost) -> None:
     """Handle a worker whose process has exited or can no longer be reached."""
+    if event.ending.kind is EndKind.NODE_OUT_OF_MEMORY:
+        spares.give_up(state)
+
     worker = state.cluster.workers.get(event.worker)
     if worker is None:
         _record_exit_after_kill(state, event)
@@ -302,6 +305,12 @@ def worker_lost(state: CoordinatorState, event: events.WorkerLost) -> None:
     # If the process may still exist, the worker stays DYING, and so remains among its slot's predecessors.
     if event.certain and worker.state is not WorkerState.GONE:
         state.cluster.set_state(worker, WorkerState.GONE)
+
+
+def memory_exhausted(state: CoordinatorState, event: events.MemoryExhausted) -> None:
+    node_name = state.cluster.name_of(event.node)
+    state.log(f"node {node_name} has run out of memory, and the kernel has killed a process there", Level.WARNING)
+    spares.give_up(state)
 
 
 def _record_exit_after_kill(state: CoordinatorState, event: events.WorkerLost) -> None:

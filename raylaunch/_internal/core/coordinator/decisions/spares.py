@@ -9,6 +9,9 @@ recovery has to wait while new workers import torch, as a restart under torchrun
 `transitions.running` calls `prepare_gradually` to apply these rules. A planned change needs its spares immediately, so
 `scaling.py` calls `prepare_all`, which has neither the delay nor the limit.
 
+Spares take memory, and must not end a run that fits without them. So `give_up` ends their use after the first kill for
+lack of memory, by Ray's memory monitor or by the kernel.
+
 After a generation's first step, each spare also performs *early imports*: it imports the libraries that the rank in its
 slot has imported, with that rank's environment variables (ADR 28). Some libraries read a variable such as RANK or
 WORLD_SIZE when they are imported. The spare is then *pinned*, which means that it can only be promoted with the same
@@ -23,6 +26,7 @@ from collections.abc import Iterable
 from raylaunch._internal.core.coordinator.cluster_state import PREPARING_STATES, Node, Slot, Worker, WorkerState
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Assignment, ImportEarly, Level, Log, Promote
+from raylaunch._internal.options.run_options import AUTO_SPARES
 from raylaunch.errors import Ending, EndKind
 
 #: On a node with too few idle CPUs, spares are prepared this many seconds after a generation's first step.
@@ -36,8 +40,22 @@ CHECK_SECONDS = 0.5
 
 def request(state: CoordinatorState) -> None:
     """Request spares for the live generation. `prepare_gradually` decides when to prepare them."""
-    if state.spec.spares:
+    # With torchrun's defaults, a kill for lack of memory would end the run, and spares would serve only a drain.
+    spec = state.spec
+    expects_no_restart = spec.max_restarts == 0 and spec.bounds.min_workers == spec.bounds.max_workers
+    if spec.spares and not (expects_no_restart and spec.spares == AUTO_SPARES):
         state.generation.schedule_spares(state.now)
+
+
+def give_up(state: CoordinatorState) -> None:
+    """Do without spares for the rest of the run, because a node has run out of memory.
+
+    The rule applies to all nodes. They run the same program, so each node would otherwise cost a restart of its own.
+    """
+    if state.spec.spares and not state.run.lacks_memory:
+        state.run.lacks_memory = True
+        state.log("a node has run out of memory, so the run continues without spares", Level.WARNING)
+        state.kill([slot.spare for slot in state.cluster.slots() if slot.spare and slot.member])
 
 
 def prepare_gradually(state: CoordinatorState) -> None:
@@ -81,7 +99,7 @@ def _end_of_delay(state: CoordinatorState) -> float:
 
 def _unprepared_slots(state: CoordinatorState, node: Node) -> list[Slot]:
     """Return the occupied slots of a node in which a spare should start, or should begin its early imports."""
-    if not node.accepts_ranks:
+    if not node.accepts_ranks or state.run.lacks_memory:
         return []
     slots = node.slots()
     slots_to_import = [slot for slot in slots if import_is_due(state, slot.spare)]

@@ -163,7 +163,8 @@ def _handle_slot_timers(state: CoordinatorState) -> None:
         # An abandoned node that answers again stays unused until a worker starts there.
         has_node_returned = slot.bundle.node in state.cluster.abandoned_nodes - state.cluster.outages.keys()
         if slot.spare is None:
-            state.start_worker(slot)
+            if slot.member is None or not state.run.lacks_memory:
+                state.start_worker(slot)
         elif slot.spare.imported_as is not None:
             ending = Ending(EndKind.TIMED_OUT, message=f"not done after {spares.import_timeout(state):.0f} s")
             startup_failures.handle_spare_failure(state, slot.spare, ending)
