@@ -138,6 +138,18 @@ def test_nodes_come_and_go_in_any_order(hosts, tmp_path):
     eventually(lambda: not machines.ray_processes(2), "the end of the killed head's processes", 10)
 
 
+def test_the_c10d_backend_sorts_all_hosts_as_torchrun_does(hosts, tmp_path):
+    machines = hosts(4)
+    program = tmp_path / "program.py"
+    program.write_text("import os, socket; print(f'rank {os.environ[\"RANK\"]} on {socket.gethostname()}')")
+    line = ("run", "--nnodes=4", "--spares=0", "--rdzv-backend=c10d", "--rdzv-endpoint=h3:29400", str(program))
+    launchers = [start(machines, host, *line) for host in (3, 4, 2, 1)]
+    codes, outputs = zip(*map(finish, launchers), strict=True)
+    assert codes == (0, 0, 0, 0), outputs
+    for rank in range(4):
+        assert f"rank {rank} on h{rank + 1}" in outputs[0]
+
+
 def test_the_static_form_keeps_the_node_ranks_and_each_nodes_command(hosts, tmp_path):
     machines = hosts(3)
     machines.start_ray(1)  # This is the Ray of a platform, which the job must neither use nor end.

@@ -236,3 +236,18 @@ def test_a_job_uses_its_part_of_the_gpus_with_one_cpu_per_node(slurm):
     assert "one rank sees 1,2 within all" in job.output(), job.output()
     assert "--ntasks-per-node=1" in job.output()
     assert "has no effect" not in job.output()
+
+
+#: Slurm orders the two nodes by name, so the job reverses their numbers, as a topology plugin could.
+REVERSED_NODES = """#!/bin/bash
+srun bash -c 'SLURM_NODEID=$((1 - SLURM_NODEID)) raylaunch run --nnodes=2 --rdzv-backend=c10d \\
+    --no-python bash -c "$0"' \\
+    'echo "rank $RANK on $(hostname)"'
+"""
+
+
+@pytest.mark.nightly
+def test_the_ranks_follow_slurms_numbers_of_the_nodes(slurm):
+    job = slurm.submit(REVERSED_NODES)
+    assert job.wait_for_end()[0] == "COMPLETED", job.output()
+    assert set(re.findall(r"rank (\d) on (h\d)", job.output())) == {("0", "h2"), ("1", "h1")}

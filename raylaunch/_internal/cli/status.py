@@ -10,6 +10,7 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 
+from raylaunch._internal.core.coordinator.decisions.exclusion import REPLACEMENT_ADVICE
 from raylaunch._internal.core.coordinator.root_cause import format_ranks
 from raylaunch._internal.core.coordinator.run import Saved
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, NodeRanks, RunStatus
@@ -52,7 +53,7 @@ def format_table(runs: Sequence[RunStatus], now: float) -> str:
 
 
 def format_details(status: RunStatus, now: float) -> str:
-    """Return the details of a run, in at most 26 lines."""
+    """Return the details of a run, in at most 28 lines."""
     ended = status.state in ENDED
     lines = [("run", f"{status.run}: {_format_state(status, now)}")]
     if status.step >= 0:
@@ -79,6 +80,9 @@ def format_details(status: RunStatus, now: float) -> str:
         lines.append(("costs", costs))
     lines += _with_title("idle", _idle_lines(status))
     lines += _with_title("nodes", _node_lines(status.nodes))
+    if status.excluded_reserved_nodes and not ended:
+        names = ", ".join(status.excluded_reserved_nodes)
+        lines += _with_title("excluded", [f"nodes that the run still reserves: {names}", REPLACEMENT_ADVICE])
     messages = [f"{time.strftime('%H:%M:%S', time.localtime(item.time))}  {item.text}" for item in status.messages]
     lines += _with_title("messages", [line.splitlines()[0] for line in messages[-MESSAGE_LINES:]])
 

@@ -233,7 +233,8 @@ def _job(
         job = replace(job, expected_nodes=step.nodes)
         if has_all_launchers:
             job = replace(job, join_seconds=SLURM_JOIN_SECONDS)
-    if node_rank is None and may_lead:
+    # In torchrun's static form, --node-rank defaults to 0. The c10d backend sorts the endpoint's host like any other.
+    if node_rank is None and may_lead and _is_static(args):
         node_rank = 0
     return replace(
         job,
@@ -261,7 +262,11 @@ def _refuse_to_train_alone(args: argparse.Namespace, step: slurm.Step | None) ->
 def _static_node_rank(args: argparse.Namespace) -> int | None:
     """Return the value of --node-rank, or None if it is absent. torchrun ignores the option with the c10d backend."""
     is_given = not isinstance(args.node_rank, DefaultNumber)
-    return int(args.node_rank) if is_given and args.rdzv_backend in ("", "static") else None
+    return int(args.node_rank) if is_given and _is_static(args) else None
+
+
+def _is_static(args: argparse.Namespace) -> bool:
+    return args.rdzv_backend in ("", "static")
 
 
 def _named_endpoint(args: argparse.Namespace, *, in_step: bool) -> Endpoint | None:

@@ -66,6 +66,11 @@ def test_the_endpoint_and_the_head(options, endpoint, may_lead):
     assert (str(job.endpoint), job.may_lead) == (endpoint, may_lead)
 
 
+@pytest.mark.parametrize(("backend", "node_rank"), [("static", 0), ("c10d", None)])
+def test_the_head_is_node_0_only_in_the_static_form(backend, node_rank):
+    assert run_job(f"--nnodes=2 --rdzv-endpoint=localhost --rdzv-backend={backend}").node_rank == node_rank
+
+
 @pytest.mark.parametrize(
     "options", ["", "--nnodes=2", "--rdzv-endpoint=localhost", "--nnodes=1:2 --rdzv-endpoint=localhost:0"]
 )

@@ -8,9 +8,11 @@ restarts, because a node may store checkpoints or snapshots for its ranks, and s
 The ranks of a node are contiguous and in GPU order. Nodes may have different numbers of slots. These rules determine
 the order of the nodes:
 
+- A new run orders its nodes as Slurm does, or else by the natural order of their names. NCCL builds its rings in the
+  order of the ranks, and neighboring names usually share a switch. Nodes on one host are in the order of first use.
 - At the same world size, slots keep their ranks. A new node takes the ranks of a departed node with the same number of
   slots. New nodes of other sizes fill the remaining gaps as far as they fit.
-- At another world size, surviving nodes keep their relative order, and new nodes follow in the order of first use.
+- At another world size, surviving nodes keep their relative order, and new nodes follow as in a new run.
 - A run that grows back to its largest size restores the ranks that it had at that size, unless this would reorder the
   surviving nodes or move rank 0, which may have the newest checkpoint on its node's disk.
 
@@ -36,6 +38,7 @@ the order of their priority:
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Mapping, Sequence
 
@@ -60,6 +63,8 @@ class RankOrder:
         self._positions: dict[tuple[str, BundleKey], int] = {}
         #: Each node's value of `topology_label`. Empty without that option.
         self.domains: dict[str, str] = {}
+        #: The text by which a new run sorts each node. See `WorkerStarted.sort_name`.
+        self.sort_names: dict[str, str] = {}
 
     def record_domains(self, domains: Mapping[str, str]) -> None:
         self.domains.update(domains)
@@ -70,9 +75,10 @@ class RankOrder:
         `rank_and_world_size` uses the new order immediately. The order affects later generations only after `commit`.
         """
         by_node: dict[str, list[Bundle]] = defaultdict(list)
-        for bundle in sorted(bundles, key=lambda bundle: (_initial_position(nodes[bundle.node]), bundle.key)):
+        for bundle in sorted(bundles, key=lambda bundle: bundle.key):
             by_node[bundle.node].append(bundle)
-        sizes = {node: len(node_bundles) for node, node_bundles in by_node.items()}
+        initial_order = sorted(by_node, key=lambda node: self._initial_position(nodes[node]))
+        sizes = {node: len(by_node[node]) for node in initial_order}
         is_order_requested = all(nodes[node].requested_rank is not None for node in sizes)
         node_order = list(sizes) if is_order_requested else self._group_by_domain(self._order_nodes(sizes))
 
@@ -102,8 +108,13 @@ class RankOrder:
         world_size = len(self._positions) * slots_per_bundle
         return rank, world_size
 
+    def _initial_position(self, node: Node) -> tuple[bool, int, list[str | int], int]:
+        """Return a key that sorts nodes by their requested ranks, then by their names, and then by their first use."""
+        name_key = _natural_key(self.sort_names.get(node.id, ""))
+        return node.requested_rank is None, node.requested_rank or 0, name_key, node.order
+
     def _order_nodes(self, sizes: dict[str, int]) -> list[str]:
-        """Return the nodes in rank order. `sizes` maps each node to its bundle count, in the order of first use."""
+        """Return the nodes in rank order. `sizes` maps each node to its bundle count, in the order of a new run."""
         bundle_count = sum(sizes.values())
         if bundle_count == _bundle_count(self.last_layout):
             return _fill_gaps(self.last_layout, sizes, self.domains)
@@ -134,9 +145,9 @@ class RankOrder:
         return sorted(node_order, key=lambda node: domain_positions[self.domains.get(node)])
 
 
-def _initial_position(node: Node) -> tuple[bool, int, int]:
-    """Return a key that sorts nodes by their requested ranks, and the remaining nodes in the order of first use."""
-    return node.requested_rank is None, node.requested_rank or 0, node.order
+def _natural_key(name: str) -> list[str | int]:
+    """Return a key that compares the numbers in a name by their values, so that gpu9 precedes gpu10."""
+    return [int(part) if part.isdecimal() else part for part in re.split(r"(\d+)", name)]
 
 
 def _bundle_count(layout: Layout) -> int:

@@ -109,6 +109,7 @@ from raylaunch._internal.core.system.env import (
     JOB_DIRECTORY,
     THREADS,
     device_order,
+    node_sort_name,
     requested_node_rank,
     rocm_conflict,
 )
@@ -427,6 +428,7 @@ class NodeAgent:
             cpus=usable_cpus(),
             node_rank=requested_node_rank(self._initial_env),
             hostname=socket.gethostname(),
+            sort_name=node_sort_name(self._initial_env, hostname=socket.gethostname()),
         )
         self._emit(event)
 

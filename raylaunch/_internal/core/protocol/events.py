@@ -91,6 +91,8 @@ class WorkerStarted(Event):
     node_rank: int | None = None
     #: The name of the node's host, for messages.
     hostname: str = ""
+    #: A new run gives ranks to its nodes in the natural order of this text. See `env.node_sort_name`.
+    sort_name: str = ""
 
 
 @dataclass(kw_only=True)

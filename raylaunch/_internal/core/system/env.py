@@ -227,6 +227,16 @@ def requested_node_rank(environ: Mapping[str, str]) -> int | None:
     return int(text) if text.isdecimal() else None
 
 
+def node_sort_name(environ: Mapping[str, str], *, hostname: str) -> str:
+    """Return a text whose natural order among the nodes is Slurm's order, or else the order of the hosts' names.
+
+    If `srun` has started the node's Ray, the text is like "gpu[07-09] 2 gpu09". Each `srun` numbers its nodes from 0,
+    so the text begins with the step's list of nodes, which keeps the nodes of one step together.
+    """
+    step_nodes = environ.get("SLURM_STEP_NODELIST")
+    return f"{step_nodes} {environ.get('SLURM_NODEID', '')} {hostname}" if step_nodes else hostname
+
+
 def tracker_env(environ: Mapping[str, str], run_id: str, rank: int) -> dict[str, str]:
     """Return the variables that make Weights & Biases continue the same W&B run after a restart.
 

@@ -11,6 +11,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any
 
+from raylaunch._internal.core.coordinator.decisions.exclusion import stays_reserved
 from raylaunch._internal.core.coordinator.decisions.recovery import is_setting_up
 from raylaunch._internal.core.coordinator.generation import Shortage
 from raylaunch._internal.core.coordinator.hooks import CoordinatorHooks
@@ -130,6 +131,8 @@ class RunStatus:
     step_is_relative: bool = False
     #: The latest snapshot and checkpoint of the program's `State`, or None if the program uses no `State`.
     saved: Saved | None = None
+    #: The names of the excluded nodes that stay reserved, because they belong to the minimum group.
+    excluded_reserved_nodes: tuple[str, ...] = ()
 
     # The driver fills in the remaining fields.
 
@@ -195,6 +198,7 @@ def status_of(state: CoordinatorState, epoch: float) -> RunStatus:
         hang=state.generation.plugins.get(Idleness).hang,
         step_is_relative=state.run.progress.steps.is_relative,
         saved=state.run.progress.steps.saved(),
+        excluded_reserved_nodes=_excluded_reserved_nodes(state),
     )
 
 
@@ -241,6 +245,11 @@ def _idle_ranks(state: CoordinatorState) -> tuple[IdleRanks, ...]:
         IdleRanks(ranks=tuple(ranks[place, waits]), place=place, waits=waits, seconds=seconds[place, waits])
         for place, waits in ranks
     )
+
+
+def _excluded_reserved_nodes(state: CoordinatorState) -> tuple[str, ...]:
+    nodes = [state.cluster.nodes[node_id] for node_id in sorted(state.cluster.unhealthy_nodes)]
+    return tuple(state.cluster.name_of(node.id) for node in nodes if stays_reserved(state, node))
 
 
 def _node_ranks(state: CoordinatorState) -> tuple[NodeRanks, ...]:

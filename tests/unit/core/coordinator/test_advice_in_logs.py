@@ -6,9 +6,13 @@ import re
 
 import pytest
 
+from raylaunch._internal.cli.status import format_details
+from raylaunch._internal.core.coordinator.decisions.exclusion import REPLACEMENT_ADVICE
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
+from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.plugins.status.coordinator import status_of
 from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import plan
 from raylaunch.errors import Ending, EndKind
@@ -71,3 +75,26 @@ def test_messages_name_the_host_instead_of_the_id(kind):
     scenario.wait(10)
     assert "gpu-12" in scenario.finish.reason
     assert "31f1bc35" not in scenario.logged()
+
+
+@pytest.mark.parametrize(("bad_node", "stays_reserved"), [("a", True), ("b", False)])
+def test_an_excluded_node_of_the_minimum_group_is_named_until_it_is_terminated(bad_node, stays_reserved):
+    scenario = Scenario((1, 2))
+    scenario.place(1, "a")
+    (growth,) = [request.group for request in scenario.all(c.RequestBundles) if not request.minimum]
+    scenario.place(growth, "b")
+    scenario.start()
+    scenario.join()
+    scenario.lose(scenario.rank("ab".index(bad_node)), Ending(EndKind.KILLED, _cause=Cause.ECC_ERROR))
+    scenario.wait(10)
+
+    def shows_advice() -> bool:
+        return REPLACEMENT_ADVICE in format_details(status_of(scenario.coordinator, epoch=0), now=0)
+
+    assert "excluded" in scenario.logged()
+    assert (REPLACEMENT_ADVICE in scenario.logged()) == stays_reserved
+    assert status_of(scenario.coordinator, epoch=0).excluded_reserved_nodes == (("a",) if stays_reserved else ())
+    assert shows_advice() == stays_reserved
+
+    scenario.send(e.NodeLost, bad_node)
+    assert not shows_advice()

@@ -8,6 +8,7 @@ from raylaunch._internal.core.coordinator.cluster_state import ClusterState
 from raylaunch._internal.core.coordinator.ranks import RankOrder
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
+from raylaunch._internal.core.system.env import node_sort_name
 from tests.helpers.scenario import Scenario
 
 
@@ -77,6 +78,53 @@ def test_a_late_node_gets_the_rank_that_it_has_requested():
             cluster.place(bundle, node)
             cluster.nodes[node].requested_rank = int(node)
         assert [bundle.node for (bundle,) in assign(order, group.bundles, cluster.nodes)] == sorted(arrivals)
+
+
+def ordered_hosts(order: RankOrder, cluster: ClusterState, arrivals: str) -> str:
+    """Form a generation on nodes that are named after their hosts, and return the hosts in the order of their ranks."""
+    group = cluster.add_group(len(arrivals.split()), minimum=True)
+    for bundle, host in zip(group.bundles, arrivals.split(), strict=True):
+        cluster.place(bundle, host)
+        order.sort_names.setdefault(host, node_sort_name({}, hostname=host))
+    return " ".join(bundle.node for (bundle,) in assign(order, group.bundles, cluster.nodes))
+
+
+@pytest.mark.parametrize("expected", ["h1 h2 h9 h10", "r2n10 r10n2 r10n10", "10.0.0.9 10.0.0.10 gpu gpu07 gpu8"])
+def test_a_new_run_sorts_its_nodes_by_name(expected: str):
+    arrivals = " ".join(reversed(expected.split()))
+    assert ordered_hosts(RankOrder(), ClusterState(slots_per_bundle=1), arrivals) == expected
+
+
+def test_survivors_and_racks_take_precedence_over_names():
+    cluster, order = ClusterState(slots_per_bundle=1), RankOrder()
+    assert ordered_hosts(order, cluster, "h6 h5") == "h5 h6"
+    assert ordered_hosts(order, cluster, "h5 h1") == "h5 h1"
+    assert ordered_hosts(order, cluster, "h3 h2 h1 h5") == "h5 h1 h2 h3"
+
+    cluster, order = ClusterState(slots_per_bundle=1), RankOrder()
+    order.record_domains({"h1": "odd", "h2": "even", "h3": "odd", "h4": "even"})
+    assert ordered_hosts(order, cluster, "h4 h3 h2 h1") == "h1 h3 h2 h4"
+
+
+@pytest.mark.parametrize("steps", ["h3,h1,h2", "h2,h1 h4,h3", "h8 h9 h10"])
+def test_slurms_order_takes_precedence_over_names(steps: str):
+    """Each word lists the nodes of one `srun`."""
+    order = RankOrder()
+    for step in steps.split():
+        for index, host in enumerate(step.split(",")):
+            environ = {"SLURM_STEP_NODELIST": step, "SLURM_NODEID": str(index)}
+            order.sort_names[host] = node_sort_name(environ, hostname=host)
+    expected = steps.replace(",", " ")
+    assert ordered_hosts(order, ClusterState(slots_per_bundle=1), " ".join(sorted(expected.split()))) == expected
+
+
+def test_the_predicted_ranks_follow_the_names_too():
+    scenario = Scenario(3)
+    scenario.send(e.NodesFound, domains={}, names={"a": "h10", "b": "h9/ff", "c": "h9/00"})
+    scenario.place(1, "a", "b", "c")
+    assert labels(scenario) == [(False, 2, 3), (False, 0, 3), (False, 1, 3)]
+    scenario.start()
+    assert [scenario.rank(rank) for rank in range(3)] == [2, 3, 1]
 
 
 def test_a_new_bundle_takes_the_rank_of_a_released_one_on_its_node():

@@ -50,6 +50,8 @@ REPLACEMENT_WAIT_SECONDS = 0.3
 #: How long the other nodes may take to raise the same exception. The comparison must end before an agent kills
 #: the ranks of an ended generation on its own.
 COMPARISON_SECONDS = LONGEST_WINDOW - 1.0
+#: The warning and `raylaunch status` give this advice for an excluded node that stays reserved.
+REPLACEMENT_ADVICE = "To replace such a node, terminate its machine or Pod, unless Ray's head or the driver runs there"
 
 
 def begin_comparison(state: CoordinatorState, incident: Incident, failure: Failure) -> float:
@@ -144,6 +146,18 @@ def _begin_exclusion(state: CoordinatorState, node: Node, description: str, *, f
     node.exclusions += 1
     state.cluster.set_unhealthy(node, description, until=state.now + seconds)
     state.log(f"{description}; the node is excluded for {seconds / 60:.0f} minutes", Level.WARNING)
+    if stays_reserved(state, node):
+        state.log(
+            f"node {state.cluster.name_of(node.id)} stays reserved, because Ray can't release a part of the reservation"
+            " for the run's minimum size. An autoscaler therefore keeps the node, which costs money and counts against"
+            f" a quota. {REPLACEMENT_ADVICE}",
+            Level.WARNING,
+        )
+
+
+def stays_reserved(state: CoordinatorState, node: Node) -> bool:
+    """Return whether an excluded node keeps a bundle of the minimum group, although another node could replace it."""
+    return can_replace_nodes(state) and any(bundle.group.minimum for bundle in node.bundles.values())
 
 
 def may_exclude_soon(state: CoordinatorState) -> bool:

@@ -167,6 +167,8 @@ def worker_started(state: CoordinatorState, event: events.WorkerStarted) -> None
     node = state.cluster.node(event.node)
     node.cpus = event.cpus
     node.requested_rank = event.node_rank
+    if event.sort_name:
+        state.rank_order.sort_names[node.id] = event.sort_name
     state.cluster.set_state(worker, WorkerState.WARMING)
     state.cluster.set_suspect(event.node, suspect=False)
 
@@ -377,6 +379,9 @@ def nodes_found(state: CoordinatorState, event: events.NodesFound) -> None:
     """Record the nodes' names, and their values of `topology_label`, which affect the order of ranks."""
     state.cluster.node_names.update(event.names)
     state.rank_order.record_domains(event.domains)
+    for node_id, name in event.names.items():
+        # The ranks are predicted before a node's first worker has started. Until then, the host's name must suffice.
+        state.rank_order.sort_names.setdefault(node_id, name.partition("/")[0])
     state.output.skip_transitions()
 
 
