@@ -160,8 +160,8 @@ class PlannedChange:
     #: The ids of the spares to wait for. These spares share their slots with running ranks, and weren't ready yet when
     #: the change was planned.
     awaited_spares: set[int]
-    #: Until this time, the change waits for further new bundles, so that a single restart can add them all.
-    batch_until: float
+    #: For a while after this time, the change waits for further new bundles, so that one restart can add them all.
+    planned_at: float
     #: When to stop waiting for the spares. If a node is draining, the run then restarts anyway. If the run is growing,
     #: it replaces the late spares and plans the change again.
     deadline: float

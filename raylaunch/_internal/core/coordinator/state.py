@@ -72,6 +72,15 @@ class NodeConstraints(NamedTuple):
     avoid: tuple[str, ...] = ()
     #: If this isn't empty, the bundle must use one of these nodes.
     only: tuple[str, ...] = ()
+    #: With STRICT_SPREAD, the ids of the nodes that already have a bundle of the run. New requests avoid them too.
+    taken: frozenset[str] = frozenset()
+
+    def invalidates(self, earlier: NodeConstraints) -> bool:
+        """Return whether the requests with the `earlier` constraints must be withdrawn.
+
+        A newly taken node is no reason. When nodes arrive together, Ray has already placed the other requests on them.
+        """
+        return self.avoid != earlier.avoid or self.only != earlier.only or not self.taken >= earlier.taken
 
 
 class Phase(str, enum.Enum):

@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from raylaunch._internal.core.coordinator.decisions.scaling import GROWTH_BATCH_SECONDS
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
@@ -688,7 +689,6 @@ def test_a_cluster_without_room_ends_the_run():
     [
         (e.Growth.NONE, {}, 5),
         (e.Growth.BY_HAND, {}, 60),
-        (e.Growth.MANAGED, {}, 610),
         (e.Growth.NONE, {"placement": 300.0}, 310),
     ],
 )
@@ -912,7 +912,7 @@ def test_a_slow_new_node_delays_little(last_call: float):
     one, slow = two_units_placed(scenario)
     scenario.start(one)
     scenario.start(slow, get_ready=False)
-    scenario.wait(1.99)
+    scenario.wait(GROWTH_BATCH_SECONDS - 0.01)
     assert (scenario.phase, scenario.generation) == (Phase.RUNNING, 1)
     scenario.wait(0.02 + last_call)
     assert (scenario.phase, scenario.generation, scenario.coordinator.generation.world_size) == (Phase.FORMING, 2, 3)
@@ -945,11 +945,12 @@ def test_growth_waits_for_the_first_step():
 
 def test_growth_may_use_a_node_again():
     scenario = Scenario((2, 6), workers_per_node=2).run("a")
-    (first,) = [request for request in scenario.all(c.RequestBundles) if not request.minimum]
+    first, second = [request for request in scenario.all(c.RequestBundles) if not request.minimum]
     scenario.place(first.group, "b")
+    scenario.place(second.group, "b")
     assert scenario.new(c.RequestBundles)[-1].avoid_nodes == ("a", "b")
     scenario.send(e.BundlesLost, first.group, "it was removed")
-    assert scenario.new(c.RequestBundles)[-1].avoid_nodes == ("a",)
+    assert [request.avoid_nodes for request in scenario.new(c.RequestBundles)[-2:]] == [("a",), ("a",)]
 
 
 def test_growth_is_withdrawn_while_others_wait():

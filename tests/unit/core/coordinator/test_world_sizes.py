@@ -64,7 +64,6 @@ def test_the_group_grows_only_when_a_larger_size_fits():
 
 
 def test_requests_for_single_nodes_add_up_to_the_next_size():
-    """An autoscaler sees one pending node at a time."""
     scenario = running((2, 8), "a", workers_per_node=2)
     for node in "bcd":
         assert scenario.generation == 1

@@ -418,6 +418,8 @@ def _log_waiting(state: CoordinatorState, *, seconds_left: float) -> None:
     lacks_capacity = state.rendezvous.shortage is Shortage.CAPACITY
     if not lacks_capacity:
         message = f"waiting for workers: {_describe_starting_workers(state, with_hint=not is_first_message)}"
+    elif _awaits_autoscaler(state):
+        message = f"waiting for the cluster's autoscaler to add nodes: {_describe_available_bundles(state)}"
     elif is_first_message and _cluster_is_too_small(state):
         message = _describe_small_cluster(state)
     else:
@@ -476,6 +478,13 @@ def _cluster_is_too_small(state: CoordinatorState) -> bool:
     return state.placement.capacity is not None and not state.placement.capacity.enough
 
 
+def _awaits_autoscaler(state: CoordinatorState) -> bool:
+    """Return whether the missing nodes may be booting. Unhealthy nodes need a repair, which has its own message."""
+    capacity = state.placement.capacity
+    may_have_autoscaler = capacity is not None and capacity.growth is Growth.MANAGED
+    return may_have_autoscaler and _cluster_is_too_small(state) and not state.cluster.unhealthy_nodes
+
+
 def _lacks_healthy_nodes(state: CoordinatorState) -> bool:
     """Return whether unhealthy nodes explain a shortage. A list of Ray's resources would then only hide the cause."""
     return bool(state.cluster.unhealthy_nodes) and _cluster_is_too_small(state)
@@ -528,6 +537,8 @@ def _describe_capacity_timeout(state: CoordinatorState, elapsed: float) -> str:
             f"the cluster had no capacity for {state.spec.bounds.min_workers} workers for {elapsed:.0f} s"
             f" ({setting}): {_describe_available_bundles(state)}"
         )
+        if _awaits_autoscaler(state):
+            text += "; no autoscaler has added the nodes in time (see `ray status`)"
         if _cluster_is_too_small(state):
             text += f"; {_describe_small_cluster(state)}"
 

@@ -11,6 +11,9 @@ In Ray 2.60, all pending placement groups compete for freed resources. Growth co
 the run's own minimum group. So the growth requests avoid the nodes for which another job waits, and are withdrawn
 while the minimum group waits.
 
+Ray applies STRICT_SPREAD only within a placement group, so two growth groups can land on a node that has room for both.
+The run then releases one of them. This can't repeat, because each new request avoids the nodes that the run uses.
+
 With `world_sizes`, new bundles stay reserved but unused until they add up to the next listed size. If the run released
 them, it could never collect enough bundles, and an autoscaler would remove their nodes. The same applies after a
 size has failed (see `failures.review_failed_growth`). But the user hasn't asked for that gap, so the run collects
@@ -66,6 +69,8 @@ from raylaunch.errors import EndKind
 
 #: How long a planned change waits for further new bundles that are starting, so that one restart can add them all.
 BATCH_SECONDS = 2.0
+#: The same for growth, which isn't urgent. Nodes that boot together become ready seconds apart. The value is chosen.
+GROWTH_BATCH_SECONDS = 30.0
 #: The maximum number of pending growth groups. This is enough to fill a new node, and doesn't overload Ray.
 MAX_PENDING_GROWTH = 16
 #: To grow beyond a failed size, a run collects bundles for this long in each period. The values are chosen.
@@ -143,7 +148,7 @@ def _update_growth_requests(state: CoordinatorState) -> None:
     constraints = _growth_constraints(state) if cluster.nodes_changed else placement.growth_constraints
 
     # Ray can't change the constraints of a placement group, so outdated requests have to be replaced.
-    are_outdated = constraints != placement.growth_constraints
+    are_outdated = constraints.invalidates(placement.growth_constraints)
     are_unwanted = not may_request or cluster.growth_pending > missing_count
     if cluster.growth_pending and (are_outdated or are_unwanted):
         state.release_groups([bundle.group for bundle in cluster.growth_bundles() if not bundle.placed])
@@ -152,12 +157,11 @@ def _update_growth_requests(state: CoordinatorState) -> None:
     if not may_request:
         return
 
-    # STRICT_SPREAD applies only within a placement group, so two pending groups could land on the same node.
-    max_pending = 1 if state.spec.placement_strategy == "STRICT_SPREAD" else MAX_PENDING_GROWTH
-    request_count = min(missing_count, max_pending) - cluster.growth_pending
+    request_count = min(missing_count, MAX_PENDING_GROWTH) - cluster.growth_pending
     if request_count > 0:
+        avoided_ids = tuple(sorted(constraints.taken.union(constraints.avoid)))
         for _ in range(request_count):
-            state.request_group(bundles=1, minimum=False, avoid=constraints.avoid, only=constraints.only)
+            state.request_group(bundles=1, minimum=False, avoid=avoided_ids, only=constraints.only)
         state.rendezvous.record_growth_request(state.now)
 
 
@@ -225,10 +229,11 @@ def _growth_constraints(state: CoordinatorState) -> NodeConstraints:
     avoided_ids = state.cluster.nodes_to_replace | _silent_nodes(state)
     if _has_minimum(state):
         avoided_ids.update(state.placement.others.nodes)
-    if state.spec.placement_strategy == "STRICT_SPREAD":
-        avoided_ids |= used_ids
+    taken_ids = used_ids if state.spec.placement_strategy == "STRICT_SPREAD" else set()
     required_ids = used_ids if state.spec.placement_strategy == "STRICT_PACK" else set()
-    return NodeConstraints(avoid=tuple(sorted(avoided_ids)), only=tuple(sorted(required_ids)))
+    return NodeConstraints(
+        avoid=tuple(sorted(avoided_ids)), only=tuple(sorted(required_ids)), taken=frozenset(taken_ids)
+    )
 
 
 def _silent_nodes(state: CoordinatorState) -> set[str]:
@@ -311,16 +316,15 @@ def _release_leftover_bundles(state: CoordinatorState) -> None:
 def _release_colocated_bundles(state: CoordinatorState) -> None:
     """With STRICT_SPREAD, release unused growth groups that share their node with another bundle.
 
-    This happens when Ray places a lost bundle of the minimum group on a node that already has a growth group.
+    The other bundle is a growth group, or a lost bundle of the minimum group that Ray has placed again. Groups are
+    released one by one, so that the node keeps a bundle.
     """
     if state.spec.placement_strategy != "STRICT_SPREAD":
         return
-    groups = []
-    for bundle in state.cluster.growth_bundles():
+    for bundle in reversed(state.cluster.growth_bundles()):
         shares_node = bundle.placed and len(state.cluster.nodes[bundle.node].bundles) > 1
         if shares_node and not bundle.occupied:
-            groups.append(bundle.group)
-    state.release_groups(groups)
+            state.release_groups([bundle.group])
 
 
 # -- planned changes -------------------------------------------------------------------------------------------------
@@ -388,7 +392,7 @@ def _plan_change(state: CoordinatorState, reason: str, *, is_drain: bool) -> Pla
     plan = PlannedChange(
         reason=reason,
         awaited_spares=_starting_spares(state),
-        batch_until=state.now + BATCH_SECONDS,
+        planned_at=state.now,
         deadline=state.now + timeout,
     )
     state.generation.plan_change(plan)
@@ -398,7 +402,7 @@ def _plan_change(state: CoordinatorState, reason: str, *, is_drain: bool) -> Pla
 def _request_exit_when_ready(state: CoordinatorState, plan: PlannedChange, *, is_drain: bool) -> None:
     """Ask the ranks to exit if the planned change is prepared, or if a drain can't wait any longer."""
     if state.now < plan.deadline:
-        is_prepared = _poll_new_bundles(state, plan) and _poll_spares(state, plan)
+        is_prepared = _poll_new_bundles(state, plan, is_drain=is_drain) and _poll_spares(state, plan)
         if not is_prepared:
             state.output.wake_at(plan.deadline)
             return
@@ -421,10 +425,12 @@ def _has_failing_spares(state: CoordinatorState) -> bool:
     return any(failure.ending.kind is EndKind.CANNOT_WORK for _, failure in filter(None, failed_starts))
 
 
-def _poll_new_bundles(state: CoordinatorState, plan: PlannedChange) -> bool:
-    """Return whether all new bundles are ready or `BATCH_SECONDS` have passed. If not, request a `Tick`."""
-    if state.cluster.unoccupied[BundleState.STARTING] and state.now < plan.batch_until:
-        state.output.wake_at(plan.batch_until)
+def _poll_new_bundles(state: CoordinatorState, plan: PlannedChange, *, is_drain: bool) -> bool:
+    """Return whether all new bundles are ready, or the wait for them is over. If not, request a `Tick`."""
+    is_growth = plan.reason == GROWTH_REASON and not is_drain
+    batch_until = plan.planned_at + (GROWTH_BATCH_SECONDS if is_growth else BATCH_SECONDS)
+    if state.cluster.unoccupied[BundleState.STARTING] and state.now < batch_until:
+        state.output.wake_at(batch_until)
         return False
     return True
 
@@ -651,7 +657,7 @@ def _awaits_replacement(state: CoordinatorState, plan: PlannedChange) -> bool:
         may_have_autoscaler = capacity is not None and capacity.growth is Growth.MANAGED
         has_long_warning = min(warnings.values(), default=0.0) >= LONG_WARNING_SECONDS
         if not (may_have_autoscaler and has_long_warning):
-            deadline = min(deadline, plan.batch_until)  # Ray places a bundle on an idle node within milliseconds.
+            deadline = min(deadline, plan.planned_at + BATCH_SECONDS)  # Ray fills an idle node within milliseconds.
 
     if state.now >= deadline:
         return False
