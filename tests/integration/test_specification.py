@@ -136,7 +136,7 @@ def live_node_ids() -> set[str]:
 def test_a_run_leaves_a_drained_node_without_losing_a_step(two_nodes, start, tmp_path):
     """An idle node replaces the first drained node. No node is left to replace the second drained node."""
     enough = tmp_path / "enough"
-    run = start(step_and_save_until, args=(enough,), max_restarts=0, **ELASTIC)
+    run = start(step_and_save_until, args=(enough,), max_restarts=0, spares=1, **ELASTIC)
     staying, replaced = two_nodes.nodes
     first = wait_for_steps(run, tmp_path, ranks=2)
     drained = two_nodes.add_node()

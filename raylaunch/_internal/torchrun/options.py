@@ -418,7 +418,7 @@ RAY = (
     Option(
         ("--spares",),
         help="number of processes to start in advance on each node, for fast restarts. The default, 'auto', starts"
-        " one spare for each rank",
+        " one spare for each rank, unless --max-restarts is 0",
         default="auto",
         metavar="N|auto",
     ),

@@ -680,11 +680,15 @@ class NodeAgent:
         if isinstance(event, (WorkerReturned, WorkerFailed, WorkerLost)):
             for plugin in self._plugins:
                 plugin.worker_ended(event.worker)
-        # The kernel's kill looks like any other SIGKILL, and may also hit a rank's child, such as a loader's worker.
-        if isinstance(event, (WorkerFailed, WorkerLost)) and (oom_kills := count_oom_kills()) > self._oom_kills:
+            self._report_oom_kills()
+        self._driver.emit(event)
+
+    def _report_oom_kills(self) -> None:
+        """Report the kernel's new kills. They look like any other SIGKILL, and may also hit a rank's child."""
+        oom_kills = count_oom_kills()
+        if oom_kills > self._oom_kills:
             self._oom_kills = oom_kills
             self._driver.emit(MemoryExhausted(node=self._node))
-        self._driver.emit(event)
 
     def _emit_own_error(self, summary: str, text: str) -> None:
         """Show an error of this agent to the user, unless any agent has reported the same error before."""
@@ -729,6 +733,7 @@ class NodeAgent:
         delay. A `KillWorkers` command may still be on its way, and that command needs the worker alive in order to
         collect evidence about the root cause.
         """
+        self._report_oom_kills()  # Otherwise, an old kill would seem to explain the next failure.
         reply = await self._heartbeats.send_heartbeat(worker_id)
         if reply.is_replaced:
             asyncio.get_running_loop().call_later(LONGEST_WINDOW, self._deaths.kill_with_reason, worker_id, REPLACED)

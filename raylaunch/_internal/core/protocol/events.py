@@ -294,7 +294,7 @@ class HeartbeatMissed(Event):
 
 @dataclass(kw_only=True)
 class MemoryExhausted(Event):
-    """The kernel's OOM killer has killed a process on a node. An agent checks that before it reports a failure."""
+    """The kernel's OOM killer has killed a process on a node. The process may belong to another job."""
 
     node: str
 

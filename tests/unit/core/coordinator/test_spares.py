@@ -197,4 +197,4 @@ def test_after_a_kill_for_lack_of_memory_no_spare_waits_beside_a_rank(killer, vi
 
 @pytest.mark.parametrize(("spares", "count"), [("auto", 0), (1, 1)])
 def test_by_default_a_run_that_cannot_restart_risks_no_memory_for_spares(spares, count):
-    assert len(Scenario(2, cpus=8, max_restarts=0, spares=spares).run("a", "a").due()) == count
+    assert len(Scenario((2, 4), cpus=8, max_restarts=0, spares=spares).run("a", "a").due()) == count

@@ -40,10 +40,9 @@ CHECK_SECONDS = 0.5
 
 def request(state: CoordinatorState) -> None:
     """Request spares for the live generation. `prepare_gradually` decides when to prepare them."""
-    # With torchrun's defaults, a kill for lack of memory would end the run, and spares would serve only a drain.
-    spec = state.spec
-    expects_no_restart = spec.max_restarts == 0 and spec.bounds.min_workers == spec.bounds.max_workers
-    if spec.spares and not (expects_no_restart and spec.spares == AUTO_SPARES):
+    # Without restarts, a single kill for lack of memory would end the run. A planned change prepares its own spares.
+    are_too_risky = state.spec.max_restarts == 0 and state.spec.spares == AUTO_SPARES
+    if state.spec.spares and not are_too_risky:
         state.generation.schedule_spares(state.now)
 
 
@@ -54,7 +53,7 @@ def give_up(state: CoordinatorState) -> None:
     """
     if state.spec.spares and not state.run.lacks_memory:
         state.run.lacks_memory = True
-        state.log("a node has run out of memory, so the run continues without spares", Level.WARNING)
+        state.log("the run continues without spares, so that they can't make a node run out of memory", Level.WARNING)
         state.kill([slot.spare for slot in state.cluster.slots() if slot.spare and slot.member])
 
 
