@@ -67,6 +67,7 @@ class DrivenState(State):
         self._contents.parameter_changes.restored_properties = restored_properties
         self._contents.before_capture = [] if before_capture is None else [before_capture]
         self._loop.omission_check.is_enabled = False  # The integration saves the schedulers in its own entry.
+        self._loop.unused_check.cancel()  # The program has no loop to change.
 
     def _create_contents(self, entries: Mapping[str, Any], **options: Any) -> StateContents:
         contents = StateContents(entries, is_driven=True, **options)

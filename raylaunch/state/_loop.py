@@ -59,6 +59,7 @@ from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_lon
 from raylaunch.state._peers import GROUP_TIMEOUT, PeerGroup
 from raylaunch.state._run_link import RunLink, is_first_generation
 from raylaunch.state._saver import Saver
+from raylaunch.state._unused import UnusedStateCheck, cancel_all_checks
 from raylaunch.state.format import NO_LOOP, LoaderPosition, Position, Structure
 
 if TYPE_CHECKING:
@@ -175,6 +176,7 @@ class TrainingLoop:
             messages=messages,
             finds_schedulers=peers.rank == 0 and is_first_generation(),
         )
+        self.unused_check = UnusedStateCheck(contents, messages=messages, save_interval_s=saver.save_interval_s)
         #: Whether a call of `save` is deferred to the next boundary.
         self._has_deferred_save = False
         #: Whether the next requested save is that of `pause`.
@@ -321,6 +323,7 @@ class TrainingLoop:
         if kind == "epochs" and uses_first_step:
             raise StateUsageError("first_step doesn't determine an epoch. Use it with state.steps")
 
+        cancel_all_checks()
         self._kind = kind
         self._total = total
         progress = self.position.step if kind == "steps" else self.position.epoch
@@ -645,6 +648,7 @@ class TrainingLoop:
     def save(self, timeout: float) -> None:
         """Implement `State.save`: write a checkpoint now or, inside the loop, at the next boundary."""
         self._require_open()
+        cancel_all_checks()
         if not self._saver.has_storage:
             self._messages.warn_once("save() writes no checkpoint, because the State has no path", topic="save")
         self.position = replace(self.position, saves=self.position.saves + 1)
@@ -734,6 +738,7 @@ class TrainingLoop:
         if self._phase is LoopPhase.CLOSED:
             return
 
+        self.unused_check.warn_if_trained()
         is_unfinished = self._phase in (LoopPhase.RUNNING, LoopPhase.EXITED_EARLY)
         if self._was_ended_by_exception() or (is_unfinished and self._is_handling_exception()):
             self._messages.warn("close() saves nothing after an exception in the loop, because a step may be half done")
@@ -765,6 +770,7 @@ class TrainingLoop:
             self.sources.pop().close()
         if self._optimizer_hook is not None:
             self._optimizer_hook.remove()
+        self.unused_check.cancel()
         self._cancel_unsaved_warning()
         self._saver.release_threads()
 

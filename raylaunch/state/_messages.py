@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator
 from raylaunch.client import Client
 
 #: The warnings about common mistakes, by their names in the argument `ignore_warnings` of State.
-MISTAKES = ("optimizer", "scheduler", "gradients", "epoch_start", "missing_rows")
+MISTAKES = ("loop", "optimizer", "scheduler", "gradients", "epoch_start", "missing_rows")
 #: A rank that has waited this long for its peers in a method of State says so, in seconds.
 LONG_WAIT_SECONDS = 20.0
 FRESH_START_ADVICE = "To begin at step 0, choose another path"

@@ -112,7 +112,8 @@ class State:
             uses an optimizer or a scheduler that isn't among the entries. "gradients" means that a step has ended with
             accumulated gradients, which aren't saved. "epoch_start" means that the code at the start of an epoch,
             before the loop over the loader, has run again after a resume and has changed an entry. "missing_rows" means
-            that a resumed epoch of Ray Data hasn't found the ids of rows that were trained before the resume.
+            that a resumed epoch of Ray Data hasn't found the ids of rows that were trained before the resume. "loop"
+            means that the program trains the entries without `steps`, `epochs` or `save`, so that nothing is saved.
 
     Raises:
         StateUsageError: An argument is invalid, the run has several ranks but no process group, or the run's size can

@@ -15,6 +15,7 @@ To detect a path that isn't shared between the nodes, rank 0 first writes a *pro
 from __future__ import annotations
 
 import contextlib
+import fnmatch
 import functools
 import io
 import os
@@ -54,8 +55,11 @@ T = TypeVar("T")
 VISIBLE_SECONDS = 10.0
 #: How often a failed listing is repeated. The number is low, because a run with a snapshot needs no listing.
 LISTING_RETRIES = 3
-#: Ray 2.60 unpacks each `working_dir` into a directory whose path contains this string.
-_WORKING_DIR_COPIES = "/runtime_resources/working_dir_files/"
+#: The temporary directories in which Ray 2.60 runs a program, by a pattern of their paths.
+_TEMPORARY_DIRECTORIES = {
+    "*/runtime_resources/working_dir_files/*": "Ray's temporary copy of the working_dir",
+    "*/session_*/artifacts/*/working_dirs/*": "the temporary directory of a Tune trial",
+}
 
 
 class CheckpointStore:
@@ -106,13 +110,14 @@ class CheckpointStore:
 
         self._files = _open_files(path)
         self.path = self._files.root if self._files.is_local else without_password(path).rstrip("/")
-        if self._files.is_local and _WORKING_DIR_COPIES in os.path.realpath(self.path):
-            messages.warn_once_per_run(
-                f"path={path!r} is in Ray's temporary copy of the working_dir, at {self.path}. The next job may get"
-                " another copy and start from the beginning, and Ray deletes unused copies. Use an absolute path on"
-                " shared storage, or a URL",
-                topic=f"copy of working_dir {path}",
-            )
+        for pattern, description in _TEMPORARY_DIRECTORIES.items():
+            if self._files.is_local and fnmatch.fnmatch(os.path.realpath(self.path), pattern):
+                messages.warn_once_per_run(
+                    f"path={path!r} is in {description}, at {self.path}. The next job may get another directory and"
+                    " start from the beginning, and this directory may be deleted. Use an absolute path on shared"
+                    " storage, or a URL",
+                    topic=f"temporary directory {path}",
+                )
 
         self._is_restart = is_restart
         self._is_new_run = is_new_run

@@ -63,12 +63,10 @@ class OmissionCheck:
         is_due = self._first_steps.setdefault(optimizer, self._step) < self._step
         is_checked = optimizer in self._checked_optimizers
         if self._saved_ids is None or (is_due and not is_checked):  # The loop may have replaced an entry.
-            self._saved_ids = _saved_ids(self._entries)
+            self._saved_ids = saved_ids_of(self._entries)
 
         is_saved = id(optimizer) in self._saved_ids
-        groups = getattr(optimizer, "param_groups", ())
-        parameter_ids = (id(parameter) for group in groups for parameter in group["params"])
-        updates_entries = is_saved or not self._saved_ids.isdisjoint(parameter_ids)
+        updates_entries = is_optimizer_of_entries(optimizer, self._saved_ids)
         self.has_updated_entries |= updates_entries
         if is_checked or not (is_saved or is_due):
             return
@@ -102,7 +100,14 @@ class OmissionCheck:
         )
 
 
-def _saved_ids(entries: list[dict[str, Any]]) -> set[int]:
+def is_optimizer_of_entries(optimizer: Optimizer, saved_ids: set[int]) -> bool:
+    """Return whether the entries contain the optimizer or one of its parameters."""
+    groups = getattr(optimizer, "param_groups", ())
+    parameter_ids = (id(parameter) for group in groups for parameter in group["params"])
+    return id(optimizer) in saved_ids or not saved_ids.isdisjoint(parameter_ids)
+
+
+def saved_ids_of(entries: list[dict[str, Any]]) -> set[int]:
     """Return the ids of the optimizers, schedulers and tensors in the entries and in the attributes of wrappers."""
     values = {}
     pending: list[Any] = list(entries)

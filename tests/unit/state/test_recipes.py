@@ -316,6 +316,59 @@ def test_make_a_metric_persistent(tmp_path):
     assert assert_resumes_exactly(program, tmp_path) == 45
 
 
+@pytest.mark.nightly
+@pytest.mark.frameworks
+def test_use_a_schedule_free_optimizer(tmp_path):
+    from schedulefree import AdamWScheduleFree
+
+    def use_schedule_free(training):
+        training.optimizer = training.entries["optimizer"] = AdamWScheduleFree(training.model.parameters(), lr=0.05)
+        return training
+
+    def program(training):
+        run_recipe(recipe("Use a schedule-free optimizer"), use_schedule_free(training))
+        return values_of(training.model.state_dict())
+
+    def export(folder, *names):
+        training = use_schedule_free(Training())
+        raylaunch.State.load(tmp_path / folder / "run-7", {name: training.entries[name] for name in names})
+        training.optimizer.eval()
+        return values_of(training.model.state_dict())
+
+    assert assert_resumes_exactly(program, tmp_path) == export("disturbed", "model")
+    attempt(program, tmp_path / "unfinished", fails_at=4)
+    assert export("unfinished", "model", "optimizer") != export("unfinished", "model")
+
+
+@pytest.mark.nightly
+def test_save_the_state_of_a_communication_hook(cluster, tmp_path):
+    from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+
+    def program(training):
+        model = nn.parallel.DistributedDataParallel(nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 16)))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        hook_state = PowerSGDState(process_group=None, start_powerSGD_iter=2)
+        state = run_recipe(
+            recipe("Save the state of a communication hook"),
+            training,
+            model=model,
+            optimizer=optimizer,
+            hook_state=hook_state,
+            powerSGD_hook=powerSGD_hook,
+            example_input=torch.ones(1, 16),
+        )["state"]
+        with state:
+            for _ in state.steps(9):
+                model(torch.randn(4, 16) + dist.get_rank()).square().mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        return values_of(model.state_dict())
+
+    first, second = cluster.run("aa", assert_resumes_exactly, program, tmp_path, agents=False)
+    assert isinstance(first, dict), first
+    assert first == second
+
+
 def test_set_flags_in_every_epoch(tmp_path):
     def program(training):
         with training.state() as state:

@@ -1,0 +1,107 @@
+"""A State warns if the program trains in a plain loop, and stays silent about correct programs that look similar."""
+
+import gc
+import weakref
+
+import pytest
+import torch
+
+import raylaunch
+from raylaunch.state._driven import DrivenState
+from tests.helpers.recipes import Training
+from tests.unit.state.observations import said
+
+
+def train(training, steps):
+    for step in steps:
+        training.step(torch.tensor([step]))
+
+
+def test_a_plain_range_warns_once_while_the_program_trains(tmp_path, caplog):
+    training = Training()
+    with raylaunch.State(training.entries, path=tmp_path, save_interval_s=0):
+        train(training, range(30))
+        assert "state.steps" in caplog.text
+    assert len(said(caplog)) == 1
+
+
+@pytest.mark.parametrize("entry", ["model", "optimizer"])
+def test_a_short_training_warns_at_its_end_even_after_another_state(tmp_path, caplog, entry):
+    training = Training()
+    with training.state() as state:
+        train(training, state.steps(2))
+    with raylaunch.State({entry: training.entries[entry]}, path=tmp_path):
+        train(training, range(30))
+        assert not said(caplog)
+    assert "state.steps" in caplog.text
+
+
+def slow_warm_up(training, path):
+    with raylaunch.State(training.entries, path=path, save_interval_s=0) as state:
+        train(training, range(11))
+        train(training, state.steps(30))
+
+
+def search_for_a_learning_rate(training, path):
+    with raylaunch.State(training.entries, path=path) as state:
+        train(training, range(100))
+        train(training, state.steps(3))
+
+
+def explicit_saves(training, path):
+    with raylaunch.State(training.entries, path=path, save_interval_s=0) as state:
+        train(training, range(10))
+        state.save()
+        train(training, range(30))
+
+
+def training_after_loading(training, path):
+    raylaunch.State(training.entries, path=path, save_interval_s=0).close()
+    train(training, range(30))
+
+
+def teacher_in_a_state(training, path):
+    with raylaunch.State({"teacher": Training().model}, path=path, save_interval_s=0):
+        train(training, range(30))
+
+
+def two_states_with_one_loop(training, path):
+    with raylaunch.State({"best": training.model}, path=path, save_interval_s=0), training.state() as state:
+        train(training, state.steps(30))
+
+
+def integration(training, path):
+    with DrivenState(training.entries, restored_properties=(), program_settings={}, path=path, save_interval_s=0):
+        train(training, range(30))
+
+
+def ignored_warning(training, path):
+    with raylaunch.State(training.entries, path=path, save_interval_s=0, ignore_warnings=["loop"]):
+        train(training, range(30))
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        slow_warm_up,
+        search_for_a_learning_rate,
+        explicit_saves,
+        training_after_loading,
+        teacher_in_a_state,
+        two_states_with_one_loop,
+        integration,
+        ignored_warning,
+    ],
+)
+def test_a_correct_program_gets_no_warning(tmp_path, caplog, program):
+    program(Training(), tmp_path)
+    assert not said(caplog)
+
+
+def test_an_abandoned_state_does_not_keep_its_entries_alive():
+    training = Training()
+    training.state()
+    model = weakref.ref(training.model)
+    del training
+    gc.collect()
+    assert model() is None
