@@ -23,10 +23,11 @@ class Loader:
     `index` is the batch's position in the epoch. After a resume, the index continues from the saved position, whereas
     `enumerate` would restart at 0. In a loop over `State.steps`, use `endless` instead.
 
-    Each batch is this rank's slice of a global batch. With the default `collate_fn`, its tensors have the shape
-    `(global_batch_size / world_size, ...)`. `len(loader)` is the number of batches in a full epoch. Samples at the end
-    of an epoch that don't fill a whole step are dropped. The loader of a shard of Ray Data has no length, and its last
-    batch of an epoch may be short.
+    Each batch is a slice of a global batch, which holds the samples of one optimizer step. With the default
+    `collate_fn`, its tensors have the shape `(global_batch_size / (world_size * batches_per_step), ...)`. `len(loader)`
+    is the number of batches in a full epoch, and `len(loader) // loader.batches_per_step` is the number of steps.
+    Samples at the end of an epoch that don't fill a whole step are dropped. The loader of a shard of Ray Data has no
+    length, and its last batch of an epoch may be short.
 
     If a State has several loaders, the loader that was created first defines the epochs and the steps. To read a second
     loader alongside the first, either take batches from `second.endless()` inside the loop, or iterate over
@@ -53,10 +54,23 @@ class Loader:
         self._source = source
         self._loop = loop
 
+    @property
+    def batches_per_step(self) -> int:
+        """The number of batches into which each rank's share of a global batch is divided.
+
+        This is the smallest number that keeps the batches within `micro_batch_size`, and 1 without that argument. It is
+        the same on all ranks, and changes with the world size.
+        """
+        return self._source.batches_per_step
+
     def __setattr__(self, name: str, value: Any) -> None:
         """Raise `StateUsageError` for an assignment such as `loader.dataset = other`, which would have no effect."""
         is_initialized = "_loop" in vars(self)
-        is_argument = name == "global_batch_size" or name in inspect.signature(DataLoader.__init__).parameters
+        is_argument = name in (
+            "global_batch_size",
+            "micro_batch_size",
+            *inspect.signature(DataLoader.__init__).parameters,
+        )
         if is_initialized and is_argument:
             raise StateUsageError(
                 f"loader.{name} can't be assigned. Change the object that you have passed to state.loader, such as the"
@@ -73,7 +87,7 @@ class Loader:
         steps = self._source.steps_per_epoch()
         if steps is None:
             raise TypeError("the loader has no length, because its sampler or its shard has none")
-        return steps * self._source.order.batches_per_step
+        return steps * self.batches_per_step
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:
         """Yield an `(index, batch)` pair for each remaining batch of the current epoch.
@@ -92,9 +106,9 @@ class Loader:
     def endless(self) -> Iterator[Any]:
         """Return an infinite iterator over the batches of all epochs, for use in a loop over `State.steps`.
 
-        The iterator yields batches without indices. A step may take any number of batches, but all ranks must take the
-        same number. No sample is dropped, because the last batch of an epoch is filled from the next epoch. All
-        loaders except the first can also be read in this way in a loop over `State.epochs`.
+        The iterator yields batches without indices. A step may take any multiple of `batches_per_step` batches, but all
+        ranks must take the same number. No sample is dropped, because the last global batch of an epoch is filled from
+        the next epoch. All loaders except the first can also be read in this way in a loop over `State.epochs`.
 
         Example:
             ::

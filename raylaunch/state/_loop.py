@@ -40,6 +40,7 @@ from collections.abc import Generator, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
+import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from raylaunch._internal.private_apis import torch_private
@@ -153,6 +154,7 @@ class TrainingLoop:
         self._saved_generators = saved.generators if saved is not None and has_saved_loop else None
         self._resumed_step = self.position.step
         self._is_resized = saved is not None and saved.world_size != peers.size
+        self._largest_world_size = max(0 if saved is None else saved.world_size, *context.world_sizes)
         if self._is_resized:
             self.position = replace(self.position, epoch_generators=None)
 
@@ -219,6 +221,8 @@ class TrainingLoop:
             )
         with announce_long_wait("call state.loader()", rank=self._peers.rank):
             source.restore(saved_position, is_new_run=is_first_generation())
+            if len(set(self._peers.gather(source.batches_per_step))) > 1:
+                raise StateUsageError("the ranks' loaders differ. Pass the same micro_batch_size on all ranks")
         self.sources.append(source)
 
     def next_batch(self, source: Source) -> Any:
@@ -283,11 +287,10 @@ class TrainingLoop:
 
     def _epoch_batches(self, source: Source) -> Iterator[tuple[int, Any]]:
         self._end_prologue_replay()
-        order = source.order
         epoch = self.position.epoch
 
         for count, index in enumerate(source.batch_indices(epoch)):
-            starts_step = index % order.batches_per_step == 0
+            starts_step = index % source.batches_per_step == 0
             if starts_step and count > 0:
                 self._handle_boundary()
             batch = source.take_batch()
@@ -300,7 +303,7 @@ class TrainingLoop:
                 if not self._is_finalizing() and self._phase is LoopPhase.RUNNING and self.position.epoch == epoch:
                     self._count_or_discard_interrupted_step()
                 raise
-            ends_step = (index + 1) % order.batches_per_step == 0
+            ends_step = (index + 1) % source.batches_per_step == 0
             if ends_step:
                 self._finish_step()
         self._epoch_section = EpochSection.EPILOGUE
@@ -756,6 +759,7 @@ class TrainingLoop:
         """Close the State without saving. Keep the process groups, because other ranks may still be using them."""
         if self._is_finalizing():  # The `with` block is in a generator that has lived until the interpreter's end.
             return
+        self._explain_out_of_memory(sys.exc_info()[1])
         if self._phase is LoopPhase.RUNNING and not self._has_planned_exit:
             self._saver.wait_briefly()
         if self._has_deferred_save:
@@ -773,6 +777,17 @@ class TrainingLoop:
         self.unused_check.cancel()
         self._cancel_unsaved_warning()
         self._saver.release_threads()
+
+    def _explain_out_of_memory(self, error: BaseException | None) -> None:
+        """Add advice to the message of an error, if the loader's batches may have grown because the run has shrunk."""
+        has_shrunk = self._peers.size < self._largest_world_size
+        if isinstance(error, torch.OutOfMemoryError) and has_shrunk and self.sources:
+            # The advice comes first, because a run's error shows only the beginning of torch's long message.
+            message = (
+                f"with {self._peers.size} instead of {self._largest_world_size} ranks, each rank's batch may have"
+                f" grown, so limit it with state.loader's micro_batch_size. {error}"
+            )
+            error.args = (message,)
 
     def _cancel_unsaved_warning(self) -> None:
         if self._unsaved_warning is not None:

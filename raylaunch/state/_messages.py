@@ -39,10 +39,6 @@ class Messages:
         #: The topics on which `warn_once` and `warn_about_mistake` show no more messages.
         self.closed_topics: set[str] = set()
 
-    def inform_once_per_run(self, text: str) -> None:
-        """Show a fact that needs no action. Outside of a run, it is logged at the level INFO."""
-        self._send(text, topic=text, level=logging.INFO)
-
     def warn(self, text: str) -> None:
         self._send(text, topic=None)
 
@@ -58,12 +54,12 @@ class Messages:
             text += f'. This is harmless if {harmless_if}. In that case, pass ignore_warnings=["{name}"] to State'
             self.warn_once_per_run(text, topic=topic)
 
-    def _send(self, text: str, *, topic: str | None, level: int = logging.WARNING) -> None:
+    def _send(self, text: str, *, topic: str | None) -> None:
         if self._is_muted:
             return
         is_delivered = self._client is not None and self._client.show_message(f"State: {text}", topic=topic)
         if not is_delivered:
-            logging.getLogger("raylaunch").log(level, "State: %s", text)
+            logging.getLogger("raylaunch").warning("State: %s", text)
 
     def warn_once(self, text: str, *, topic: str) -> None:
         """Show a message, unless this object has already shown a message on the same topic."""

@@ -28,6 +28,7 @@ from raylaunch.state._arguments import (
     check_path,
     check_sampler,
     check_shard_arguments,
+    count_batches_per_step,
     integer,
 )
 from raylaunch.state._checkpoints.urls import absolute_path
@@ -426,7 +427,7 @@ class State:
         dataset: Any,
         global_batch_size: int | None = None,
         *,
-        batches_per_step: int = 1,
+        micro_batch_size: int | None = None,
         shuffle: bool | None = None,
         sampler: Iterable[Any] | None = None,
         batch_sampler: Iterable[Iterable[Any]] | None = None,
@@ -435,13 +436,18 @@ class State:
         id_column: str | None = None,
         **options: Any,
     ) -> Loader:
-        """Create a loader for training data. A step of `epochs` uses `global_batch_size * batches_per_step` samples.
+        """Create a loader for training data. An optimizer step has `global_batch_size` samples at any world size.
 
         All ranks must create their loaders in the same order, before the loop.
 
         The loader divides each global batch among the ranks, and the State saves the number of consumed samples. A
         resume therefore neither repeats nor skips samples, even at a different world size. If the global batch size
         isn't divisible by the world size, the ranks' batch sizes differ by at most one sample.
+
+        If a run shrinks, each rank's share grows, and may no longer fit into a GPU. With `micro_batch_size`, a rank
+        receives its share in `Loader.batches_per_step` batches, whose gradients the program accumulates. Megatron and
+        torchtitan derive the accumulation in the same way. All batches of a step differ by at most one sample. If
+        `micro_batch_size` is 1 and the world size doesn't divide the global batch, a few samples are repeated.
 
         While a batch is loaded and collated, the CPU generators of Python, numpy and torch are seeded specifically for
         that batch and rank. Random augmentation is therefore reproduced after a resume at the same world size, with any
@@ -457,7 +463,8 @@ class State:
 
         With `id_column`, the loader reads a shard of Ray Data instead. The State then saves the ids of the trained
         rows, and a resumed epoch contains all other rows, in a new order. `global_batch_size` is rounded up to a
-        multiple of the world size, and `shuffle`, `seed`, `group` and the samplers aren't allowed.
+        multiple of the number of batches in a step, on all ranks together. `shuffle`, `seed`, `group` and the samplers
+        aren't allowed.
 
         Example:
             ::
@@ -465,16 +472,19 @@ class State:
                 # With 8 ranks, each rank receives batches of 64 samples.
                 loader = state.loader(dataset, global_batch_size=512, num_workers=8, pin_memory=True)
 
+                # With 8 ranks, each rank receives two batches of 32 samples in a step. With 2 ranks, it receives eight.
+                loader = state.loader(dataset, global_batch_size=512, micro_batch_size=32)
+
                 shard = raylaunch.get_context().get_dataset_shard("train")
                 loader = state.loader(shard, global_batch_size=512, id_column="id", device=device)
 
         Args:
             dataset: The whole data set. It must be map-style and have a length, like a `torch.utils.data.Dataset`.
                 With `id_column`, pass the result of `Context.get_dataset_shard` instead.
-            global_batch_size: The number of samples in one batch, summed over all data-parallel ranks. It must be at
-                least the number of those ranks. It is required unless there is a `batch_sampler`.
-            batches_per_step: The number of batches whose gradients are accumulated in one step of a loop over `epochs`.
-                For a step of 512 samples in four batches, pass `global_batch_size=128, batches_per_step=4`.
+            global_batch_size: The number of samples in one optimizer step, on all data-parallel ranks together. It must
+                be at least the number of those ranks. It is required unless there is a `batch_sampler`.
+            micro_batch_size: The largest number of samples that a rank receives at once, or None for no limit. It may
+                differ from the value of the saved training run. It isn't allowed with a `batch_sampler`.
             shuffle: Whether to reshuffle the samples for each epoch. The default is True unless there is a sampler.
             sampler: Yields the indices of an epoch, like a `WeightedRandomSampler`. It may be infinite.
             batch_sampler: Yields the indices of each global batch. If a batch has fewer samples than there are ranks,
@@ -505,7 +515,7 @@ class State:
             check_shard_arguments(
                 dataset, options, shuffle=shuffle, sampler=sampler, batch_sampler=batch_sampler, seed=seed, group=group
             )
-            return self._shard_loader(shard, global_batch_size, batches_per_step=batches_per_step, options=options)
+            return self._shard_loader(shard, global_batch_size, micro_batch_size=micro_batch_size, options=options)
 
         check_loader_arguments(dataset, options)
         self._contents.stages.check_loader_group(group)
@@ -520,11 +530,16 @@ class State:
         items_per_batch = 1
         if batch_sampler is None:
             items_per_batch = integer("global_batch_size", global_batch_size, minimum=world_size)
+        elif micro_batch_size is not None:
+            raise StateUsageError(
+                "a batch_sampler chooses the size of each batch, so omit micro_batch_size. To accumulate gradients,"
+                " take several batches from loader.endless() in each iteration of state.steps"
+            )
+        batches_per_step = count_batches_per_step(items_per_batch, micro_batch_size, world_size=world_size)
         seed = None if seed is None else integer("seed", seed, minimum=0)
         order = DataOrder(
             length=integer("len(dataset)", len(dataset), minimum=1),
             global_batch_size=items_per_batch,
-            batches_per_step=integer("batches_per_step", batches_per_step, minimum=1),
             shuffle=sampler_name is None if shuffle is None else bool(shuffle),
             seed=0,
             sampler=sampler_name,
@@ -540,6 +555,7 @@ class State:
                 sampler=sampler if batch_sampler is None else batch_sampler,
                 rank=rank,
                 world_size=world_size,
+                batches_per_step=batches_per_step,
                 options=options,
                 peers=self._peers,
                 messages=self._messages,
@@ -547,15 +563,10 @@ class State:
         except (TypeError, ValueError) as error:
             raise StateUsageError(f"the DataLoader refuses the arguments of state.loader: {error}") from error
         self._loop.attach(source)
-        if order.batches_per_step > 1 and batch_sampler is None:
-            self._messages.inform_once_per_run(
-                f"a step of state.epochs uses {items_per_batch * order.batches_per_step} samples"
-                f" (global_batch_size={items_per_batch} times batches_per_step={order.batches_per_step})"
-            )
         return Loader(source, self._loop)
 
     def _shard_loader(
-        self, shard: ResumableShard, global_batch_size: Any, *, batches_per_step: int, options: Mapping[str, Any]
+        self, shard: ResumableShard, global_batch_size: Any, *, micro_batch_size: Any, options: Mapping[str, Any]
     ) -> Loader:
         from raylaunch.state._data.shards import ShardSource  # This module needs Ray Data and pyroaring.
 
@@ -566,12 +577,21 @@ class State:
         order = DataOrder(
             length=0,
             global_batch_size=integer("global_batch_size", global_batch_size, minimum=self._peers.size),
-            batches_per_step=integer("batches_per_step", batches_per_step, minimum=1),
             shuffle=False,
             seed=0,
             id_column=shard.id_column,
         )
-        source = ShardSource(shard, order=order, options=options, peers=self._peers, messages=self._messages)
+        batches_per_step = count_batches_per_step(
+            order.global_batch_size, micro_batch_size, world_size=self._peers.size
+        )
+        source = ShardSource(
+            shard,
+            order=order,
+            batches_per_step=batches_per_step,
+            options=options,
+            peers=self._peers,
+            messages=self._messages,
+        )
         self._loop.attach(source)
         self._contents.before_capture.append(lambda _peers: source.store_ids())
         return Loader(source, self._loop)

@@ -135,7 +135,6 @@ class DataOrder(_Record):
 
     length: int
     global_batch_size: int
-    batches_per_step: int
     shuffle: bool
     seed: int
     #: Whether a Feistel network shuffles the samples instead of `torch.randperm` (see `_data/permutation.py`).

@@ -5,6 +5,9 @@ depends only on the seed and the epoch, and each rank takes a slice of each glob
 at any world size, and the `DataLoader` has no state to save: after a resume, a new iterator simply starts at the saved
 position.
 
+A global batch holds the samples of one optimizer step. With `micro_batch_size`, a rank takes several slices of it, one
+after the other. The number of these slices depends on the world size, and isn't saved.
+
 As with a plain `DataLoader`, each epoch reads the data set's length, iterates the sampler, and starts the workers anew.
 Nothing is prefetched from the next epoch, because the program may still change the data set or the sampler.
 
@@ -37,7 +40,7 @@ _MIXED_USE_MESSAGE = "a loader can't be both iterated and read with endless(). C
 
 
 class BatchRequest(NamedTuple):
-    """Tells a DataLoader worker which samples form this rank's slice of a global batch, and which seed to use."""
+    """Tells a DataLoader worker which samples form a slice of a global batch, and which seed to use."""
 
     indices: list[Any]
     seed: int
@@ -54,6 +57,7 @@ class BatchSource:
         sampler: The user's sampler or batch sampler, or None.
         rank: The rank of this process in the data-parallel group.
         world_size: The size of that group.
+        batches_per_step: The number of slices that each rank takes of a global batch.
         options: Keyword arguments of `DataLoader`.
         peers: All ranks of the State.
         messages: Shows warnings.
@@ -69,6 +73,7 @@ class BatchSource:
         sampler: Any,
         rank: int,
         world_size: int,
+        batches_per_step: int,
         options: Mapping[str, Any],
         peers: PeerGroup,
         messages: Messages,
@@ -76,7 +81,8 @@ class BatchSource:
         self.dataset = dataset
         self.order = order
         self.sampler = sampler
-        #: The position after the last batch that was taken. The loop saves it only at the end of a step.
+        self.batches_per_step = batches_per_step
+        #: The position after the last global batch that was begun. The loop saves it only at the end of a step.
         self.position = LoaderPosition(order=order, last_length=order.length)
         self._explicit_seed = seed
         self._number = number
@@ -91,10 +97,18 @@ class BatchSource:
         #: The epoch that `len(loader)` describes. It is 0 even in a resumed set-up, which must build the same schedule.
         self._announced_epoch = 0
         self._batches: Iterator[Any] | None = None
+        #: The number of slices that this rank has yet to take of the current global batch.
+        self._remaining_slices = 0
         #: The `dataset_digest` of the data set that persistent workers have copied.
         self._copied_digest: str | None = None
 
-        self._requests = _RequestSampler(rank=rank, world_size=world_size)
+        self._requests = _RequestSampler(rank=rank, world_size=world_size, batches_per_step=batches_per_step)
+        if order.sampler != "batch_sampler" and order.global_batch_size < world_size * batches_per_step:
+            messages.warn(
+                f"each step repeats {world_size * batches_per_step - order.global_batch_size} of its samples, because"
+                f" all {world_size} ranks need the same number of batches. To avoid that, choose a micro_batch_size"
+                " above 1, or only world_sizes that divide global_batch_size"
+            )
         # Each iterator draws a seed for its workers. A separate generator keeps that draw from affecting the training.
         self._generator = torch.Generator(torch.get_default_device())
         collate = options.get("collate_fn") or default_collate
@@ -155,31 +169,32 @@ class BatchSource:
         length: int | None = len(self.dataset)
         if self.sampler is not None:
             length = sampler_length(self.sampler, order=self.order, epoch=self._announced_epoch)
-        return None if length is None else length // self._items_per_step
+        return None if length is None else length // self.order.global_batch_size
 
     def batch_indices(self, epoch: int) -> Iterator[int]:
         """Yield the index of each remaining batch of an epoch. The caller loads that batch with `take_batch`."""
         if self.position.epoch != epoch:
             self.move_to_epoch(epoch)
         epoch_order = self._draw_epoch(is_endless=False)
-        step_size = self._items_per_step
+        step_size = self.order.global_batch_size
         first_item = self.position.items
         first_step = first_item // step_size
         if self.sampler is None:  # Count from the end, so that the last index is right even with a new batch size.
             length = self.position.order.length
             first_step = length // step_size - (length - first_item) // step_size
 
-        indices = itertools.count(first_step * self.order.batches_per_step)
+        indices = itertools.count(first_step * self.batches_per_step)
         while len(epoch_order.get(self.position.items, step_size)) == step_size:
-            yield from itertools.islice(indices, self.order.batches_per_step)
+            yield from itertools.islice(indices, self.batches_per_step)
         if self.position.items == 0:
-            raise StateUsageError(
-                f"epoch {epoch} has too few samples for one step. Choose a smaller global_batch_size or"
-                " batches_per_step"
-            )
+            raise StateUsageError(f"epoch {epoch} has too few samples for one step. Choose a smaller global_batch_size")
 
     def take_batch(self, leftover: Iterable[Any] = ()) -> Any:
         """Load the next batch of the current epoch. The batch begins with the items `leftover` of earlier epochs."""
+        if self._remaining_slices and self._batches is not None:
+            self._remaining_slices -= 1
+            return next(self._batches)
+
         assert self._epoch_order is not None
         position = self.position
         leftover = list(leftover)
@@ -192,12 +207,15 @@ class BatchSource:
                 self._warn_about_outdated_workers()
         # Count the items first, because a batch that fails to load is consumed too.
         self.position = replace(position, items=position.items + self.order.global_batch_size - len(leftover))
+        self._remaining_slices = self.batches_per_step - 1
         return next(self._batches)
 
     def take_endless_batch(self) -> Any:
         """Load the next batch. If the current epoch has too few samples left, fill the batch from the next epoch."""
         if self._is_endless is False:
             raise StateUsageError(_MIXED_USE_MESSAGE)
+        if self._remaining_slices:
+            return self.take_batch()
         size = self.order.global_batch_size
         leftover: list[Any] = []
         while True:
@@ -217,7 +235,13 @@ class BatchSource:
 
     def finish_step(self) -> LoaderPosition:
         """Return the position at which a resume continues after the current step."""
-        if self._is_endless and self._epoch_order is not None:
+        if self._remaining_slices:
+            self._messages.warn_once(
+                "a step has ended in the middle of a global batch, so the size of a step depends on the world size, and"
+                " a resume skips samples. In each step, take loader.batches_per_step batches from each loader",
+                topic="incomplete global batch",
+            )
+        elif self._is_endless and self._epoch_order is not None:
             if not self._epoch_order.get(self.position.items, count=1):
                 self.move_to_epoch(self.position.epoch + 1)
             elif self.position.epoch != self._epoch_at_step_start and not self._loader.persistent_workers:
@@ -233,15 +257,12 @@ class BatchSource:
         self.position = replace(self.position, epoch=epoch, items=0, sampler_digest=None)
         self._epoch_order = None
         self._batches = None
+        self._remaining_slices = 0
 
     def close(self) -> None:
         """Shut down the workers, by dropping the objects that own them."""
         self._batches = None
         del self._loader
-
-    @property
-    def _items_per_step(self) -> int:
-        return self.order.global_batch_size * self.order.batches_per_step
 
     def _draw_epoch(self, *, is_endless: bool) -> EpochOrder:
         """Draw the order of the current epoch, and verify that the other ranks and a resume get the same order."""
@@ -340,9 +361,9 @@ def _describe_differences(before: DataOrder, after: DataOrder) -> str:
 class _RequestSampler:
     """The sampler of the `DataLoader`. It runs in the rank, and sends one request for each batch to a worker."""
 
-    def __init__(self, *, rank: int, world_size: int) -> None:
-        self._rank = rank
-        self._world_size = world_size
+    def __init__(self, *, rank: int, world_size: int, batches_per_step: int) -> None:
+        self._slice_count = world_size * batches_per_step
+        self._own_slices = range(rank, self._slice_count, world_size)
         self._requests: Iterator[BatchRequest] = iter(())
 
     def __iter__(self) -> Iterator[BatchRequest]:
@@ -363,10 +384,11 @@ class _RequestSampler:
             if len(items) < order.global_batch_size:
                 return
             batch = items[0] if order.sampler == "batch_sampler" else items
-            if 0 < len(batch) < self._world_size:  # Each rank needs a sample. `DistributedSampler` repeats some too.
-                batch = list(itertools.islice(itertools.cycle(batch), self._world_size))
-            seed = derive_seed(order.seed, position.epoch, offset, self._rank)
-            yield BatchRequest(indices=batch[self._rank :: self._world_size], seed=seed)
+            if 0 < len(batch) < self._slice_count:  # Each slice needs a sample. `DistributedSampler` repeats some too.
+                batch = list(itertools.islice(itertools.cycle(batch), self._slice_count))
+            for number in self._own_slices:
+                seed = derive_seed(order.seed, position.epoch, offset, number)
+                yield BatchRequest(indices=batch[number :: self._slice_count], seed=seed)
             offset += count
             leftover = []
 

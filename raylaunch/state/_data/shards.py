@@ -46,19 +46,23 @@ class ShardSource:
         shard: ResumableShard,
         *,
         order: DataOrder,
+        batches_per_step: int,
         options: Mapping[str, Any],
         peers: PeerGroup,
         messages: Messages,
     ) -> None:
         self.dataset = shard.iterator
         self.order = order
-        #: `items` counts a short batch as a full batch, so that the index of the next batch follows from `items`.
+        self.batches_per_step = batches_per_step
+        #: `items` counts each step as a full global batch, so that the index of the next batch follows from `items`.
         self.position = LoaderPosition(order=order, last_length=0)
         self._shard = shard
         self._options = options
         self._peers = peers
         self._messages = messages
         self._batches: Generator[tuple[torch.Tensor, Any]] | None = None
+        #: The number of batches that this process has taken in the current epoch.
+        self._taken_count = 0
         self._has_failed = False
         #: The batches that have been read for the current step, but that the program hasn't taken yet.
         self._ready: deque[tuple[torch.Tensor, Any]] = deque()
@@ -69,11 +73,12 @@ class ShardSource:
         self._trained_ids = BitMap64()
 
         # A smaller batch would give the epoch more steps than the program has told its scheduler.
-        self._batch_size = math.ceil(order.global_batch_size / peers.size)
-        if order.global_batch_size % peers.size:
+        batch_count = peers.size * batches_per_step
+        self._batch_size = math.ceil(order.global_batch_size / batch_count)
+        if order.global_batch_size % batch_count:
             messages.warn(
-                f"a batch has {self._batch_size * peers.size} rows instead of global_batch_size="
-                f"{order.global_batch_size}, because Ray Data gives all {peers.size} ranks the same number of rows"
+                f"a step has {self._batch_size * batch_count} rows instead of global_batch_size="
+                f"{order.global_batch_size}, because Ray Data gives all {batch_count} batches of a step the same size"
             )
 
     def restore(self, saved: LoaderPosition | None, *, is_new_run: bool) -> None:  # noqa: ARG002
@@ -97,18 +102,19 @@ class ShardSource:
         """Yield the index of each remaining batch of an epoch. The caller gets that batch from `take_batch`."""
         if self.position.epoch != epoch:
             self.move_to_epoch(epoch)
-        step_size = self.order.batches_per_step
-        finished_steps = self.position.items // (self.order.global_batch_size * step_size)
-        indices = itertools.count(finished_steps * step_size)
-        while self._read_ahead(step_size):
-            yield from itertools.islice(indices, step_size)
+        finished_steps = self.position.items // self.order.global_batch_size
+        indices = itertools.count(finished_steps * self.batches_per_step)
+        while self._read_ahead(self.batches_per_step):
+            yield from itertools.islice(indices, self.batches_per_step)
 
     def take_batch(self) -> Any:
         ids, batch = self._ready.popleft()
         self._step_ids.append(ids)
+        begins_global_batch = self._taken_count % self.batches_per_step == 0
+        self._taken_count += 1
         self.position = replace(
             self.position,
-            items=self.position.items + self.order.global_batch_size,
+            items=self.position.items + (self.order.global_batch_size if begins_global_batch else 0),
             is_after_short_batch=len(ids) < self._batch_size,
         )
         return batch
@@ -135,6 +141,7 @@ class ShardSource:
         # The old position is still saved if the program abandons this step. The call also finds repeated ids.
         self.store_ids()
         self._step_ids = []
+        self._taken_count = 0
         self._trained_ids = BitMap64()
         self.position = replace(
             self.position, epoch=epoch, items=0, trained_rows=TrainedRows(), is_after_short_batch=False
@@ -169,7 +176,6 @@ class ShardSource:
         if not has_enough and self.position.items == 0:
             raise StateUsageError(
                 f"the dataset {self._shard.name!r} has too few rows for one step. Choose a smaller global_batch_size"
-                " or batches_per_step"
             )
         return has_enough
 

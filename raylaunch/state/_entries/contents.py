@@ -289,7 +289,7 @@ class StateContents:
                 "gradients",
                 "a step has left gradients behind, because it didn't end with an optimizer's step. Gradients"
                 " aren't saved, so a resume would lose them. Accumulate within one iteration of state.steps, or"
-                " pass batches_per_step to state.loader in a loop over state.epochs",
+                " pass micro_batch_size to state.loader, and step after every loader.batches_per_step batches",
                 harmless_if="the gradients are zeroed before their next use, as after a skipped update",
             )
 

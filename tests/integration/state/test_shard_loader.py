@@ -136,7 +136,7 @@ def test_the_options_of_the_batches_keep_a_resume_exact(one_node, start, tmp_pat
         "chunks": {"collate_fn": Chunks()},
         "dtype": {"dtypes": torch.float16, "ids_of": half_precision},
         "dtypes": {"dtypes": {"x": torch.float16}, "ids_of": half_precision, "global_batch_size": 13},
-        "accumulation": {"batches_per_step": 4},
+        "accumulation": {"global_batch_size": 48, "micro_batch_size": 6},
     }
 
     def train_variants():

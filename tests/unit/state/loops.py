@@ -90,7 +90,8 @@ def epochs_with_evaluation(point, *, epochs=3, **options):
 def epochs_with_accumulation_and_early_stopping(point, **options):
     trainer = Trainer()
     with raylaunch.State(trainer.entries, **options) as state:
-        loader = state.loader(Noisy(11), global_batch_size=2, batches_per_step=2)
+        world_size = torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1
+        loader = state.loader(Noisy(11), global_batch_size=4, micro_batch_size=2 // world_size)
         for epoch in state.epochs(9):
             for index, batch in loader:
                 trainer.backward(batch)

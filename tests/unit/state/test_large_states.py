@@ -338,9 +338,7 @@ def test_the_stages_of_a_pipeline_do_not_silently_receive_different_samples(clus
 
 def test_a_large_shuffle_is_a_new_permutation_in_each_epoch_and_starts_anywhere():
     length = 20_011
-    order = DataOrder(
-        length=length, global_batch_size=1, batches_per_step=1, shuffle=True, seed=0, is_large_shuffle=True
-    )
+    order = DataOrder(length=length, global_batch_size=1, shuffle=True, seed=0, is_large_shuffle=True)
     epochs = torch.stack([torch.cat(list(index_blocks(order, epoch=epoch, offset=0))) for epoch in range(2)])
     assert epochs.sort().values.eq(torch.arange(length)).all()
     series = torch.stack([torch.arange(length), epochs[0], epochs[0].roll(1), epochs[1]])

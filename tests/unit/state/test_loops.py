@@ -261,7 +261,7 @@ def test_an_epoch_drops_its_incomplete_step_and_the_index_continues_after_a_resu
     def indices(fails_at=None):
         seen = []
         with contextlib.suppress(InjectedError), raylaunch.State({}, path=tmp_path) as state:
-            loader = state.loader(range(15), 2, batches_per_step=2)
+            loader = state.loader(range(15), 4, micro_batch_size=2)
             assert len(loader) == 6
             for epoch in state.epochs(2):
                 for index, _ in loader:
@@ -326,20 +326,25 @@ def test_without_an_optimizer_hook_the_gradients_are_read_only_in_the_first_step
     assert reading_steps == [10, 11, 12]
 
 
-@pytest.mark.parametrize(("batches_per_step", "levels"), [(1, []), (4, ["INFO"])])
-def test_accumulation_shows_the_samples_per_step(tmp_path, caplog, batches_per_step, levels):
-    caplog.set_level("INFO", logger="raylaunch")
-    with raylaunch.State({"loss_sum": 0.0}, path=tmp_path) as state:
-        state.loader(range(4096), global_batch_size=512, batches_per_step=batches_per_step)
-    product = f"{512 * batches_per_step} samples"
-    assert [record.levelname for record in caplog.records if product in record.getMessage()] == levels
+@pytest.mark.parametrize(("batches_in_a_step", "warns"), [(1, True), (2, False), (4, False)])
+def test_a_step_that_takes_only_a_part_of_a_global_batch_is_reported(tmp_path, caplog, batches_in_a_step, warns):
+    with raylaunch.State({}, path=tmp_path) as state:
+        batches = state.loader(range(10), global_batch_size=4, micro_batch_size=2, shuffle=False).endless()
+        seen = [next(batches) for _ in state.steps(8 // batches_in_a_step) for _ in range(batches_in_a_step)]
+    assert sorted(torch.cat(seen).tolist()) == sorted([*range(10), *range(6)])
+    assert ["batches_per_step" in message for message in said(caplog)] == [True] * warns
+
+
+def test_a_batch_sampler_has_no_micro_batches():
+    with raylaunch.State({}) as state, pytest.raises(raylaunch.StateUsageError, match="micro_batch_size"):
+        state.loader(range(4), batch_sampler=[[0, 1], [2, 3]], micro_batch_size=1)
 
 
 def test_an_optimizer_step_before_the_last_batch_of_a_step_is_reported(tmp_path, caplog):
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with raylaunch.State({"model": model, "optimizer": optimizer}, path=tmp_path) as state:
-        loader = state.loader(range(4), 1, batches_per_step=2)
+        loader = state.loader(range(4), 2, micro_batch_size=1)
         for _ in state.epochs(1):
             for index, _ in loader:
                 model(torch.ones(1)).backward()
@@ -393,7 +398,7 @@ MISUSES = {
     "the loader twice in an epoch": lambda state: in_epochs(state, lambda loader: [list(loader), list(loader)]),
     "an epoch without the loader": lambda state: in_epochs(state, lambda _: None),
     "epochs without a loader": lambda state: next(state.epochs(1)),
-    "too few samples": lambda state: in_epochs(state, list, batches_per_step=5),
+    "too few samples": lambda state: [list(loader) for loader in [state.loader(range(3), 4)] for _ in state.epochs(1)],
     "iterable data": lambda state: state.loader(Stream(), 2),
     "a DataLoader": lambda state: state.loader(DataLoader(range(8)), 2),
     "batch_size": lambda state: loader_of(state, batch_size=2),

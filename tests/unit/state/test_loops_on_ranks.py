@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import random
 import signal
 import subprocess
 import sys
 import time
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -17,6 +19,7 @@ import raylaunch
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch.state import _messages, _peers
 from tests.helpers.forked_ranks import become_a_rank
+from tests.helpers.recipes import recipe, run_recipe
 from tests.helpers.trainings import die
 from tests.unit.state.loops import epochs_with_accumulation_and_early_stopping, epochs_with_evaluation
 from tests.unit.state.observations import error_of
@@ -53,7 +56,7 @@ def test_no_sample_is_repeated_or_skipped_by_planned_changes_to_other_sizes(clus
         become_a_rank()
         seen = []
         with contextlib.suppress(raylaunch.PlannedExit), raylaunch.State({}) as state:
-            loader = state.loader(range(25), global_batch_size=4, batches_per_step=2)
+            loader = state.loader(range(25), global_batch_size=8, micro_batch_size=2)
             for epoch in state.epochs(2):
                 for _, batch in loader:
                     seen += [(epoch, sample) for sample in batch.tolist()]
@@ -65,6 +68,75 @@ def test_no_sample_is_repeated_or_skipped_by_planned_changes_to_other_sizes(clus
     assert all(samples for generation in generations for samples in generation)
     seen = [sample for generation in generations for samples in generation for sample in samples]
     assert len(set(seen)) == len(seen) == 2 * 24
+
+
+def steps_of_a_loader(arguments, *, is_endless=False, has_group=False):
+    """Return the samples of each batch, by step."""
+    group = dist.new_subgroups(1)[0] if has_group else None
+    steps = collections.defaultdict(list)
+    with raylaunch.State({}) as state:
+        loader = state.loader(range(30), 14, seed=0, group=group, **arguments)
+        if is_endless:
+            batches = loader.endless()
+            for step in state.steps(5):
+                steps[step] = [next(batches).tolist() for _ in range(loader.batches_per_step)]
+        else:
+            for _ in state.epochs(2):
+                for _, batch in loader:
+                    steps[state.step].append(batch.tolist())
+    return list(steps.values())
+
+
+def test_a_step_has_the_same_samples_in_any_micro_batches(cluster):
+    def read():
+        sampler = {"sampler": torch.utils.data.RandomSampler(range(30))}
+        for arguments, options in [({}, {}), ({}, {"is_endless": True}), (sampler, {}), ({}, {"has_group": True})]:
+            torch.manual_seed(0)
+            whole_steps = steps_of_a_loader(arguments, **options)
+            for limit in (1, 2, 4, 100):
+                torch.manual_seed(0)
+                steps = steps_of_a_loader({**arguments, "micro_batch_size": limit}, **options)
+                yield limit, options.get("has_group", False), whole_steps, steps
+
+    by_rank = cluster.run("aab", lambda: list(read()), agents=False)
+    for results in zip(*by_rank, strict=True):
+        limit, has_group, _, _ = results[0]
+        results = results[:1] if has_group else results
+        for number in range(len(results[0][2])):
+            expected = [sample for _, _, whole_steps, _ in results for sample in whole_steps[number][0]]
+            batches = [batch for _, _, _, steps in results for batch in steps[number]]
+            assert len({len(steps[number]) for _, _, _, steps in results}) == 1
+            assert all(1 <= len(batch) <= limit for batch in batches)
+            assert {sample for batch in batches for sample in batch} == set(expected)
+            assert sum(map(len, batches)) == (15 if limit == 1 and not has_group else 14)
+
+
+def test_the_recipe_for_accumulation_gives_the_same_weights_after_a_shrink(cluster, tmp_path):
+    def train(path, *, epochs, micro_batch_size=8):
+        torch.manual_seed(0)
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+        training = SimpleNamespace(entries={"model": model, "optimizer": torch.optim.SGD(model.parameters(), lr=0.1)})
+        training.step = None
+
+        def compute_loss(model, batch):
+            if len(batch) > 256:
+                raise torch.OutOfMemoryError("the batch doesn't fit")
+            return (model(batch.float().sin().view(-1, 1)) - 1).square().mean()
+
+        code = recipe("Accumulate gradients").replace('"checkpoints"', repr(str(path))).replace("(90)", f"({epochs})")
+        code = code.replace("micro_batch_size=8", f"micro_batch_size={micro_batch_size}")
+        try:
+            run_recipe(code, training, contextlib=contextlib, compute_loss=compute_loss)
+        except torch.OutOfMemoryError as error:
+            return str(error)
+        return [parameter.item() for parameter in model.parameters()]
+
+    expected, _ = cluster.run("ab", train, tmp_path / "undisturbed", epochs=2, micro_batch_size=None, agents=False)
+    cluster.run("ab", train, tmp_path / "run", epochs=1, agents=False)
+    (message,) = cluster.run("a", train, tmp_path / "run", epochs=2, micro_batch_size=None, agents=False)
+    assert "micro_batch_size" in message
+    (weights,) = cluster.run("a", train, tmp_path / "run", epochs=2, agents=False)
+    assert weights == pytest.approx(expected, abs=1e-5)
 
 
 def test_a_planned_exit_saves_first_skips_the_export_and_cannot_be_swallowed(cluster, tmp_path):

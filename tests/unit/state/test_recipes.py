@@ -86,9 +86,20 @@ def test_stop_early_and_keep_the_best_weights(tmp_path):
     assert results["history"] == [{"epoch": epoch, "val_loss": abs(epoch - 2)} for epoch in range(13)]
 
 
+def with_no_sync(model):
+    """test_loops_on_ranks.py runs the same recipe with DDP."""
+    model.no_sync = contextlib.nullcontext
+    return model
+
+
 #: The further names that a recipe uses, by its heading.
 RECIPES = {
-    "Count steps and accumulate gradients": lambda training: {
+    "Accumulate gradients": lambda training: {
+        "contextlib": contextlib,
+        "model": with_no_sync(training.model),
+        "compute_loss": lambda _, batch: training.loss(batch),
+    },
+    "Count steps": lambda training: {
         "scheduler": torch.optim.lr_scheduler.ExponentialLR(training.optimizer, 0.9),
         "compute_loss": lambda _, batch: training.loss(batch),
         "export": lambda _: None,
@@ -137,7 +148,7 @@ def test_load_export_and_go_back(tmp_path, monkeypatch):
         return run_recipe(code, training, **RECIPES[first_heading](training))
 
     monkeypatch.chdir(tmp_path)
-    first_heading = "Count steps and accumulate gradients"
+    first_heading = "Count steps"
     for steps in (2, 4):
         _, _, weights = attempt(lambda training: run(first_heading, training), tmp_path, steps=steps)
 
@@ -240,13 +251,13 @@ def remedy(program):
 
 
 @remedy
-def accumulate_with_batches_per_step(training):
+def accumulate_micro_batches(training):
     with training.state() as state:
-        loader = state.loader(range(25), 2, batches_per_step=4)
+        loader = state.loader(range(25), 8, micro_batch_size=2)
         for _ in state.epochs(3):
             for index, batch in loader:
                 training.loss(batch).backward()
-                if (index + 1) % 4 == 0:
+                if (index + 1) % loader.batches_per_step == 0:
                     training.optimizer.step()
                     training.optimizer.zero_grad()
 

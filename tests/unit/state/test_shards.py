@@ -47,14 +47,19 @@ class ListShard:
         return sum(number in self._omitted_ids for number in self._ids)
 
 
-def new_source(shard, *, global_batch_size=10, peers=None, ignored=(), **options):
+def new_source(shard, *, global_batch_size=10, batches_per_step=1, peers=None, ignored=(), **options):
     from raylaunch.state._data.shards import ShardSource
 
-    order = DataOrder(
-        length=0, global_batch_size=global_batch_size, batches_per_step=1, shuffle=False, seed=0, id_column="id"
-    )
+    order = DataOrder(length=0, global_batch_size=global_batch_size, shuffle=False, seed=0, id_column="id")
     messages = Messages(rank=0, client=None, ignored=ignored)
-    return ShardSource(shard, order=order, options=options, peers=peers or PeerGroup(is_alone=True), messages=messages)
+    return ShardSource(
+        shard,
+        order=order,
+        batches_per_step=batches_per_step,
+        options=options,
+        peers=peers or PeerGroup(is_alone=True),
+        messages=messages,
+    )
 
 
 @pytest.mark.parametrize("drop_last", [False, True])
@@ -85,6 +90,25 @@ def test_a_resume_after_the_last_batch_adds_no_step_for_the_dropped_rows():
     resumed_source.restore(position, is_new_run=False)
     assert [resumed_source.take_batch() for _ in resumed_source.batch_indices(0)] == []
     assert len([resumed_source.take_batch() for _ in resumed_source.batch_indices(1)]) == 21
+
+
+@pytest.mark.parametrize("is_endless", [False, True])
+def test_a_resume_with_another_accumulation_continues_the_steps_and_the_rows(is_endless):
+    source = new_source(ListShard(range(60)), global_batch_size=12, batches_per_step=2)
+    batches = [source.take_endless_batch() for _ in range(4)]
+    position = source.finish_step()
+    source.store_ids()
+
+    resumed_source = new_source(ListShard(range(60)), global_batch_size=12, batches_per_step=3)
+    resumed_source.restore(position, is_new_run=False)
+    if is_endless:
+        batches += [resumed_source.take_endless_batch() for _ in range(9)]
+    else:
+        remainder = {index: resumed_source.take_batch() for index in resumed_source.batch_indices(0)}
+        assert list(remainder) == list(range(6, 15))
+        batches += remainder.values()
+    assert [len(batch["id"]) for batch in batches] == [6] * 4 + [4] * 9
+    assert torch.cat([batch["id"] for batch in batches]).tolist() == list(range(60))
 
 
 class OvertakingShard(ListShard):
