@@ -101,8 +101,8 @@ def check_loader_arguments(dataset: Any, options: Mapping[str, Any]) -> None:
     if isinstance(dataset, IterableDataset) or not has_indices:
         raise StateUsageError(
             f"state.loader needs a data set with a length and indices, but received a {type(dataset).__name__}. For"
-            " iterable data, put a StatefulDataLoader into per_rank, and use state.steps, as the guide"
-            " 'Recipes for State' shows under 'Read a stream'"
+            " iterable data, put a StatefulDataLoader into per_rank, or the StreamingDataLoader of litdata or Mosaic"
+            " into the entries. Then use state.steps, as the guide 'Recipes for State' shows under 'Read a stream'"
         )
 
     for name, advice in _REFUSED_LOADER_OPTIONS.items():

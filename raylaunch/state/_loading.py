@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
 import torch
+from torch import nn
 
 from raylaunch.errors import CheckpointError, StateError
 from raylaunch.state import _tree
@@ -18,7 +20,10 @@ from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._sources import SavedState, summarize_structure
 from raylaunch.state._tensors import TensorDescriber, element_sum, is_sharded
-from raylaunch.state.format import Property, SavedContainer, SavedObject, Structure
+from raylaunch.state.format import Leaf, Property, SavedContainer, SavedObject, Structure
+
+#: Reads the tensors with the given keys from the checkpoint.
+_Fill = Callable[[dict[str, torch.Tensor]], None]
 
 
 def load(path: str, entries: dict[str, Any], *, step: int | None) -> SavedState:
@@ -59,12 +64,34 @@ def _restore(store: CheckpointStore, checkpoint: CheckpointId, entries: dict[str
 
     pickled_structure, fill = store.open_checkpoint(checkpoint, saved_rank=0)
     structure = _tree.loads_without_definitions(pickled_structure, traversal.definitions)
-    for name in entries:
+    later_stages = []
+    for first_rank in sorted(set(structure.stages.values()) - {0}):
+        pickled_stage, _ = store.open_checkpoint(checkpoint, saved_rank=first_rank)
+        later_stages.append(_tree.loads_without_definitions(pickled_stage, traversal.definitions))
+    for stage in later_stages:
+        structure.frozen |= stage.frozen
+        structure.properties |= stage.properties
+
+    for name, value in entries.items():
+        if name in structure.per_rank:
+            raise StateError(
+                f"{name!r} is in per_rank, so each rank has saved its own value. Read one rank's tensors as the guide"
+                " 'Recipes for State' shows under 'Export a model from per_rank'"
+            )
         if name not in structure.entries:
             raise StateError(f"it has no entry {name!r}. The entries that can be loaded are {list(structure.entries)}")
-    for first_rank in set(structure.stages.values()) - {0}:
-        pickled_stage, _ = store.open_checkpoint(checkpoint, saved_rank=first_rank)
-        _merge_stage(structure, _tree.loads_without_definitions(pickled_stage, traversal.definitions), list(entries))
+        nodes = [stage.entries[name] for stage in (structure, *later_stages) if name in stage.entries]
+        parts = [part for node in nodes for part in _parts_of(node)]
+        is_divided = bool(later_stages) or isinstance(nodes[0], SavedContainer)
+        has_only_modules = bool(parts) and all(_is_module(part, structure) for part in parts)
+        if isinstance(value, nn.Module) and is_divided and has_only_modules:
+            structure.entries[name] = _join(parts, key=traversal.entries[name].key, structure=structure, fill=fill)
+            structure.object_keys |= {name}
+        elif later_stages and isinstance(nodes[0], (SavedObject, SavedContainer)):
+            raise StateError(
+                f"each stage of the pipeline has its own {name!r}. Only modules and lists of modules can be joined."
+                " To load them, pass the whole model as a single module"
+            )
 
     selection = replace(structure, entries={name: structure.entries[name] for name in entries}, per_rank={})
     _check_selection(selection, traversal)
@@ -76,17 +103,51 @@ def _restore(store: CheckpointStore, checkpoint: CheckpointId, entries: dict[str
     return structure
 
 
-def _merge_stage(structure: Structure, stage: Structure, names: list[str]) -> None:
-    """Add the layers of a pipeline's later stage to the modules of the first stage."""
-    structure.frozen |= stage.frozen
-    structure.properties |= stage.properties
-    for name in names:
-        node = structure.entries[name]
-        is_module = isinstance(node, SavedObject) and Property("class", node.key) not in structure.properties
-        if is_module and name in stage.entries:
-            node.state.items |= stage.entries[name].state.items
-        elif isinstance(node, (SavedObject, SavedContainer)) and not is_module:
-            raise StateError(f"each stage of the pipeline has its own {name!r}. Only modules can be joined")
+def _parts_of(node: Any) -> list[Any]:
+    """Return the items of a saved list, such as the parts of an interleaved pipeline, or else the node itself."""
+    return node.items if isinstance(node, SavedContainer) and isinstance(node.items, list) else [node]
+
+
+def _is_module(node: Any, structure: Structure) -> bool:
+    return isinstance(node, SavedObject) and Property("class", node.key) not in structure.properties
+
+
+def _join(parts: list[SavedObject], key: str, structure: Structure, fill: _Fill) -> SavedObject:
+    """Return a saved module with the layers of all parts, and describe these layers in the structure under `key`."""
+    items: dict[str, Any] = {}
+    for part in parts:
+        for name, item in part.state.items.items():
+            if isinstance(item, Leaf):
+                _require_equal_copies(items.get(name, item), item, name=name, fill=fill)
+                items[name] = item._replace(origin=f"{key}.{name}")
+            else:
+                items[name] = item
+
+        prefix = f"{part.key}."
+        structure.frozen |= {
+            f"{key}.{part_key.removeprefix(prefix)}": checksum
+            for part_key, checksum in structure.frozen.items()
+            if part_key.startswith(prefix)
+        }
+        structure.properties |= {
+            Property(fact.name, f"{key}.{fact.key.removeprefix(prefix)}"): value
+            for fact, value in structure.properties.items()
+            if fact.key.startswith(prefix)
+        }
+    return SavedObject(key=key, state=replace(parts[0].state, items=items))
+
+
+def _require_equal_copies(first: Leaf, second: Leaf, *, name: str, fill: _Fill) -> None:
+    """Raise `StateError` if two parts have different tensors of one name. Tied weights and tables have equal copies."""
+    if first.key == second.key:
+        return
+    copies = {leaf.key: torch.empty(leaf.shape, dtype=leaf.dtype, device="cpu") for leaf in (first, second)}
+    fill(copies)
+    if not torch.equal(copies[first.key], copies[second.key]):
+        raise StateError(
+            f"several parts have different tensors named {name}, so the parts can't be joined. In the training, give"
+            " each layer the name that it has in the whole model"
+        )
 
 
 def _check_selection(selection: Structure, traversal: EntryTraversal) -> None:

@@ -34,6 +34,7 @@ from raylaunch.state._arguments import (
 from raylaunch.state._checkpoints.urls import absolute_path
 from raylaunch.state._data.batches import BatchSource
 from raylaunch.state._entries.contents import CaptureError, StateContents
+from raylaunch.state._entries.loaders import move_global_loaders
 from raylaunch.state._entries.objects import is_stateful
 from raylaunch.state._loader import Loader
 from raylaunch.state._loop import PEER_TIMEOUT, TrainingLoop
@@ -175,6 +176,7 @@ class State:
         messages = Messages(rank=peers.rank, client=client, ignored=ignore_warnings)
         self._messages = messages
         meter = CostMeter()
+        entries, per_rank = move_global_loaders(entries, per_rank, messages)
         self._contents = self._create_contents(
             entries,
             per_rank=per_rank,
@@ -232,7 +234,8 @@ class State:
         if may_reset_per_rank and (is_first_start or context.generation == 1):
             messages.warn(
                 f"the size of this run can change, and the entries {sorted(per_rank)} of per_rank then return to their"
-                " initial values. To avoid that, give the run a fixed size, or use state.loader for the data"
+                " initial values. To avoid that, give the run a fixed size, or use state.loader for the data. A"
+                " StreamingDataLoader of litdata or Mosaic continues at any size if it is in the entries"
             )
 
     @classmethod
@@ -285,7 +288,8 @@ class State:
 
         The method writes nothing, and needs no process group. A single process can load a model that many ranks have
         sharded. In a distributed program, each rank that calls the method loads its own tensors or shards. Module
-        buffers come from rank 0. The entries of `per_rank` can't be loaded.
+        buffers come from rank 0. The entries of `per_rank` can't be loaded. For a pipeline, pass the whole model, which
+        receives the layers of all stages, even if each stage has saved a list of parts.
 
         Example:
             ::

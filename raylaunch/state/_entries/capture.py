@@ -305,7 +305,8 @@ class EntryTraversal:
             return SavedObject(key=key, state=self._visit_module(key, value, scope))
 
         self.properties[Property("class", key)] = type(objects.without_accelerate(value)).__name__
-        differs_between_ranks = objects.is_loader(value) or objects.is_zero_optimizer(value)
+        is_local_loader = objects.is_loader(value) and not objects.is_global_loader(value)
+        differs_between_ranks = is_local_loader or objects.is_zero_optimizer(value)
         if differs_between_ranks and not (scope.per_rank or scope.in_state_dict):
             raise StateError(
                 f"{key} is a {type(value).__name__}, whose state differs between the ranks. Move it to per_rank"

@@ -3,11 +3,13 @@
 Unlike `State.loader`, such a loader saves its own position. That position is incomplete in three cases. A random
 sampler without a state is refused, the shuffle buffer of a Hugging Face stream gets a warning, and the position that
 such a stream omits just after a resume is filled in.
+
+The loaders of litdata and Mosaic have one position for all ranks, so they are ordinary entries.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import torch
@@ -99,6 +101,35 @@ class StatefulLoaders:
         """Make the seed that a loader draws for a new epoch depend only on the step and on torch's saved seed."""
         if self._generator is not None:
             self._generator.manual_seed(derive_seed(torch.initial_seed(), step, self._rank))
+
+
+def move_global_loaders(
+    entries: Mapping[str, Any], per_rank: Mapping[str, Any], messages: Messages
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return `entries` and `per_rank` with the loaders of litdata and Mosaic in `entries`, which survive a resize."""
+    loaders = {name: value for name, value in per_rank.items() if objects.is_global_loader(value)}
+    if loaders:
+        messages.warn_once_per_run(
+            f"the loaders {sorted(loaders)} in per_rank have one position for all ranks, which is valid at any world"
+            " size, so State treats them as ordinary entries. Move them from per_rank to the entries",
+            topic="global loader",
+        )
+    return {**entries, **loaders}, {name: value for name, value in per_rank.items() if name not in loaders}
+
+
+def load_state(loader: Any, state: Any) -> None:
+    """Load a loader's state. In an epoch with a resize, make litdata use only the position of all ranks together.
+
+    If litdata 0.2.78 resumes at the same size after a resize, it mixes up that position with the number of samples that
+    the rank has read since the resize, and repeats samples. With workers, it also forgets that there was a resize.
+    """
+    is_litdata = objects.is_instance(loader, "litdata", "StreamingDataLoader") and objects.is_global_loader(loader)
+    position = state.get("dataset", {}) if is_litdata else {}
+    if position.get("state_version") == 2:
+        is_resized_now = position["world_size"] != loader.dataset.distributed_env.world_size
+        if is_resized_now or position.get("resume_mode") == "elastic":
+            position.update(resume_mode="elastic", num_samples_yielded=0)
+    loader.load_state_dict(state)
 
 
 def _batch_count(state: Any) -> int:

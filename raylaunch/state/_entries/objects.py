@@ -53,6 +53,18 @@ def is_loader(value: Any) -> bool:
     return any(_has_loader_type(item) and is_stateful(item) for item in _with_attributes(value))
 
 
+def is_global_loader(value: Any) -> bool:
+    """Return whether a loader's state is a position of all ranks together, which is valid at any world size.
+
+    That holds for the loaders of litdata 0.2.78 and of Mosaic's streaming 0.13, whose classes have the same names.
+    With litdata's combined and parallel data sets, the same loader counts the samples of its own rank.
+    """
+    return any(
+        is_instance(value, library, "StreamingDataLoader") and is_instance(value.dataset, library, "StreamingDataset")
+        for library in ("litdata", "streaming")
+    )
+
+
 def _has_loader_type(value: Any) -> bool:
     is_from_torch = isinstance(value, (DataLoader, IterableDataset, Sampler))
     return is_from_torch or any(is_instance(value, module, name) for module, name in _OTHER_LOADERS)

@@ -23,7 +23,7 @@ from torch import nn
 
 from raylaunch.errors import StateError
 from raylaunch.state import _tree
-from raylaunch.state._entries import objects
+from raylaunch.state._entries import loaders, objects
 from raylaunch.state._entries.capture import EntryTraversal, is_array
 from raylaunch.state._tensors import TensorDescriber, digest, is_sharded, local_shard, memory_key
 from raylaunch.state.format import GpuTensor, Leaf, Property, SavedContainer, SavedObject, SavedValue, Structure
@@ -330,7 +330,7 @@ class Restoration:
                 live_object.load_state_dict(state)
             elif state is not None:  # The state is None if the loader hadn't been used when it was saved.
                 self.loader_states[node.key] = copy.deepcopy(state)
-                live_object.load_state_dict(state)
+                loaders.load_state(live_object, state)
         except (torch.AcceleratorError, torch.OutOfMemoryError):
             # These errors don't mean that the saved state is wrong, and a restart on another host may succeed.
             raise

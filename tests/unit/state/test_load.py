@@ -15,6 +15,7 @@ from torch.distributed.fsdp import fully_shard
 
 import raylaunch
 from raylaunch import StateError
+from tests.helpers.recipes import recipe
 from tests.helpers.trainings import train
 from tests.unit.state.entries import adapted_model, descend, tied_model, train_stages, whole
 
@@ -59,6 +60,77 @@ def test_the_stages_of_a_pipeline_are_joined(cluster, tmp_path):
     raylaunch.State.load(tmp_path / "run", {"model": model})
     assert whole(model.state_dict()) == first["model"] | second["model"]
     assert convert(tmp_path / "run")["model"].keys() == model.state_dict().keys() - {"linear0.bias"}
+
+
+def layered_model(numbers):
+    """Return some layers of a model, under their names in the whole model. Each part has the same table."""
+    model = nn.Sequential()
+    model.register_buffer("table", torch.arange(3.0))
+    for number in numbers:
+        torch.manual_seed(number)
+        model.add_module(f"layer{number}", nn.Linear(4, 4))
+        model[-1].bias.requires_grad_(number != 3)
+    return model
+
+
+def train_interleaved(path):
+    from torch.distributed.pipelining import PipelineStage, ScheduleInterleaved1F1B
+
+    rank = dist.get_rank()
+    parts = [layered_model([number]) for number in (rank, rank + 2)]
+    stages = [PipelineStage(part, rank + 2 * index, 4, torch.device("cpu")) for index, part in enumerate(parts)]
+    schedule = ScheduleInterleaved1F1B(stages, n_microbatches=2, loss_fn=nn.functional.mse_loss)
+    optimizer = torch.optim.SGD(nn.ModuleList(parts).parameters(), lr=0.1)
+    entries = {"model": [stage.submod for stage in stages], "optimizer": optimizer}
+    with raylaunch.State(entries, path=path, skip_frozen=["model"], pipeline_stage=rank) as state:
+        for _ in state.steps(2):
+            schedule.step(*([] if rank else [torch.ones(2, 4)]), target=torch.ones(2, 4) if rank else None)
+            optimizer.step()
+            optimizer.zero_grad()
+    return whole(parts[0].state_dict() | parts[1].state_dict())
+
+
+def test_the_parts_of_an_interleaved_pipeline_are_joined(cluster, tmp_path):
+    path = tmp_path / "run"
+    first, second = cluster.run("aa", train_interleaved, path)
+    model = layered_model(range(4))
+    raylaunch.State.load(path, {"model": model})
+    assert whole(model.state_dict()) == first | second != whole(layered_model(range(4)).state_dict())
+
+    with pytest.raises(StateError, match="whole model"):
+        raylaunch.State.load(path, {"model": [layered_model([0]), layered_model([2])]})
+    with pytest.raises(StateError, match=r"lacks model\.layer4"):
+        raylaunch.State.load(path, {"model": layered_model(range(5))})
+    model.layer3.bias.zero_()
+    with pytest.raises(StateError, match=r"frozen parameter model\.layer3\.bias"):
+        raylaunch.State.load(path, {"model": model})
+
+
+def test_different_layers_with_one_name_are_not_joined(tmp_path):
+    raylaunch.State({"model": [nn.Linear(2, 2), nn.Linear(2, 2)]}, path=tmp_path).save()
+    with pytest.raises(StateError, match="named weight"):
+        raylaunch.State.load(tmp_path, {"model": nn.Linear(2, 2)})
+    raylaunch.State.load(tmp_path, {"model": [nn.Linear(2, 2), nn.Linear(2, 2)]})
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_export_a_model_from_per_rank(cluster, tmp_path):
+    path = tmp_path / "run"
+
+    def save():
+        model = tied_model()
+        nn.init.constant_(next(model.parameters()), dist.get_rank())
+        raylaunch.State({}, per_rank={"model": model}, path=path).save()
+        return whole(model.state_dict())
+
+    saved = cluster.run("aa", save)
+    model = tied_model()
+    with pytest.raises(StateError, match="Export a model from per_rank"):
+        raylaunch.State.load(path, {"model": model})
+    for rank in (0, 1):
+        names = {"model": model, "rank": rank, "checkpoint_directory": max(path.glob("step-*"))}
+        exec(recipe("Export a model from per_rank"), names)
+        assert whole(model.state_dict()) == saved[rank]
 
 
 def convert(path):
