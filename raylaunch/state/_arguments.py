@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.util
 import inspect
-import math
 import os
 from collections.abc import Mapping
 from typing import Any
@@ -135,14 +134,6 @@ def check_shard_arguments(shard: Any, options: Mapping[str, Any], **arguments_fo
             "state.loader needs the package pyroaring for a shard. Install pyroaring or raylaunch's extra `data` on all"
             " nodes"
         )
-
-
-def count_batches_per_step(global_batch_size: int, micro_batch_size: Any, *, world_size: int) -> int:
-    """Return the smallest number of batches for each rank with which no batch exceeds `micro_batch_size`."""
-    if micro_batch_size is None:
-        return 1
-    samples_per_pass = world_size * integer("micro_batch_size", micro_batch_size, minimum=1)
-    return math.ceil(global_batch_size / samples_per_pass)
 
 
 def check_sampler(*, sampler: Any, batch_sampler: Any, global_batch_size: Any, shuffle: Any) -> str | None:

@@ -59,7 +59,8 @@ class Loader:
         """The number of batches into which each rank's share of a global batch is divided.
 
         This is the smallest number that keeps the batches within `micro_batch_size`, and 1 without that argument. It is
-        the same on all ranks, and changes with the world size.
+        the same on all ranks, and changes with the world size. A further loader of a State has at least the number of
+        the first loader, so that the program can take one batch from each loader in turn.
         """
         return self._source.batches_per_step
 

@@ -306,6 +306,13 @@ class TrainingLoop:
             ends_step = (index + 1) % source.batches_per_step == 0
             if ends_step:
                 self._finish_step()
+            elif self.omission_check.has_updated_entries:
+                self._messages.warn_about_mistake(
+                    "gradients",
+                    "an optimizer has stepped in the middle of a global batch, so its batch size depends on the world"
+                    " size. Accumulate the gradients, and step only if (index + 1) % loader.batches_per_step == 0",
+                    harmless_if="that optimizer should step for each micro-batch",
+                )
         self._epoch_section = EpochSection.EPILOGUE
 
     # -- the loops ---------------------------------------------------------------------------------------------------
@@ -785,7 +792,7 @@ class TrainingLoop:
             # The advice comes first, because a run's error shows only the beginning of torch's long message.
             message = (
                 f"with {self._peers.size} instead of {self._largest_world_size} ranks, each rank's batch may have"
-                f" grown, so limit it with state.loader's micro_batch_size. {error}"
+                f" grown, so pass or lower state.loader's micro_batch_size. {error}"
             )
             error.args = (message,)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import math
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from types import TracebackType
@@ -28,7 +29,6 @@ from raylaunch.state._arguments import (
     check_path,
     check_sampler,
     check_shard_arguments,
-    count_batches_per_step,
     integer,
 )
 from raylaunch.state._checkpoints.urls import absolute_path
@@ -539,7 +539,7 @@ class State:
                 "a batch_sampler chooses the size of each batch, so omit micro_batch_size. To accumulate gradients,"
                 " take several batches from loader.endless() in each iteration of state.steps"
             )
-        batches_per_step = count_batches_per_step(items_per_batch, micro_batch_size, world_size=world_size)
+        batches_per_step = self._count_batches_per_step(items_per_batch, micro_batch_size, world_size=world_size)
         seed = None if seed is None else integer("seed", seed, minimum=0)
         order = DataOrder(
             length=integer("len(dataset)", len(dataset), minimum=1),
@@ -569,6 +569,14 @@ class State:
         self._loop.attach(source)
         return Loader(source, self._loop)
 
+    def _count_batches_per_step(self, global_batch_size: int, micro_batch_size: Any, *, world_size: int) -> int:
+        """Return the smallest number of batches that respects the limit, and that keeps pace with the first loader."""
+        count = self._loop.sources[0].batches_per_step if self._loop.sources else 1
+        if micro_batch_size is None:
+            return count
+        samples_per_pass = world_size * integer("micro_batch_size", micro_batch_size, minimum=1)
+        return max(count, math.ceil(global_batch_size / samples_per_pass))
+
     def _shard_loader(
         self, shard: ResumableShard, global_batch_size: Any, *, micro_batch_size: Any, options: Mapping[str, Any]
     ) -> Loader:
@@ -585,7 +593,7 @@ class State:
             seed=0,
             id_column=shard.id_column,
         )
-        batches_per_step = count_batches_per_step(
+        batches_per_step = self._count_batches_per_step(
             order.global_batch_size, micro_batch_size, world_size=self._peers.size
         )
         source = ShardSource(

@@ -238,7 +238,8 @@ class BatchSource:
         if self._remaining_slices:
             self._messages.warn_once(
                 "a step has ended in the middle of a global batch, so the size of a step depends on the world size, and"
-                " a resume skips samples. In each step, take loader.batches_per_step batches from each loader",
+                " a resume skips samples. In each step, take loader.batches_per_step batches from each loader,"
+                " or create the loader with the most batches first",
                 topic="incomplete global batch",
             )
         elif self._is_endless and self._epoch_order is not None:

@@ -335,6 +335,31 @@ def test_a_step_that_takes_only_a_part_of_a_global_batch_is_reported(tmp_path, c
     assert ["batches_per_step" in message for message in said(caplog)] == [True] * warns
 
 
+@pytest.mark.parametrize("micro_batch_size", [12, 6])
+def test_a_second_loader_keeps_its_samples_per_step_at_any_accumulation(tmp_path, caplog, micro_batch_size):
+    counts = [0] * 4
+    with raylaunch.State({}, path=tmp_path) as state:
+        first = state.loader(range(48), 12, micro_batch_size=micro_batch_size)
+        second = state.loader(range(16), 4)
+        for _ in state.epochs(1):
+            for _, (_, batch) in zip(first, second, strict=False):
+                counts[state.step] += len(batch)
+    assert (counts, said(caplog)) == ([4] * 4, [])
+
+
+def test_an_optimizer_step_for_each_micro_batch_is_reported(tmp_path, caplog):
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with raylaunch.State({"model": model, "optimizer": optimizer}, path=tmp_path) as state:
+        loader = state.loader(range(8), 4, micro_batch_size=2)
+        for _ in state.epochs(1):
+            for _ in loader:
+                model(torch.ones(1)).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+    assert ["batches_per_step" in message for message in said(caplog)] == [True]
+
+
 def test_a_batch_sampler_has_no_micro_batches():
     with raylaunch.State({}) as state, pytest.raises(raylaunch.StateUsageError, match="micro_batch_size"):
         state.loader(range(4), batch_sampler=[[0, 1], [2, 3]], micro_batch_size=1)
