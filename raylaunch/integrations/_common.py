@@ -80,9 +80,10 @@ def prefers_state(saved: SavedState | None, checkpoint_step: int) -> bool:
 
     The source with the higher step is chosen, except that a snapshot is always preferred. A snapshot proves that this
     run has already trained, so any newer framework checkpoint was written by the run itself. Unlike that checkpoint,
-    the snapshot allows an exact resume.
+    the snapshot allows an exact resume. A State with a divided optimizer is always preferred too, because the
+    framework saves only the part of rank 0.
     """
-    return saved is not None and (saved.in_memory or saved.step >= checkpoint_step)
+    return saved is not None and (saved.in_memory or bool(saved.divided_optimizers) or saved.step >= checkpoint_step)
 
 
 def is_new_choice(request: str | None, *, saved_request: str | None, run_id: str | None) -> bool:

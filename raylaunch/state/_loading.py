@@ -100,6 +100,12 @@ def _restore(store: CheckpointStore, checkpoint: CheckpointId, entries: dict[str
     with torch.no_grad():
         fill(restoration.targets)
     restoration.apply(entries, per_rank={})
+    for key in sorted(structure.divided_optimizers):
+        if _tree.belongs_to(key, entries):
+            Messages(rank=0, client=None).warn(
+                f"the state of {key} is divided among {structure.world_size} ranks, and State.load has read only the"
+                " part of rank 0. To continue the training, create a State on that many ranks"
+            )
     return structure
 
 

@@ -46,6 +46,9 @@ class SavedState:
     in_memory: bool
     #: The non-tensor values of the entries, by dotted key, such as "scheduler.last_epoch".
     values: Mapping[str, Any]
+    #: The keys of the optimizers that divide their state among the ranks. If there are any, a resume needs
+    #: `world_size` ranks.
+    divided_optimizers: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -161,4 +164,5 @@ def summarize_structure(structure: Structure, *, in_memory: bool) -> SavedState:
         is_training_finished=structure.position.completed_total is not None,
         in_memory=in_memory,
         values={key: value for key, value in values if not isinstance(value, (Leaf, _tree.Placeholder))},
+        divided_optimizers=structure.divided_optimizers,
     )

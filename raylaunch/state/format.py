@@ -230,6 +230,8 @@ class Structure(_Record):
     settings_world_size: int | None = None
     #: The `requires_grad` of each parameter for which the training loop has changed that flag, by key.
     changed_requires_grad: dict[str, bool] = field(default_factory=dict)
+    #: The keys of the optimizers of which each rank has saved its own state (see `_entries/divided.py`).
+    divided_optimizers: frozenset[str] = frozenset()
 
 
 def find_definition(module: str, qualname: str, known: Definitions | None = None) -> Any:

@@ -231,3 +231,115 @@ def test_trained_weights_that_differ_are_refused_without_advice_about_per_rank(c
     message = str(next(filter(None, cluster.run("ab", run))))
     assert "head.bias" in message
     assert "per_rank" not in message
+
+
+def divided_lightning(folder, after_step, *, is_protected):
+    import torch
+    from lightning.pytorch import LightningModule, Trainer
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    from raylaunch.integrations.lightning import Snapshots
+    from tests.helpers.divided_optimizer import DividedMomentum
+
+    class Module(LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layers = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
+
+        def training_step(self, batch):
+            return self.layers(batch).square().mean()
+
+        def on_train_batch_end(self, *_):
+            after_step(self.global_step)
+
+        def configure_optimizers(self):
+            return DividedMomentum(self.parameters())
+
+    torch.manual_seed(0)
+    module = Module()
+    callbacks = [ModelCheckpoint(folder, every_n_train_steps=1, save_last=True)]
+    if is_protected:
+        callbacks.append(Snapshots(folder / "state", overhead="every_step"))
+    context = raylaunch.get_context()
+    trainer = Trainer(
+        accelerator="cpu",
+        strategy="ddp",
+        num_nodes=context.world_size,
+        devices=1,
+        max_steps=8,
+        callbacks=callbacks,
+        logger=False,
+        enable_progress_bar=False,
+    )
+    trainer.fit(module, torch.utils.data.DataLoader(torch.randn(64, 4), batch_size=2), ckpt_path="last")
+    return module
+
+
+def divided_trainer(folder, after_step, *, is_protected):
+    import torch
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    from raylaunch.integrations.transformers import train as protected_train
+    from tests.helpers.divided_optimizer import DividedMomentum
+
+    class Model(torch.nn.Sequential):
+        def forward(self, x):
+            return {"loss": super().forward(x).square().mean()}
+
+    class AfterStep(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            after_step(state.global_step)
+
+    torch.manual_seed(0)
+    model = Model(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
+    trainer = Trainer(
+        model,
+        TrainingArguments(folder, use_cpu=True, max_steps=8, save_steps=1, report_to=[], disable_tqdm=True),
+        train_dataset=[{"x": x} for x in torch.randn(128, 4)],
+        optimizers=(DividedMomentum(model.parameters()), None),
+        callbacks=[AfterStep()],
+    )
+    if is_protected:
+        protected_train(trainer, resume_from_checkpoint=any(folder.glob("checkpoint-*")) or None, overhead="every_step")
+    else:
+        trainer.train()
+    return model
+
+
+@pytest.mark.parametrize("agents", [True, False], ids=["snapshot", "checkpoint"])
+@pytest.mark.parametrize("program", [divided_lightning, divided_trainer])
+def test_both_integrations_resume_a_divided_optimizer_at_the_same_size_only(cluster, tmp_path, program, agents):
+    """The framework's own checkpoints are newer than State's checkpoint, but lack the momentum of rank 1."""
+
+    def run(folder, *, leaves_at=None, dies_at=None, is_protected=True):
+        context = raylaunch.get_context()
+        if context._control_page is not None:
+            step_loop(context._control_page)._is_child = False
+        steps = []
+
+        def after_step(step):
+            steps.append(step)
+            if step == dies_at and context.rank == 1:
+                os.kill(os.getpid(), signal.SIGKILL)
+            if step == leaves_at:
+                page = step_loop(context._control_page).page
+                page.leaves = 1
+                page.notice = 1
+
+        try:
+            model = program(folder, after_step, is_protected=is_protected)
+        except raylaunch.PlannedExit:
+            return steps[-1]
+        return steps[0], [weight.tolist() for weight in model.parameters()]
+
+    expected = cluster.run("ab", run, tmp_path / "plain", is_protected=False, agents=False)[0]
+    assert isinstance(expected, tuple), expected
+    folder = tmp_path / "run"
+    assert isinstance(cluster.run("ab", run, folder, leaves_at=1)[0], int)
+    assert cluster.run("ab", run, folder, dies_at=7, agents=agents)[1] is None
+
+    (error,) = cluster.run("a", run, folder, agents=agents)
+    assert "2 ranks" in str(error)
+    first_step, weights = cluster.run("ab", run, folder, agents=agents)[0]
+    assert first_step > 1
+    assert weights == expected[1]

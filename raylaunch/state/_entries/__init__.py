@@ -12,6 +12,7 @@ The entries are the program's own objects, such as the model and the optimizer. 
     frozen.py           verifies the parameters that `skip_frozen` omits
     loaders.py          seeds and checks the loaders that are entries, such as a `StatefulDataLoader`
     differing.py        finds the untrained tensors that differ between the ranks
+    divided.py          finds the optimizers that divide their state among the ranks
     settings.py         reads and compares the hyperparameters, also for the integrations' fallbacks
     hyperparameters.py  decides between the saved hyperparameters and the program's
     omissions.py        warns about optimizers and schedulers that are in no entry

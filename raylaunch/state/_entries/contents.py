@@ -33,6 +33,7 @@ from raylaunch.state._entries import objects
 from raylaunch.state._entries.capture import EntryTraversal, InitialInventory, is_array, is_random_generator
 from raylaunch.state._entries.captured import CapturedState
 from raylaunch.state._entries.differing import find_differing_keys
+from raylaunch.state._entries.divided import DividedOptimizers
 from raylaunch.state._entries.frozen import SkippedParameters
 from raylaunch.state._entries.generators import get_generator_states
 from raylaunch.state._entries.hyperparameters import Choice, Hyperparameters
@@ -62,6 +63,10 @@ _PER_RANK_ADVICE = (
 _ROUNDING_ADVICE = (
     ". If the copies differ only by rounding, as when the ranks autotune different kernels, pass check_replicas=False"
     " to State, or to the integration's train or Snapshots. A resume then uses any one of the copies"
+)
+_FRAMEWORK_LOSS = (
+    ". The framework's own checkpoints have only the part of rank 0, so a training that has begun at such a checkpoint"
+    " has lost the other parts"
 )
 #: `StateContents.value_fingerprints` includes tensors with at most this many elements.
 MAX_FINGERPRINT_ELEMENTS = 1024
@@ -125,6 +130,7 @@ class StateContents:
         #: The end of each message about tensors that differ. The user of an integration lacks these arguments.
         self.per_rank_advice = "" if is_driven else _PER_RANK_ADVICE
         self._differing_keys: set[str] = set()
+        self._announced_keys: set[str] = set()
         self._gradient_checks = 0
         self.entries = dict(entries)
         self.per_rank = dict(per_rank)
@@ -150,6 +156,7 @@ class StateContents:
         self._inventory: InitialInventory | None = None
         self._skipped = SkippedParameters(describer=self.describer, peers=peers)
         self.stages = Stages(pipeline_stage, peers)
+        self._divided = DividedOptimizers(stage=self.stages.first_rank, peers=peers)
         self._loaded: _LoadedState | None = None
         #: The entries that the program has provided or read. Assigning to any other entry adds a late entry.
         self.known_names = {name for name, value in (self.entries | self.per_rank).items() if value is not None}
@@ -334,10 +341,17 @@ class StateContents:
         with self._failing_together():
             traversal = self._traverse()
         wait_for_gpus(self.gpus)  # A `state_dict` may also compute tensors.
-        if self._peers.size > 1 and self.stages.first_rank is None:
-            keys = find_differing_keys(
-                traversal, previous_keys=self._differing_keys, peers=self._peers, advice=self.per_rank_advice
-            )
+        if self._peers.size > 1:
+            keys = self._divided.update(traversal, has_stepped=self.has_stepped)
+            self._announce_divided_optimizers()
+            if self.stages.first_rank is None:
+                keys = find_differing_keys(
+                    traversal,
+                    previous_keys=self._differing_keys,
+                    divided_keys=keys,
+                    peers=self._peers,
+                    advice=self.per_rank_advice,
+                )
             if keys != self._differing_keys:
                 self._differing_keys = keys
                 with self._failing_together():
@@ -346,6 +360,17 @@ class StateContents:
 
         with self._failing_together():
             return self._capture_traversal(traversal, step, position)
+
+    def _announce_divided_optimizers(self) -> None:
+        framework_loss = _FRAMEWORK_LOSS if self.is_driven else ""
+        for key in sorted(self._divided.keys - self._announced_keys):
+            self._announced_keys.add(key)
+            self._messages.warn_once_per_run(
+                f"the state of {key} differs between the ranks, as with distributed Muon, so each rank saves its own"
+                f" part. The training can resume only with {self._peers.size} ranks. If the size of this run can"
+                f" change, a resize will end the run, so give it a fixed size{framework_loss}",
+                topic=f"divided {key}",
+            )
 
     @contextlib.contextmanager
     def _failing_together(self) -> Iterator[None]:
@@ -385,6 +410,7 @@ class StateContents:
             properties=self.parameter_changes.properties,
             frozen=self._skipped.checksums,
             stages=self.stages.first_ranks,
+            divided_optimizers=frozenset(self._divided.keys),
         )
         try:
             pickled_structure = _tree.dumps(structure, self._inventory.definitions)
@@ -520,6 +546,13 @@ class StateContents:
         assert self._initial_traversal is not None
         self._check_same_entries(structure)
 
+        if structure.world_size != self._peers.size and structure.divided_optimizers:
+            raise StateError(
+                f"the state of {min(structure.divided_optimizers)} is divided among {structure.world_size} ranks, and"
+                f" there are {self._peers.size} now, so a part of that state would be lost. Continue with a fixed size"
+                f" of {structure.world_size} ranks. To keep only the weights, read them with State.load"
+            )
+
         if structure.world_size != self._peers.size and structure.per_rank:
             problem = (
                 f"the state was saved by {structure.world_size} ranks, and there are {self._peers.size} now, so the"
@@ -595,6 +628,7 @@ class StateContents:
             structure=structure, tensors=tensors, keys_by_memory=restoration.keys_by_memory, is_restart=is_restart
         )
         self.parameter_changes.load(structure)
+        self._divided.keys |= structure.divided_optimizers
         restoration.apply(self.entries, self.per_rank)
         self.loaders.states = restoration.loader_states
         self.saved_at = structure.saved_at

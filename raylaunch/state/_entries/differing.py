@@ -18,11 +18,12 @@ _REQUIRED = -1
 
 
 def find_differing_keys(
-    traversal: EntryTraversal, *, previous_keys: set[str], peers: PeerGroup, advice: str
+    traversal: EntryTraversal, *, previous_keys: set[str], divided_keys: set[str], peers: PeerGroup, advice: str
 ) -> set[str]:
     """Return the keys of the untrained tensors that differ or that some rank lacks. All ranks must call this function.
 
     `previous_keys` is the previous result, with which the traversal was made. These tensors may have become equal.
+    `divided_keys` are the tensors of divided optimizers (see `divided.py`), which count as untrained here.
 
     Raises:
         StateError: Some rank lacks a trained tensor or a DTensor. The message ends with `advice`.
@@ -33,8 +34,8 @@ def find_differing_keys(
         if key in previous_keys or chunk.leaf.sharding:
             chunks[key] = chunk
 
-    idle_keys = traversal.idle_parameter_keys()
-    trained_keys = {key for key, chunk in chunks.items() if chunk.must_be_finite and key not in idle_keys}
+    exempt_keys = traversal.idle_parameter_keys() | divided_keys
+    trained_keys = {key for key, chunk in chunks.items() if chunk.must_be_finite and key not in exempt_keys}
     untrained_digests = digest_all(
         {key: chunk.tensor for key, chunk in chunks.items() if key not in trained_keys and not chunk.leaf.sharding}
     )

@@ -89,6 +89,20 @@ def is_optimizer(value: Any) -> bool:
     return isinstance(value, Optimizer) and hasattr(value, "param_groups")
 
 
+def optimizers_of(value: Any) -> list[Optimizer]:
+    """Return a stateful object if it is an optimizer, and otherwise the optimizers in the object's attributes."""
+    if is_optimizer(value):
+        return [value]
+    optimizers: list[Optimizer] = []
+    for attribute in getattr(value, "__dict__", {}).values():
+        items: Iterable[Any] = attribute if isinstance(attribute, (list, tuple)) else [attribute]
+        if isinstance(attribute, dict):
+            items = attribute.values()
+        # Stop at the first other item, because the container may be a large data set.
+        optimizers += itertools.takewhile(is_optimizer, items)
+    return optimizers
+
+
 def without_accelerate(value: Any) -> Any:
     """Remove Accelerate's wrappers from an optimizer or a scheduler. A wrapper has the state dict of its object."""
     attribute = {"AcceleratedOptimizer": "optimizer", "AcceleratedScheduler": "scheduler"}.get(type(value).__name__)
@@ -274,13 +288,13 @@ def load_optimizer(optimizer: Optimizer, state: dict[str, Any], saved_parameters
         optimizer.state = states
 
     # If the learning rate is a tensor, torch replaces it with a copy. Put the original tensor back, because a compiled
-    # step or a CUDA graph reads it.
+    # step or a CUDA graph reads it. A group may also have a buffer and a list of its views, which must stay together.
     for group, original_group, saved_group in zip(
         optimizer.param_groups, groups_before, state.get("param_groups", ()), strict=False
     ):
         for name, value in saved_group.items():
-            if isinstance(value, torch.Tensor) and value is original_group.get(name):
-                group[name] = value
+            if _has_same_tensors(value, original_group.get(name)):
+                group[name] = original_group[name]
 
     # torch casts all state to the dtype of its parameter, which would destroy fp32 master weights.
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
@@ -290,6 +304,13 @@ def load_optimizer(optimizer: Optimizer, state: dict[str, Any], saved_parameters
         saved_state = state.get("state", {}).get(index)
         if isinstance(saved_state, dict) and parameter.dtype == saved_dtype:
             _undo_casts(loaded_states.get(parameter, {}), saved_state)
+
+
+def _has_same_tensors(loaded: Any, original: Any) -> bool:
+    """Return whether a tensor, or each tensor in a list, has been loaded in place."""
+    if isinstance(loaded, (list, tuple)) and isinstance(original, (list, tuple)):
+        return 0 < len(loaded) == len(original) and all(map(_has_same_tensors, loaded, original))
+    return isinstance(loaded, torch.Tensor) and loaded is original
 
 
 def _replace_items(target: dict[Any, Any], source: dict[Any, Any]) -> None:
