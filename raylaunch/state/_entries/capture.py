@@ -482,7 +482,9 @@ class EntryTraversal:
         if wrapped_parameter is not None or (is_parameter and is_from_set_up):
             self._record_format(key, tensor)
 
-        must_be_finite = is_trained or is_wrapped_parameter or scope.in_optimizer
+        # A parameter group may have an uninitialized buffer, as in some versions of distributed Muon.
+        is_optimizer_state = scope.in_optimizer and ".param_groups." not in key
+        must_be_finite = is_trained or is_wrapped_parameter or is_optimizer_state
         # `differing.py` doesn't compare the ranks of a stage, so each of these ranks saves its own untrained tensors.
         is_buffer = self._stage is not None and not must_be_finite
         stored_key, layout = self._store(key, tensor, scope, is_buffer=is_buffer, must_be_finite=must_be_finite)

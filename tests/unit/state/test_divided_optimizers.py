@@ -95,16 +95,16 @@ def test_the_outdated_copies_after_a_growth_from_one_rank_are_harmless(cluster, 
     assert "rank 0" in caplog.text
 
 
-def test_a_buffer_in_a_parameter_group_keeps_its_views(tmp_path):
+def test_a_buffer_in_a_parameter_group_may_be_uninitialized_and_keeps_its_views(tmp_path):
     """Some versions of Muon gather the updates into such a buffer, and read them through the views."""
     for total in (1, 2):
         model = make_model()
-        buffer = torch.zeros(2, 4)
+        buffer = torch.full((2, 4), torch.nan)
         optimizer = torch.optim.SGD([{"params": model.parameters(), "buffer": buffer, "views": list(buffer)}])
         (group,) = optimizer.param_groups
         for _ in raylaunch.State({"model": model, "optimizer": optimizer}, path=tmp_path).steps(total):
-            group["buffer"] += 1
-    assert torch.stack(group["views"]).tolist() == [[2.0] * 4] * 2
+            group["buffer"][0] = total
+    assert group["views"][0].tolist() == [2.0] * 4
 
 
 def train_with_adam(total, mistake, **options):
