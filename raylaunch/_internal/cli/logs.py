@@ -172,6 +172,7 @@ def _log_outcome(status: RunStatus, generation: int, shown_ranks: Sequence[int],
     if failed is not None and failed.generation == generation and failed.rank not in shown_ranks:
         log(f"rank {failed.rank} ended this generation: add --generation {generation} --rank {failed.rank}")
     if status.state in ENDED and generation == status.generation:
+        log(f"run {status.run}, last event:")
         log(last_event(status, time.time()))  # A training function's exception isn't in the log files.
 
 

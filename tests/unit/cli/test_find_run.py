@@ -106,7 +106,9 @@ def test_runs_outlive_their_clusters(rays_folder, tmp_path, capsys):
         assert cli.main(["logs", *arguments]) == 0
         shown = capsys.readouterr()
         assert shown.out == output
-        assert reason in shown.err
+        *_, heading, last_event = shown.err.splitlines()
+        assert reason in last_event
+        assert "rank" not in heading  # The event isn't a rank's output.
     assert cli.main(["stop"]) == 2
 
 
