@@ -209,6 +209,7 @@ class Client:
             # The library's loop has ended, so a stop has no save to wait for until another loop begins.
             loop.expect_save(is_expected=False)
             loop.has_storage = True
+            loop.page.optimizer_steps_at_loop_end = loop.page.optimizer_steps
 
         # Every rank announces these actions, so that the coordinator learns of them before the exit of any rank.
         precedes_exit = action in (StateAction.PAUSED, StateAction.DIVERGED)

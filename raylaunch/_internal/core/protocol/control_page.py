@@ -85,6 +85,8 @@ class RankSteps:
     optimizer_steps: int = 0
     #: The step number in the optimizer's state after its first step in this generation, or 0 if it is unknown.
     first_optimizer_step: int = 0
+    #: The value of `optimizer_steps` when the loop of a `raylaunch.State` or an integration last ended, or 0.
+    optimizer_steps_at_loop_end: int = 0
     #: None unless the program has entered the training loop of a `raylaunch.State`.
     saved: SaveStatistics | None = None
     #: Whether the program polls for notices.
@@ -112,6 +114,7 @@ class ControlPage(ctypes.Structure):
         ("loaded", ctypes.c_int64),  # signed, because it is -1 if the program numbers its first step 0
         ("optimizer_steps", ctypes.c_uint64),
         ("first_optimizer_step", ctypes.c_uint64),
+        ("optimizer_steps_at_loop_end", ctypes.c_uint64),
         ("reported", ctypes.c_uint64),  # the value of `count` when the program last reported a step
         ("saves", ctypes.c_uint64),  # whether a `State` writes the next four fields (`client.CostMeter`)
         ("snapshot", ctypes.c_int64),
@@ -179,6 +182,7 @@ def read_steps(path: Path) -> RankSteps:
         loaded=page.loaded,
         optimizer_steps=page.optimizer_steps,
         first_optimizer_step=page.first_optimizer_step,
+        optimizer_steps_at_loop_end=page.optimizer_steps_at_loop_end,
         saved=save_statistics,
         polls_for_notices=bool(page.polls_for_notices),
         can_save=bool(page.can_save),

@@ -32,6 +32,10 @@ def socket_path(exit_record: Path) -> Path:
     return exit_record.with_suffix(".profile")
 
 
-def step_number(*, optimizer_steps: int, reported_step: int) -> int:
-    """Return the number by which the ranks agree on a step. Optimizers count, because programs may report epochs."""
-    return optimizer_steps or max(0, reported_step)
+def step_number(*, optimizer_steps: int, optimizer_steps_at_loop_end: int, reported_step: int) -> int:
+    """Return the number by which the ranks agree on a step.
+
+    Optimizer steps take precedence, because programs may report epochs. Reported steps count if no optimizer has taken
+    a step at all, or since State's loop has ended, as in an inference after the training.
+    """
+    return optimizer_steps if optimizer_steps > optimizer_steps_at_loop_end else max(0, reported_step)

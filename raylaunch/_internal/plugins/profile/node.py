@@ -96,7 +96,11 @@ class _RankLink:
         if progress.times is not None:
             return progress
         steps = read_steps(control_page_path(self._exit_record))
-        progress.step = step_number(optimizer_steps=steps.optimizer_steps, reported_step=steps.reached)
+        progress.step = step_number(
+            optimizer_steps=steps.optimizer_steps,
+            optimizer_steps_at_loop_end=steps.optimizer_steps_at_loop_end,
+            reported_step=steps.reached,
+        )
         steps_taken = steps.optimizer_steps or steps.reached - steps.loaded
         progress.step_seconds = (steps.last_at - steps.first_step_at) / max(1, steps_taken - 1)
 

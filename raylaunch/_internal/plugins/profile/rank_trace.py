@@ -98,7 +98,11 @@ class Trace:
                 self._end(error=f"the profiler has raised {type(error).__name__}: {str(error)[:500]}")
 
     def _current_step(self) -> int:
-        return step_number(optimizer_steps=self._page.optimizer_steps, reported_step=self._page.reached - 1)
+        return step_number(
+            optimizer_steps=self._page.optimizer_steps,
+            optimizer_steps_at_loop_end=self._page.optimizer_steps_at_loop_end,
+            reported_step=self._page.reached - 1,
+        )
 
     def _start(self) -> None:
         if torch_private.is_profiler_in_use():

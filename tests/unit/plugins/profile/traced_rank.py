@@ -5,6 +5,7 @@ The cases run in one process, one after the other, so each case also shows that 
 
 import contextlib
 import gzip
+import itertools
 import json
 import multiprocessing
 import os
@@ -14,6 +15,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 import traceback
 
 import psutil
@@ -21,12 +23,15 @@ import torch
 from torch._dynamo.utils import counters
 from torch.profiler import profile, record_function, schedule
 
+import raylaunch
 from raylaunch._internal.core.node.processes import find_descendants
+from raylaunch._internal.core.protocol.control_page import control_page_path
 from raylaunch._internal.core.protocol.exit_record import ExitRecord
 from raylaunch._internal.core.rank.rank_setup import publish_progress
 from raylaunch._internal.core.system.linux import own_process
 from raylaunch._internal.plugins.profile import rank
 from raylaunch._internal.plugins.profile.node import NodeProfiler
+from raylaunch.context import Context, _enter_context
 
 STEPS = 4
 record = ExitRecord(sys.argv[1])
@@ -165,6 +170,38 @@ def case_a_range_that_outlasts_a_trace_does_not_write_to_freed_memory():
                 own.start()
             own.stop()
         assert not any(tensor.any() for tensor in tensors)
+
+
+def case_an_inference_after_the_training_is_traced():
+    context = Context(_control_page=control_page_path(record.path))
+    _enter_context(context)
+    with raylaunch.State({"optimizer": optimizer}) as state:
+        for _ in state.steps(3):
+            step()
+    for first_step in (state.step + 1, 0):  # The inference continues State's count, or has its own count.
+        with request() as node:
+            for number in range(first_step, first_step + 100):
+                context.progress(number)
+                if times := node.poll()[0].times:
+                    break
+                time.sleep(rank.LOOK_INTERVAL / 4)
+        assert len(times or []) == STEPS
+
+
+def case_reported_micro_batches_are_no_steps():
+    context = Context(_control_page=control_page_path(record.path))
+    numbers = itertools.count()
+
+    def accumulating_step():
+        for _ in range(3):
+            context.progress(next(numbers))
+        step()
+
+    accumulating_step()
+    with request() as node:
+        before = node.poll()[0].step
+        accumulating_step()
+        assert node.poll()[0].step == before + 1
 
 
 def case_a_second_command_is_refused():
