@@ -46,6 +46,8 @@ MESSAGE_INTERVAL = 15.0
 TRACE_TIMEOUT = 300.0
 POLL_INTERVAL = 0.1
 BAR_WIDTH = 20
+#: The conclusion names the time in collectives or in a loader if that time has this share of a rank's steps.
+LARGE_SHARE = 0.2
 
 
 def profile_run(run: str | None, *, steps: int, as_json: bool, log: Callable[[str], None]) -> str:
@@ -61,7 +63,11 @@ def profile_run(run: str | None, *, steps: int, as_json: bool, log: Callable[[st
 
         with contextlib.closing(_Nodes(status, is_local=target.cluster.reads_from_disk)) as nodes:
             _request_traces(nodes, steps=steps)
-            profiles = compare_ranks(_wait_for_traces(nodes, steps=steps, log=log))
+            times = _wait_for_traces(nodes, steps=steps, log=log)
+            if (common_steps := min(map(len, times.values()))) < steps:
+                log(f"only {common_steps} of {steps} steps were traced, because a rank's memory has grown too much")
+                steps = common_steps
+            profiles = compare_ranks({rank: own_times[:steps] for rank, own_times in times.items()})
             shown = choose_extremes(profiles, MAX_SHOWN_RANKS)
             paths = _save_traces(nodes, [profile.rank for profile in shown], log=log)
 
@@ -156,7 +162,7 @@ def _wait_for_traces(nodes: _Nodes, *, steps: int, log: Callable[[str], None]) -
 
         usual_seconds = max(progress.step_seconds for progress in unfinished)
         limit = max(RECORDED_PAUSE_SECONDS if traced_steps else PAUSE_SECONDS, 5 * usual_seconds)
-        if traced_steps == steps:
+        if any(progress.reply.is_writing for progress in unfinished):
             limit = TRACE_TIMEOUT
         if (step := min(progress.step for progress in unfinished)) != last_step:
             last_step = step
@@ -197,7 +203,7 @@ def _format_table(profiles: Sequence[RankProfile], node_names: Mapping[int, str]
                 node_names[profile.rank],
                 _milliseconds(profile.step_seconds),
                 f"{'█' * round(BAR_WIDTH * share):{BAR_WIDTH}} {100 * share:3.0f} %",
-                _milliseconds(profile.loader_seconds),
+                _milliseconds(profile.loader_seconds) if profile.loader_seconds else "not seen",
             )
         )
     return align_columns(rows)
@@ -228,7 +234,21 @@ def conclude(profiles: Sequence[RankProfile], node_names: Mapping[int, str]) -> 
             sentences.append(f"All ranks wait for their loaders, for about {delay} per step.")
         else:
             sentences.append(f"The loader is slow in some steps on {describe(loading)}. It takes {delay} on average.")
-    return " ".join(sentences) or "Nothing stands out: no rank is late in most steps, and no loader is slow."
+
+    shares = sorted(profile.collective_seconds / profile.step_seconds for profile in profiles)
+    if not awaited and shares[-1] >= LARGE_SHARE:
+        sentences.append(
+            f"The ranks spend between {100 * shares[0]:.0f} % and {100 * shares[-1]:.0f} % of their time in"
+            " collectives, where they transfer data or wait for each other."
+        )
+    loader_share = max(profile.loader_seconds / profile.step_seconds for profile in profiles)
+    if not awaited and not loading and loader_share >= LARGE_SHARE:
+        sentences.append(f"A loader takes up to {100 * loader_share:.0f} % of the time, mostly in a single step.")
+    if not loader_share:
+        if not sentences:
+            sentences.append("The ranks spend little time in collectives.")
+        sentences.append("No DataLoader was seen, so the time for producing the batches is unknown.")
+    return " ".join(sentences) or "Nothing stands out: the ranks spend little time in collectives and in their loaders."
 
 
 def _milliseconds(seconds: float) -> str:

@@ -15,6 +15,7 @@ import gc
 import json
 import os
 import sys
+import weakref
 from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
 from typing import TYPE_CHECKING, Any
@@ -75,9 +76,26 @@ def _allocate_key_prefix(store: Store, rank: int, world_size: int) -> str:
     return f"raylaunch/group/{world_size}/{group_number}"
 
 
-def profile_all_threads() -> Any:
-    """Return the `experimental_config` with which a profiler belongs to the process, and not to its thread."""
-    return sys.modules["torch.profiler"]._ExperimentalConfig(profile_all_threads=True)
+def make_annotation_profiler(activities: list[Any]) -> Any:
+    """Return a `torch.profiler.profile` for all threads that records annotations and kernels, but no operators.
+
+    Collectives and a loader's fetches are annotations. torch 2.13 can select them, but has no public option for that.
+    """
+    backend = sys.modules["torch.autograd.profiler"]
+    scopes = {sys.modules["torch"]._C._profiler.RecordScope.USER_SCOPE}
+
+    def start_recording(profiler: Any) -> None:
+        backend._run_on_profiler_start()
+        backend._enable_profiler(profiler.config(create_trace_id=False), profiler.kineto_activities, scopes)
+
+    class AnnotationProfiler(sys.modules["torch.profiler"].profile):  # type: ignore[misc, name-defined]
+        def start_trace(self) -> None:
+            # The base class also works around CUPTI's faults with CUDA graphs, so only its backend's start is replaced.
+            self.profiler._start_trace = functools.partial(start_recording, weakref.proxy(self.profiler))
+            super().start_trace()
+
+    config = sys.modules["torch.profiler"]._ExperimentalConfig(profile_all_threads=True)
+    return AnnotationProfiler(activities=activities, experimental_config=config)
 
 
 def stop_recording_in_thread() -> None:

@@ -338,6 +338,12 @@ def free_memory(cgroups: str = "/sys/fs/cgroup") -> tuple[int, int]:
     return min(candidates)
 
 
+def release_free_memory() -> None:
+    """Return the free pages of glibc's heap to the system. Other allocators do that by themselves."""
+    with contextlib.suppress(AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
+
+
 def count_oom_kills(cgroups: str = "/sys/fs/cgroup") -> int:
     """Return how many processes of this process's cgroup the OOM killer has killed, or 0 if that is unknown."""
     # Only the innermost cgroup counts, because its ancestors also contain other users' jobs.

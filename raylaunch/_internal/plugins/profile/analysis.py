@@ -37,7 +37,7 @@ class StepTimes(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class RankProfile:
-    """A typical step of one rank. `raylaunch profile --json` prints these fields."""
+    """The mean step of one rank. `raylaunch profile --json` prints these fields."""
 
     rank: int
     step_seconds: float
@@ -45,10 +45,8 @@ class RankProfile:
     loader_seconds: float
     #: How much longer most ranks wait in collectives, or 0 if this rank doesn't stand out.
     awaited_seconds: float
-
-    @property
-    def waits_for_loader(self) -> bool:
-        return self.loader_seconds >= SLOW_LOADER_SHARE * self.step_seconds
+    #: Whether the loader is slow, even without its longest wait.
+    waits_for_loader: bool
 
 
 def measure_steps(trace: Mapping[str, Any]) -> list[StepTimes]:
@@ -106,19 +104,20 @@ def compare_ranks(steps_by_rank: Mapping[int, Sequence[StepTimes]]) -> list[Rank
     usual_waits = [statistics.median_high(times.collectives for times in step) for step in same_steps]
     profiles = []
     for rank, steps in sorted(steps_by_rank.items()):
-        step_seconds = statistics.median(times.total for times in steps)
+        usual_seconds = statistics.median(times.total for times in steps)
         delays = sorted(usual - times.collectives for usual, times in zip(usual_waits, steps, strict=True))
         # With batches of uneven sizes, each rank is the last in some steps. A slow rank is late in most steps.
-        stands_out = delays[len(delays) // 4] > SLOW_RANK_SHARE * step_seconds
+        stands_out = delays[len(delays) // 4] > SLOW_RANK_SHARE * usual_seconds
         # A loader with several workers delivers its batches in bursts, which a median would hide. Only the longest
         # wait is left out, because it may be the beginning of an epoch.
-        loads = sorted(times.loader for times in steps)[:-1]
+        loads = sorted(times.loader for times in steps)
         profile = RankProfile(
             rank=rank,
-            step_seconds=step_seconds,
-            collective_seconds=statistics.median(times.collectives for times in steps),
+            step_seconds=statistics.mean(times.total for times in steps),
+            collective_seconds=statistics.mean(times.collectives for times in steps),
             loader_seconds=statistics.mean(loads),
             awaited_seconds=statistics.median(delays) if stands_out else 0.0,
+            waits_for_loader=statistics.mean(loads[:-1] or loads) >= SLOW_LOADER_SHARE * usual_seconds,
         )
         profiles.append(profile)
     return profiles

@@ -23,6 +23,8 @@ class Reply(NamedTuple):
     """How far a rank has come."""
 
     traced_steps: int = 0
+    #: Whether the rank has stopped recording. It stops before the requested step if the trace takes too much memory.
+    is_writing: bool = False
     has_written_trace: bool = False
     #: Why the rank has given up, as a clause whose subject may be "the program".
     error: str = ""

@@ -8,6 +8,9 @@ The training thread starts and stops the profiler at a step's boundary. Three da
   such profiler is running. So no trace begins while a `record_function` of an earlier trace is open.
 - The next boundary may be an hour away, as during an evaluation, and the events would fill the memory. The command then
   closes the socket, and a thread that waits for this moment pauses the recording.
+
+The trace has no operators, because a deep model runs 200,000 of them in a step. A GPU's kernels can still be many, so
+the trace also ends early if the process grows too much.
 """
 
 from __future__ import annotations
@@ -25,12 +28,13 @@ import weakref
 from collections.abc import Mapping
 from pathlib import Path
 
+import psutil
 import torch
 from torch.profiler import ProfilerActivity, profile, record_function
 
 from raylaunch._internal.core.protocol.control_page import control_page_path
 from raylaunch._internal.core.rank.current import step_loop
-from raylaunch._internal.core.system.linux import short_path
+from raylaunch._internal.core.system.linux import release_free_memory, short_path
 from raylaunch._internal.plugins.profile.messages import (
     MAX_MESSAGE_BYTES,
     STEP_MARKER,
@@ -43,6 +47,9 @@ from raylaunch._internal.private_apis import torch_private
 
 #: How long the other threads get to notice that the recording has paused, in seconds.
 SETTLE_SECONDS = 0.05
+#: How much the process may grow while it records, in bytes. Stopping the profiler needs about nine times the memory of
+#: the recorded events (torch 2.13), so a trace costs about 300 MB at most.
+MAX_RECORDED_BYTES = 30 * 10**6
 _OWN_PROFILER = "the program runs a profiler of its own, and torch allows only one. Try again when that has finished"
 _OPEN_RANGE = (
     "a `record_function` may still be open since the last trace. Try again when its block has ended,"
@@ -63,6 +70,7 @@ class Trace:
         self._profiler: profile | None = None
         self._last_step = self._current_step()
         self._marker_count = 0
+        self._bytes_at_first_marker = 0
         self._is_paused = False
         self._lock = threading.RLock()
         #: Undoes the changes to the process.
@@ -96,6 +104,8 @@ class Trace:
                     self._start()
             except Exception as error:
                 self._end(error=f"the profiler has raised {type(error).__name__}: {str(error)[:500]}")
+        if self.has_ended:
+            release_free_memory()
 
     def _current_step(self) -> int:
         return step_number(
@@ -117,7 +127,7 @@ class Trace:
         activities = [ProfilerActivity.CPU]
         if torch.cuda.is_initialized():
             activities.append(ProfilerActivity.CUDA)
-        profiler = profile(activities=activities, experimental_config=torch_private.profile_all_threads())
+        profiler = torch_private.make_annotation_profiler(activities)
         with warnings.catch_warnings():  # The program may have turned the profiler's warnings into errors.
             warnings.simplefilter("ignore")
             profiler.start()
@@ -134,8 +144,9 @@ class Trace:
         with record_function(STEP_MARKER):
             traced_steps = self._marker_count
         self._marker_count += 1
-        self._send(Reply(traced_steps=traced_steps))
-        if traced_steps == request.steps:
+        is_last_step = traced_steps == request.steps or self._is_memory_used_up(traced_steps)
+        self._send(Reply(traced_steps=traced_steps, is_writing=is_last_step))
+        if is_last_step:
             self._undo.close()
             # torch 2.16 raises if the disk is full, whereas torch 2.13 only logs. The reader of the file reports both.
             with contextlib.suppress(RuntimeError, OSError):
@@ -143,6 +154,18 @@ class Trace:
             if not self._send(Reply(traced_steps=traced_steps, has_written_trace=True)):
                 Path(request.path).unlink(missing_ok=True)
             self._end()
+
+    def _is_memory_used_up(self, traced_steps: int) -> bool:
+        """Return whether the events of one more step would exceed `MAX_RECORDED_BYTES`."""
+        if traced_steps == 0:  # The step of warm-up isn't measured, because CUPTI is loaded during that step.
+            release_free_memory()
+            self._bytes_at_first_marker = _private_bytes()
+            return False
+        # The limit must also cover the step of warm-up and the next step.
+        limit = self._bytes_at_first_marker + MAX_RECORDED_BYTES * traced_steps / (traced_steps + 2)
+        if _private_bytes() > limit:
+            release_free_memory()  # The growth may be memory that the program has freed again.
+        return _private_bytes() > limit
 
     def _send(self, reply: Reply) -> bool:
         with contextlib.suppress(OSError):  # The command has ended.
@@ -165,6 +188,8 @@ class Trace:
         with self._lock:
             with contextlib.suppress(Exception):
                 self._undo.close()
+            if self._profiler is not None:  # The profiler refers to itself, so its events would wait for a collection.
+                self._profiler.profiler = None
             self._profiler = None
             self.has_ended = True
             if error:
@@ -187,6 +212,12 @@ class Trace:
             self._connection.close()
             torch_private.stop_recording_in_thread()
         self.has_ended = True
+
+
+def _private_bytes() -> int:
+    """Return this process's resident memory, without shared memory such as State's snapshots and mapped data sets."""
+    memory = psutil.Process().memory_info()
+    return int(memory.rss - memory.shared)
 
 
 def _note_unfinished_ranges(earlier_ranges: Mapping[record_function, object]) -> None:

@@ -89,7 +89,30 @@ def test_the_slow_ranks_are_found(world_size, delays):
 
 def test_one_save_and_one_new_epoch_accuse_nobody():
     profiles = train(work=lambda rank, step: 5000 * ((rank, step) == (0, 3)), loader=lambda _, step: 900 * (step == 7))
-    assert conclusion(profiles).startswith("Nothing")
+    assert awaited(profiles) == {}
+    assert not any(profile.waits_for_loader for profile in profiles)
+
+
+@pytest.mark.parametrize(
+    ("world_size", "work", "step_milliseconds", "largest_share"),
+    [
+        (2, lambda rank, step: 500 * (step % 5 == 2 * rank), 305, 34),
+        (4, lambda rank, step: 1500 * ((rank, step) == (0, 9)), 255, 61),
+        (3, lambda rank, _: 100 * (rank > 0), 205, 51),
+    ],
+    ids=["ranks take turns", "rank 0 logs", "most ranks are slow"],
+)
+def test_waiting_is_shown_even_if_no_rank_stands_out(world_size, work, step_milliseconds, largest_share):
+    profiles = train(world_size=world_size, work=work, loader=lambda *_: 1e-6)
+    assert awaited(profiles) == {}
+    assert {round(1000 * profile.step_seconds) for profile in profiles} == {step_milliseconds}
+    assert f"{largest_share} %" in conclusion(profiles)
+
+
+def test_only_a_loader_that_was_seen_can_be_called_fast():
+    assert conclusion(train(loader=lambda *_: 1)).startswith("Nothing")
+    assert "No DataLoader" in conclusion(train())
+    assert not conclusion(train(loader=lambda _, step: 900 * (step == 7))).startswith("Nothing")
 
 
 def test_batches_of_uneven_sizes_rarely_accuse_a_rank():

@@ -73,7 +73,8 @@ def case_a_step_with_two_optimizers_counts_once():
     with request() as node:
         assert len(train_until_result(node, lambda: (step(), second.step())).times) == STEPS
         events = json.loads(gzip.decompress(node.compressed_trace(0)))["traceEvents"]
-    assert len([event for event in events if event.get("name") == "SumBackward0"]) == 1 + STEPS
+    assert len([event for event in events if event.get("name") == "a decorated step"]) in (STEPS, 1 + STEPS)
+    assert not [event for event in events if event.get("name") == "aten::sum"]
     assert not is_recording()
     assert set(os.listdir(sys.argv[1])) == {record.path.name, record.path.with_suffix(".steps").name}
 
@@ -139,11 +140,44 @@ def case_a_profiler_that_starts_during_the_trace_takes_over():
 
 
 def grows():
-    """Return whether operations use up memory."""
+    """Return whether annotations use up memory."""
     before = psutil.Process().memory_info().rss
-    for _ in range(200_000):
-        weight.data.add(1)
+    annotate(100_000)
     return psutil.Process().memory_info().rss - before > 10**7
+
+
+def annotate(count):
+    for _ in range(count):
+        with record_function("a stand-in for a kernel"):
+            pass
+
+
+def case_a_trace_with_many_events_ends_early_and_leaves_no_memory():
+    def busy_step():
+        annotate(20_000)
+        step()
+        sizes.append(psutil.Process().memory_info().rss)  # The reader of the trace later runs in this process too.
+
+    for _ in range(2):  # The first trace's freed memory must not hide the growth of the second trace.
+        sizes = []
+        with request(steps=100) as node:
+            assert 2 <= len(train_until_result(node, busy_step).times) <= 12
+        assert sizes[-1] - sizes[0] < 10**8
+
+
+def case_a_deep_model_adds_no_events():
+    layer = torch.nn.TransformerEncoderLayer(d_model=8, nhead=2, dim_feedforward=8)
+    model = torch.nn.TransformerEncoder(layer, num_layers=32, enable_nested_tensor=False)
+
+    def accumulating_step():
+        for _ in range(8):
+            model(torch.ones(4, 1, 8)).sum().backward()
+        optimizer.step()
+
+    accumulating_step()
+    with request() as node:
+        assert len(train_until_result(node, accumulating_step).times) == STEPS
+        assert len(gzip.decompress(node.compressed_trace(0))) < 10**5
 
 
 def case_a_cancelled_trace_takes_no_more_memory_and_ends_with_the_next_step():
