@@ -28,11 +28,11 @@ from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.options.checks import check_integer
 from raylaunch._internal.plugins.profile.analysis import RankProfile, StepTimes, choose_extremes, compare_ranks
+from raylaunch._internal.plugins.profile.messages import MIN_STEPS
 from raylaunch._internal.plugins.profile.node import NodeProfiler, RankProgress
 from raylaunch._internal.text import align_columns, duration, short_id
 from raylaunch.errors import ConfigError
 
-MIN_STEPS = 4
 MAX_STEPS = 100
 #: The number of ranks that the table shows, and whose traces are fetched.
 MAX_SHOWN_RANKS = 8
@@ -237,9 +237,10 @@ def conclude(profiles: Sequence[RankProfile], node_names: Mapping[int, str]) -> 
 
     shares = sorted(profile.collective_seconds / profile.step_seconds for profile in profiles)
     if not awaited and shares[-1] >= LARGE_SHARE:
+        percentages = " to ".join(dict.fromkeys(f"{100 * share:.0f}" for share in (shares[0], shares[-1])))
         sentences.append(
-            f"The ranks spend between {100 * shares[0]:.0f} % and {100 * shares[-1]:.0f} % of their time in"
-            " collectives, where they transfer data or wait for each other."
+            f"The ranks spend {percentages} % of their time in collectives, where they transfer data or wait for each"
+            " other."
         )
     loader_share = max(profile.loader_seconds / profile.step_seconds for profile in profiles)
     if not awaited and not loading and loader_share >= LARGE_SHARE:
@@ -248,7 +249,7 @@ def conclude(profiles: Sequence[RankProfile], node_names: Mapping[int, str]) -> 
         if not sentences:
             sentences.append("The ranks spend little time in collectives.")
         sentences.append("No DataLoader was seen, so the time for producing the batches is unknown.")
-    return " ".join(sentences) or "Nothing stands out: the ranks spend little time in collectives and in their loaders."
+    return " ".join(sentences) or "Nothing stands out in these steps: collectives and loaders take little time."
 
 
 def _milliseconds(seconds: float) -> str:

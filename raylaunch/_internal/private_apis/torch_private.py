@@ -88,7 +88,7 @@ def make_annotation_profiler(activities: list[Any]) -> Any:
         backend._run_on_profiler_start()
         backend._enable_profiler(profiler.config(create_trace_id=False), profiler.kineto_activities, scopes)
 
-    class AnnotationProfiler(sys.modules["torch.profiler"].profile):  # type: ignore[misc, name-defined]
+    class AnnotationProfiler(sys.modules["torch.profiler"].profile):  # type: ignore[misc]
         def start_trace(self) -> None:
             # The base class also works around CUPTI's faults with CUDA graphs, so only its backend's start is replaced.
             self.profiler._start_trace = functools.partial(start_recording, weakref.proxy(self.profiler))

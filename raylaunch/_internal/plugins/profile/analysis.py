@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from raylaunch._internal.plugins.profile.messages import STEP_MARKER
+from raylaunch._internal.plugins.profile.messages import MIN_STEPS, STEP_MARKER
 
 #: A rank stands out if it waits less than most ranks by this share of a step. The value is chosen.
 SLOW_RANK_SHARE = 0.1
@@ -107,7 +107,7 @@ def compare_ranks(steps_by_rank: Mapping[int, Sequence[StepTimes]]) -> list[Rank
         usual_seconds = statistics.median(times.total for times in steps)
         delays = sorted(usual - times.collectives for usual, times in zip(usual_waits, steps, strict=True))
         # With batches of uneven sizes, each rank is the last in some steps. A slow rank is late in most steps.
-        stands_out = delays[len(delays) // 4] > SLOW_RANK_SHARE * usual_seconds
+        stands_out = len(steps) >= MIN_STEPS and delays[len(delays) // 4] > SLOW_RANK_SHARE * usual_seconds
         # A loader with several workers delivers its batches in bursts, which a median would hide. Only the longest
         # wait is left out, because it may be the beginning of an epoch.
         loads = sorted(times.loader for times in steps)

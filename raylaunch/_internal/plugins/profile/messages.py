@@ -6,6 +6,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 MAX_MESSAGE_BYTES = 8192
+#: Fewer steps can't tell a trend from chance.
+MIN_STEPS = 4
 #: The name of the event that marks the boundary between two steps in a trace.
 STEP_MARKER = "raylaunch: step boundary"
 

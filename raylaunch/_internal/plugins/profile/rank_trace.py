@@ -18,6 +18,7 @@ from __future__ import annotations
 import _thread
 import atexit
 import contextlib
+import itertools
 import json
 import os
 import socket
@@ -25,6 +26,7 @@ import threading
 import time
 import warnings
 import weakref
+from collections import deque
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -37,6 +39,7 @@ from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.system.linux import release_free_memory, short_path
 from raylaunch._internal.plugins.profile.messages import (
     MAX_MESSAGE_BYTES,
+    MIN_STEPS,
     STEP_MARKER,
     Reply,
     Request,
@@ -70,7 +73,8 @@ class Trace:
         self._profiler: profile | None = None
         self._last_step = self._current_step()
         self._marker_count = 0
-        self._bytes_at_first_marker = 0
+        #: The process's memory at the latest boundaries, in bytes.
+        self._recent_sizes: deque[int] = deque(maxlen=MIN_STEPS + 1)
         self._is_paused = False
         self._lock = threading.RLock()
         #: Undoes the changes to the process.
@@ -124,6 +128,7 @@ class Trace:
             self._end(error=_OPEN_RANGE)
             return
 
+        release_free_memory()  # The events would otherwise fill the free pages unnoticed.
         activities = [ProfilerActivity.CPU]
         if torch.cuda.is_initialized():
             activities.append(ProfilerActivity.CUDA)
@@ -157,15 +162,14 @@ class Trace:
 
     def _is_memory_used_up(self, traced_steps: int) -> bool:
         """Return whether the events of one more step would exceed `MAX_RECORDED_BYTES`."""
-        if traced_steps == 0:  # The step of warm-up isn't measured, because CUPTI is loaded during that step.
-            release_free_memory()
-            self._bytes_at_first_marker = _private_bytes()
-            return False
-        # The limit must also cover the step of warm-up and the next step.
-        limit = self._bytes_at_first_marker + MAX_RECORDED_BYTES * traced_steps / (traced_steps + 2)
-        if _private_bytes() > limit:
-            release_free_memory()  # The growth may be memory that the program has freed again.
-        return _private_bytes() > limit
+        # The step of warm-up isn't measured, because CUPTI is loaded during that step.
+        self._recent_sizes.append(_private_bytes())
+        # Events add memory in every step, whereas the program's tensors come and go with the sizes of its batches.
+        bytes_per_step = min((after - before for before, after in itertools.pairwise(self._recent_sizes)), default=0)
+        # With a GPU, those tensors don't count, and a few steps may already have too many kernels.
+        is_reliable = traced_steps >= MIN_STEPS or torch.cuda.is_initialized()
+        recorded_steps = traced_steps + 1
+        return is_reliable and bytes_per_step * (recorded_steps + 1) > MAX_RECORDED_BYTES
 
     def _send(self, reply: Reply) -> bool:
         with contextlib.suppress(OSError):  # The command has ended.

@@ -109,6 +109,10 @@ def test_waiting_is_shown_even_if_no_rank_stands_out(world_size, work, step_mill
     assert f"{largest_share} %" in conclusion(profiles)
 
 
+def test_a_trace_that_has_ended_after_one_step_accuses_nobody():
+    assert awaited(compare_ranks({0: [StepTimes(1, 0.5, 0)], 1: [StepTimes(1, 0, 0)]})) == {}
+
+
 def test_only_a_loader_that_was_seen_can_be_called_fast():
     assert conclusion(train(loader=lambda *_: 1)).startswith("Nothing")
     assert "No DataLoader" in conclusion(train())

@@ -165,6 +165,18 @@ def case_a_trace_with_many_events_ends_early_and_leaves_no_memory():
         assert sizes[-1] - sizes[0] < 10**8
 
 
+def case_tensors_of_uneven_sizes_do_not_end_a_trace():
+    sizes = itertools.cycle([10**6, 10**7, 2 * 10**7, 3 * 10**7])
+    kept = {}
+
+    def uneven_step():
+        kept["logits"] = torch.ones(next(sizes))
+        step()
+
+    with request(steps=10) as node:
+        assert len(train_until_result(node, uneven_step).times) == 10
+
+
 def case_a_deep_model_adds_no_events():
     layer = torch.nn.TransformerEncoderLayer(d_model=8, nhead=2, dim_feedforward=8)
     model = torch.nn.TransformerEncoder(layer, num_layers=32, enable_nested_tensor=False)
