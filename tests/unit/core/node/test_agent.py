@@ -39,6 +39,7 @@ def agent(tmp_path):
         use_gpu=True, slot_seconds=60, log_dir=str(tmp_path), spec=SimpleNamespace(run_id="run")
     )
     agent._plugins = []
+    agent._oom_kills = module.count_oom_kills()
     agent._worker_kind = Actors(agent._config)
     agent.emitted = []
     agent._emit = agent.emitted.append
