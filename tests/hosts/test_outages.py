@@ -66,6 +66,8 @@ def signal_processes(hosts: Hosts, host: int, name: str, *, containing: str = ""
 def test_a_job_outlasts_a_cut(hosts, seconds):
     job = Job(hosts(2))
     job.hosts.cut(2)
+    # The agent's kernel gives up a connection with undelivered output after 20 s, and the driver isn't told.
+    (job.folder / "print").touch()
     time.sleep(seconds)
     job.hosts.heal(2)
     job.wait_for_step(generation=1)

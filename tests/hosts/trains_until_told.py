@@ -23,6 +23,7 @@ import raylaunch
 def train(folder: Path) -> None:
     context = raylaunch.get_context()
     threading.Thread(target=commit, args=(context, folder / "commits"), daemon=True).start()
+    threading.Thread(target=print_on_request, args=(folder / "print",), daemon=True).start()
     enough = torch.zeros(1)
     while not enough.item():
         enough += (folder / "enough").exists()
@@ -36,6 +37,12 @@ def commit(context: raylaunch.Context, path: Path) -> None:
         if context.is_current():
             write_line(path)
         time.sleep(0.05)
+
+
+def print_on_request(request: Path) -> None:
+    while not request.exists():
+        time.sleep(0.05)
+    print("a requested line", flush=True)
 
 
 def write_line(path: Path) -> None:

@@ -119,8 +119,8 @@ class Executor:
         self._first_node = ""
         #: The nodes whose ranks have fetched the stored function.
         self._function_holders: set[str] = set()
-        #: The nodes that have been reported as silent since the function was stored. The driver loop adds them.
-        self.silent_nodes: set[str] = set()
+        #: The nodes that have been reported as silent since the function was stored.
+        self._silent_nodes: set[str] = set()
         #: The shards of the latest generation. See `CommandBatch.shards`.
         self._shards: Any = None
         #: Whether `shut_down` sends SIGKILL to scripts without first giving them time to handle SIGTERM.
@@ -227,6 +227,11 @@ class Executor:
         except RefusedError as error:
             self._on_agent_lost(node, ending_from(error))
 
+    def note_outage(self, node: str) -> None:
+        """Record that a node has been reported as silent."""
+        self._silent_nodes.add(node)
+        self._nodes.note_outage(node)
+
     def reply(self, node: str, command: Command) -> None:
         """Send a command to a node's agent, unless that agent has left the run."""
         if node in self._nodes:
@@ -259,10 +264,10 @@ class Executor:
         workers = [worker for promotion in by_rank for worker in promotion.workers]
         nodes = [self._worker_nodes.get(worker, "") for worker in workers]
         has_new_node = not self._function_holders.issuperset(nodes)
-        if has_new_node and self._function_holders & self.silent_nodes:
+        if has_new_node and self._function_holders & self._silent_nodes:
             self._nodes.store_function_again()
             self._function_holders.clear()
-            self.silent_nodes.clear()
+            self._silent_nodes.clear()
         self._function_holders.update(nodes)
         self.used_groups = frozenset(self._worker_groups.get(worker, 0) for worker in workers)
         for hooks in self.hooks:

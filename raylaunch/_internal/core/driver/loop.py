@@ -572,7 +572,7 @@ class DriverLoop:
             try:
                 for event in await self._coordinator.next_silent.remote():
                     if isinstance(event, events.NodeUnreachable) and not event.refused:
-                        self._executor.silent_nodes.add(event.node)
+                        self._executor.note_outage(event.node)
                     self.post(event)
             except ray.exceptions.RayActorError:
                 # Ray is restarting the coordinator, which loses its state. Wake up the loop so that it restores the

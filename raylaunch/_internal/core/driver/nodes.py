@@ -62,6 +62,8 @@ EXCEPTION_TIMEOUT = 10.0
 DELETION_TIMEOUT = 300.0
 #: Poll interval for unacknowledged batches and silent nodes, in seconds.
 POLL_INTERVAL = 1.0
+#: An outage counts as over if the node hasn't been reported as silent for this many seconds.
+OUTAGE_END_DELAY = 3.0
 
 
 @dataclass(eq=False)
@@ -82,6 +84,8 @@ class NodeLink:
     waiting_since: float = 0.0
     #: When the node was last found unreachable during such a wait.
     unreachable_at: float = -math.inf
+    #: When the connection is tested after an outage of the node, or infinity if no test is due.
+    test_at: float = math.inf
     #: The sequence number of the last event that was received.
     last_received_event: int = 0
     #: Whether the driver has begun to poll for events. Until then, `send` only queues its batches, and the first poll
@@ -291,6 +295,15 @@ class Nodes:
         )
         self._background.cancel()
 
+    def note_outage(self, node: str) -> None:
+        """Test the connection to a silent node's agent when the outage is over.
+
+        The agent's side may close the connection after 20 s, and the outage hides that from the driver. Without a
+        new call, the long poll would miss all events until the driver's keepalive ping, after five minutes (Ray 2.60).
+        """
+        if node in self._links:
+            self._links[node].test_at = time.monotonic() + OUTAGE_END_DELAY
+
     def name_of(self, node: str) -> str:
         return self.names.get(node) or short_id(node)
 
@@ -358,6 +371,11 @@ class Nodes:
     async def _watch_acknowledgements(self) -> None:
         while True:
             await asyncio.sleep(POLL_INTERVAL)
+            for link in self._links.values():
+                if link.test_at < time.monotonic() and ray.is_initialized():
+                    link.test_at = math.inf
+                    link.actor.last_applied.remote()  # On a closed connection, this call makes `_listen` reconnect.
+
             cutoff = time.monotonic() - ACK_TIMEOUT
             waiting_links = [link for link in self._links.values() if link.has_replied and link.unacknowledged]
             overdue_links = [link for link in waiting_links if link.waiting_since < cutoff]

@@ -54,7 +54,9 @@ def test_the_watch_for_silent_nodes_outlasts_errors_of_ray(monkeypatch, caplog):
 
     monkeypatch.setattr(ray, "is_initialized", lambda: not posted)
     coordinator = SimpleNamespace(next_silent=SimpleNamespace(remote=next_silent))
-    loop = SimpleNamespace(_coordinator=coordinator, _executor=SimpleNamespace(silent_nodes=set()), post=posted.append)
+    loop = SimpleNamespace(
+        _coordinator=coordinator, _executor=SimpleNamespace(note_outage=lambda _: None), post=posted.append
+    )
     asyncio.run(DriverLoop._listen_for_missed_heartbeats(loop))
     assert posted == [event]
     assert logged_errors(caplog) == [ray.exceptions.RpcError]
