@@ -29,21 +29,22 @@ class Job:
         self.folder.mkdir()
         self._options = options
         self.launchers = [self.start_launcher(host) for host in (1, 2)]
-        self.wait_for_step(generation=1)
+        # A node counts as unreachable only if it has accepted a probe before. The first probe comes within a second.
+        self.wait_for_step(generation=1, count=60)
 
     def start_launcher(self, host: int) -> subprocess.Popen[str]:
         meeting = ["--nnodes=2", f"--master-addr={self.hosts.address(1)}", f"--node-rank={min(host - 1, 1)}"]
         command = ["raylaunch", "run", *meeting, *self._options, PROGRAM, str(self.folder)]
         return self.hosts.start(host, command, HOME=str(self.hosts.shared), RAY_AUTH_MODE="token")
 
-    def wait_for_step(self, *, generation: int) -> None:
+    def wait_for_step(self, *, generation: int, count: int = 3) -> None:
         since = time.monotonic()
         path = self.folder / f"{generation}-0"
 
         def has_stepped() -> bool:
             head = self.launchers[0]
             assert head.poll() is None, head.communicate()[0]
-            return path.exists() and sum(step.at > since for step in steps(path)) > 3
+            return path.exists() and sum(step.at > since for step in steps(path)) > count
 
         eventually(has_stepped, f"a step of generation {generation}", PATIENCE)
 
