@@ -153,8 +153,9 @@ def test_a_spare_that_cannot_start_does_not_block_the_others():
 
 
 @pytest.mark.parametrize("change", ["growth", "drain"])
-def test_a_planned_change_starts_all_spares_at_once(change):
-    scenario = Scenario((2, 4), cpus=2, timeouts={"min_generation_age": 0})
+@pytest.mark.parametrize("max_restarts", [0, 3])
+def test_a_planned_change_starts_all_spares_at_once(change, max_restarts):
+    scenario = Scenario((2, 4), cpus=2, max_restarts=max_restarts, timeouts={"min_generation_age": 0})
     scenario.place(1, "a", "a")
     scenario.place(2, "b")
     scenario.start()

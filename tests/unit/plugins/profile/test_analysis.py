@@ -116,7 +116,7 @@ def test_a_trace_that_has_ended_after_one_step_accuses_nobody():
 def test_only_a_loader_that_was_seen_can_be_called_fast():
     assert conclusion(train(loader=lambda *_: 1)).startswith("Nothing")
     assert "No DataLoader" in conclusion(train())
-    assert not conclusion(train(loader=lambda _, step: 900 * (step == 7))).startswith("Nothing")
+    assert "single step" in conclusion(train(loader=lambda _, step: 900 * (step == 7)))
 
 
 def test_batches_of_uneven_sizes_rarely_accuse_a_rank():
