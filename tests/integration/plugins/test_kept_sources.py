@@ -69,7 +69,7 @@ def test_a_new_node_runs_the_first_version(
 
 
 def test_the_error_of_a_run_names_an_edit(one_node, start, tmp_path):
-    """The program stands for a user who renames a key in both the code and its configuration."""
+    """The function edits its module and then fails, as a run does after a user has renamed a configuration key."""
     module = tmp_path / "reader.py"
     module.write_text("KEY = 'lr'")
 
