@@ -111,7 +111,7 @@ def test_a_run_shrinks_when_a_node_is_lost_and_grows_when_a_node_joins(two_nodes
     two_nodes.kill_node(lost)
     shrunk = run.running(generation=2)
     assert nodes_of(shrunk) == {staying.node_id}
-    assert pids_of(shrunk) < spares, "the remaining node's spare has taken over"
+    assert spares is None or pids_of(shrunk) < spares, "the remaining node's spare has taken over"
     (spare,) = run.wait_for_spares(1)
 
     added = two_nodes.add_node()
@@ -133,10 +133,11 @@ def live_node_ids() -> set[str]:
     return {node["NodeID"] for node in ray.nodes() if node["Alive"]}
 
 
-def test_a_run_leaves_a_drained_node_without_losing_a_step(two_nodes, start, tmp_path):
+@pytest.mark.parametrize("spares_option", [1, pytest.param("auto", marks=pytest.mark.nightly)])
+def test_a_run_leaves_a_drained_node_without_losing_a_step(two_nodes, start, tmp_path, spares_option):
     """An idle node replaces the first drained node. No node is left to replace the second drained node."""
     enough = tmp_path / "enough"
-    run = start(step_and_save_until, args=(enough,), max_restarts=0, spares=1, **ELASTIC)
+    run = start(step_and_save_until, args=(enough,), max_restarts=0, spares=spares_option, **ELASTIC)
     staying, replaced = two_nodes.nodes
     first = wait_for_steps(run, tmp_path, ranks=2)
     drained = two_nodes.add_node()
@@ -148,7 +149,8 @@ def test_a_run_leaves_a_drained_node_without_losing_a_step(two_nodes, start, tmp
     eventually(lambda: replaced.node_id not in live_node_ids(), "the run releases the node, so that Ray terminates it")
     two_nodes.forget_node(replaced)
     wait_for_steps(run, tmp_path, ranks=2)
-    spares = run.wait_for_spares(2)
+    has_idle_spares = spares_option != "auto"  # By default, a run without restarts has none.
+    spares = run.wait_for_spares(2) if has_idle_spares else None
 
     two_nodes.drain_node(drained, seconds=600)
 

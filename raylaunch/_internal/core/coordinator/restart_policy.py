@@ -10,8 +10,9 @@ parts:
 3. `RestartPolicy.backoff` and `RestartPolicy.outage_delay` delay the next generation. A file system or a network that
    the ranks need may be overloaded or restarting.
 
-`decisions/failures.py` charges each incident once. Three kinds of failure aren't charged:
+`decisions/failures.py` charges each incident once. Four kinds of failure aren't charged:
 
+- A failure while a planned change is being prepared, because a free restart was due anyway.
 - A failure on a draining node, because the node's loss was announced.
 - A grown generation that fails before its first step. The run returns to the size that has worked.
 - A spare that fails, because no training is interrupted. `decisions/startup_failures.py` limits the spare's retries.

@@ -100,7 +100,7 @@ class Incident:
     failed_at: float
     #: The advice for the user if the incident turns out to be the timeout of a collective.
     timeout_advice: str
-    #: Whether a restart has been counted for the incident.
+    #: Whether a restart has been counted for the incident, or takes the place of a planned change.
     charged: bool = False
     #: Whether that restart is the only one that the program's exception gets. See `restart_policy.Verdict`.
     is_only_restart: bool = False

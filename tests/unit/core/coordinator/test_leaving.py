@@ -185,11 +185,11 @@ def test_a_stopped_run_saves():
     assert not scenario.all(c.StopWorkers)
 
 
-def test_a_failure_before_leaving_is_a_failure():
+def test_a_failure_before_leaving_takes_the_place_of_the_planned_change():
     scenario = on_three_nodes(asks=True)
     scenario.send(e.NodeDraining, "c")
     scenario.lose(scenario.rank(0), SIGKILL)
-    assert (scenario.generation, scenario.coordinator.run.restarts.total) == (2, 1)
+    assert (scenario.generation, scenario.coordinator.run.restarts.total) == (2, 0)
 
 
 def test_a_preempted_run_saves_and_goes_on():

@@ -13,7 +13,7 @@ from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch.errors import Ending, EndKind
-from tests.helpers.scenario import Scenario
+from tests.helpers.scenario import CLOSED, OUT_OF_MEMORY, SIGKILL, Scenario
 
 
 def make_first_step(scenario: Scenario) -> None:
@@ -199,3 +199,30 @@ def test_after_a_kill_for_lack_of_memory_no_spare_waits_beside_a_rank(killer, vi
 @pytest.mark.parametrize(("spares", "count"), [("auto", 0), (1, 1)])
 def test_by_default_a_run_that_cannot_restart_risks_no_memory_for_spares(spares, count):
     assert len(Scenario((2, 4), cpus=8, max_restarts=0, spares=spares).run("a", "a").due()) == count
+
+
+@pytest.mark.parametrize("change", ["growth", "drain"])
+@pytest.mark.parametrize("first_sign", [OUT_OF_MEMORY, SIGKILL, CLOSED], ids=["Ray", "kernel", "peer"])
+def test_the_spares_of_a_planned_change_do_not_end_a_run_that_cannot_restart(change, first_sign):
+    scenario = Scenario((2, 4), cpus=8, max_restarts=0, timeouts={"min_generation_age": 0})
+    scenario.place(1, "a", "a")
+    scenario.place(2, "b")
+    scenario.start()
+    scenario.wait(3)
+    scenario.join()
+    if change == "growth":
+        scenario.place(3, "c")
+        scenario.start()
+    else:
+        scenario.send(e.NodeDraining, "b")
+
+    scenario.lose(scenario.rank(0), first_sign)
+
+    scenario.start()
+    scenario.wait(20)
+    scenario.join()
+    assert (scenario.phase, scenario.generation) == (Phase.RUNNING, 2)
+
+    scenario.lose(scenario.rank(0), first_sign)
+    scenario.wait(20)
+    assert scenario.finish.outcome is c.Outcome.FAILED, "a later failure counts as usual"

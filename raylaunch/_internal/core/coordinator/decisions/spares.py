@@ -40,7 +40,8 @@ CHECK_SECONDS = 0.5
 
 def request(state: CoordinatorState) -> None:
     """Request spares for the live generation. `prepare_gradually` decides when to prepare them."""
-    # Without restarts, a single kill for lack of memory would end the run. A planned change prepares its own spares.
+    # Without restarts, a single kill for lack of memory would end the run. A planned change prepares its own spares,
+    # and a failure during that time doesn't count.
     are_too_risky = state.spec.max_restarts == 0 and state.spec.spares == AUTO_SPARES
     if state.spec.spares and not are_too_risky:
         state.generation.schedule_spares(state.now)
