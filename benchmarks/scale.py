@@ -41,10 +41,10 @@ from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReply, C
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.versions import versions
 from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.options.run_options import Options, Timeouts
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.workers import ACTORS
-from raylaunch.errors import Ending, EndKind
 
 RANKS_PER_NODE = 8
 #: The number of processes that simulate agents.

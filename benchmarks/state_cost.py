@@ -23,9 +23,9 @@ import torch.distributed as dist
 
 import raylaunch
 from benchmarks.transformer import ENDLESS, Training
+from raylaunch._client import Client
 from raylaunch._internal.core.protocol.agent_socket import AGENT_SOCKET
 from raylaunch._internal.core.system.linux import short_path
-from raylaunch.client import Client
 from raylaunch.state._pacing import SAVE_INTERVAL_SECONDS
 from raylaunch.testing import LocalCluster
 

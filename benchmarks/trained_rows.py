@@ -15,7 +15,7 @@ import torch
 from pyroaring import BitMap64
 
 import raylaunch
-import raylaunch.client
+from raylaunch._client import connect
 
 ROWS = 1_000_000_000
 ROWS_PER_FILE = 1_000_000
@@ -50,5 +50,5 @@ def measure() -> None:
 
 
 if __name__ == "__main__":
-    raylaunch.client.connect(num_workers=1)
+    connect(num_workers=1)
     raylaunch.run(measure, datasets={"train": ray.data.range(ROWS_PER_FILE).materialize()}, num_workers=1, spares=0)

@@ -14,6 +14,7 @@ import contextlib
 import itertools
 import logging
 import os
+import subprocess
 import sys
 import tempfile
 import threading
@@ -30,7 +31,6 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import TensorDataset
 
 import raylaunch
-import raylaunch.cli
 
 if TYPE_CHECKING:
     from raylaunch.testing import LocalCluster
@@ -93,7 +93,8 @@ def main() -> int:
             screen.print(f"  {'ok' if passed else 'FAILED':6}  {claim}")
 
         html_report = directory / "report.html"
-        if raylaunch.cli.main(["report", result.journal, "--output", str(html_report)]) != 0:
+        command = [sys.executable, "-m", "raylaunch", "report", result.journal, "--output", str(html_report)]
+        if subprocess.run(command, check=False).returncode != 0:
             raise RuntimeError(f"the report could not be written; see {log}")
         screen.print(f"\nThe report shows the loss, with the failures marked on its curve:\n{html_report}")
     return 0 if all(passed for passed, _ in checks) else 1

@@ -12,9 +12,9 @@ from __future__ import annotations
 import sys
 
 from raylaunch._internal.core.system.own_ray import translate_rocr_mask
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import require_linux
 from raylaunch._internal.torchrun.parser import parse
-from raylaunch.errors import ConfigError
 
 if __name__ == "__main__":
     try:

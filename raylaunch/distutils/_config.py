@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import MISSING, dataclass, fields
 from typing import Any
 
-from raylaunch.errors import ConfigError
+from raylaunch._internal.failures.errors import ConfigError
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,7 +13,7 @@ from typing import TypeAlias
 import torch
 import torch.distributed as dist
 
-from raylaunch.context import get_context
+from raylaunch._context import get_context
 
 #: The process group of a collective, or None for the default process group. `dist.group.WORLD` can't be a default
 #: argument, because it would be evaluated at import time, before the current process group exists.

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 from raylaunch._internal.core.rank.process_group import bind_device
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch.distutils._config import Config, parse_config
 from raylaunch.distutils._group import (
     CURRENT_DEVICE_STR,
@@ -25,7 +26,6 @@ from raylaunch.distutils._group import (
     get_world_size,
     initialized,
 )
-from raylaunch.errors import ConfigError
 
 #: The port on the first node of a Slurm job at which the ranks meet, unless MASTER_PORT is set. Two jobs that share
 #: their first node need different ports.

@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from raylaunch._context import Context, get_context
 from raylaunch._internal.core.system.env import device_order
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import is_int
-from raylaunch.context import Context, get_context
 from raylaunch.elastic._rank_info import RankInfo
-from raylaunch.errors import ConfigError
 
 #: This variable describes a rank's launcher to the processes that the rank spawns.
 LAUNCHER_VARIABLE = "RAYLAUNCH_LAUNCHER"

@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from raylaunch.errors import ConfigError
+from raylaunch._internal.failures.errors import ConfigError
 
 GRAMMAR = (
     "'auto', 'cpu' or 'cuda', alone for one device, or with a comma-separated list of indices"

@@ -8,16 +8,16 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from raylaunch._context import Context, _enter_context
 from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.rank import process_group
 from raylaunch._internal.core.system.env import rank_env
 from raylaunch._internal.core.system.linux import usable_cpus
 from raylaunch._internal.core.system.temporary_env import environment
-from raylaunch.context import Context, _enter_context
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch.elastic._call import activate_launcher
 from raylaunch.elastic._device_strings import DeviceRequest, NodeDevices, resolve
 from raylaunch.elastic._rank_info import RankInfo
-from raylaunch.errors import ConfigError
 
 HOST = "127.0.0.1"
 RUN_ID = "eager"

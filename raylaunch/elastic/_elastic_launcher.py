@@ -15,14 +15,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import FrozenInstanceError, replace
 from typing import TYPE_CHECKING, Any, SupportsIndex
 
+from raylaunch._context import get_context
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import require_linux
 from raylaunch._internal.options.run_options import Options, R, check_callable, with_argument_hints
-from raylaunch.context import get_context
 from raylaunch.elastic._call import LAUNCHER_VARIABLE, active_launcher
 from raylaunch.elastic._device_strings import NodeDevices, parse_devices, resolve
 from raylaunch.elastic._params import PARAMETER_NAMES, RUN_OPTION_HINTS, Params, unknown_parameter_message
 from raylaunch.elastic._rank_info import RankInfo
-from raylaunch.errors import ConfigError
 
 if TYPE_CHECKING:
     import torch

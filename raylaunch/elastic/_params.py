@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any
 
 from raylaunch._internal.core.protocol.rank_command import PerLocalRank
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import (
     BACKENDS,
     Options,
@@ -28,7 +29,6 @@ from raylaunch._internal.text import spelling_hint
 from raylaunch._internal.torchrun import values
 from raylaunch._internal.torchrun.rendezvous_options import check_backend, parse_conf, parse_timeouts
 from raylaunch.elastic._device_strings import parse_devices
-from raylaunch.errors import ConfigError
 
 OMP_NUM_THREADS = "OMP_NUM_THREADS"
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 import numbers
 from typing import Any
 
-from raylaunch.context import get_context
+from raylaunch._context import get_context
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch.elastic._device_strings import NodeDevices
 from raylaunch.elastic._params import Params
-from raylaunch.errors import ConfigError
 
 
 class RankInfo:

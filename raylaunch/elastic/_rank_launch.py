@@ -17,6 +17,7 @@ from typing import Any
 from raylaunch._internal.core.driver.console_logging import announce
 from raylaunch._internal.core.protocol.rank_command import Logs
 from raylaunch._internal.core.system.own_ray import import_ray
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import refuse_other_accelerators
 from raylaunch._internal.options.run_options import DEFAULT_GRACE_SECONDS, Options, Timeouts, random_id
 from raylaunch._internal.plugins import PLUGINS
@@ -26,7 +27,6 @@ from raylaunch.elastic._call import DevicesTakenError, RankEntrypoint
 from raylaunch.elastic._device_strings import NodeDevices
 from raylaunch.elastic._params import OMP_NUM_THREADS, Params
 from raylaunch.elastic._rank_info import RankInfo
-from raylaunch.errors import ConfigError
 
 logger = logging.getLogger("raylaunch")
 

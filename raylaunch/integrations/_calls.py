@@ -14,8 +14,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from raylaunch.client import StateAction
-from raylaunch.errors import StateError
+from raylaunch._client import StateAction
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._run_link import RunLink
 
 #: The directories that `transformers/` creates in `output_dir`, with the suffix of `call_suffix`.

@@ -12,9 +12,9 @@ import operator
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from raylaunch.client import Client, CostMeter
-from raylaunch.context import get_context
-from raylaunch.errors import CheckpointError, StateUsageError
+from raylaunch._client import Client, CostMeter
+from raylaunch._context import get_context
+from raylaunch._internal.failures.errors import CheckpointError, StateUsageError
 from raylaunch.integrations._calls import follows_other_call
 from raylaunch.state import SavedState
 from raylaunch.state._checkpoints.room import require_room_for_program

@@ -10,7 +10,7 @@ import functools
 import sys
 from typing import Any
 
-from raylaunch.client import when_imported
+from raylaunch._client import when_imported
 
 TRAINER_MODULE = "transformers.trainer"
 

@@ -10,8 +10,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from raylaunch.client import check_integer
-from raylaunch.errors import StateUsageError
+from raylaunch._client import check_integer
+from raylaunch._internal.failures.errors import StateUsageError
 from raylaunch.state._messages import MISTAKES
 from raylaunch.state._tree import belongs_to
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NoReturn
 
-from raylaunch.client import Client
-from raylaunch.context import get_context
+from raylaunch._client import Client
+from raylaunch._context import get_context
 from raylaunch.state._entries.contents import StateContents
 from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup

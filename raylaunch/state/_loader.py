@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
 
-from raylaunch.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateUsageError
 from raylaunch.state._loop import TrainingLoop
 
 if TYPE_CHECKING:

@@ -9,18 +9,18 @@ from typing import Any
 import torch
 from torch import nn
 
-from raylaunch.errors import CheckpointError, StateError
+from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.state import _tree
 from raylaunch.state._candidates import CheckpointId
 from raylaunch.state._checkpoints.checksums import UnreadableError
 from raylaunch.state._checkpoints.storage import CheckpointStore
 from raylaunch.state._entries.capture import EntryTraversal
 from raylaunch.state._entries.restore import Restoration
+from raylaunch.state._format import Leaf, Property, SavedContainer, SavedObject, Structure
 from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._sources import SavedState, summarize_structure
 from raylaunch.state._tensors import TensorDescriber, element_sum, is_sharded
-from raylaunch.state.format import Leaf, Property, SavedContainer, SavedObject, Structure
 
 #: Reads the tensors with the given keys from the checkpoint.
 _Fill = Callable[[dict[str, torch.Tensor]], None]

@@ -43,10 +43,10 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from raylaunch._client import STEPS_LIMIT, Client, CostMeter, StateAction
+from raylaunch._context import Context
+from raylaunch._internal.failures.errors import PlannedExit, StateError, StateUsageError
 from raylaunch._internal.private_apis import torch_private
-from raylaunch.client import STEPS_LIMIT, Client, CostMeter, StateAction
-from raylaunch.context import Context
-from raylaunch.errors import PlannedExit, StateError, StateUsageError
 from raylaunch.state._data.batches import BatchSource
 from raylaunch.state._entries.contents import StateContents
 from raylaunch.state._entries.generators import (
@@ -56,12 +56,12 @@ from raylaunch.state._entries.generators import (
     set_generator_states,
 )
 from raylaunch.state._entries.omissions import OmissionCheck
+from raylaunch.state._format import NO_LOOP, LoaderPosition, Position, Structure
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_long_wait, announce_wait_between_steps
 from raylaunch.state._peers import GROUP_TIMEOUT, PeerGroup
 from raylaunch.state._run_link import RunLink, is_first_generation
 from raylaunch.state._saver import Saver
 from raylaunch.state._unused import UnusedStateCheck, cancel_all_checks
-from raylaunch.state.format import NO_LOOP, LoaderPosition, Position, Structure
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle

@@ -11,7 +11,7 @@ import logging
 import threading
 from collections.abc import Collection, Iterator
 
-from raylaunch.client import Client
+from raylaunch._client import Client
 
 #: The warnings about common mistakes, by their names in the argument `ignore_warnings` of State.
 MISTAKES = ("loop", "optimizer", "scheduler", "gradients", "epoch_start", "missing_rows")

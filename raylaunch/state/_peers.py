@@ -19,8 +19,8 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 import torch.distributed as dist
 
-from raylaunch.client import new_group
-from raylaunch.errors import StateError
+from raylaunch._client import new_group
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._messages import LONG_WAIT_SECONDS
 
 T = TypeVar("T")

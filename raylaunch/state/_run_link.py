@@ -13,9 +13,9 @@ from __future__ import annotations
 import os
 from typing import NoReturn
 
-from raylaunch.client import Client, StateAction
-from raylaunch.context import get_context
-from raylaunch.errors import NotFiniteError, StateUsageError
+from raylaunch._client import Client, StateAction
+from raylaunch._context import get_context
+from raylaunch._internal.failures.errors import NotFiniteError, StateUsageError
 from raylaunch.state._checkpoints.urls import absolute_path, without_password
 
 #: The paths that this process has opened.

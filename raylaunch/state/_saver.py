@@ -43,12 +43,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from raylaunch.client import NOT_SAVED, Client, CostMeter, wait_until
-from raylaunch.errors import CheckpointError, NotFiniteError, StateError
+from raylaunch._client import NOT_SAVED, Client, CostMeter, wait_until
+from raylaunch._internal.failures.errors import CheckpointError, NotFiniteError, StateError
 from raylaunch.state._candidates import CheckpointId, SnapshotId
 from raylaunch.state._checkpoints.checksums import UnreadableError
 from raylaunch.state._entries.captured import CapturedState
 from raylaunch.state._entries.contents import CaptureError, StateContents, replica_mismatch_error
+from raylaunch.state._format import Structure
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages
 from raylaunch.state._pacing import SAVE_INTERVAL_SECONDS, generation_age, pause_after_mirror, snapshot_interval
 from raylaunch.state._peers import PeerGroup
@@ -59,7 +60,6 @@ from raylaunch.state._snapshots.gpus import wait_for_gpus
 from raylaunch.state._snapshots.memory import NoMemoryError, SnapshotStore, require_memory
 from raylaunch.state._sources import find_sources, read_on_all_ranks
 from raylaunch.state._tensors import Chunk, digest
-from raylaunch.state.format import Structure
 
 if TYPE_CHECKING:
     from raylaunch.state._checkpoints.storage import CheckpointStore

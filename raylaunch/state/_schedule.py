@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import torch
 
-from raylaunch.client import Client
+from raylaunch._client import Client
 from raylaunch.state._pacing import CHECKPOINT_DELAY_SECONDS
 from raylaunch.state._peers import PeerGroup
 

@@ -10,13 +10,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raylaunch.errors import CheckpointError, StateError
+from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.state import _tree
 from raylaunch.state._candidates import CheckpointId, SnapshotId, candidates
 from raylaunch.state._checkpoints.checksums import UnreadableError
+from raylaunch.state._format import Leaf, Structure
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._snapshots.memory import SnapshotStore
-from raylaunch.state.format import Leaf, Structure
 
 if TYPE_CHECKING:
     from raylaunch.state._checkpoints.storage import CheckpointStore

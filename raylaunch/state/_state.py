@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, Literal
 import torch.distributed as dist
 from torch import nn
 
-from raylaunch.client import Client, CostMeter, NodeMemory, ResumableShard
-from raylaunch.context import Context, get_context
-from raylaunch.errors import ConfigError, StateError, StateUsageError
+from raylaunch._client import Client, CostMeter, NodeMemory, ResumableShard
+from raylaunch._context import Context, get_context
+from raylaunch._internal.failures.errors import ConfigError, StateError, StateUsageError
 from raylaunch.state._arguments import (
     check_arguments,
     check_entry_names,
@@ -36,6 +36,7 @@ from raylaunch.state._data.batches import BatchSource
 from raylaunch.state._entries.contents import CaptureError, StateContents
 from raylaunch.state._entries.loaders import move_global_loaders
 from raylaunch.state._entries.objects import is_stateful
+from raylaunch.state._format import DataOrder
 from raylaunch.state._loader import Loader
 from raylaunch.state._loop import PEER_TIMEOUT, TrainingLoop
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_long_wait
@@ -44,7 +45,6 @@ from raylaunch.state._run_link import RunLink, is_restart
 from raylaunch.state._saver import Saver
 from raylaunch.state._snapshots.memory import SnapshotStore
 from raylaunch.state._sources import SavedState, peek
-from raylaunch.state.format import DataOrder
 
 if TYPE_CHECKING:
     from raylaunch.state._checkpoints.storage import CheckpointStore

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, NamedTuple, TypeGuard
 import torch
 import torch.distributed as dist
 
+from raylaunch._internal.failures.errors import StateError
 from raylaunch._internal.private_apis import torch_private
-from raylaunch.errors import StateError
-from raylaunch.state.format import Leaf, Mesh, Sharding
+from raylaunch.state._format import Leaf, Mesh, Sharding
 
 if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor, Placement

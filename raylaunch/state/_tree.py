@@ -8,7 +8,7 @@ unchanged. Other values are represented by four kinds of nodes:
 - A `SavedObject` represents an object that has a `state_dict`.
 - A `SavedValue` represents a set, a numpy array or a random generator.
 
-The tree is pickled into checkpoints, so `format.py` defines the classes of these nodes. The tree may also refer to
+The tree is pickled into checkpoints, so `_format.py` defines the classes of these nodes. The tree may also refer to
 *definitions*, that is, classes and functions, in the user's script. `dumps` pickles these by name, whereas cloudpickle
 would pickle them by value. A class that is pickled by value becomes a different class when it is loaded, and its
 instances don't compare equal to the program's instances.
@@ -36,8 +36,8 @@ from typing import Any
 import cloudpickle
 import torch
 
-from raylaunch.errors import StateError
-from raylaunch.state.format import (
+from raylaunch._internal.failures.errors import StateError
+from raylaunch.state._format import (
     Definitions,
     Leaf,
     SavedContainer,
@@ -277,6 +277,8 @@ def _unpickle(data: bytes, *, find: Callable[[str, str], Any]) -> Structure:
 
     class StructureUnpickler(pickle.Unpickler):
         def find_class(self, module: str, name: str) -> Any:
+            if module == "raylaunch.state.format":  # Early checkpoints have this name of `_format.py`.
+                module = Structure.__module__
             try:
                 definition = super().find_class(module, name)
             except ImportError:

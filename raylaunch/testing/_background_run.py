@@ -13,9 +13,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
-from raylaunch.api import run
-from raylaunch.errors import ConfigError
-from raylaunch.result import RunResult, Value_co
+from raylaunch._api import run
+from raylaunch._internal.failures.errors import ConfigError
+from raylaunch._result import RunResult, Value_co
 
 if TYPE_CHECKING:
     from raylaunch._internal.core.coordinator.actor import Status

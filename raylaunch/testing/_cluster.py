@@ -44,11 +44,11 @@ from raylaunch._internal.core.system.env import CUDA, FAKE_GPUS, NCCL_HOST_ID, N
 from raylaunch._internal.core.system.linux import open_files, own_process
 from raylaunch._internal.core.system.paths import log_root
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.keeper import Keeper, KeeperSettings
 from raylaunch._internal.job_cluster.slurm import GPU_DEVICE_FILES
 from raylaunch._internal.options.checks import check_integer
 from raylaunch._internal.private_apis import ray_private
-from raylaunch.errors import ConfigError
 from raylaunch.testing._background_run import BackgroundRun, T
 
 logger = logging.getLogger("raylaunch")

@@ -20,14 +20,15 @@ from typing import Any
 
 import pytest
 
-from raylaunch import api
+from raylaunch import _api as api
 from raylaunch._internal.core.system.paths import rank_folder
 from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.endings import Failure
+from raylaunch._internal.failures.errors import RunFailedError
 from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.private_apis.pytest_private import skip_at_test
 from raylaunch._internal.ranks_marker.rank_coverage import RankCoverage
 from raylaunch._internal.text import function_name
-from raylaunch.errors import Failure, RunFailedError
 from raylaunch.testing._pytest_rank import RankCall, RankSetup, Skipped, XFailed
 
 #: A frame of pytest itself in a printed traceback, such as the frame of `pytest.fail`.

@@ -21,9 +21,9 @@ from typing import Any, NamedTuple
 
 import torch
 
-from raylaunch.api import run
-from raylaunch.context import get_context
-from raylaunch.errors import ConfigError
+from raylaunch._api import run
+from raylaunch._context import get_context
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch.integrations import _calls
 from raylaunch.state import _state as state_module
 from raylaunch.state import _tree

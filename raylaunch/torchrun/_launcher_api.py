@@ -24,6 +24,8 @@ from torch.numa.binding import NumaOptions
 
 from raylaunch._internal.core.protocol.rank_command import Logs
 from raylaunch._internal.core.system.own_ray import import_ray
+from raylaunch._internal.failures.endings import Failure
+from raylaunch._internal.failures.errors import ConfigError, PlacementTimeout, RunFailedError
 from raylaunch._internal.options.checks import refuse_other_accelerators, require_linux
 from raylaunch._internal.options.run_options import Options, Timeouts, random_id
 from raylaunch._internal.torchrun.entry import Entrypoint, command_from_entrypoint, with_identity
@@ -39,7 +41,6 @@ from raylaunch._internal.torchrun.failure import (
 from raylaunch._internal.torchrun.logs_specs import apply_stream_settings, log_dir_of, logs_specs_warnings
 from raylaunch._internal.torchrun.plan import Plan, SizeRequest, parse_signals, provisional_options, shutdown_seconds
 from raylaunch._internal.torchrun.rendezvous_options import parse_timeouts, run_id_for
-from raylaunch.errors import ConfigError, Failure, PlacementTimeout, RunFailedError
 
 if TYPE_CHECKING:
     from torch.distributed.elastic.agent.server.health_check_server import HealthCheckServer

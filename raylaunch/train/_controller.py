@@ -29,7 +29,7 @@ import ray.cloudpickle
 import ray.train
 from ray.train import Checkpoint, ControllerError
 
-from raylaunch.errors import ConfigError
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch.train._preemption import Preemptions, RankNotice
 from raylaunch.train._ray_train_private import CheckpointList, dead_worker_error
 

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 import ray
 import ray.train
 
-from raylaunch import client
-from raylaunch.context import Notice
+from raylaunch import _client as client
+from raylaunch._context import Notice
 
 #: Without a checkpoint, the ranks exit at their first call that comes this many seconds after they saw the notice.
 #: A program that asks at the end of an epoch, and saves right afterwards, then doesn't lose that epoch.

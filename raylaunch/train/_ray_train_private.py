@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import ray
 from ray.train import Checkpoint
 
-from raylaunch.errors import ConfigError
+from raylaunch._internal.failures.errors import ConfigError
 
 if TYPE_CHECKING:
     import torch

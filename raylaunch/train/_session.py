@@ -31,9 +31,9 @@ import torch
 import torch.distributed as dist
 from ray.train import Checkpoint, CheckpointUploadMode, ControllerError
 
-from raylaunch.client import Client, wait_until
-from raylaunch.context import Context, get_context
-from raylaunch.errors import ConfigError, PlannedExit
+from raylaunch._client import Client, wait_until
+from raylaunch._context import Context, get_context
+from raylaunch._internal.failures.errors import ConfigError, PlannedExit
 from raylaunch.train import _ray_train_private
 from raylaunch.train._controller import COLLECTIVE_RULE, COMMIT, RETURN, Arrival, Caller, RankReport, Upload, portable
 from raylaunch.train._preemption import RankNotice

@@ -18,7 +18,7 @@ from ray.train import CheckpointConfig, DataConfig, FailureConfig, RunConfig, Sc
 from ray.train.torch import TorchConfig
 
 from raylaunch import Timeouts
-from raylaunch.errors import ConfigError
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch.train._ray_train_private import DATA_CONFIG_ATTRIBUTES
 
 logger = logging.getLogger("raylaunch")

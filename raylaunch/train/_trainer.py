@@ -14,9 +14,9 @@ from ray.train import ControllerError, DataConfig, Result, RunConfig, ScalingCon
 from ray.train.torch import TorchConfig
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylaunch import client
-from raylaunch.api import run
-from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, _format_run_error
+from raylaunch import _client as client
+from raylaunch._api import run
+from raylaunch._internal.failures.errors import ConfigError, PlacementTimeout, RunFailedError, _format_run_error
 from raylaunch.train import _ray_train_private, _settings
 from raylaunch.train._controller import FINAL_ERRORS, Controller, portable
 from raylaunch.train._session import Program, fetch, train_on_rank

@@ -11,7 +11,7 @@ import pytest
 
 import raylaunch
 from raylaunch import Timeouts
-from raylaunch.errors import EndKind
+from raylaunch._internal.failures.endings import EndKind
 from tests.helpers.harness import light_forks
 
 pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("asynchronous_gpus")]

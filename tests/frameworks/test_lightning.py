@@ -12,7 +12,7 @@ import types
 import pytest
 
 import raylaunch
-from raylaunch.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateUsageError
 from raylaunch.integrations import _calls
 
 # Lightning warns about each of the small settings that make these trainings fast.

@@ -213,7 +213,7 @@ def test_a_function_that_returns_during_a_preemption_has_finished(changing_nodes
     import ray.train
 
     def is_asked_to_exit():
-        notice = raylaunch.client.Client().peek_notice()
+        notice = raylaunch._client.Client().peek_notice()
         return notice is not None and notice.should_exit
 
     def train():

@@ -21,7 +21,7 @@ import pytest
 from raylaunch._internal.core.coordinator.run import Run
 from raylaunch._internal.core.node.cleanup_directories import clean_directory
 from raylaunch._internal.core.protocol.events import StateAction
-from raylaunch.errors import StateError, StateUsageError
+from raylaunch._internal.failures.errors import StateError, StateUsageError
 from tests.helpers import forked_ranks, trainings
 
 pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]

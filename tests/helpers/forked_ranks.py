@@ -39,8 +39,8 @@ from raylaunch._internal.core.protocol.events import StateAction, StateUsed
 from raylaunch._internal.core.rank import seeds
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.system.env import rank_env
+from raylaunch._internal.failures.errors import RaylaunchError
 from raylaunch._internal.plugins.snapshots.agent import SnapshotHolder
-from raylaunch.errors import RaylaunchError
 
 PRELOAD = [
     "torch._dynamo",

@@ -26,6 +26,7 @@ from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.core.system.env import rank_env
 from raylaunch._internal.core.system.paths import import_record_path
+from raylaunch._internal.failures.endings import Ending
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.workers.forks.agent_forkserver import (
     SCRIPT_FORKSERVER,
@@ -35,7 +36,6 @@ from raylaunch._internal.workers.forks.agent_forkserver import (
 )
 from raylaunch._internal.workers.forks.agent_forkserver_client import ForkserverClient
 from raylaunch._internal.workers.forks.messages import ForkRequest, ImportRequest
-from raylaunch.errors import Ending
 from tests.helpers.forkservers import config_for
 
 #: The end of each library. It notes whether the script had started.

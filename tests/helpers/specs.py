@@ -12,7 +12,7 @@ from raylaunch._internal.core.protocol.events import Event
 from raylaunch._internal.options.run_options import Options, RunSpec, random_id
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus
-from raylaunch.result import Costs
+from raylaunch._result import Costs
 
 
 def make_spec(*, run_id: str | None = None, max_restarts: int | None = 3, **options: Any) -> RunSpec:

@@ -17,8 +17,8 @@ from typing import Any
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.plugins.hangs.commands import KeepStacks
-from raylaunch.errors import Ending, EndKind
 from tests.simulator.fake_memory import FakeMemory
 from tests.simulator.fake_parts import (
     CONNECTION_CLOSED,

@@ -10,7 +10,7 @@ from typing import Any
 
 from raylaunch._internal.core.protocol.events import Event
 from raylaunch._internal.failures.causes import Cause
-from raylaunch.errors import Ending, EndKind
+from raylaunch._internal.failures.endings import Ending, EndKind
 
 #: What a worker reports when a peer has gone.
 CONNECTION_CLOSED = Ending(

@@ -12,8 +12,8 @@ from raylaunch._internal.core.coordinator.journal import Journal
 from raylaunch._internal.core.coordinator.machine import Coordinator
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
+from raylaunch._internal.failures.endings import Ending
 from raylaunch._internal.options.run_options import RunSpec
-from raylaunch.errors import Ending
 from tests.helpers.specs import make_event
 from tests.simulator.fake_cluster import FakeCluster
 from tests.simulator.fake_faults import FakeFaults

@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from raylaunch import api
+from raylaunch import _api as api
 from raylaunch._internal.options.run_options import Options
 
 

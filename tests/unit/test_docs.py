@@ -13,8 +13,8 @@ from types import ModuleType
 import pytest
 
 import raylaunch
-from raylaunch import errors
 from raylaunch._internal.core.system import own_ray
+from raylaunch._internal.failures import errors
 from raylaunch._internal.options.run_options import DEFAULT_GRACE_SECONDS, DEFAULT_OUTAGE_SECONDS, OUTAGE_ADVICE
 from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus
 from tests.helpers.documentation import DOCS, ROOT, rows, text_of

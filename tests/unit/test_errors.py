@@ -15,18 +15,16 @@ import pytest
 
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.classification import ending_of
-from raylaunch._internal.failures.tracebacks import TRACEBACK_LIMIT
-from raylaunch.errors import (
+from raylaunch._internal.failures.endings import Ending, EndKind, Failure
+from raylaunch._internal.failures.errors import (
     _MESSAGE_LIMIT,
-    Ending,
-    EndKind,
-    Failure,
     PlacementTimeout,
     RunFailedError,
     RunPausedError,
     RunStoppedError,
     _combine_with_cause,
 )
+from raylaunch._internal.failures.tracebacks import TRACEBACK_LIMIT
 from tests.helpers.messages import message_pattern
 
 

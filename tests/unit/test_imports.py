@@ -38,7 +38,7 @@ def test_importing_loads_neither_torch_nor_ray_nor_numpy() -> None:
     modules = [
         "raylaunch",
         "raylaunch._internal.cli.commands",
-        "raylaunch.client",
+        "raylaunch._client",
         "raylaunch.launch",
         "raylaunch.elastic",
         "raylaunch.integrations",
@@ -56,7 +56,7 @@ def test_importing_loads_neither_torch_nor_ray_nor_numpy() -> None:
 def test_a_run_of_actors_does_not_import_the_forks() -> None:
     program = """
 import sys
-import raylaunch.api, raylaunch._internal.core.driver.runner, raylaunch._internal.core.node.agent
+import raylaunch._api, raylaunch._internal.core.driver.runner, raylaunch._internal.core.node.agent
 from raylaunch._internal.core.plugin_loader import plugin_modules
 from raylaunch._internal.plugins import PLUGINS
 for process in ("coordinator", "driver", "agent", "rank"):

@@ -1,6 +1,6 @@
-"""A new option is a field in run_options.py, and its flag is one more entry. Only api.py must also name the option.
+"""A new option is a field in run_options.py, and its flag is one more entry. Only _api.py must also name the option.
 
-`test_api_signatures.py` fails until the functions in api.py accept the option, document it and pass it on.
+`test_api_signatures.py` fails until the functions in _api.py accept the option, document it and pass it on.
 """
 
 from __future__ import annotations

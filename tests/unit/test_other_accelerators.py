@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import raylaunch
-from raylaunch import client
+from raylaunch import _client as client
 from raylaunch._internal.core.system.inheritance import DriverVariables
 from raylaunch.torchrun import LaunchConfig, elastic_launch
 

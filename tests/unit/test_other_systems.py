@@ -92,7 +92,7 @@ def error_on_a_mac(program: str, *, before: str = "") -> str:
 
 
 def test_a_library_is_refused_on_a_mac():
-    program = "from raylaunch import State, client, distutils; client.connect(num_workers=2)"
+    program = "from raylaunch import State, _client, distutils; _client.connect(num_workers=2)"
     assert "ConfigError: raylaunch runs only on Linux" in error_on_a_mac(program)
 
 

@@ -8,8 +8,9 @@ import pytest
 import torch
 
 from raylaunch._internal.failures.classification import ending_of
+from raylaunch._internal.failures.endings import Failure
+from raylaunch._internal.failures.errors import RunFailedError
 from raylaunch._internal.failures.tracebacks import failing_frame
-from raylaunch.errors import Failure, RunFailedError
 
 
 def deep_in_torch():

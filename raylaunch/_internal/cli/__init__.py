@@ -23,8 +23,8 @@ import sys
 from collections.abc import Sequence
 
 from raylaunch._internal.core.system.own_ray import translate_rocr_mask
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import require_linux
-from raylaunch.errors import ConfigError
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

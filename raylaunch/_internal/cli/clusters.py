@@ -20,11 +20,11 @@ from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.driver.connection import check_address, check_cluster_access
 from raylaunch._internal.core.system.linux import stat_fields
 from raylaunch._internal.core.system.shared_folders import is_own_folder
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.coordinator import RunStatus
 from raylaunch._internal.plugins.status.driver import reconcile_statuses
 from raylaunch._internal.private_apis import ray_private
-from raylaunch.errors import ConfigError
 
 #: Ray hides jobs in a namespace with this prefix from its list of jobs.
 _NAMESPACE = "_ray_internal_raylaunch"

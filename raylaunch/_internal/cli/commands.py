@@ -19,9 +19,9 @@ from typing import Any
 import raylaunch
 from raylaunch._internal.core.coordinator import journal
 from raylaunch._internal.core.system import shared_folders
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import RUN_ID
 from raylaunch._internal.text import printable
-from raylaunch.errors import ConfigError
 
 _RUN_HELP = "the id of the run or of its Ray job"
 #: The argument of commands that read a journal.

@@ -24,6 +24,7 @@ import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raylaunch._api import run
 from raylaunch._internal.cli import doctor_speed
 from raylaunch._internal.cli.clusters import NoAnswerError, address_from_env, connected, running_clusters
 from raylaunch._internal.cli.doctor_speed import Measurements, Speed
@@ -39,14 +40,13 @@ from raylaunch._internal.core.system.paths import ray_session_directory
 from raylaunch._internal.core.system.timer import calling_if_slow
 from raylaunch._internal.core.system.versions import versions
 from raylaunch._internal.failures.causes import SHARED_MEMORY_REMEDY
+from raylaunch._internal.failures.errors import ConfigError, PlacementTimeout, RunFailedError, RunStoppedError
 from raylaunch._internal.options.run_options import Options, Timeouts
 from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.driver import forget
 from raylaunch._internal.private_apis import ray_private
 from raylaunch._internal.text import plural
-from raylaunch.api import run
-from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, RunStoppedError
-from raylaunch.result import Report, RunResult
+from raylaunch._result import Report, RunResult
 
 #: Timeout for each check, in seconds.
 CHECK_TIMEOUT = 600.0

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
-from raylaunch.context import get_context
+from raylaunch._context import get_context
 
 if TYPE_CHECKING:
     from torch import Tensor

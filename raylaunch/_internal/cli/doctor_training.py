@@ -13,7 +13,7 @@ import threading
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raylaunch.context import get_context
+from raylaunch._context import get_context
 
 if TYPE_CHECKING:
     from torch.nn.parallel import DistributedDataParallel

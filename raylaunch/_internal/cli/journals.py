@@ -25,10 +25,11 @@ from raylaunch._internal.core.protocol.commands import Promote
 from raylaunch._internal.core.protocol.events import Event
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.paths import JOURNAL_PATTERN, LOG_SUBDIRECTORY
+from raylaunch._internal.failures.endings import Ending
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.reports.curves import summary_path
 from raylaunch._internal.plugins.status.coordinator import RunStatus
 from raylaunch._internal.text import plural, printable, short_id
-from raylaunch.errors import ConfigError, Ending
 
 #: Timeout for fetching a journal from the driver's node.
 NODE_TIMEOUT = 60.0

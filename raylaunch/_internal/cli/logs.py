@@ -29,9 +29,9 @@ from raylaunch._internal.core.driver.placement import node_names
 from raylaunch._internal.core.node.rank_output import Followers, Output, Source
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.paths import LOG_SUBDIRECTORY, MAX_CLOCK_SKEW, log_root, rank_folder
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.status.coordinator import ENDED, RunStatus
 from raylaunch._internal.private_apis import ray_private
-from raylaunch.errors import ConfigError
 
 #: The default number of lines to show from each file.
 SINGLE_RANK_LINES = 100

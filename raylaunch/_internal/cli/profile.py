@@ -26,12 +26,12 @@ from raylaunch._internal.core.coordinator.actor import Status
 from raylaunch._internal.core.coordinator.root_cause import format_ranks
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol.commands import Process
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import check_integer
 from raylaunch._internal.plugins.profile.analysis import RankProfile, StepTimes, choose_extremes, compare_ranks
 from raylaunch._internal.plugins.profile.messages import MIN_STEPS
 from raylaunch._internal.plugins.profile.node import NodeProfiler, RankProgress
 from raylaunch._internal.text import align_columns, duration, short_id
-from raylaunch.errors import ConfigError
 
 MAX_STEPS = 100
 #: The number of ranks that the table shows, and whose traces are fetched.

@@ -18,9 +18,9 @@ from raylaunch._internal.cli.clusters import FoundCluster, address_from_env, con
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name, coordinated_runs
 from raylaunch._internal.core.coordinator.journal import user_name
 from raylaunch._internal.core.driver.discovery import NO_CLUSTER, with_other_users_clusters
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, RunStatus
 from raylaunch._internal.plugins.status.driver import published_statuses
-from raylaunch.errors import ConfigError
 
 #: Timeout for a call to a coordinator.
 COORDINATOR_TIMEOUT = 30.0

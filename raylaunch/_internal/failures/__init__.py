@@ -2,10 +2,11 @@
 
     causes.py              the table that says what each failure means
     classification.py      finds the row of an exception in that table
+    endings.py             the records `Ending` and `Failure`
+    errors.py              the exceptions that raylaunch raises
     exception_pickling.py  carries a rank's exception to the driver
     signals.py             names the signals that end a worker
     tracebacks.py          finds the user's failing line in a traceback
 
-`raylaunch/errors.py` has the public records `Ending` and `Failure`. The reaction to a failure is the coordinator's
-decision, and begins in `core/coordinator/decisions/failures.py`.
+The reaction to a failure is the coordinator's decision, and begins in `core/coordinator/decisions/failures.py`.
 """

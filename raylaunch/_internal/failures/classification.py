@@ -17,10 +17,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from raylaunch._internal.failures.causes import SHARED_MEMORY_FULL, Cause
-from raylaunch.errors import (
+from raylaunch._internal.failures.endings import Ending, EndKind
+from raylaunch._internal.failures.errors import (
     CheckpointError,
-    Ending,
-    EndKind,
     NotFiniteError,
     RaylaunchError,
     StateError,
@@ -68,7 +67,7 @@ _STATE_CAUSES = {
     StateError: Cause.WRONG_STATE,
 }
 #: A StateError that quotes the `repr` of an error from the user's `state_dict` or `load_state_dict`.
-_QUOTED_BY_STATE = re.compile(r"(?:raylaunch\.errors\.)?StateError: .*?\b(RuntimeError|Dist\w*Error)\((.*)")
+_QUOTED_BY_STATE = re.compile(r"(?:raylaunch\.)?StateError: .*?\b(RuntimeError|Dist\w*Error)\((.*)")
 #: The maximum number of chained exceptions that are inspected.
 _CHAIN_LIMIT = 32
 

@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Callable
 
 from raylaunch._internal.core.system import auth_token
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.failures.signals import signal_name
 from raylaunch._internal.job_cluster.board import Board, JobRecord, is_listening, use_job_token
 from raylaunch._internal.job_cluster.handshake import Invitation, request_invitation
@@ -25,7 +26,6 @@ from raylaunch._internal.job_cluster.job import Endpoint, Job
 from raylaunch._internal.job_cluster.ray_node import RayNode, ray_node
 from raylaunch._internal.job_cluster.waiting import StoppedBeforeStart, Wait
 from raylaunch._internal.private_apis import ray_private
-from raylaunch.errors import ConfigError
 
 #: The interval at which a follower reads the board during the job, in seconds.
 POLL_INTERVAL = 0.5

@@ -19,8 +19,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from raylaunch._internal.core.system import auth_token
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.job import Endpoint
-from raylaunch.errors import ConfigError
 
 #: How long each side waits for the other side's line, in seconds. A follower may first wait for its secret's file.
 LINE_TIMEOUT = auth_token.FILE_TIMEOUT + 2.0

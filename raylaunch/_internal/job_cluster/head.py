@@ -27,13 +27,13 @@ from raylaunch._internal.core.node.processes import find_tree, signal_all, still
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.system import auth_token, own_ray
 from raylaunch._internal.core.system.env import JOB_DIRECTORY, JOB_SAVE_SECONDS, UV_UPLOAD
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.board import Board, FollowerRecord, JobRecord, use_job_token
 from raylaunch._internal.job_cluster.handshake import HandshakeServer, Invitation
 from raylaunch._internal.job_cluster.job import Endpoint, Job
 from raylaunch._internal.job_cluster.journal_copy import copying_journals
 from raylaunch._internal.job_cluster.ray_node import RayNode, ray_node
 from raylaunch._internal.job_cluster.waiting import POLL_INTERVAL, StoppedBeforeStart, Wait
-from raylaunch.errors import ConfigError
 
 #: Once the minimum has arrived, the head waits this many seconds for the nodes that are known to be on their way.
 LAST_CALL_SECONDS = 30.0

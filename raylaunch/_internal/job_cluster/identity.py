@@ -13,8 +13,8 @@ import socket
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.workers.forks.latest_placeholder import parse_placeholders
-from raylaunch.errors import ConfigError
 
 
 @dataclass(frozen=True)

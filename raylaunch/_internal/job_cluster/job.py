@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.rank_command import RankCommand
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
-from raylaunch.errors import ConfigError
 
 #: The port of an endpoint that names only a host, as for torch's c10d rendezvous.
 DEFAULT_PORT = 29400

@@ -12,10 +12,10 @@ from collections import deque
 from collections.abc import Callable
 
 from raylaunch._internal.core.system import own_ray
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster import slurm
 from raylaunch._internal.job_cluster.job import Job, NodeEndedError
 from raylaunch._internal.job_cluster.waiting import POLL_INTERVAL, StoppedBeforeStart, Wait, record_signals
-from raylaunch.errors import ConfigError
 
 SCANCEL_TIMEOUT = 5.0
 #: The environment variables of the launcher, its node and its program. A value that the user has set takes precedence.

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from raylaunch.errors import ConfigError
+from raylaunch._internal.failures.errors import ConfigError
 
 #: Ray's names for the training devices that it doesn't count as GPUs: Ascend, Gaudi, Google's TPUs and AWS Trainium.
 OTHER_ACCELERATORS = ("NPU", "HPU", "TPU", "neuron_cores")

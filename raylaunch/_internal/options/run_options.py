@@ -1,6 +1,6 @@
 """The options of a run, as dataclasses that validate their values.
 
-Every front end (`api.py`, `raylaunch run`, `elastic_launch` and `ElasticLauncher`) builds these objects in the driver.
+Every front end (`_api.py`, `raylaunch run`, `elastic_launch` and `ElasticLauncher`) builds these objects in the driver.
 Each option is a field with a type, a default and a check. The docstring of `raylaunch.run` describes the meaning of
 each option.
 
@@ -11,7 +11,7 @@ The class in which an option is declared determines which processes can see its 
 - `Options` adds the options that may contain secrets or code. They stay in the driver, unless `WorkerConfig` passes
   them on to the nodes.
 
-To add an option, add a field to one of these classes and a parameter to `run` in `api.py`.
+To add an option, add a field to one of these classes and a parameter to `run` in `_api.py`.
 
 The constructor of `Options` raises a `ConfigError` that names the invalid option, its value and the allowed values.
 This module imports neither Ray nor torch.
@@ -32,14 +32,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import check_integer, is_int
 from raylaunch._internal.options.splits import as_split
 from raylaunch._internal.options.user_env import check_env
 from raylaunch._internal.text import function_name, spelling_hint
-from raylaunch.errors import ConfigError
 
 if TYPE_CHECKING:
-    from raylaunch.result import Report
+    from raylaunch._result import Report
 
 #: The longest allowed timeout, in seconds (about three years). Much larger values would overflow system timers.
 LONGEST_TIMEOUT = 1e8

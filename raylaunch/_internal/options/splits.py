@@ -1,4 +1,4 @@
-"""Describes how a dataset of Ray Data is divided among the ranks. `raylaunch.client` exports `CustomSplit`."""
+"""Describes how a dataset of Ray Data is divided among the ranks. `raylaunch._client` exports `CustomSplit`."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
-from raylaunch.errors import ConfigError
+from raylaunch._internal.failures.errors import ConfigError
 
 #: The maximum combined size of a name and its value: Linux's MAX_ARG_STRLEN, minus the "=" and the final zero byte.
 _MAX_VARIABLE_BYTES = 128 * 1024 - 2

@@ -32,12 +32,12 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name
 from raylaunch._internal.core.system.background import log_errors
+from raylaunch._internal.failures.errors import ConfigError, RunFailedError, RunInUseError, RunStoppedError
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
 from raylaunch._internal.plugins.status.driver import end_key, outcome_key
 from raylaunch._internal.private_apis import ray_private
 from raylaunch._internal.torchrun.failure import FollowerExit, exit_code
-from raylaunch.errors import ConfigError, RunFailedError, RunInUseError, RunStoppedError
-from raylaunch.result import RunResult
+from raylaunch._result import RunResult
 
 logger = logging.getLogger("raylaunch")
 

@@ -19,9 +19,9 @@ from typing import Any
 from raylaunch._internal.core.driver.discovery import ray_job_id
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.core.system.paths import working_directory
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
 from raylaunch._internal.workers.forks.latest_placeholder import parse_placeholders
-from raylaunch.errors import ConfigError
 
 Entrypoint = Callable[..., Any] | str | None
 

@@ -13,12 +13,12 @@ import time
 import traceback
 from typing import TYPE_CHECKING, Any
 
+from raylaunch._internal.failures.errors import ConfigError, RunFailedError
 from raylaunch._internal.torchrun.failure import error_data, process_exit_code
-from raylaunch.errors import ConfigError, RunFailedError
 
 if TYPE_CHECKING:
     from raylaunch._internal.torchrun.plan import Plan
-    from raylaunch.result import RunResult
+    from raylaunch._result import RunResult
 
 #: torch's default handler, which discards events. The launcher calls `events.record` anyway, because a program may
 #: patch `events.record` or listen to its logger.

@@ -24,14 +24,14 @@ from raylaunch._internal.core.driver.signals import debounce, replace_handlers, 
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system.env import CUDA, JOB_DIRECTORY, NO_GPU_MASKS, THREADS
 from raylaunch._internal.core.system.inheritance import Inheritance
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.failures.signals import signal_name
 from raylaunch._internal.job_cluster import slurm
 from raylaunch._internal.options.run_options import Options, StopLimits
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.torchrun.plan import DEFAULT_SHUTDOWN_SECONDS, Plan, Size, most_gpus, size_for
 from raylaunch._internal.workers import FORKS
-from raylaunch.errors import ConfigError
-from raylaunch.result import RunResult
+from raylaunch._result import RunResult
 
 #: The time at which this launcher started, in seconds on the host's monotonic clock.
 _LAUNCHER_STARTED_AT = time.monotonic()

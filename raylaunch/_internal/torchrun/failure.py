@@ -17,18 +17,17 @@ from typing import Any
 
 from raylaunch._internal.core.driver.console_logging import recent_output
 from raylaunch._internal.core.system import shared_folders
-from raylaunch._internal.failures.signals import signal_name
-from raylaunch._internal.text import printable
-from raylaunch.errors import (
+from raylaunch._internal.failures.endings import EndKind, Failure
+from raylaunch._internal.failures.errors import (
     ConfigError,
-    EndKind,
-    Failure,
     PlacementTimeout,
     RunFailedError,
     RunPausedError,
     RunStoppedError,
     _format_run_error,
 )
+from raylaunch._internal.failures.signals import signal_name
+from raylaunch._internal.text import printable
 
 #: The exit code for a `RunPausedError`. It is EX_TEMPFAIL of sysexits.h, which asks the caller to try again later.
 PAUSED_EXIT_CODE = 75

@@ -21,6 +21,7 @@ from dataclasses import replace
 from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.env import JOB_DIRECTORY
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster import slurm
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
 from raylaunch._internal.job_cluster.job import Endpoint, Job
@@ -35,7 +36,6 @@ from raylaunch._internal.torchrun.plan import (
     parse_unreachable_timeout,
     shutdown_seconds,
 )
-from raylaunch.errors import ConfigError
 
 #: How long launchers wait for each other by default, in seconds. The first value is torch's `join_timeout`. The second
 #: value applies if Slurm has started all launchers at once, so that a longer wait would only waste the allocation.

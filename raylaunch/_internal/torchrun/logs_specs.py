@@ -16,7 +16,7 @@ from importlib import metadata
 from typing import TYPE_CHECKING
 
 from raylaunch._internal.core.protocol.rank_command import Logs, PerLocalRank, Streams
-from raylaunch.errors import ConfigError
+from raylaunch._internal.failures.errors import ConfigError
 
 if TYPE_CHECKING:
     from torch.distributed.elastic.multiprocessing import LogsSpecs, Std

@@ -23,6 +23,7 @@ from typing import Any
 
 from raylaunch._internal.core.driver.discovery import ray_job_id
 from raylaunch._internal.core.protocol.rank_command import Logs, RankCommand
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import other_accelerator
 from raylaunch._internal.options.run_options import (
     Options,
@@ -34,7 +35,6 @@ from raylaunch._internal.options.run_options import (
 from raylaunch._internal.torchrun import rendezvous_options, values
 from raylaunch._internal.torchrun.entry import command_from_args, with_identity
 from raylaunch._internal.torchrun.options import MEETING, OPTIONS, WITHOUT_EFFECT, DefaultText
-from raylaunch.errors import ConfigError
 
 #: The default grace period between SIGTERM and SIGKILL, which is the same as in torch 2.13.
 DEFAULT_SHUTDOWN_SECONDS = 30.0

@@ -12,10 +12,10 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import RUN_ID
 from raylaunch._internal.text import spelling_hint
 from raylaunch._internal.torchrun import values
-from raylaunch.errors import ConfigError
 
 #: torchrun's default for --master-port.
 DEFAULT_MASTER_PORT = 29500

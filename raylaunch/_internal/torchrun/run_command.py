@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from raylaunch._internal.core.driver.console_logging import recent_output, show_messages
+from raylaunch._internal.failures.errors import ConfigError, RunFailedError, RunStoppedError
 from raylaunch._internal.job_cluster.launcher import take_part
 from raylaunch._internal.options.run_options import random_id
 from raylaunch._internal.text import printable
@@ -38,7 +39,6 @@ from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import Plan, plan
 from raylaunch._internal.torchrun.wrap.environment import register_run
 from raylaunch._internal.workers.forks.agent_forkserver import early_forkserver
-from raylaunch.errors import ConfigError, RunFailedError, RunStoppedError
 
 #: How long to wait for the driver's threads at exit, in seconds. After this time, the process exits without them.
 THREAD_JOIN_TIMEOUT = 5.0

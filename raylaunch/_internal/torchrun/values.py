@@ -14,8 +14,8 @@ import shlex
 from typing import Any
 
 from raylaunch._internal.core.protocol.rank_command import PerLocalRank, Streams
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import LONGEST_TIMEOUT
-from raylaunch.errors import ConfigError
 
 
 def parse_seconds(option: str, text: str) -> float:

@@ -77,10 +77,10 @@ from raylaunch._internal.core.system.timer import calling_if_slow
 from raylaunch._internal.core.system.user_forks import restore_in_forks
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.classification import ending_of, is_collateral
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.failures.exception_pickling import pickle_exception
 from raylaunch._internal.workers.early_imports.rank import EarlyImports
 from raylaunch._internal.workers.early_imports.rank_effects import treat_as_frameworks
-from raylaunch.errors import Ending, EndKind
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup

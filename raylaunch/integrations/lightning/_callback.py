@@ -22,8 +22,8 @@ except ModuleNotFoundError:
 # rank's modules in advance, but must skip most modules that the rank imported after changing an environment variable.
 # `seed_everything` makes such a change, and usually runs before `fit`.
 import raylaunch.state._checkpoints.storage  # noqa: F401
-from raylaunch.context import get_context
-from raylaunch.errors import StateUsageError
+from raylaunch._context import get_context
+from raylaunch._internal.failures.errors import StateUsageError
 from raylaunch.integrations._calls import call_suffix, record_call, redirect_during_check
 from raylaunch.integrations._common import SETTINGS_KEY, warn_once
 from raylaunch.integrations.lightning import _support

@@ -31,8 +31,8 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from raylaunch._internal.failures.errors import StateUsageError
 from raylaunch._internal.private_apis import torch_private
-from raylaunch.errors import StateUsageError
 from raylaunch.integrations._common import warn_once
 from raylaunch.integrations.lightning._support import WRAPPED_SAMPLER
 from raylaunch.state._entries.generators import derive_seed

@@ -13,7 +13,7 @@ from typing import Any
 
 from fsspec.core import url_to_fs
 
-from raylaunch.context import get_context
+from raylaunch._context import get_context
 from raylaunch.integrations._calls import absolute_url
 from raylaunch.integrations._common import (
     announce_abandoned_copy,

@@ -27,8 +27,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from raylaunch.context import get_context
-from raylaunch.errors import PlannedExit, StateUsageError
+from raylaunch._context import get_context
+from raylaunch._internal.failures.errors import PlannedExit, StateUsageError
 from raylaunch.integrations import _calls, _common
 from raylaunch.integrations._common import missing_attributes
 from raylaunch.integrations._data_digest import without_changed_parts

@@ -12,8 +12,8 @@ import contextlib
 import math
 from typing import Any
 
-from raylaunch.context import get_context
-from raylaunch.errors import StateUsageError
+from raylaunch._context import get_context
+from raylaunch._internal.failures.errors import StateUsageError
 from raylaunch.integrations import _common
 from raylaunch.integrations.lightning import _data, _support
 

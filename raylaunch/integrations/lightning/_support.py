@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-from raylaunch.context import get_context
+from raylaunch._context import get_context
 from raylaunch.integrations._common import missing_attributes
 
 #: The Trainer attributes that control which checkpoint Lightning loads. Even the fallback needs these attributes.

@@ -11,8 +11,8 @@ from typing import Any, Literal
 
 from transformers import TrainerCallback
 
-from raylaunch.context import get_context
-from raylaunch.errors import StateUsageError
+from raylaunch._context import get_context
+from raylaunch._internal.failures.errors import StateUsageError
 from raylaunch.integrations._calls import call_suffix, record_call, redirect_during_check
 from raylaunch.integrations.transformers._fallback import train_with_checkpoints
 from raylaunch.integrations.transformers._old_releases import adapt_old_trainer

@@ -21,8 +21,8 @@ from typing import Any
 
 from accelerate.utils import broadcast_object_list
 
-from raylaunch.context import get_context
-from raylaunch.errors import StateUsageError
+from raylaunch._context import get_context
+from raylaunch._internal.failures.errors import StateUsageError
 from raylaunch.integrations._common import SETTINGS_KEY, is_restart_of, warn_once
 from raylaunch.integrations.transformers._data import StepLayout
 from raylaunch.integrations.transformers._support import (

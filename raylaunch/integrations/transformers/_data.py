@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from raylaunch.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateUsageError
 from raylaunch.integrations._common import accumulation_steps, warn_about_world_sizes, warn_once
 from raylaunch.integrations.transformers._support import global_batch_sampler
 from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states

@@ -20,8 +20,8 @@ from accelerate.utils import broadcast_object_list
 from transformers import TrainerCallback
 from transformers.trainer_utils import SaveStrategy
 
-from raylaunch.context import get_context
-from raylaunch.errors import PlannedExit, StateUsageError
+from raylaunch._context import get_context
+from raylaunch._internal.failures.errors import PlannedExit, StateUsageError
 from raylaunch.integrations._calls import begin_fallback, cleanup_directories, inherit_directories
 from raylaunch.integrations._common import (
     SETTINGS_KEY,

@@ -19,7 +19,7 @@ from typing import Any
 
 from transformers import TrainerState
 
-from raylaunch.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateUsageError
 from raylaunch.integrations._calls import inherit_directories
 from raylaunch.integrations._common import (
     announce_abandoned_copy,

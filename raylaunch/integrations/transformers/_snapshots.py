@@ -16,8 +16,8 @@ import torch
 from accelerate.utils import broadcast_object_list
 from transformers import TrainerCallback
 
-from raylaunch.context import get_context
-from raylaunch.errors import StateError
+from raylaunch._context import get_context
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._calls import cleanup_directories
 from raylaunch.integrations._common import check_same_data, missing_attributes, warn_once
 from raylaunch.integrations._data_digest import data_digest, without_changed_parts

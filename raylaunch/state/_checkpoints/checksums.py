@@ -13,7 +13,7 @@ import zlib
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from raylaunch.state.format import FORMAT_VERSION
+from raylaunch.state._format import FORMAT_VERSION
 
 BLOCK_BYTES = 1 << 20
 #: The maximum size of a read request before it is rounded to whole blocks. Object stores have a high latency.

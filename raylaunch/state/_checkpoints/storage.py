@@ -33,8 +33,8 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.metadata import MetadataIndex
 from torch.distributed.checkpoint.planner import WriteItem, WriteItemType
 
-from raylaunch.client import wait_until
-from raylaunch.errors import CheckpointError, StateError, StateUsageError, UnsharedPathError
+from raylaunch._client import wait_until
+from raylaunch._internal.failures.errors import CheckpointError, StateError, StateUsageError, UnsharedPathError
 from raylaunch.state._candidates import CheckpointId
 from raylaunch.state._checkpoints.checksums import ChecksumError, CommitMarker, UnreadableError
 from raylaunch.state._checkpoints.directories import COMMIT_MARKER, OWNER_MARKER, DirectoryManager
@@ -44,10 +44,10 @@ from raylaunch.state._checkpoints.room import require_room_for_program
 from raylaunch.state._checkpoints.urls import describe_error, without_password
 from raylaunch.state._entries.capture import rank_key
 from raylaunch.state._entries.captured import CapturedState
+from raylaunch.state._format import FORMAT_VERSION, Leaf
 from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._tensors import Chunk
-from raylaunch.state.format import FORMAT_VERSION, Leaf
 
 T = TypeVar("T")
 

@@ -26,15 +26,15 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch.utils.data import DataLoader, Dataset, default_collate, get_worker_info
 
-from raylaunch.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateUsageError
 from raylaunch.state._data.digest import dataset_digest
 from raylaunch.state._data.permutation import MAX_STORED_PERMUTATION
 from raylaunch.state._data.sampling import EpochOrder, sampler_length, set_sampler_epoch
 from raylaunch.state._data.seeding import seed_from_generators, seeded_sampler
 from raylaunch.state._entries.generators import derive_seed, preserve_cpu_generators, seed_cpu_generators
+from raylaunch.state._format import DataOrder, LoaderPosition
 from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup
-from raylaunch.state.format import DataOrder, LoaderPosition
 
 _MIXED_USE_MESSAGE = "a loader can't be both iterated and read with endless(). Create a loader for each purpose"
 

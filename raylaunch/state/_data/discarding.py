@@ -20,8 +20,8 @@ from typing import TypeVar
 
 import ray.exceptions
 
-from raylaunch.client import ResumableShard
-from raylaunch.context import get_context
+from raylaunch._client import ResumableShard
+from raylaunch._context import get_context
 from raylaunch.state._messages import Messages
 
 T = TypeVar("T")

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import torch
 
-from raylaunch.state.format import DataOrder
+from raylaunch.state._format import DataOrder
 
 #: The length of the largest data set whose permutation is stored, in 32 MB.
 MAX_STORED_PERMUTATION = 4_000_000

@@ -18,8 +18,8 @@ import ray.exceptions
 import torch
 from ray.data.collate_fn import ArrowBatchCollateFn, NumpyBatchCollateFn, PandasBatchCollateFn, is_tensor_batch_type
 
-from raylaunch.client import ResumableShard
-from raylaunch.errors import StateUsageError
+from raylaunch._client import ResumableShard
+from raylaunch._internal.failures.errors import StateUsageError
 
 ID_ADVICE = (
     "Number the rows once, for example with a counter in a single actor of `map_batches`, and store these numbers with"

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from raylaunch.state._entries.generators import derive_seed, preserve_cpu_generators, seed_cpu_generators
-from raylaunch.state.format import DataOrder
+from raylaunch.state._format import DataOrder
 
 #: The depth of the search for generators, which reaches `subset.dataset.transform.transforms[0].rng`.
 SEARCH_DEPTH = 5

@@ -21,13 +21,13 @@ import numpy as np
 import torch
 from pyroaring import BitMap64
 
-from raylaunch.client import ResumableShard
-from raylaunch.errors import StateUsageError
+from raylaunch._client import ResumableShard
+from raylaunch._internal.failures.errors import StateUsageError
 from raylaunch.state._data.discarding import Discarding
 from raylaunch.state._data.row_ids import ID_ADVICE, batches_with_ids
+from raylaunch.state._format import DataOrder, LoaderPosition, TrainedRows
 from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup
-from raylaunch.state.format import DataOrder, LoaderPosition, TrainedRows
 
 #: If no save comes first, the ranks merge their ids after this many batches, which limits the memory for the ids.
 MERGE_BATCHES = 1000

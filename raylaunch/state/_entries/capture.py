@@ -29,9 +29,10 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from raylaunch.errors import StateError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _tree
 from raylaunch.state._entries import objects
+from raylaunch.state._format import Leaf, Property, SavedContainer, SavedObject, SavedValue
 from raylaunch.state._tensors import (
     PLAIN_TYPES,
     Chunk,
@@ -41,7 +42,6 @@ from raylaunch.state._tensors import (
     local_shard,
     memory_key,
 )
-from raylaunch.state.format import Leaf, Property, SavedContainer, SavedObject, SavedValue
 
 
 @dataclass(frozen=True)

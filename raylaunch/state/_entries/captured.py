@@ -10,8 +10,8 @@ from typing import Any
 import torch
 
 from raylaunch.state import _tree
+from raylaunch.state._format import Definitions, Leaf
 from raylaunch.state._tensors import Chunk
-from raylaunch.state.format import Definitions, Leaf
 
 #: State restores non-tensor values from the pickled structure. For users of `dcp.load`, a checkpoint also stores each
 #: value under its own key. DCP takes 0.3 ms per value, so these copies are omitted if an entry has more than this many.

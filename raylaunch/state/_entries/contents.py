@@ -27,7 +27,7 @@ from typing import Any
 
 import torch
 
-from raylaunch.errors import StateError, StateUsageError
+from raylaunch._internal.failures.errors import StateError, StateUsageError
 from raylaunch.state import _tree
 from raylaunch.state._entries import objects
 from raylaunch.state._entries.capture import EntryTraversal, InitialInventory, is_array, is_random_generator
@@ -41,6 +41,7 @@ from raylaunch.state._entries.loaders import StatefulLoaders
 from raylaunch.state._entries.parameters import ParameterChanges
 from raylaunch.state._entries.restore import Restoration, is_comparable
 from raylaunch.state._entries.stages import Stages
+from raylaunch.state._format import NO_LOOP, Definitions, Leaf, Property, Structure
 from raylaunch.state._messages import Messages, summarize
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._run_link import raise_not_finite
@@ -54,7 +55,6 @@ from raylaunch.state._tensors import (
     local_shard,
     text_digest,
 )
-from raylaunch.state.format import NO_LOOP, Definitions, Leaf, Property, Structure
 
 _PER_RANK_ADVICE = (
     ". In a pipeline, pass pipeline_stage to State, and give the layers of different stages different names. If the"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import zlib
 
-from raylaunch.errors import StateError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._entries.capture import EntryTraversal, rank_key
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._tensors import digest_all

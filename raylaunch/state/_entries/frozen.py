@@ -10,11 +10,11 @@ from collections.abc import Collection, Mapping
 
 import torch
 
-from raylaunch.errors import StateError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._entries.capture import EntryTraversal
+from raylaunch.state._format import Structure
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._tensors import TensorDescriber, element_sum, is_sharded, local_shard
-from raylaunch.state.format import Structure
 
 
 class SkippedParameters:

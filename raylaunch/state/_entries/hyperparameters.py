@@ -15,13 +15,13 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
-from raylaunch.errors import StateError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _tree
 from raylaunch.state._entries import objects
 from raylaunch.state._entries.capture import EntryTraversal
 from raylaunch.state._entries.settings import check_changes, class_key, find_changes, read_settings
+from raylaunch.state._format import Position, Structure
 from raylaunch.state._messages import Messages, summarize
-from raylaunch.state.format import Position, Structure
 
 #: The argument `hyperparameters` of `State`.
 Choice = Literal["saved", "program"] | None

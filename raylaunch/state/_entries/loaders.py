@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
-from raylaunch.errors import StateError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _tree
 from raylaunch.state._data.seeding import nested_attributes
 from raylaunch.state._entries import objects

@@ -19,10 +19,10 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
-from raylaunch.errors import StateError
+from raylaunch._internal.failures.errors import StateError
+from raylaunch.state._format import Leaf, SavedContainer, SavedObject
 from raylaunch.state._tensors import PLAIN_TYPES, is_sharded
 from raylaunch.state._tree import UNNAMED_PARAMETER, attributes_of
-from raylaunch.state.format import Leaf, SavedContainer, SavedObject
 
 if TYPE_CHECKING:
     from torch.distributed.optim import ZeroRedundancyOptimizer

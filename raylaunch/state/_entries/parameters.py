@@ -17,12 +17,12 @@ from typing import NamedTuple
 
 import torch
 
-from raylaunch.errors import StateError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _tree
 from raylaunch.state._entries.capture import EntryTraversal
+from raylaunch.state._format import NO_LOOP, Property, Structure
 from raylaunch.state._messages import Messages, summarize
 from raylaunch.state._tensors import is_sharded
-from raylaunch.state.format import NO_LOOP, Property, Structure
 
 
 class _InitialParameter(NamedTuple):

@@ -21,12 +21,12 @@ from typing import Any
 import torch
 from torch import nn
 
-from raylaunch.errors import StateError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _tree
 from raylaunch.state._entries import loaders, objects
 from raylaunch.state._entries.capture import EntryTraversal, is_array
+from raylaunch.state._format import GpuTensor, Leaf, Property, SavedContainer, SavedObject, SavedValue, Structure
 from raylaunch.state._tensors import TensorDescriber, digest, is_sharded, local_shard, memory_key
-from raylaunch.state.format import GpuTensor, Leaf, Property, SavedContainer, SavedObject, SavedValue, Structure
 
 
 class Restoration:

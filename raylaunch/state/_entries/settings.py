@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from raylaunch.errors import StateError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _tree
 from raylaunch.state._entries import objects
 from raylaunch.state._entries.restore import is_comparable, is_same, short_repr

@@ -8,10 +8,10 @@ each stage numbers its parameters from 0.
 
 from __future__ import annotations
 
-from raylaunch.errors import StateError, StateUsageError
+from raylaunch._internal.failures.errors import StateError, StateUsageError
+from raylaunch.state._format import Structure
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._tensors import Chunk, digest
-from raylaunch.state.format import Structure
 
 
 class Stages:

@@ -39,8 +39,8 @@ from collections.abc import Callable, Iterator
 
 import torch
 
-from raylaunch.client import NodeMemory, free_memory
-from raylaunch.context import Context
+from raylaunch._client import NodeMemory, free_memory
+from raylaunch._context import Context
 from raylaunch.state._candidates import (
     SHARD_PART,
     PartLabel,
@@ -52,12 +52,12 @@ from raylaunch.state._candidates import (
     snapshots_to_keep,
 )
 from raylaunch.state._entries.captured import CapturedState
+from raylaunch.state._format import Sharding
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._snapshots.forks import PART_LABEL, release_parts_in_forks
 from raylaunch.state._snapshots.parts import HEADER_BYTES, PartLayout, SnapshotPart
 from raylaunch.state._snapshots.reader import PartLocation, SnapshotReader
 from raylaunch.state._tensors import Chunk, first_non_finite, shard_coordinates, text_digest
-from raylaunch.state.format import Sharding
 
 #: The extra capacity of a new part, which lets the structure grow. Pages use no memory until they are written.
 SLACK_BYTES = 1 << 20

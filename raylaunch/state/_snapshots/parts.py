@@ -28,9 +28,9 @@ import torch
 import xxhash
 
 from raylaunch.state._candidates import PartLabel, SnapshotId
+from raylaunch.state._format import Leaf
 from raylaunch.state._snapshots.gpus import HostCopier
 from raylaunch.state._tensors import Chunk
-from raylaunch.state.format import Leaf
 
 HEADER_BYTES = 128
 #: The header starts with ten integers: eight for the `PartLabel`, then the table's offset and the used size in bytes.

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import torch
 
-from raylaunch.errors import StateError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._candidates import PartLabel, SnapshotId, complete_replicas, is_complete
 from raylaunch.state._checkpoints.checksums import UnreadableError
 from raylaunch.state._peers import PeerGroup

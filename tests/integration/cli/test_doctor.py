@@ -24,7 +24,7 @@ def test_the_doctor_checks_this_machine(empty_machine):
 
 
 def test_the_doctor_asks_for_the_clusters_version_of_ray(one_node):
-    program = "import ray, raylaunch.cli; ray.__version__ = '2.0.0'; raylaunch.cli.main(['doctor'])"
+    program = "import ray, raylaunch._internal.cli; ray.__version__ = '2.0.0'; raylaunch._internal.cli.main(['doctor'])"
     environment = {**os.environ, "RAY_ADDRESS": one_node.address}
     output = subprocess.run([sys.executable, "-c", program], env=environment, stdout=subprocess.PIPE, text=True).stdout
     (line,) = output.splitlines()

@@ -241,7 +241,8 @@ def test_alone_the_environment_is_rank_0_of_1(no_launcher):
 
 
 def test_the_device_is_assigned_or_guessed(no_launcher, caplog):
-    from raylaunch import context, distutils
+    from raylaunch import _context as context
+    from raylaunch import distutils
 
     no_launcher.setattr("torch.cuda.is_available", lambda: False)
     assert distutils.get_device_for_local_rank() == "cpu"

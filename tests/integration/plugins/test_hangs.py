@@ -14,7 +14,7 @@ import pytest
 import raylaunch
 from raylaunch import Timeouts
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
-from raylaunch.errors import EndKind
+from raylaunch._internal.failures.endings import EndKind
 from tests.helpers.harness import LONGEST, light_forks
 from tests.integration.programs import hangs
 

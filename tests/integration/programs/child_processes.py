@@ -7,7 +7,7 @@ import sys
 import warnings
 
 import raylaunch
-from raylaunch.client import Client, CostMeter
+from raylaunch._client import Client, CostMeter
 
 #: A launcher describes the process that uses it, so the ranks may share this variable with the driver.
 launcher = raylaunch.get_current_launcher()

@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 
 from raylaunch import distutils
-from raylaunch.errors import ConfigError
+from raylaunch._internal.failures.errors import ConfigError
 
 FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 INTEGERS = (torch.int8, torch.uint8, torch.int16, torch.uint16, torch.int32, torch.uint32, torch.int64)

@@ -104,7 +104,7 @@ def test_each_row_is_trained_once_through_an_epochs_end_a_stop_and_a_larger_job(
             os.kill(os.getpid(), signal.SIGKILL)
         if (epoch, index) == (1, 3):
             (tmp_path / "waiting").touch()
-            raylaunch.client.wait_until(raylaunch.client.Client().is_stopping)
+            raylaunch._client.wait_until(raylaunch._client.Client().is_stopping)
 
     # The workers of the second job leave no CPU for the filter.
     options = {"args": (tmp_path / "state",), "datasets": {"train": numbered_rows().materialize()}, "spares": 0}
@@ -188,7 +188,7 @@ def test_unusable_ids_are_refused(one_node, start, tmp_path):
                 with contextlib.suppress(InterruptedError):
                     train(path, after_batch=interrupt, dataset=name, **options)
                 train(path, after_batch=lambda _state, epoch, _index: 1 / (1 - epoch), dataset=name, **options)
-            except raylaunch.errors.StateUsageError as error:
+            except raylaunch.StateUsageError as error:
                 messages.append(str(error))
         return messages
 
@@ -227,7 +227,7 @@ def test_each_row_is_trained_once_through_growth(changing_nodes, start, tmp_path
     def after_batch(state, epoch, index):
         if (raylaunch.get_context().generation, index) == (1, 3):
             (tmp_path / "waiting").touch()
-            raylaunch.client.wait_until(lambda: raylaunch.get_context().poll_notice() is not None)
+            raylaunch._client.wait_until(lambda: raylaunch.get_context().poll_notice() is not None)
 
     run = start(
         train,

@@ -142,7 +142,7 @@ def test_slow_storage_does_not_look_like_a_hang(one_node, start, bucket, monkeyp
 #: The job has 1 GB left. Its first phase reads a large mapped file, and its second phase builds a large tensor.
 WITH_PEAKS = """
 import time, torch, raylaunch
-from raylaunch.client import Client
+from raylaunch._client import Client
 from raylaunch.state._snapshots import memory
 
 memory.free_memory = lambda: (10**9, 7 * 10**9)

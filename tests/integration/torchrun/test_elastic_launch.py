@@ -11,7 +11,7 @@ import threading
 
 import pytest
 
-from raylaunch.errors import RunFailedError
+from raylaunch._internal.failures.errors import RunFailedError
 from raylaunch.torchrun import ChildFailedError, LaunchConfig, SignalException, elastic_launch, launch_agent
 from tests.helpers.harness import eventually, light_forks, nothing_is_left
 

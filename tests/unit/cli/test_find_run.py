@@ -18,10 +18,11 @@ from raylaunch._internal.cli.clusters import FoundCluster
 from raylaunch._internal.cli.runs import FoundRun, choose
 from raylaunch._internal.cli.status import format_table
 from raylaunch._internal.core.driver.console_logging import show_messages
+from raylaunch._internal.failures.endings import Ending, EndKind, Failure
+from raylaunch._internal.failures.errors import ConfigError, RunFailedError
 from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.coordinator import Activity, FailedRank, StatusMessage
 from raylaunch._internal.torchrun.failure import failure_table
-from raylaunch.errors import ConfigError, Ending, EndKind, Failure, RunFailedError
 from tests.helpers.specs import make_status
 
 

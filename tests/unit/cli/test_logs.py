@@ -9,9 +9,9 @@ import pytest
 
 from raylaunch._internal.cli import logs
 from raylaunch._internal.cli.logs import LogReader, LogSelection, parse_ranks, tail_offset
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus
-from raylaunch.errors import ConfigError
-from raylaunch.result import Costs
+from raylaunch._result import Costs
 
 
 def test_ranks_are_given_as_ranges():

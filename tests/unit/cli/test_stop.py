@@ -9,8 +9,8 @@ import pytest
 from raylaunch._internal.cli import runs
 from raylaunch._internal.cli.clusters import FoundCluster
 from raylaunch._internal.cli.runs import FoundRun, RunFinder
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.status.coordinator import Activity
-from raylaunch.errors import ConfigError
 from tests.helpers.specs import make_status
 
 HERE = FoundCluster("10.0.0.7:6379")

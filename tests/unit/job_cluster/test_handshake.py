@@ -10,10 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from raylaunch._internal.core.system import auth_token
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster import handshake
 from raylaunch._internal.job_cluster.handshake import HandshakeServer, Invitation, request_invitation
 from raylaunch._internal.job_cluster.job import Endpoint
-from raylaunch.errors import ConfigError
 from tests.helpers.harness import eventually
 
 SECRET = "5" * 64

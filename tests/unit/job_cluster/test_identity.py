@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
 from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import plan
-from raylaunch.errors import ConfigError
 
 
 def identity(line, cwd, *, elsewhere=False):

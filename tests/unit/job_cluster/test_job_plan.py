@@ -12,6 +12,7 @@ import pytest
 
 from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.system import auth_token
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster import slurm
 from raylaunch._internal.job_cluster.board import FollowerRecord, JobRecord
 from raylaunch._internal.job_cluster.follower import check_same_job
@@ -21,7 +22,6 @@ from raylaunch._internal.job_cluster.slurm import Allocation
 from raylaunch._internal.torchrun.job_plan import choose_cluster, job_for_cluster, job_for_run, plan_for_head
 from raylaunch._internal.torchrun.parser import parse, parse_cluster_command
 from raylaunch._internal.torchrun.plan import plan
-from raylaunch.errors import ConfigError
 
 #: An address that is reserved for documentation, so no host has it (RFC 5737).
 OTHER_HOST = "192.0.2.1"

@@ -15,7 +15,8 @@ from torch import nn
 import raylaunch
 from raylaunch._internal.core.coordinator.repeated_errors import ErrorHistory
 from raylaunch._internal.failures.classification import ending_of
-from raylaunch.errors import Failure, NotFiniteError
+from raylaunch._internal.failures.endings import Failure
+from raylaunch._internal.failures.errors import NotFiniteError
 from raylaunch.state._checkpoints.storage import CheckpointStore
 from raylaunch.state._tensors import local_shard
 from tests.helpers.trainings import AppState, train

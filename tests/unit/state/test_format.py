@@ -22,8 +22,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import raylaunch
-from raylaunch.errors import CheckpointError
-from raylaunch.state import format as saved_format
+from raylaunch._internal.failures.errors import CheckpointError
+from raylaunch.state import _format as saved_format
 
 pytestmark = pytest.mark.filterwarnings("ignore:TypedStorage is deprecated", "ignore:torch.distributed is disabled")
 
@@ -62,7 +62,7 @@ def test_training_continues_from_a_checkpoint_of_the_current_format(tmp_path):
 def test_a_checkpoint_names_only_the_module_of_the_format(tmp_path):
     train(tmp_path, total=1)
     data = b"".join(file.read_bytes() for file in tmp_path.glob("*/*"))
-    assert set(re.findall(rb"raylaunch\.state\.[a-z_.]+", data)) == {b"raylaunch.state.format"}
+    assert set(re.findall(rb"raylaunch\.state\.[a-z_.]+", data)) == {b"raylaunch.state._format"}
 
 
 def test_a_new_field_gets_its_default(monkeypatch):

@@ -11,7 +11,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
 import raylaunch
-from raylaunch.errors import CheckpointError
+from raylaunch._internal.failures.errors import CheckpointError
 from raylaunch.state._checkpoints import checksums, files, storage
 from raylaunch.state._entries.contents import StateContents
 from raylaunch.state._messages import Messages

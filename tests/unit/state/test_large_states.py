@@ -28,8 +28,8 @@ from raylaunch.state import _saver
 from raylaunch.state._candidates import shard_part_indices
 from raylaunch.state._data.permutation import index_blocks
 from raylaunch.state._entries import captured
+from raylaunch.state._format import DataOrder
 from raylaunch.state._snapshots import memory, parts, reader
-from raylaunch.state.format import DataOrder
 from tests.helpers.forked_ranks import become_a_rank
 from tests.helpers.trainings import die, train
 from tests.unit.state.entries import train_stages, whole

@@ -153,7 +153,7 @@ main()
 
 
 def test_data_that_runs_out_is_saved_by_close_and_reported_without(tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr("raylaunch.context._context", raylaunch.Context())  # A rank's context outlives its States.
+    monkeypatch.setattr("raylaunch._context._context", raylaunch.Context())  # A rank's context outlives its States.
     state = raylaunch.State({}, path=tmp_path)
     assert len(list(zip(state.steps(9), range(5), strict=False))) == 5
     del state

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 import raylaunch
-from raylaunch.client import Client
+from raylaunch._client import Client
 from raylaunch.state._checkpoints import storage
 from raylaunch.state._saver import Saver
 from raylaunch.state._snapshots import parts

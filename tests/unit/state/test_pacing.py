@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 import raylaunch
-from raylaunch.client import wait_until
+from raylaunch._client import wait_until
 from raylaunch.state import _pacing, _saver, _schedule
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._snapshots import memory

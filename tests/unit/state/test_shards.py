@@ -10,9 +10,9 @@ import pytest
 import torch
 
 import raylaunch
+from raylaunch.state._format import DataOrder
 from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup
-from raylaunch.state.format import DataOrder
 
 pytestmark = pytest.mark.frameworks
 

@@ -10,9 +10,9 @@ import pytest
 
 import raylaunch
 from raylaunch._internal.core.driver import connection
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import Options
 from raylaunch.elastic import ElasticLauncher
-from raylaunch.errors import ConfigError
 from raylaunch.torchrun import LaunchConfig, elastic_launch
 
 

@@ -10,18 +10,16 @@ import pytest
 
 from raylaunch._internal.core.driver.console_logging import recent_output
 from raylaunch._internal.failures.causes import Cause
-from raylaunch._internal.torchrun.execution import SignalExit
-from raylaunch._internal.torchrun.failure import exit_code, failure_report, failure_table, propagate_error_file
-from raylaunch.errors import (
+from raylaunch._internal.failures.endings import Ending, EndKind, Failure
+from raylaunch._internal.failures.errors import (
     ConfigError,
-    Ending,
-    EndKind,
-    Failure,
     PlacementTimeout,
     RunFailedError,
     RunPausedError,
     RunStoppedError,
 )
+from raylaunch._internal.torchrun.execution import SignalExit
+from raylaunch._internal.torchrun.failure import exit_code, failure_report, failure_table, propagate_error_file
 
 
 def failed(*failures: Failure, journal: str = "") -> RunFailedError:

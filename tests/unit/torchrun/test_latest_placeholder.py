@@ -7,11 +7,11 @@ import shlex
 
 import pytest
 
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.torchrun.entry import command_from_entrypoint
 from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import plan
 from raylaunch._internal.workers.forks.latest_placeholder import fill_in, find_matches, parse_placeholders
-from raylaunch.errors import ConfigError
 
 
 @pytest.mark.parametrize(

@@ -17,8 +17,9 @@ from torch.distributed.launcher import api as torch_api
 
 import raylaunch.torchrun
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand, Streams
+from raylaunch._internal.failures.endings import Ending, EndKind, Failure
+from raylaunch._internal.failures.errors import ConfigError, RunFailedError
 from raylaunch._internal.torchrun.plan import Size
-from raylaunch.errors import ConfigError, Ending, EndKind, Failure, RunFailedError
 from raylaunch.torchrun import LaunchConfig
 from raylaunch.torchrun._launcher_api import child_failed_error, plan_from_config
 

@@ -11,11 +11,11 @@ import pytest
 
 from raylaunch._internal.core.driver import connection
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand, Streams
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.torchrun.entry import command_from_entrypoint
 from raylaunch._internal.torchrun.options import WITHOUT_EFFECT
 from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import Plan, Size, plan, size_for
-from raylaunch.errors import ConfigError
 from tests.helpers.messages import message_pattern
 
 

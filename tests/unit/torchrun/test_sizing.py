@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.torchrun.execution import with_unreserved_gpus
 from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import Size, SizeRequest, plan, size_for
-from raylaunch.errors import ConfigError
 
 GPU_NODES = [{"CPU": 16, "GPU": 8}, {"CPU": 16, "GPU": 8}, {"CPU": 16, "GPU": 4}, {"CPU": 4}]
 CPU_NODES = [{"CPU": 4}, {"CPU": 2}]

@@ -10,10 +10,10 @@ import sys
 import pytest
 from torch.distributed.run import parse_args
 
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import plan
 from raylaunch._internal.torchrun.wrap.replacement import run_arguments
-from raylaunch.errors import ConfigError
 from tests.helpers.harness import eventually, runs
 
 WRAP = [sys.executable, "-m", "raylaunch", "wrap"]

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 
 from raylaunch._internal.cli.report.history import FailureRecord, GenerationRecord, History
 from raylaunch._internal.cli.report.plots import Json, marks, plot, tooltip
+from raylaunch._internal.failures.endings import EndKind
 from raylaunch._internal.plugins.reports.curves import Curve, Point
 from raylaunch._internal.text import plural
-from raylaunch.errors import EndKind
 
 #: In a chart with at most this many marks, each mark has a label and a vertical line.
 MAX_LABELED_MARKS = 8

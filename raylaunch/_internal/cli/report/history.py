@@ -28,10 +28,11 @@ from raylaunch._internal.core.protocol.events import (
     WorkerStarted,
 )
 from raylaunch._internal.core.system import shared_folders
+from raylaunch._internal.failures.endings import Failure
+from raylaunch._internal.failures.errors import InternalError
 from raylaunch._internal.options.run_options import RunSpec
 from raylaunch._internal.plugins.reports.curves import Summary, decode_summary, summary_path
-from raylaunch.errors import Failure, InternalError
-from raylaunch.result import Costs, Recovery
+from raylaunch._result import Costs, Recovery
 
 
 class Stage(str, enum.Enum):

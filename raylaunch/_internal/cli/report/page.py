@@ -27,12 +27,12 @@ from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.masking import find_secrets, fingerprints, without_secrets
 from raylaunch._internal.core.system.paths import MAX_CLOCK_SKEW, rank_folder
+from raylaunch._internal.failures.endings import EndKind
 from raylaunch._internal.options.run_options import Options, SharedOptions
 from raylaunch._internal.plugins.reports.curves import MAX_CURVES, MAX_NAME_LENGTH
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity
 from raylaunch._internal.text import describe_recovery_parts, duration, printable, short_id, shorten
-from raylaunch.errors import EndKind
-from raylaunch.result import Costs, Recovery
+from raylaunch._result import Costs, Recovery
 
 #: The placeholders for absent and for unknown values.
 NONE = "-"

@@ -38,8 +38,8 @@ from raylaunch._internal.core.coordinator.machine import Coordinator, Decision
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.events import Event, NodesProbed
 from raylaunch._internal.core.system.linux import open_pidfd
+from raylaunch._internal.failures.errors import InternalError, RunInUseError
 from raylaunch._internal.options.run_options import Timeouts
-from raylaunch.errors import InternalError, RunInUseError
 
 NAMESPACE = "raylaunch"
 #: The number of allocations that triggers Python's garbage collector. With Python 3.10's default of 700, a run with

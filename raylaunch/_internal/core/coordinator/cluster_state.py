@@ -27,8 +27,8 @@ from typing import NamedTuple
 
 from raylaunch._internal.core.protocol.commands import Assignment, Process, Promote
 from raylaunch._internal.core.protocol.events import WorkerReady
+from raylaunch._internal.failures.endings import Ending, Failure
 from raylaunch._internal.text import short_id
-from raylaunch.errors import Ending, Failure
 
 #: The id of a bundle's placement group, and the bundle's index in that placement group.
 BundleKey = tuple[int, int]

@@ -37,7 +37,7 @@ from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.env import JOB_DIRECTORY
 from raylaunch._internal.core.system.masking import Secrets, fingerprints, without_secrets
 from raylaunch._internal.core.system.shared_folders import make_log_folder, opener
-from raylaunch.errors import InternalError
+from raylaunch._internal.failures.errors import InternalError
 
 logger = logging.getLogger("raylaunch")
 

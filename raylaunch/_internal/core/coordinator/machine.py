@@ -67,7 +67,7 @@ from raylaunch._internal.core.coordinator.hooks import Handler
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Output, Phase
 from raylaunch._internal.core.protocol import events
 from raylaunch._internal.core.protocol.commands import Command, WakeAt
-from raylaunch.errors import InternalError
+from raylaunch._internal.failures.errors import InternalError
 
 
 @dataclass

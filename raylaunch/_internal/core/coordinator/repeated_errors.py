@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from raylaunch._internal.core.protocol.events import StateUsed
 from raylaunch._internal.failures.causes import Cause
-from raylaunch.errors import EndKind, Failure
+from raylaunch._internal.failures.endings import EndKind, Failure
 
 #: The exceptions of the program. gloo's abort after mismatched collectives is an exception that nothing can catch.
 PROGRAM_EXCEPTIONS = (Cause.TYPO, Cause.EXCEPTION, Cause.MISMATCH)

@@ -31,8 +31,8 @@ from typing import NamedTuple
 
 from raylaunch._internal.core.coordinator.cluster_state import Worker, WorkerState
 from raylaunch._internal.failures.causes import SHARED_MEMORY_FULL, SHARED_MEMORY_REMEDY, Cause, Origin, Priority
+from raylaunch._internal.failures.endings import Ending, EndKind, Failure
 from raylaunch._internal.failures.signals import SIGABRT
-from raylaunch.errors import Ending, EndKind, Failure
 
 #: How many seconds an incident stays open after a primary failure. A better explanation may still follow, because Ray
 #: reports an out-of-memory kill 10 to 30 ms after the process has died.

@@ -26,7 +26,7 @@ from raylaunch._internal.core.coordinator.restart_policy import RestartPolicy
 from raylaunch._internal.core.coordinator.root_cause import Incident, Incidents, RecoveryRecord
 from raylaunch._internal.core.coordinator.state_history import StateHistory
 from raylaunch._internal.core.protocol.events import Match, StepReached, StepSource, StopSource
-from raylaunch.result import Costs, Recovery
+from raylaunch._result import Costs, Recovery
 
 #: A save request expires this many seconds after its first delivery. Until then, it is sent to every new generation,
 #: because the previous generation may have failed before it could save.

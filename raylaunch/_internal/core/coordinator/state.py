@@ -50,8 +50,8 @@ from raylaunch._internal.core.protocol.commands import (
     StartWorker,
 )
 from raylaunch._internal.core.protocol.events import ClusterMeasured, OthersWaiting, WaitingRequest
+from raylaunch._internal.failures.endings import Ending
 from raylaunch._internal.options.run_options import RunSpec
-from raylaunch.errors import Ending
 
 #: The fraction of `timeouts.start` after which a worker without a process may be replaced. The value is chosen: it
 #: gives 30 s by default, whereas an actor's process starts in about 2 s. A shorter timeout keeps those 30 s.

@@ -1,4 +1,4 @@
-"""Remembers what a checkpoint library, such as `raylaunch.State`, has announced through `raylaunch.client`.
+"""Remembers what a checkpoint library, such as `raylaunch.State`, has announced through `raylaunch._client`.
 
 The history isn't part of a plugin, because the core's own decisions read it: the seeds and the environment of a new
 generation, the wait at a stop, the giving back of workers, and the run's outcome and cleanup.

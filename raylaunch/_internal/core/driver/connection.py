@@ -35,9 +35,9 @@ from raylaunch._internal.core.system.linux import usable_cpus
 from raylaunch._internal.core.system.paths import make_as_rays_user
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
 from raylaunch._internal.core.system.user_forks import restore_in_forks
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import Options, RunSpec
 from raylaunch._internal.private_apis import ray_private
-from raylaunch.errors import ConfigError
 
 logger = logging.getLogger("raylaunch")
 

@@ -26,8 +26,8 @@ from raylaunch._internal.core.system.background import log_failure
 from raylaunch._internal.core.system.shared_folders import opener
 from raylaunch._internal.failures.causes import Origin
 from raylaunch._internal.failures.classification import collateral_cause, is_collateral_text
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.private_apis.ray_private import PROGRESS_BAR_UPDATE
-from raylaunch.errors import Ending, EndKind
 
 logger = logging.getLogger("raylaunch")
 

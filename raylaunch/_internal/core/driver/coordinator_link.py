@@ -29,7 +29,8 @@ from raylaunch._internal.core.coordinator.machine import Decision
 from raylaunch._internal.core.driver.other_version import blame_other_version
 from raylaunch._internal.core.node.ray_errors import ending_from
 from raylaunch._internal.core.protocol.events import Event
-from raylaunch.errors import ConfigError, EndKind
+from raylaunch._internal.failures.endings import EndKind
+from raylaunch._internal.failures.errors import ConfigError
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle

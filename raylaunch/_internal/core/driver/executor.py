@@ -44,8 +44,8 @@ from raylaunch._internal.core.protocol.messages import AgentEvent, UserMessage
 from raylaunch._internal.core.system.background import Background, log_errors
 from raylaunch._internal.core.system.masking import without_values
 from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.private_apis import ray_private
-from raylaunch.errors import Ending, EndKind
 
 logger = logging.getLogger("raylaunch")
 

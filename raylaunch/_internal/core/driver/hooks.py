@@ -22,7 +22,7 @@ from raylaunch._internal.core.protocol.commands import Command
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.messages import UserMessage
 from raylaunch._internal.options.run_options import Options
-from raylaunch.result import RunResult
+from raylaunch._result import RunResult
 
 
 class Workers(Protocol):

@@ -54,10 +54,11 @@ from raylaunch._internal.core.protocol import commands, events
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.background import Background, restart_after_errors
+from raylaunch._internal.failures.endings import EndKind
+from raylaunch._internal.failures.errors import ConfigError, InternalError
 from raylaunch._internal.failures.signals import SIGTERM
 from raylaunch._internal.options.run_options import MIN_LEASE_SECONDS, OUTAGE_ADVICE, Options
-from raylaunch.errors import ConfigError, EndKind, InternalError
-from raylaunch.result import RunResult
+from raylaunch._result import RunResult
 
 logger = logging.getLogger("raylaunch")
 

@@ -17,8 +17,8 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch._internal.core.node.ray_errors import CONSTRUCTOR_ERROR, INSTALLATION_ADVICE
 from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._version import __version__
-from raylaunch.errors import Ending, EndKind
 
 #: How long a node may take to report its version, in seconds. The original error is shown after that time.
 TIMEOUT = 10.0

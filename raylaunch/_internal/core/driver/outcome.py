@@ -13,8 +13,14 @@ import ray.cloudpickle
 
 from raylaunch._internal.core.driver.console_logging import recent_output
 from raylaunch._internal.core.protocol.commands import Finish, Outcome
-from raylaunch.errors import PlacementTimeout, RunFailedError, RunPausedError, RunStoppedError, _combine_with_cause
-from raylaunch.result import RunResult
+from raylaunch._internal.failures.errors import (
+    PlacementTimeout,
+    RunFailedError,
+    RunPausedError,
+    RunStoppedError,
+    _combine_with_cause,
+)
+from raylaunch._result import RunResult
 
 
 def build_result(finish: Finish, values: Sequence[Any], *, run_id: str, journal: str) -> RunResult:

@@ -26,10 +26,10 @@ from raylaunch._internal.core.coordinator.liveness import connect
 from raylaunch._internal.core.driver import demand, discovery
 from raylaunch._internal.core.protocol.commands import RequestBundles
 from raylaunch._internal.core.protocol.events import Growth, OthersWaiting
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import RunSpec, count_fitting, describe_resources, matching_exclusion
 from raylaunch._internal.private_apis import ray_private
 from raylaunch._internal.text import short_id
-from raylaunch.errors import ConfigError
 
 #: Matches the names that `group_name` generates, and captures the run id, the kind and the id of the group.
 _GROUP_NAME_PATTERN = re.compile("raylaunch:(.+):(minimum|growth):([0-9]+)")

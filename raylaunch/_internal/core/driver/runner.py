@@ -79,6 +79,7 @@ from raylaunch._internal.core.system.paths import (
     ray_session_directory,
 )
 from raylaunch._internal.core.system.versions import versions
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.failures.signals import signal_name
 from raylaunch._internal.options import run_options as options_module
 from raylaunch._internal.options.run_options import (
@@ -90,8 +91,7 @@ from raylaunch._internal.options.run_options import (
     plain,
 )
 from raylaunch._internal.private_apis import ray_private
-from raylaunch.errors import ConfigError
-from raylaunch.result import RunResult
+from raylaunch._result import RunResult
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle

@@ -14,9 +14,9 @@ from raylaunch._internal.core.protocol.exit_record import crash_stack
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.classification import watchdog_ending
+from raylaunch._internal.failures.endings import Ending
 from raylaunch._internal.failures.signals import SIGABRT
 from raylaunch._internal.own_code import is_own_code
-from raylaunch.errors import Ending
 
 #: The size of the tail of stderr that is searched. It is large because stack dumps follow the reason.
 _SEARCH_BYTES = 200_000

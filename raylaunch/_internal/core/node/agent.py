@@ -124,10 +124,10 @@ from raylaunch._internal.core.system.paths import (
 )
 from raylaunch._internal.core.system.versions import versions
 from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.options.run_options import matching_exclusion
 from raylaunch._internal.options.user_env import OTHER_DEVICE_MASKS
 from raylaunch._internal.text import short_id
-from raylaunch.errors import Ending, EndKind
 
 if TYPE_CHECKING:
     from ray.util.placement_group import PlacementGroup

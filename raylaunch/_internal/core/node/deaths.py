@@ -67,7 +67,7 @@ from raylaunch._internal.core.protocol.exit_record import (
 )
 from raylaunch._internal.core.system.background import Background, restart_after_errors
 from raylaunch._internal.core.system.linux import may_signal
-from raylaunch.errors import Ending, EndKind
+from raylaunch._internal.failures.endings import Ending, EndKind
 
 #: Timeout for reading a dead process's log, in seconds.
 LOG_READ_TIMEOUT = 1.0

@@ -24,9 +24,9 @@ from typing import IO, Any
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.linux import set_title, start_time
+from raylaunch._internal.failures.errors import RaylaunchError
 from raylaunch._internal.failures.signals import signal_name
 from raylaunch._internal.failures.tracebacks import TRACEBACK_LIMIT
-from raylaunch.errors import RaylaunchError
 
 #: The code that a helper executes. raylaunch's parent directory is on sys.path only during the import, so that ranks
 #: forked from the forkserver inherit the sys.path of a fresh interpreter.

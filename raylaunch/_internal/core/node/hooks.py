@@ -19,7 +19,7 @@ from raylaunch._internal.core.plugin_loader import do_nothing
 from raylaunch._internal.core.protocol.commands import Assignment, KillWorkers, Process, StartWorker
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.messages import AgentEvent
-from raylaunch.errors import Ending
+from raylaunch._internal.failures.endings import Ending
 
 
 @dataclass(frozen=True, kw_only=True)

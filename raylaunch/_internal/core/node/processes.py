@@ -44,7 +44,7 @@ from raylaunch._internal.core.system.linux import (
     stat_fields,
     wait_for_pidfd,
 )
-from raylaunch.errors import Ending, EndKind
+from raylaunch._internal.failures.endings import Ending, EndKind
 
 _PF_EXITING = 0x4  # linux/sched.h
 #: The value of `ProcessHandle.fileno` if there is no open pidfd.

@@ -17,7 +17,7 @@ import ray.exceptions
 from raylaunch._internal.core.node.worker import WorkerGoneError
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.classification import ending_of
-from raylaunch.errors import Ending, EndKind
+from raylaunch._internal.failures.endings import Ending, EndKind
 
 #: Only this many characters at the start of an error message are searched for the cause.
 _SEARCH_LENGTH = 2000

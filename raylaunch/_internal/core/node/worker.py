@@ -31,8 +31,8 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.worker_calls import RankSettings
 from raylaunch._internal.core.system.background import restart_after_errors
 from raylaunch._internal.core.system.paths import working_directory
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.failures.signals import SIGTERM
-from raylaunch.errors import Ending, EndKind
 
 if TYPE_CHECKING:
     from ray.util.placement_group import PlacementGroup

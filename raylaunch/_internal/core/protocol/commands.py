@@ -12,9 +12,9 @@ import enum
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
+from raylaunch._internal.failures.endings import Failure
 from raylaunch._internal.failures.signals import SIGTERM
-from raylaunch.errors import Failure
-from raylaunch.result import Costs, Recovery
+from raylaunch._result import Costs, Recovery
 
 
 @dataclass(frozen=True)

@@ -33,7 +33,7 @@ from typing import NoReturn
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.system.linux import open_files, start_time
 from raylaunch._internal.failures.causes import Cause
-from raylaunch.errors import Ending, EndKind
+from raylaunch._internal.failures.endings import Ending, EndKind
 
 #: faulthandler's names for the signals that it handles (Python 3.10 to 3.13).
 _SIGNALS_BY_DESCRIPTION = {

@@ -49,7 +49,7 @@ class RankCommand:
     #: Whether to start a new interpreter for each rank instead of forking one that has imported `preload`.
     fresh_interpreter: bool = False
     #: A function that each rank calls before the script, as "module:name", or an empty string. A library on top of
-    #: `raylaunch.client` can thereby serve a script that doesn't import the library.
+    #: `raylaunch._client` can thereby serve a script that doesn't import the library.
     client_setup: str = ""
     #: The value of ROLE_NAME.
     role: str = "default"

@@ -15,7 +15,7 @@ from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
-from raylaunch.errors import ConfigError
+from raylaunch._internal.failures.errors import ConfigError
 
 logger = logging.getLogger("raylaunch")
 

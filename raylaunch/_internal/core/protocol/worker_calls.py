@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.classification import ending_of
-from raylaunch.errors import Ending, EndKind
+from raylaunch._internal.failures.endings import Ending, EndKind
 
 
 @dataclass(frozen=True)

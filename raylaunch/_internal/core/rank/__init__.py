@@ -15,7 +15,7 @@ Read these modules first:
 
 The other modules can be read in any order:
 
-- `current.py` has what the core shares with `raylaunch.context`.
+- `current.py` has what the core shares with `raylaunch._context`.
 - `cpu_pickler.py` pickles return values, and `log_settings.py` copies the driver's logging configuration.
 - `spawn_settings.py` copies the driver's settings of `multiprocessing`.
 - `torch_settings.py` copies the global settings of torch that the driver has changed.

@@ -1,4 +1,4 @@
-"""The objects that the core and `raylaunch.context` share within a rank's process.
+"""The objects that the core and `raylaunch._context` share within a rank's process.
 
 `import raylaunch` loads this module, so its imports must be cheap.
 """
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 #: The exclusive upper bound for step numbers. `step_loop.py` packs a step and a rank into one 64-bit integer.
 STEPS_LIMIT = 10**14
 
-#: Builds the context of a function's rank from the environment. `raylaunch.context` sets this function during
+#: Builds the context of a function's rank from the environment. `raylaunch._context` sets this function during
 #: `import raylaunch`, because the core lies below that module.
 build_context: Callable[[], None]
 #: The plugin's `DatasetShards`, in an actor whose run has datasets. It holds Ray's references, which must not be

@@ -21,8 +21,8 @@ from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.system import cuda_driver
 from raylaunch._internal.core.system.env import FAKE_GPUS, visible_devices
 from raylaunch._internal.failures.classification import JoinError, is_collateral
+from raylaunch._internal.failures.errors import RaylaunchError
 from raylaunch._internal.private_apis import torch_private
-from raylaunch.errors import RaylaunchError
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup, TCPStore

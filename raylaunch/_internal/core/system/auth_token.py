@@ -18,7 +18,7 @@ import tempfile
 from pathlib import Path
 
 from raylaunch._internal.core.system.paths import wait_for_file
-from raylaunch.errors import ConfigError
+from raylaunch._internal.failures.errors import ConfigError
 
 ADVICE = (
     "All nodes need the same token. Without a shared home directory, copy ~/.ray/auth_token from the head to the other"

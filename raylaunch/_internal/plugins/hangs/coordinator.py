@@ -33,9 +33,9 @@ from raylaunch._internal.core.coordinator.hooks import CoordinatorHooks
 from raylaunch._internal.core.coordinator.root_cause import format_ranks
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Level
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.plugins.hangs.commands import KeepStacks
 from raylaunch._internal.plugins.hangs.events import RankAbsent, RankActive, RankIdle
-from raylaunch.errors import Ending, EndKind
 
 #: The maximum number of places in a message about a hang. The file `stacks.txt` lists all places.
 MAX_PLACES = 6

@@ -30,9 +30,9 @@ from raylaunch._internal.core.protocol.exit_record import worker_token
 from raylaunch._internal.core.protocol.messages import UserMessage
 from raylaunch._internal.core.system.paths import can_enter
 from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.failures.signals import signal_name
 from raylaunch._internal.text import short_id
-from raylaunch.errors import Ending, EndKind
 
 #: How long a health check may take, in seconds.
 CHECK_SECONDS = 60.0

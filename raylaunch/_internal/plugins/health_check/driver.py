@@ -9,9 +9,9 @@ from typing import Any
 import ray.cloudpickle
 
 from raylaunch._internal.core.protocol.config import WorkerConfig
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.plugins.health_check.agent import Check
-from raylaunch.errors import ConfigError
 
 
 def pack_check(check: Any, dumps: Callable[[Any], bytes]) -> Check | None:

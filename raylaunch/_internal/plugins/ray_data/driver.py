@@ -24,10 +24,10 @@ from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.commands import ImportEarly, KillWorkers, StartWorker
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system.background import Background
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import plain
 from raylaunch._internal.options.splits import as_split
 from raylaunch._internal.plugins.ray_data.splitter import Splitter
-from raylaunch.errors import ConfigError
 
 #: How long a splitter stays alive after the command to kill the ranks, in seconds. Without this delay, a rank might
 #: report the splitter's death as its own failure. The value is an estimate, not a measurement.

@@ -7,7 +7,7 @@ import os
 from typing import Any
 
 from raylaunch._internal.core.rank.hooks import RankHooks
-from raylaunch.errors import ConfigError
+from raylaunch._internal.failures.errors import ConfigError
 
 
 def hooks() -> RankHooks:

@@ -85,7 +85,7 @@ class Splitter:
         splits = [*self._shards.values(), *(remainder.shards for remainder in self._remainders.values())]
         ray_private.stop_reading([shards[0] for shards in splits])
 
-    # -- calls from the ranks, which `raylaunch.client.ResumableShard` describes ---------------------------------------
+    # -- calls from the ranks, which `raylaunch._client.ResumableShard` describes --------------------------------------
 
     def claim(self, name: str) -> None:
         self._claimed_names.add(name)

@@ -18,7 +18,7 @@ from dataclasses import astuple, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from raylaunch.result import Report
+from raylaunch._result import Report
 
 #: The limits of a summary. They keep its file below 2 MB.
 MAX_CURVES = 32

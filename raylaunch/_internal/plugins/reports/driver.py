@@ -25,7 +25,7 @@ from raylaunch._internal.plugins.reports.messages import (
     ReportBatch,
     decode_report,
 )
-from raylaunch.result import Report, RunResult
+from raylaunch._result import Report, RunResult
 
 logger = logging.getLogger("raylaunch")
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from raylaunch.result import Report
+from raylaunch._result import Report
 
 #: The maximum number and total size of the reports in a `Backlog`. These limits are not based on measurements.
 MAX_WAITING = 10_000

@@ -12,7 +12,7 @@ writes checkpoints, for which it uses its own gloo process groups.
 
 The ranks send the requests `KEEP_SNAPSHOT` and `DROP_SNAPSHOTS` over the agent's Unix socket. For each memfd that it
 keeps, the agent creates a symbolic link in its directory `snapshots/`, through which later ranks open the memfd. These
-names are defined in `core/protocol/agent_socket.py`, because `raylaunch.client` imports no plugin.
+names are defined in `core/protocol/agent_socket.py`, because `raylaunch._client` imports no plugin.
 
     agent.py   keeps and releases memfds at the ranks' request, and samples the ranks' memory
 """

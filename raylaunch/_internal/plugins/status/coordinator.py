@@ -18,7 +18,7 @@ from raylaunch._internal.core.coordinator.hooks import CoordinatorHooks
 from raylaunch._internal.core.coordinator.run import Saved
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.plugins.hangs.coordinator import Idleness
-from raylaunch.result import Costs
+from raylaunch._result import Costs
 
 #: The published JSON uses these values for a missing step and a missing rank.
 NO_STEP = -1

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from raylaunch._internal.core.node.processes import find_marked, kill_tree, signal_all
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.waiting import POLL_INTERVAL
 from raylaunch._internal.torchrun.cluster_command import check_program_exists
 from raylaunch._internal.torchrun.entry import refuse_deepspeed
@@ -27,7 +28,6 @@ from raylaunch._internal.torchrun.wrap.environment import (
     run_records,
 )
 from raylaunch._internal.torchrun.wrap.replacement import wait_for_exit_code
-from raylaunch.errors import ConfigError
 
 #: The user is warned if the command hasn't called torchrun after this many seconds.
 WARNING_SECONDS = 30.0

@@ -29,9 +29,9 @@ from raylaunch._internal.core.protocol.inline import to_pieces
 from raylaunch._internal.core.protocol.worker_calls import unsendable_result_ending
 from raylaunch._internal.core.system.background import mark_exception_retrieved
 from raylaunch._internal.core.system.env import startup_env
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.options.run_options import RunSpec
 from raylaunch._internal.workers.actors.rank_function import WorkerActor
-from raylaunch.errors import Ending, EndKind
 
 #: Ray counts resources in steps of 1/10,000.
 _RESOURCE_PRECISION = 1e4

@@ -27,6 +27,7 @@ from raylaunch._internal.core.system.import_hooks import when_imported
 from raylaunch._internal.core.system.linux import open_memory_file
 from raylaunch._internal.core.system.temporary_env import set_environment
 from raylaunch._internal.failures.classification import ending_of
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.workers.early_imports import rank_effects as effects
 from raylaunch._internal.workers.early_imports.rank_effects import EnvChanges
 from raylaunch._internal.workers.early_imports.rank_record import (
@@ -36,7 +37,6 @@ from raylaunch._internal.workers.early_imports.rank_record import (
     read_record,
 )
 from raylaunch._internal.workers.early_imports.rank_recorder import ImportRecorder
-from raylaunch.errors import Ending, EndKind
 
 
 class _Markers:

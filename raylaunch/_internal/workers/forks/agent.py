@@ -15,13 +15,13 @@ from raylaunch._internal.core.protocol.commands import FindLatest, Process, Star
 from raylaunch._internal.core.protocol.events import LatestFound, WorkerFailed
 from raylaunch._internal.core.protocol.messages import UserMessage
 from raylaunch._internal.core.system.background import Background
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.workers.forks.agent_command_worker import CommandWorker
 from raylaunch._internal.workers.forks.agent_forkserver import start_forkservers
 from raylaunch._internal.workers.forks.agent_function_worker import FunctionFile, FunctionWorker
 from raylaunch._internal.workers.forks.agent_sessions import RankSessions
 from raylaunch._internal.workers.forks.terminals.agent import NodeTerminals
 from raylaunch._internal.workers.forks.terminals.messages import Keys, Resize
-from raylaunch.errors import Ending, EndKind
 
 if TYPE_CHECKING:
     from ray.util.placement_group import PlacementGroup

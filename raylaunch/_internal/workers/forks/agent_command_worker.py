@@ -31,6 +31,7 @@ from raylaunch._internal.core.protocol.exit_record import crash_dump_path, worke
 from raylaunch._internal.core.protocol.rank_command import Entry
 from raylaunch._internal.core.system.background import Background
 from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.workers.forks.agent_forkserver import (
     SCRIPT_FORKSERVER,
     WORKER_FORKSERVER,
@@ -44,7 +45,6 @@ from raylaunch._internal.workers.forks.latest_placeholder import fill_in
 from raylaunch._internal.workers.forks.messages import ForkRequest, ImportRequest
 from raylaunch._internal.workers.forks.terminals.agent import NodeTerminals
 from raylaunch._internal.workers.forks.terminals.agent_pseudo_terminal import RankTerminal
-from raylaunch.errors import Ending, EndKind
 
 #: Stands in for the rank process until that process has been forked.
 _NOT_FORKED = Process(pid=0, started=0)

@@ -31,9 +31,9 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system.background import restart_thread_after_errors
 from raylaunch._internal.core.system.env import import_env
 from raylaunch._internal.core.system.temporary_env import environment
+from raylaunch._internal.failures.errors import RaylaunchError
 from raylaunch._internal.workers.early_imports.forkserver import preamble_imports_torch
 from raylaunch._internal.workers.forks.early_forkserver import DIRECTORY_VARIABLE, ForkserverOffer, adopt
-from raylaunch.errors import RaylaunchError
 
 logger = logging.getLogger("raylaunch")
 

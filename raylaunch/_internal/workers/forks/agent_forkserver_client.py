@@ -23,6 +23,7 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.rank_command import Entry
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.background import mark_exception_retrieved
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.workers.forks.agent_forkserver import (
     WORKER_FORKSERVER,
     ExitStatus,
@@ -30,7 +31,6 @@ from raylaunch._internal.workers.forks.agent_forkserver import (
     PreloadMode,
 )
 from raylaunch._internal.workers.forks.messages import SIZE_BYTES, ForkRequest, encode_message
-from raylaunch.errors import Ending, EndKind
 
 #: Timeout and poll interval for connecting to a forkserver that is restarting, in seconds.
 CONNECT_SECONDS = 60.0

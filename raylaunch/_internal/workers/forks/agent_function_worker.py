@@ -21,9 +21,9 @@ from raylaunch._internal.core.pickling.pickled_call import PickledValue
 from raylaunch._internal.core.protocol.commands import Assignment, Process
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.worker_calls import unhealthy_node_ending, unsendable_result_ending
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.workers.forks.agent_forkserver import ForkserverError, ForkserverSupervisor, PreloadMode
 from raylaunch._internal.workers.forks.agent_forkserver_client import ForkWorker
-from raylaunch.errors import Ending, EndKind
 
 
 class _StartAttempt(NamedTuple):

@@ -28,8 +28,8 @@ from raylaunch._internal.failures.classification import (
     cause_of_text,
     ending_of,
 )
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.failures.tracebacks import TRACEBACK_LIMIT
-from raylaunch.errors import Ending, EndKind
 
 #: The suffix of the error file for the exception that a script was handling when it called `sys.exit`.
 HANDLED_SUFFIX = ".handled"

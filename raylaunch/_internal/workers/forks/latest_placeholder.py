@@ -13,7 +13,7 @@ import re
 from collections.abc import Sequence
 
 from raylaunch._internal.core.protocol.events import Match
-from raylaunch.errors import ConfigError
+from raylaunch._internal.failures.errors import ConfigError
 
 #: Matches the start of a placeholder, but not `${latest:`, which is the syntax of OmegaConf and of shells.
 _PLACEHOLDER_START = re.compile(r"(?<!\$)\{latest:")

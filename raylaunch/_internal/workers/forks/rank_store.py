@@ -20,9 +20,9 @@ from raylaunch._internal.core.rank.worker_process import WorkerProcess
 from raylaunch._internal.core.system.env import rank_title
 from raylaunch._internal.core.system.linux import set_title
 from raylaunch._internal.core.system.paths import describe_log_error
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.workers.forks.latest_placeholder import find_matches
 from raylaunch._internal.workers.forks.messages import ForkRequest
-from raylaunch.errors import Ending, EndKind
 
 #: How long to retry binding --master-port, in seconds. The previous generation's store may still be using the port.
 BIND_TIMEOUT = 3.0

@@ -24,7 +24,7 @@ from raylaunch._internal.options.run_options import Timeouts
 from raylaunch._internal.plugins.reports.curves import MAX_CURVES, Summary, encode_summary, summary_path
 from raylaunch._internal.plugins.reports.driver_curves import CurveRecorder
 from raylaunch._internal.plugins.reports.messages import ReportBatch
-from raylaunch.result import Report
+from raylaunch._result import Report
 from tests.helpers.specs import make_spec
 from tests.simulator.long_run import write_long_run
 from tests.simulator.schedules import Fault

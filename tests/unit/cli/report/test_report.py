@@ -165,7 +165,9 @@ def test_the_page_contains_plotly_and_loads_nothing(path: str):
 
 
 def test_plotly_is_not_imported_before_a_page_is_written():
-    program = "import sys, raylaunch.cli, raylaunch._internal.cli.report.page; assert 'plotly' not in sys.modules"
+    program = (
+        "import sys, raylaunch._internal.cli, raylaunch._internal.cli.report.page; assert 'plotly' not in sys.modules"
+    )
     subprocess.run([sys.executable, "-c", program], check=True)
 
 

@@ -12,10 +12,10 @@ from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.plugins.status.coordinator import status_of
 from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import plan
-from raylaunch.errors import Ending, EndKind
 from tests.helpers.advice import keyword_in
 from tests.helpers.scenario import Scenario
 

@@ -11,8 +11,8 @@ from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import ImportEarly
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.classification import ending_of, watchdog_ending
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.workers.forks.failure_details import explain_ending, write_error_file
-from raylaunch.errors import Ending, EndKind
 from tests.helpers.documentation import ROOT
 from tests.helpers.scenario import CLOSED, SIGABRT, SIGKILL, Scenario
 

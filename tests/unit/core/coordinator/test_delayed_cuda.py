@@ -7,7 +7,7 @@ from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.failures.causes import Cause
-from raylaunch.errors import Ending, EndKind
+from raylaunch._internal.failures.endings import Ending, EndKind
 from tests.helpers.scenario import Scenario
 
 PROBLEM = "cuInit returns 802"

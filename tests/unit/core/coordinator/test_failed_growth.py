@@ -10,7 +10,7 @@ from raylaunch._internal.core.coordinator.decisions.scaling import COLLECTION_PE
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
-from raylaunch.errors import Ending
+from raylaunch._internal.failures.endings import Ending
 from tests.helpers.scenario import CLOSED, FATAL, NODE_LOST, RAISED, SIGABRT, SIGKILL, Scenario, nan
 from tests.unit.core.coordinator.growth import add_bundles, form, grown, nodes_of_ranks, pending_groups, returned, step
 

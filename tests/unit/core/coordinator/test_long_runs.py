@@ -7,7 +7,7 @@ import pickle
 from raylaunch._internal.core.coordinator.machine import Coordinator
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
-from raylaunch.errors import Ending, EndKind
+from raylaunch._internal.failures.endings import Ending, EndKind
 from tests.helpers.specs import make_spec
 
 SIGKILL = Ending(EndKind.SIGNALED, signal=9)

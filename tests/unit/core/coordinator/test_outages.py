@@ -10,9 +10,9 @@ import pytest
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.options.run_options import Timeouts
 from raylaunch._internal.plugins.hangs.events import RankIdle
-from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import CLOSED, NODE_LOST, Scenario
 from tests.helpers.specs import make_spec
 

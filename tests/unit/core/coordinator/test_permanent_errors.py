@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from raylaunch import errors
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
+from raylaunch._internal.failures import errors
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.classification import ending_of
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.workers.forks.failure_details import explain_ending, write_error_file
-from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import CLOSED, Scenario, is_fatal
 
 EXITED = Ending(EndKind.EXITED, exit_code=1)
@@ -71,7 +71,7 @@ def test_only_errors_that_would_recur_are_fatal(report, tmp_path):
         "storage": raised(errors.CheckpointError("the disk is full")),
         "the user's class": raised(StateError("an entry is refused")),
         "handled": raised(OSError("the disk is full"), cause=errors.StateError("an entry is refused")),
-        "mentioned": raised(ValueError("seen before:\n  twice\nraylaunch.errors.StateError: an entry is refused")),
+        "mentioned": raised(ValueError("seen before:\n  twice\nraylaunch.StateError: an entry is refused")),
         "lost peer": raised(errors.StateError(f"model doesn't accept its saved state: {LOST_PEER!r}"), cause=LOST_PEER),
     }
     fatal = set()

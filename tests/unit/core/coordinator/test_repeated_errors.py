@@ -8,7 +8,7 @@ from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.failures.causes import Cause
-from raylaunch.errors import Ending, EndKind
+from raylaunch._internal.failures.endings import Ending, EndKind
 from tests.helpers.scenario import CLOSED, SIGKILL, Scenario, nan
 
 BUG = Ending(EndKind.RAISED, error_type="ValueError", message="no such column")

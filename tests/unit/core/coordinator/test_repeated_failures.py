@@ -12,7 +12,7 @@ from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.classification import collateral_cause
-from raylaunch.errors import Ending, EndKind
+from raylaunch._internal.failures.endings import Ending, EndKind
 from tests.helpers.scenario import CLOSED, KILLED, RAISED, SIGABRT, SIGKILL, Scenario
 
 HALF_AN_HOUR = 1800

@@ -11,7 +11,7 @@ from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
-from raylaunch.errors import Ending, EndKind
+from raylaunch._internal.failures.endings import Ending, EndKind
 from tests.helpers.messages import message_pattern
 from tests.helpers.scenario import (
     CLOSED,

@@ -12,7 +12,7 @@ from raylaunch._internal.core.coordinator.decisions.spares import (
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
-from raylaunch.errors import Ending, EndKind
+from raylaunch._internal.failures.endings import Ending, EndKind
 from tests.helpers.scenario import CLOSED, OUT_OF_MEMORY, SIGKILL, Scenario
 
 

@@ -9,7 +9,7 @@ from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.failures.causes import Cause
-from raylaunch.errors import Ending, EndKind
+from raylaunch._internal.failures.endings import Ending, EndKind
 from tests.helpers.scenario import KILLED, Scenario
 
 FULL = Ending(EndKind.CANNOT_WORK, message="OSError: No space left on device", traceback="in register_process")

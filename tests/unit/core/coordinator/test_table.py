@@ -12,8 +12,8 @@ from raylaunch._internal.core.coordinator.hooks import load_hooks
 from raylaunch._internal.core.coordinator.machine import HANDLERS, TABLE, Coordinator
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
+from raylaunch._internal.failures.errors import InternalError
 from raylaunch._internal.plugins.hangs.events import RankAbsent, RankActive, RankIdle
-from raylaunch.errors import InternalError
 from tests.helpers.scenario import KILLED, RAISED, Scenario, in_phase
 from tests.helpers.specs import make_event, make_spec
 

@@ -20,7 +20,7 @@ from raylaunch._internal.core.node.rank_output import Source
 from raylaunch._internal.core.protocol.rank_command import Logs, Streams
 from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus, StatusMessage
 from raylaunch._internal.plugins.status.driver import ActivityLine
-from raylaunch.result import Costs
+from raylaunch._result import Costs
 
 OUT = Source(1, 0, "stderr")
 GLOO = "RuntimeError: [/gloo/transport/tcp/pair.cc:553] Connection closed by peer [10.0.0.1]:1. This is typical."

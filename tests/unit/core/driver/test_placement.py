@@ -16,9 +16,9 @@ from raylaunch._internal.core.driver.placement import _cluster_growth, node_cond
 from raylaunch._internal.core.protocol.commands import RequestBundles, StartWorker
 from raylaunch._internal.core.protocol.events import Growth
 from raylaunch._internal.core.system.background import Background
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import count_fitting, matching_exclusion
 from raylaunch._internal.private_apis import ray_private
-from raylaunch.errors import ConfigError
 from tests.helpers.specs import make_spec
 
 

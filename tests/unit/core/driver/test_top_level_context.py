@@ -32,7 +32,7 @@ def train():
     ],
 )
 def test_the_warning_names_the_line(line, is_warned, caplog, monkeypatch):
-    monkeypatch.setattr(raylaunch.context, "_context", None)
+    monkeypatch.setattr(raylaunch._context, "_context", None)
     raylaunch.ElasticLauncher("cpu", eager_mode=True)(lambda: None)  # An eager call doesn't make the process a rank.
     monkeypatch.setattr(current, "driver_calls", {})
     script = {"__name__": "__main__"}

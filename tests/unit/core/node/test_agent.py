@@ -21,8 +21,8 @@ from raylaunch._internal.core.protocol.events import WorkerReturned
 from raylaunch._internal.core.protocol.messages import CommandBatch
 from raylaunch._internal.core.system.background import Background
 from raylaunch._internal.core.system.linux import start_time
+from raylaunch._internal.failures.endings import EndKind
 from raylaunch._internal.workers.actors.agent import Actors
-from raylaunch.errors import EndKind
 
 
 class NoDeaths(dict):

@@ -32,8 +32,8 @@ from raylaunch._internal.core.node.reaper import claim_directory, kill_earlier_a
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.exit_record import REPLACED, read_exit_record, remove_exit_record, request_exit
 from raylaunch._internal.core.system.linux import is_own_user, start_time
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.workers.forks.agent_sessions import RankSessions
-from raylaunch.errors import Ending, EndKind
 from tests.helpers import old_kernel
 from tests.helpers.harness import eventually, runs
 

@@ -21,8 +21,8 @@ import cloudpickle
 
 from raylaunch._internal.core.pickling import serialization
 from raylaunch._internal.core.pickling.fingerprints import fingerprint
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import Options
-from raylaunch.errors import ConfigError
 
 FILES = {
     "config.py": """

@@ -21,12 +21,12 @@ import pytest
 import torch
 
 import raylaunch
+from raylaunch._client import Client, CostMeter
 from raylaunch._internal.core.pickling.pickled_call import load
 from raylaunch._internal.core.pickling.serialization import pack
 from raylaunch._internal.core.rank import cpu_pickler
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import Options
-from raylaunch.client import Client, CostMeter
-from raylaunch.errors import ConfigError
 
 pytestmark = pytest.mark.matrix
 

@@ -25,6 +25,7 @@ import cloudpickle
 import torch
 import torch.distributed as dist
 
+from raylaunch._context import Context
 from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.rank import cpu_pickler
 from raylaunch._internal.core.rank.process_group import join, leave, open_store
@@ -32,7 +33,6 @@ from raylaunch._internal.core.system import cuda_driver
 from raylaunch._internal.core.system.env import rank_env
 from raylaunch._internal.failures.classification import JoinError, is_collateral
 from raylaunch._internal.workers.function_rank import run_function
-from raylaunch.context import Context
 
 HOST = "127.0.0.1"
 

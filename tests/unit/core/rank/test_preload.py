@@ -32,7 +32,7 @@ def test_a_read_of_the_rank_is_noticed(tmp_path, monkeypatch, expression, depend
 @pytest.mark.parametrize("function", [raylaunch.get_context, raylaunch.get_current_launcher])
 def test_the_use_of_an_existing_context_is_noticed(monkeypatch, function):
     """A spare that repeated such an import would give the module the context of the previous generation."""
-    monkeypatch.setattr("raylaunch.context._context", raylaunch.Context(generation=1))
+    monkeypatch.setattr("raylaunch._context._context", raylaunch.Context(generation=1))
     with preload.watch_environ() as reads:
         function()
     assert reads.names() & GENERATION_VARIABLES

@@ -15,11 +15,11 @@ import numpy as np
 import pytest
 import torch
 
+from raylaunch._context import Context, Notice, get_context
 from raylaunch._internal.core.protocol.commands import Notify
 from raylaunch._internal.core.protocol.control_page import read_steps, write_notice
 from raylaunch._internal.core.rank.progress import count_steps
-from raylaunch.context import Context, Notice, get_context
-from raylaunch.errors import ConfigError
+from raylaunch._internal.failures.errors import ConfigError
 
 
 @pytest.fixture
@@ -80,7 +80,7 @@ def test_a_notice_says_why_and_until_when(rank: Context):
 
 
 def start_under_torchrun(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raylaunch.context._context", None)
+    monkeypatch.setattr("raylaunch._context._context", None)
     places = {"RANK": 5, "LOCAL_RANK": 1, "WORLD_SIZE": 8, "LOCAL_WORLD_SIZE": 2, "GROUP_RANK": 2, "MASTER_PORT": 29400}
     elastic = {"TORCHELASTIC_RUN_ID": "job", "TORCHELASTIC_RESTART_COUNT": 1, "TORCHELASTIC_MAX_RESTARTS": 3}
     for name, value in {**places, **elastic, "MASTER_ADDR": "10.0.0.7"}.items():

@@ -16,10 +16,11 @@ import ray.cloudpickle
 from raylaunch._internal.core.pickling import serialization
 from raylaunch._internal.core.pickling.pickled_call import PayloadError, dump, load
 from raylaunch._internal.failures.causes import Cause, Remedy
+from raylaunch._internal.failures.endings import EndKind
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.failures.exception_pickling import EXCEPTION_LIMIT
 from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.workers.function_rank import run_function
-from raylaunch.errors import ConfigError, EndKind
 from tests.helpers.messages import message_pattern
 
 dumps = ray.cloudpickle.dumps

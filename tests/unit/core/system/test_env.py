@@ -19,9 +19,9 @@ from raylaunch._internal.core.system.env import (
     tracker_env,
 )
 from raylaunch._internal.core.system.inheritance import DriverEnvironment, DriverVariables, Inheritance
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.options.user_env import check_env
-from raylaunch.errors import ConfigError
 from tests.helpers.forkservers import config_for
 
 ASSIGNMENT = Assignment(

@@ -26,9 +26,9 @@ from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.linux import start_time
 from raylaunch._internal.core.system.paths import make_rank_directory, remove_old_logs
 from raylaunch._internal.core.system.shared_folders import UntrustedPathError
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.coordinator import Activity
-from raylaunch.errors import ConfigError
 from tests.helpers.specs import make_status
 
 OTHER = 65534

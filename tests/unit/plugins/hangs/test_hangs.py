@@ -9,10 +9,10 @@ import pytest
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.plugins.hangs.commands import KeepStacks
 from raylaunch._internal.plugins.hangs.events import Collective, RankAbsent, RankActive, RankIdle
 from raylaunch._internal.plugins.status.coordinator import status_of
-from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import CLOSED, SIGKILL, Scenario
 
 LOAD = "load (data.py:12)"

@@ -15,9 +15,9 @@ import pytest
 import ray.cloudpickle
 
 from raylaunch._internal.core.protocol.commands import Process
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.health_check.agent import HealthCheckFailedError, check_node, run_check
 from raylaunch._internal.plugins.health_check.driver import pack_check
-from raylaunch.errors import ConfigError
 from tests.helpers.specs import make_spec
 
 

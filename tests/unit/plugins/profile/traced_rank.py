@@ -24,6 +24,7 @@ from torch._dynamo.utils import counters
 from torch.profiler import profile, record_function, schedule
 
 import raylaunch
+from raylaunch._context import Context, _enter_context
 from raylaunch._internal.core.node.processes import find_descendants
 from raylaunch._internal.core.protocol.control_page import control_page_path
 from raylaunch._internal.core.protocol.exit_record import ExitRecord
@@ -31,7 +32,6 @@ from raylaunch._internal.core.rank.rank_setup import publish_progress
 from raylaunch._internal.core.system.linux import own_process
 from raylaunch._internal.plugins.profile import rank
 from raylaunch._internal.plugins.profile.node import NodeProfiler
-from raylaunch.context import Context, _enter_context
 
 STEPS = 4
 record = ExitRecord(sys.argv[1])

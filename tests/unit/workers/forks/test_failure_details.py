@@ -10,9 +10,9 @@ import pytest
 
 from raylaunch._internal.failures.causes import Cause, Origin
 from raylaunch._internal.failures.classification import is_collateral
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.workers.forks import failure_details
 from raylaunch._internal.workers.forks.failure_details import explain_ending
-from raylaunch.errors import Ending, EndKind
 from tests.helpers.scenario import is_fatal
 
 EXITED = Ending(EndKind.EXITED, exit_code=1)
@@ -66,7 +66,7 @@ def test_a_fork_records_its_exception(told, tmp_path):
 
 
 @pytest.mark.parametrize("ending", [EXITED, Ending(EndKind.SIGNALED, signal=11)])
-@pytest.mark.parametrize("error", ["raylaunch.errors.StateError: no state", GLOO])
+@pytest.mark.parametrize("error", ["raylaunch.StateError: no state", GLOO])
 def test_a_traceback_in_stderr_is_shown_and_decides_nothing(told, ending, error):
     trace = f'Traceback (most recent call last):\n  File "a.py", line 1, in <module>\n{error}'
     explained = told(ending, printed=trace)

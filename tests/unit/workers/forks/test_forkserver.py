@@ -31,6 +31,7 @@ from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.exit_record import exit_record_path
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.core.system.linux import start_time
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.options.run_options import RunSpec
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.workers.forks.agent_command_worker import CommandWorker
@@ -44,7 +45,6 @@ from raylaunch._internal.workers.forks.agent_forkserver_client import Forkserver
 from raylaunch._internal.workers.forks.agent_sessions import RankSessions
 from raylaunch._internal.workers.forks.forkserver import DDP_MODULE
 from raylaunch._internal.workers.forks.messages import ForkRequest
-from raylaunch.errors import Ending, EndKind
 from tests.helpers.forkservers import SECONDS, config_for
 from tests.helpers.harness import eventually, runs
 

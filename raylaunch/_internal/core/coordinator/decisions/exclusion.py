@@ -26,8 +26,8 @@ from raylaunch._internal.core.coordinator.root_cause import LONGEST_WINDOW, Inci
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Level
 from raylaunch._internal.core.protocol.events import CudaDelayed
+from raylaunch._internal.failures.endings import EndKind, Failure
 from raylaunch._internal.text import duration
-from raylaunch.errors import EndKind, Failure
 
 #: An incident counts against its node for this many seconds. The value is chosen. Meta reports one failure in about 150
 #: days for an average node (arXiv:2410.21680), so several failures within this time are no coincidence.

@@ -32,8 +32,8 @@ from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import CollectResult, Finish, Level, Log, Outcome
 from raylaunch._internal.core.protocol.events import StopSource
 from raylaunch._internal.failures.causes import Origin
+from raylaunch._internal.failures.endings import Ending, EndKind, Failure
 from raylaunch._internal.failures.signals import SIGTERM
-from raylaunch.errors import Ending, EndKind, Failure
 
 
 def end_generation(state: CoordinatorState, *, ending: Ending | None = None, kill_delay: float = 0.0) -> None:

@@ -34,9 +34,9 @@ from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol import events
 from raylaunch._internal.core.protocol.commands import CollectResult, Level, Process
 from raylaunch._internal.failures.causes import Cause
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.options.run_options import RunSpec, silent_worker_seconds
 from raylaunch._internal.text import plural
-from raylaunch.errors import Ending, EndKind
 
 #: The delay before the minimum group is requested again, after Ray has rejected or removed it.
 PLACEMENT_RETRY_SECONDS = 1.0

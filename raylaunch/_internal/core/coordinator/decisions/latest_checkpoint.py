@@ -22,7 +22,7 @@ from __future__ import annotations
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import FindLatest, Level, UseLatest
 from raylaunch._internal.core.protocol.events import LatestFound, Match
-from raylaunch.errors import EndKind
+from raylaunch._internal.failures.endings import EndKind
 
 #: Fall back to the previous match after this many generations have failed before their first step.
 MAX_FAILURES = 2

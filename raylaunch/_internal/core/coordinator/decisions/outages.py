@@ -26,13 +26,13 @@ from raylaunch._internal.core.coordinator.decisions import failures, formation, 
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol import events
 from raylaunch._internal.core.protocol.commands import Level
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.options.run_options import (
     DEFAULT_OUTAGE_SECONDS,
     LEASE_RETRY_SECONDS,
     MAX_RETRANSMISSION_SECONDS,
     OUTAGE_ADVICE,
 )
-from raylaunch.errors import Ending, EndKind
 
 #: The coordinator waits this much longer than a node that is cut off, because the two sides may notice the outage up
 #: to a second apart.

@@ -65,7 +65,7 @@ from raylaunch._internal.core.coordinator.generation import PlannedChange
 from raylaunch._internal.core.coordinator.state import CoordinatorState, NodeConstraints, Phase
 from raylaunch._internal.core.protocol.commands import Level
 from raylaunch._internal.core.protocol.events import Growth
-from raylaunch.errors import EndKind
+from raylaunch._internal.failures.endings import EndKind
 
 #: How long a planned change waits for further new bundles that are starting, so that one restart can add them all.
 BATCH_SECONDS = 2.0

@@ -20,8 +20,8 @@ from raylaunch._internal.core.coordinator.cluster_state import MAX_FAILED_STARTS
 from raylaunch._internal.core.coordinator.decisions import exclusion, failures, spares
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Level
+from raylaunch._internal.failures.endings import Ending, EndKind, Failure
 from raylaunch._internal.text import short_id
-from raylaunch.errors import Ending, EndKind, Failure
 
 #: The backoff in seconds after 1, 2, 3, ... consecutive failed starts.
 RETRY_SECONDS = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0)

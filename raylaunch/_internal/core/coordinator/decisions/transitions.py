@@ -23,8 +23,8 @@ from raylaunch._internal.core.coordinator.decisions import (
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.coordinator.state_history import describe_dropped_trainings
 from raylaunch._internal.core.protocol.commands import Level, Outcome
+from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.text import plural
-from raylaunch.errors import Ending, EndKind
 
 #: The maximum number of ranks that a message lists.
 MAX_LISTED_RANKS = 10

@@ -23,8 +23,8 @@ from raylaunch._internal.core.protocol.agent_socket import IS_CURRENT, ask_agent
 from raylaunch._internal.core.rank import current
 from raylaunch._internal.core.rank.current import STEPS_LIMIT
 from raylaunch._internal.core.system.env import CUDA, NO_GPU_MASKS, USES_GPU, decode_world_sizes
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import check_integer
-from raylaunch.errors import ConfigError
 
 if TYPE_CHECKING:
     from pathlib import Path

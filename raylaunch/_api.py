@@ -17,6 +17,7 @@ from typing import Any
 
 from raylaunch._internal.core.system.inheritance import DriverEnvironment
 from raylaunch._internal.core.system.own_ray import import_ray
+from raylaunch._internal.failures.errors import RunStoppedError
 from raylaunch._internal.options.checks import refuse_other_accelerators, require_linux
 from raylaunch._internal.options.run_options import (
     DEFAULT_NUM_WORKERS,
@@ -32,8 +33,7 @@ from raylaunch._internal.options.run_options import (
 )
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.workers import WORKERS_BY_ISOLATION
-from raylaunch.errors import RunStoppedError
-from raylaunch.result import Report, RunResult
+from raylaunch._result import Report, RunResult
 
 #: The replacements for the arguments of Ray Train's `TorchTrainer` and of `torch.multiprocessing.spawn`.
 _FOREIGN_ARGUMENTS = {

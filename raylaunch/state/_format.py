@@ -15,7 +15,7 @@ from typing import Any, ClassVar, NamedTuple
 
 import torch
 
-from raylaunch.errors import StateError
+from raylaunch._internal.failures.errors import StateError
 
 #: The format that this release writes. It reads no other format.
 FORMAT_VERSION = 1

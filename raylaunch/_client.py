@@ -45,6 +45,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
+from raylaunch._context import Notice, get_context
 from raylaunch._internal.core.protocol import agent_socket
 from raylaunch._internal.core.protocol.control_page import ControlPage
 from raylaunch._internal.core.protocol.events import StateAction
@@ -56,11 +57,10 @@ from raylaunch._internal.core.system import env
 from raylaunch._internal.core.system.import_hooks import when_imported
 from raylaunch._internal.core.system.linux import free_memory, open_memory_file
 from raylaunch._internal.core.system.own_ray import import_ray
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import check_integer, refuse_other_accelerators, require_linux
 from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.options.splits import CustomSplit
-from raylaunch.context import Notice, get_context
-from raylaunch.errors import ConfigError
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup

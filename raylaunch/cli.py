@@ -1,5 +1,0 @@
-"""The entry point of the command `raylaunch`."""
-
-from raylaunch._internal.cli import main
-
-__all__ = ["main"]
