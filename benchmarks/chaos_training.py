@@ -88,7 +88,9 @@ def train(files: Files, last_step: int | None = None) -> tuple[int, dict[str, to
 
     entries = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
     files.loading_notice.touch()
-    with raylaunch.State(entries, path=files.storage / "checkpoints", save_interval_s=SAVE_INTERVAL_SECONDS) as state:
+    with raylaunch.State(
+        entries, path=files.storage / "checkpoints", save_interval_seconds=SAVE_INTERVAL_SECONDS
+    ) as state:
         first_step = state.step
         # The loader's worker gives each rank a child process, which must not outlive the run either.
         batches = state.loader(load_blocks(), global_batch_size=GLOBAL_BATCH_SIZE, num_workers=1).endless()

@@ -71,7 +71,7 @@ def run(
     world_sizes: Sequence[int] | None = None,
     grow: bool = True,
     spot: str | None = None,
-    no_retry: Sequence[type[BaseException]] = (),
+    no_restart_on: Sequence[type[BaseException]] = (),
     health_check: Callable[[], Any] | Sequence[str] | None = None,
     spares: int | str = "auto",
     timeouts: Timeouts | None = None,
@@ -159,7 +159,7 @@ def run(
             size, the run restarts with fewer ranks, provided that no training steps are lost.
         spot: The cloud whose preemption notices to watch: "aws", "gcp" or "azure". When a node receives a notice,
             raylaunch drains that node, so that the ranks can save and move to other nodes.
-        no_retry: Exception types that fail the run immediately, without a restart.
+        no_restart_on: Exception types that fail the run immediately, without a restart.
         health_check: A function without arguments, or a command line as a list of strings. The check runs before a
             node's first rank, and again after a rank has failed there. The node is excluded if the check returns False,
             raises an exception, exits with a nonzero code, or takes longer than 60 s.
@@ -204,7 +204,7 @@ def run(
             exception's type.
         RunStoppedError: The run was stopped with `raylaunch stop`. This isn't a `RunFailedError`.
         RunPausedError: The function has called `State.pause`. This is a subclass of `RunStoppedError`.
-        PlacementTimeout: The resources for the minimum number of workers didn't become available within
+        PlacementTimeoutError: The resources for the minimum number of workers didn't become available within
             `timeouts.placement`, either at the start or after a failure.
         KeyboardInterrupt: The user pressed Ctrl-C, or the calling Ray task was cancelled. The run is stopped first.
         BaseException: Any exception that `on_report` raises. The run is stopped first.
@@ -231,7 +231,7 @@ def run(
         world_sizes=world_sizes,
         grow=grow,
         spot=spot,
-        no_retry=no_retry,
+        no_restart_on=no_restart_on,
         health_check=health_check,
         spares=spares,
         timeouts=timeouts,

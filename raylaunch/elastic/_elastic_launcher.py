@@ -72,8 +72,8 @@ class ElasticLauncher(RankInfo):
             'stop' allows `Timeouts.stop` seconds, and 'save_then_stop' allows at least `save_timeout` seconds.
         save_timeout: The time that 'save_then_stop' allows for saving, in seconds.
         eager_mode: If True, call the function in this process, as rank 0 of 1, without Ray. This is for debugging.
-        run_options: Further keyword arguments of `raylaunch.run`, such as `timeouts`, `env` or `no_retry`. They can't
-            include `datasets`, `on_report`, or arguments that the launcher sets itself, such as `num_workers`.
+        run_options: Further keyword arguments of `raylaunch.run`, such as `timeouts`, `env` or `no_restart_on`. They
+            can't include `datasets`, `on_report`, or arguments that the launcher sets itself, such as `num_workers`.
 
     Example:
         ::
@@ -211,7 +211,7 @@ class ElasticLauncher(RankInfo):
             RunFailedError: The launch failed. If a rank raised an exception, this error is also an instance of that
                 exception's type. In eager mode, the original exception is raised instead.
             RunStoppedError: The launch was stopped with `raylaunch stop`.
-            PlacementTimeout: The cluster didn't provide enough resources in time.
+            PlacementTimeoutError: The cluster didn't provide enough resources in time.
             KeyboardInterrupt: The user pressed Ctrl-C. The launch has been stopped.
         """
         require_linux()

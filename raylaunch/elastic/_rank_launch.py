@@ -98,7 +98,7 @@ def launch(
         train_fn=RankEntrypoint(launcher, function),
         args=args,
         kwargs=kwargs,
-        no_retry=(*options.no_retry, DevicesTakenError),
+        no_restart_on=(*options.no_restart_on, DevicesTakenError),
     )
     # As with multiprocessing's "spawn", each rank receives its own writable copy of any arrays.
     pickled_call = pack(options, share_arrays=False)

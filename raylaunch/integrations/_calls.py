@@ -74,7 +74,7 @@ def inherit_directories(directories: Iterable[str]) -> None:
 
 
 def begin_fallback(path: str, *, has_resumed: bool) -> None:
-    """Tell the run where a fallback saves. Raise `StateUsageError` if a restart has changed that path."""
+    """Tell the run where a fallback saves. Raise `StateError` if a restart has changed that path."""
     run_link = RunLink(path)
     run_link.open()
     run_link.begin_loop(has_resumed=has_resumed, action=StateAction.FELL_BACK)

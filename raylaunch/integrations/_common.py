@@ -14,7 +14,7 @@ from typing import Any
 
 from raylaunch._client import Client, CostMeter
 from raylaunch._context import get_context
-from raylaunch._internal.failures.errors import CheckpointError, StateUsageError
+from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.integrations._calls import follows_other_call
 from raylaunch.state import SavedState
 from raylaunch.state._checkpoints.room import require_room_for_program
@@ -39,12 +39,12 @@ def accumulation_steps(batches_per_step: int, *, option: str) -> int:
         option: The name of the framework's accumulation setting, such as "accumulate_grad_batches", for the message.
 
     Raises:
-        StateUsageError: The world size doesn't divide `batches_per_step`. This error isn't retried.
+        StateError: The world size doesn't divide `batches_per_step`. This error isn't retried.
     """
     context = get_context()
     steps, remainder = divmod(batches_per_step, context.world_size)
     if remainder:
-        raise StateUsageError(
+        raise StateError(
             f"training can't continue on {context.world_size} ranks: {_describe_step(batches_per_step, option)},"
             f" and another global batch would change the samples and the schedule. Start the run again with"
             f" {_world_sizes_option(_divisors(batches_per_step))}, or with one of these sizes. The new run will load"
@@ -125,7 +125,7 @@ def check_same_data(
     Pass rank 0's digests on all ranks. The ranks may have different data, but must all raise or all continue.
 
     Raises:
-        StateUsageError: The program was restarted, and the saved training run is finished or follows another call. Or
+        StateError: The program was restarted, and the saved training run is finished or follows another call. Or
             the training run is finished and `is_temporary`, which means that `--resume-trainer` has saved it.
     """
     if not isinstance(saved_digest, dict):  # An older checkpoint has only the digest of the split, or None.
@@ -134,7 +134,7 @@ def check_same_data(
     if part is None:
         return
     if is_restart() and (is_finished or follows_other_call(path)):
-        raise StateUsageError(
+        raise StateError(
             f"the training run in {path} was saved with other data than this call has after the restart ({part!r}"
             " differs), so its weights may belong to another training run. Calls that share a path are identified by"
             " their order. If the program skips finished training runs, such as folds, give each training run its own"
@@ -142,7 +142,7 @@ def check_same_data(
             " attribute is a cache, keep it in a types.SimpleNamespace"
         )
     if is_finished and is_temporary:
-        raise StateUsageError(
+        raise StateError(
             f"an earlier run has finished a training run with other data ({part!r} differs), and --resume-trainer has"
             f" kept it in {path}, because that run didn't succeed. To train with the current data, delete that"
             " directory, and the numbered directories beside it that belong to later calls of train. If the program"
@@ -194,7 +194,7 @@ def try_checkpoint(write: Callable[[], None], *, url: str, peers: PeerGroup) -> 
     except TimeoutError:
         raise CheckpointError(
             f"the ranks can't continue, because only some of them have finished writing {without_password(url)}"
-            f" ({problem or 'another rank hangs'}). Check the storage, or pass save_interval_s=math.inf"
+            f" ({problem or 'another rank hangs'}). Check the storage, or pass save_interval_seconds=math.inf"
         ) from None
 
     problems = peers.gather_texts(problem)

@@ -11,7 +11,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from raylaunch._client import check_integer
-from raylaunch._internal.failures.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._messages import MISTAKES
 from raylaunch.state._tree import belongs_to
 
@@ -28,7 +28,7 @@ def check_arguments(
     path: Any,
     per_rank: Any,
     skip_frozen: Any,
-    save_interval_s: Any,
+    save_interval_seconds: Any,
     overhead: Any,
     hyperparameters: Any,
     check_replicas: Any,
@@ -37,37 +37,39 @@ def check_arguments(
     check_entry_names("per_rank", per_rank)
     duplicate_names = entries.keys() & per_rank.keys()
     if duplicate_names:
-        raise StateUsageError(f"{min(duplicate_names)!r} is in both entries and per_rank")
+        raise StateError(f"{min(duplicate_names)!r} is in both entries and per_rank")
 
     is_list = isinstance(skip_frozen, list | tuple | set | frozenset)
     if not is_list or not all(isinstance(name, str) and belongs_to(name, entries) for name in skip_frozen):
-        raise StateUsageError(f"skip_frozen={skip_frozen!r}: must be a list of names of entries, such as ['model']")
+        raise StateError(f"skip_frozen={skip_frozen!r}: must be a list of names of entries, such as ['model']")
 
     check_path(path)
-    if save_interval_s is not None and not (isinstance(save_interval_s, int | float) and save_interval_s >= 0):
-        raise StateUsageError(
-            f"save_interval_s={save_interval_s!r}: must be a number of seconds, or None for the default"
+    if save_interval_seconds is not None and not (
+        isinstance(save_interval_seconds, int | float) and save_interval_seconds >= 0
+    ):
+        raise StateError(
+            f"save_interval_seconds={save_interval_seconds!r}: must be a number of seconds, or None for the default"
         )
     is_fraction = isinstance(overhead, float) and 0 < overhead < 1
     if not is_fraction and overhead not in ("every_step", "no_regular_snapshots"):
-        raise StateUsageError(
+        raise StateError(
             f"overhead={overhead!r}: must be a fraction of the training time above 0 and below 1, such as 0.03 for"
             " 3 %, or one of the modes 'every_step' and 'no_regular_snapshots'"
         )
     if hyperparameters not in (None, "saved", "program"):
-        raise StateUsageError(f"hyperparameters={hyperparameters!r}: must be 'saved', 'program' or None")
+        raise StateError(f"hyperparameters={hyperparameters!r}: must be 'saved', 'program' or None")
     if not isinstance(check_replicas, bool):
-        raise StateUsageError(f"check_replicas={check_replicas!r}: must be True or False")
+        raise StateError(f"check_replicas={check_replicas!r}: must be True or False")
 
 
 def check_ignore_warnings(names: Any) -> None:
     if not isinstance(names, list | tuple | set | frozenset) or not all(name in MISTAKES for name in names):
-        raise StateUsageError(f"ignore_warnings={names!r}: must be a list with some of the names {list(MISTAKES)}")
+        raise StateError(f"ignore_warnings={names!r}: must be a list with some of the names {list(MISTAKES)}")
 
 
 def check_entry_names(argument: str, entries: Any) -> None:
     if not isinstance(entries, Mapping) or not all(map(_is_entry_name, entries)):
-        raise StateUsageError(
+        raise StateError(
             f"{argument}: must be a dict with string keys, such as {{'model': model}}. The key 'raylaunch' is reserved"
         )
 
@@ -78,27 +80,27 @@ def _is_entry_name(name: Any) -> bool:
 
 def check_path(path: Any) -> None:
     if path is not None and not (isinstance(path, str | os.PathLike) and os.fspath(path)):
-        raise StateUsageError(f"path={path!r}: must be a directory, a URL or None")
+        raise StateError(f"path={path!r}: must be a directory, a URL or None")
 
 
 def check_name(name: Any) -> None:
     if not _is_entry_name(name):
-        raise StateUsageError(f"state[{name!r}]: the name of an entry must be a string other than 'raylaunch'")
+        raise StateError(f"state[{name!r}]: the name of an entry must be a string other than 'raylaunch'")
 
 
 def check_loader_arguments(dataset: Any, options: Mapping[str, Any]) -> None:
     if isinstance(dataset, DataLoader):
-        raise StateUsageError("state.loader takes a data set, and creates the DataLoader itself. Pass loader.dataset")
+        raise StateError("state.loader takes a data set, and creates the DataLoader itself. Pass loader.dataset")
 
     if hasattr(dataset, "iter_torch_batches"):
-        raise StateUsageError(
+        raise StateError(
             "state.loader remembers the trained rows of Ray Data by their ids. Pass the result of get_dataset_shard,"
             ' and name a column of unique integers, as in id_column="id"'
         )
 
     has_indices = hasattr(dataset, "__len__") and (hasattr(dataset, "__getitem__") or hasattr(dataset, "__getitems__"))
     if isinstance(dataset, IterableDataset) or not has_indices:
-        raise StateUsageError(
+        raise StateError(
             f"state.loader needs a data set with a length and indices, but received a {type(dataset).__name__}. For"
             " iterable data, put a StatefulDataLoader into per_rank, or the StreamingDataLoader of litdata or Mosaic"
             " into the entries. Then use state.steps, as the guide 'Recipes for State' shows under 'Read a stream'"
@@ -106,48 +108,46 @@ def check_loader_arguments(dataset: Any, options: Mapping[str, Any]) -> None:
 
     for name, advice in _REFUSED_LOADER_OPTIONS.items():
         if name in options:
-            raise StateUsageError(f"state.loader doesn't take {name}: {advice}")
+            raise StateError(f"state.loader doesn't take {name}: {advice}")
     if not options.get("drop_last", True):
-        raise StateUsageError(
-            "drop_last=False: an epoch always drops its incomplete last step. endless() drops nothing"
-        )
+        raise StateError("drop_last=False: an epoch always drops its incomplete last step. endless() drops nothing")
     if not options.get("in_order", True):
-        raise StateUsageError("in_order=False: the position in the data can only be saved if batches arrive in order")
+        raise StateError("in_order=False: the position in the data can only be saved if batches arrive in order")
 
 
 def check_shard_arguments(shard: Any, options: Mapping[str, Any], **arguments_for_indices: Any) -> None:
     for name, value in arguments_for_indices.items():
         is_given = value is not None and value is not False
         if is_given:
-            raise StateUsageError(
+            raise StateError(
                 f"state.loader doesn't take {name} for a shard, because Ray Data orders the rows, and divides them"
                 " among all ranks. To shuffle, pass local_shuffle_buffer_size, or shuffle the dataset"
             )
     if "batch_size" in options:
-        raise StateUsageError(f"state.loader doesn't take batch_size: {_REFUSED_LOADER_OPTIONS['batch_size']}")
+        raise StateError(f"state.loader doesn't take batch_size: {_REFUSED_LOADER_OPTIONS['batch_size']}")
     try:
         inspect.signature(shard.iter_torch_batches).bind(**options)
     except TypeError as error:
-        raise StateUsageError(f"iter_torch_batches refuses the arguments of state.loader: {error}") from None
+        raise StateError(f"iter_torch_batches refuses the arguments of state.loader: {error}") from None
     if importlib.util.find_spec("pyroaring") is None:
-        raise StateUsageError(
+        raise StateError(
             "state.loader needs the package pyroaring for a shard. Install pyroaring or raylaunch's extra `data` on all"
             " nodes"
         )
 
 
 def check_sampler(*, sampler: Any, batch_sampler: Any, global_batch_size: Any, shuffle: Any) -> str | None:
-    """Return the name of the sampler argument that is used, if any. Raise `StateUsageError` for a conflict."""
+    """Return the name of the sampler argument that is used, if any. Raise `StateError` for a conflict."""
     if sampler is None and batch_sampler is None:
         return None
     if batch_sampler is not None and (sampler is not None or global_batch_size is not None):
-        raise StateUsageError("a batch_sampler forms the global batches, so omit global_batch_size and sampler")
+        raise StateError("a batch_sampler forms the global batches, so omit global_batch_size and sampler")
     name = "sampler" if batch_sampler is None else "batch_sampler"
     if shuffle:
-        raise StateUsageError(f"a {name} determines the order, so omit shuffle")
+        raise StateError(f"a {name} determines the order, so omit shuffle")
     return name
 
 
 def integer(name: str, value: Any, minimum: int) -> int:
-    """Return the argument `name` as an int. Raise `StateUsageError` unless it is an integer of at least `minimum`."""
-    return check_integer(name, value, minimum=minimum, error_type=StateUsageError)
+    """Return the argument `name` as an int. Raise `StateError` unless it is an integer of at least `minimum`."""
+    return check_integer(name, value, minimum=minimum, error_type=StateError)

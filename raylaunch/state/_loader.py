@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
 
-from raylaunch._internal.failures.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._loop import TrainingLoop
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ class Loader:
         return self._source.batches_per_step
 
     def __setattr__(self, name: str, value: Any) -> None:
-        """Raise `StateUsageError` for an assignment such as `loader.dataset = other`, which would have no effect."""
+        """Raise `StateError` for an assignment such as `loader.dataset = other`, which would have no effect."""
         is_initialized = "_loop" in vars(self)
         is_argument = name in (
             "global_batch_size",
@@ -73,7 +73,7 @@ class Loader:
             *inspect.signature(DataLoader.__init__).parameters,
         )
         if is_initialized and is_argument:
-            raise StateUsageError(
+            raise StateError(
                 f"loader.{name} can't be assigned. Change the object that you have passed to state.loader, such as the"
                 " indices of a Subset or the batch_size of a BatchSampler"
             )
@@ -95,7 +95,7 @@ class Loader:
 
         Raises:
             PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
-            StateUsageError: The loader is iterated outside a loop over `State.epochs`, or twice in one epoch; the epoch
+            StateError: The loader is iterated outside a loop over `State.epochs`, or twice in one epoch; the epoch
                 is too short for one step; the sampler's order isn't repeatable or differs between the ranks; or
                 another loader begins or ends before the first loader.
             StateError: An entry can't be saved.
@@ -119,7 +119,7 @@ class Loader:
                     train_step(next(batches))
 
         Raises:
-            StateUsageError: Raised by the iterator if a batch is requested outside the loop, if the data set shrinks
+            StateError: Raised by the iterator if a batch is requested outside the loop, if the data set shrinks
                 during an epoch, or if the sampler's order isn't repeatable or differs between the ranks.
         """
         self._loop.reraise_planned_exit()

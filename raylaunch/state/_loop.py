@@ -45,7 +45,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from raylaunch._client import STEPS_LIMIT, Client, CostMeter, StateAction
 from raylaunch._context import Context
-from raylaunch._internal.failures.errors import PlannedExit, StateError, StateUsageError
+from raylaunch._internal.failures.errors import PlannedExit, StateError
 from raylaunch._internal.private_apis import torch_private
 from raylaunch.state._data.batches import BatchSource
 from raylaunch.state._entries.contents import StateContents
@@ -178,7 +178,9 @@ class TrainingLoop:
             messages=messages,
             finds_schedulers=peers.rank == 0 and is_first_generation(),
         )
-        self.unused_check = UnusedStateCheck(contents, messages=messages, save_interval_s=saver.save_interval_s)
+        self.unused_check = UnusedStateCheck(
+            contents, messages=messages, save_interval_seconds=saver.save_interval_seconds
+        )
         #: Whether a call of `save` is deferred to the next boundary.
         self._has_deferred_save = False
         #: Whether the next requested save is that of `pause`.
@@ -205,7 +207,7 @@ class TrainingLoop:
         """Register the source of a loader's batches, and restore its position. All ranks must call this method."""
         self._require_open()
         if self._phase is not LoopPhase.SETTING_UP:
-            raise StateUsageError("state.loader must be called before the loop begins")
+            raise StateError("state.loader must be called before the loop begins")
 
         position = self.position
         saved = dict(enumerate(position.loaders))
@@ -222,19 +224,19 @@ class TrainingLoop:
         with announce_long_wait("call state.loader()", rank=self._peers.rank):
             source.restore(saved_position, is_new_run=is_first_generation())
             if len(set(self._peers.gather(source.batches_per_step))) > 1:
-                raise StateUsageError("the ranks' loaders differ. Pass the same micro_batch_size on all ranks")
+                raise StateError("the ranks' loaders differ. Pass the same micro_batch_size on all ranks")
         self.sources.append(source)
 
     def next_batch(self, source: Source) -> Any:
         """Return the next batch of `Loader.endless`."""
         self._require_open()
         if self._kind == "epochs" and source is self.sources[0]:
-            raise StateUsageError(
+            raise StateError(
                 "the first loader defines the epochs, so its endless() belongs to state.steps. Inside state.epochs,"
                 " iterate the loader itself"
             )
         if self._phase is not LoopPhase.RUNNING:
-            raise StateUsageError(
+            raise StateError(
                 "a batch was taken outside of the loop over state.steps, so a resume couldn't repeat it. Call next() in"
                 " the loop's body, or put state.steps first in zip(). Use a plain DataLoader for other purposes"
             )
@@ -245,14 +247,14 @@ class TrainingLoop:
         """Return a loader's remaining batches of the current epoch, each with its index."""
         self._require_open()
         if self._kind != "epochs" or self._phase is not LoopPhase.RUNNING:
-            raise StateUsageError(
+            raise StateError(
                 "the loader can only be iterated inside of a loop over state.epochs. With state.steps, take the batches"
                 " from loader.endless(). Use a plain DataLoader for other purposes"
             )
         if source is not self.sources[0]:
             return self._further_batches(source)
         if self._epoch_section is not EpochSection.PROLOGUE:
-            raise StateUsageError("the loader can only be iterated once in an epoch. Evaluate with a plain DataLoader")
+            raise StateError("the loader can only be iterated once in an epoch. Evaluate with a plain DataLoader")
         self._epoch_section = EpochSection.BATCHES
         return self._epoch_batches(source)
 
@@ -261,7 +263,7 @@ class TrainingLoop:
         self._reject_batch_in_prologue()
         advice = "Take its batches from endless()"
         if source in self._iterated_sources:
-            raise StateUsageError(f"another loader can only be iterated once in an epoch. {advice}")
+            raise StateError(f"another loader can only be iterated once in an epoch. {advice}")
         self._iterated_sources.add(source)
 
         epoch = self.position.epoch
@@ -271,16 +273,16 @@ class TrainingLoop:
             yield index, source.take_batch()
             self._require_open()
             if self.position.epoch != epoch:
-                raise StateUsageError(f"the iterator of another loader has outlived its epoch. {advice}")
+                raise StateError(f"the iterator of another loader has outlived its epoch. {advice}")
         # `itertools.cycle` would now repeat the batches from its own memory, which a resume loses.
         if is_read_in_steps and self.position.step > first_step:
-            raise StateUsageError(
+            raise StateError(
                 f"another loader has ended before the first loader. {advice}, or create the shorter loader first"
             )
 
     def _reject_batch_in_prologue(self) -> None:
         if self._epoch_section is EpochSection.PROLOGUE:
-            raise StateUsageError(
+            raise StateError(
                 "another loader was read before the first loader, so a resume would skip a batch. Read it inside or"
                 " below the loop over the loader that was created first, or put that loader first in zip()"
             )
@@ -321,7 +323,7 @@ class TrainingLoop:
         """Return the iterator of `State.steps` or `State.epochs`."""
         self._require_open()
         if self._kind != NO_LOOP:
-            raise StateUsageError(
+            raise StateError(
                 f"this State already has a loop over state.{self._kind}, and a resume couldn't tell two loops apart."
                 " Use one loop and choose the phase by its number, or state.epochs with state.loader, or another State"
             )
@@ -331,7 +333,7 @@ class TrainingLoop:
             )
         uses_first_step = self.position.step > 0 and self.position.loop == NO_LOOP
         if kind == "epochs" and uses_first_step:
-            raise StateUsageError("first_step doesn't determine an epoch. Use it with state.steps")
+            raise StateError("first_step doesn't determine an epoch. Use it with state.steps")
 
         cancel_all_checks()
         self._kind = kind
@@ -415,7 +417,7 @@ class TrainingLoop:
 
     def _steps_per_epoch(self) -> int | None:
         if not self.sources:
-            raise StateUsageError(
+            raise StateError(
                 "state.epochs counts the batches of state.loader, so call that before the loop. For other sources of"
                 " data, use state.steps"
             )
@@ -447,7 +449,7 @@ class TrainingLoop:
             yield self.position.epoch
 
             if self._epoch_section is EpochSection.PROLOGUE:
-                raise StateUsageError(
+                raise StateError(
                     f"epoch {self.position.epoch} hasn't iterated the State's loader, so its steps weren't counted."
                     " Write `for index, batch in loader`, or use state.steps with other sources of data"
                 )
@@ -618,15 +620,13 @@ class TrainingLoop:
         self._complete()
 
     def _require_same_step(self, action: str, timeout: float) -> None:
-        """Raise `StateUsageError` unless the other ranks take the same action at this step.
+        """Raise `StateError` unless the other ranks take the same action at this step.
 
         The ranks form a ring, and each rank waits only for its neighbors. Without this check, a rank that saves on its
         own would hang in a collective. `action` is used in the message.
         """
         if not self._peers.is_usable():
-            raise StateUsageError(
-                "the process group was destroyed before the State was saved. Destroy it after close()"
-            )
+            raise StateError("the process group was destroyed before the State was saved. Destroy it after close()")
 
         step = self.position.step
         try:
@@ -649,7 +649,7 @@ class TrainingLoop:
         self._refuse_lone_call(action, problem=problem)
 
     def _refuse_lone_call(self, action: str, *, problem: str) -> NoReturn:
-        raise StateUsageError(
+        raise StateError(
             f"rank {self._peers.rank} wants to {action} at step {self.position.step}, but {problem}. All ranks must do"
             " that together: remove any `if rank == 0`, and base the decision on a value that is all-reduced or"
             " broadcast"
@@ -687,15 +687,15 @@ class TrainingLoop:
         """Implement `State.pause`, which is a `save` that is followed by an exit."""
         self._require_open()
         if not self._saver.has_storage:
-            raise StateUsageError("pause() can't save the training for the next run. Give the State a path")
+            raise StateError("pause() can't save the training for the next run. Give the State a path")
         if self._was_ended_by_exception():
-            raise StateUsageError("pause() can't save after an exception in the loop, because a step may be half done")
+            raise StateError("pause() can't save after an exception in the loop, because a step may be half done")
         self._is_pausing = True
         self.save(timeout)
 
     def _reject_pause_with_skipped_batches(self) -> None:
         if self._is_pausing and self._epoch_section is EpochSection.BATCHES:
-            raise StateUsageError(
+            raise StateError(
                 "pause() has saved nothing, because the program has left the loop over the loader, and the next run"
                 f" would skip the rest of the epoch. {PAUSE_ADVICE}. If your epochs end early on purpose, call pause()"
                 " above the loop over the loader"
@@ -813,7 +813,7 @@ class TrainingLoop:
     def _require_open(self) -> None:
         self.reraise_planned_exit()
         if self._phase is LoopPhase.CLOSED:
-            raise StateUsageError("this State has been closed. Move this call into its `with` block")
+            raise StateError("this State has been closed. Move this call into its `with` block")
 
 
 def _warn_about_unsaved_steps(step: int) -> None:

@@ -59,16 +59,16 @@ def fallback_interval(duration: float | None, *, age: float) -> float:
 
 
 class FallbackTimer:
-    """Tells a fallback when a checkpoint is due on this rank's clock. A given `save_interval_s` overrides the pace."""
+    """Tells a fallback when a checkpoint is due on this rank's clock. `save_interval_seconds` overrides the pace."""
 
-    def __init__(self, save_interval_s: float | None) -> None:
-        self._save_interval_s = save_interval_s
+    def __init__(self, save_interval_seconds: float | None) -> None:
+        self._save_interval_seconds = save_interval_seconds
         self._duration: float | None = None
         self._interval_began_at = generation_age()
 
     def due_at(self) -> float:
         """Return the time of the next checkpoint on the monotonic clock."""
-        interval = self._save_interval_s
+        interval = self._save_interval_seconds
         if interval is None:
             interval = fallback_interval(self._duration, age=self._interval_began_at)
         seconds_left = self._interval_began_at + interval - generation_age()

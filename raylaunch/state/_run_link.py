@@ -15,7 +15,7 @@ from typing import NoReturn
 
 from raylaunch._client import Client, StateAction
 from raylaunch._context import get_context
-from raylaunch._internal.failures.errors import NotFiniteError, StateUsageError
+from raylaunch._internal.failures.errors import NotFiniteError, StateError
 from raylaunch.state._checkpoints.urls import absolute_path, without_password
 
 #: The paths that this process has opened.
@@ -42,11 +42,11 @@ class RunLink:
             _opened_paths.add(self._client.interrupted_path)
 
     def begin_loop(self, *, has_resumed: bool, action: StateAction = StateAction.BEGAN) -> None:
-        """Report the start of the loop. Raise `StateUsageError` if it takes the place of an interrupted loop."""
+        """Report the start of the loop. Raise `StateError` if it takes the place of an interrupted loop."""
         interrupted_path = self._client.interrupted_path
         is_new_training = self._path and not has_resumed and self._path not in self._client.earlier_paths
         if is_new_training and interrupted_path and interrupted_path not in _opened_paths:
-            raise StateUsageError(
+            raise StateError(
                 f"the path has changed from {interrupted_path} before the restart to {self._path}, so the training"
                 " would begin again at step 0. With Transformers' Trainer, the path follows output_dir: pass a fixed"
                 " --output_dir, and turn off any option that adds a number or the time to it (in ms-swift, pass"

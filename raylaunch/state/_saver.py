@@ -113,7 +113,7 @@ class Saver:
         meter: CostMeter,
         messages: Messages,
         local_world_size: int,
-        save_interval_s: float | None,
+        save_interval_seconds: float | None,
         overhead: float | str,
     ) -> None:
         self._contents = contents
@@ -125,7 +125,7 @@ class Saver:
         self._meter = meter
         self._messages = messages
         self._local_world_size = local_world_size
-        self.save_interval_s = SAVE_INTERVAL_SECONDS if save_interval_s is None else save_interval_s
+        self.save_interval_seconds = SAVE_INTERVAL_SECONDS if save_interval_seconds is None else save_interval_seconds
         self._overhead = overhead
         self._copy_durations: deque[float] = deque(maxlen=MEDIAN_WINDOW)
         self._mirror_durations: deque[float] = deque(maxlen=MEDIAN_WINDOW)
@@ -228,7 +228,7 @@ class Saver:
             self._suspect_steps = range(step, last_suspect_step + 1)
         # A snapshot may come from a node whose clock is ahead.
         checkpoint_age = max(0.0, time.time() - self._contents.saved_at)
-        self._schedule.checkpoint_at = time.monotonic() - checkpoint_age + self.save_interval_s
+        self._schedule.checkpoint_at = time.monotonic() - checkpoint_age + self.save_interval_seconds
         self._contents.finish_restoring()
         return structure
 
@@ -304,7 +304,7 @@ class Saver:
         )
         if checkpoint_is_due or not poll.snapshot_is_too_early:
             poll = self._update_mirror_status(step, poll)
-        checkpoint_can_wait = self.save_interval_s > 0 and not poll.checkpoint_is_overdue
+        checkpoint_can_wait = self.save_interval_seconds > 0 and not poll.checkpoint_is_overdue
         if poll.is_mirroring and checkpoint_can_wait:
             checkpoint_is_due = False
         wants_snapshot = checkpoint_is_due or not (poll.snapshot_is_too_early or poll.mirror_is_too_early)
@@ -324,7 +324,9 @@ class Saver:
                     copied = self._begin_regular_snapshot(step, position, with_mirror=not poll.mirror_is_too_early)
                 if checkpoint_is_due:
                     self.needs_checkpoint = False
-                    self._schedule.checkpoint_at = time.monotonic() + self.save_interval_s  # The save may be skipped.
+                    self._schedule.checkpoint_at = (
+                        time.monotonic() + self.save_interval_seconds
+                    )  # The save may be skipped.
                     with self._skipping_if_driven():
                         self._begin_checkpoint(step, position, copy_tensors=True, copied=copied)
 
@@ -657,7 +659,7 @@ class Saver:
 
         self._checkpoint_position = position
         self._checkpoint_started_at = time.time()
-        self._schedule.checkpoint_at = time.monotonic() + self.save_interval_s
+        self._schedule.checkpoint_at = time.monotonic() + self.save_interval_seconds
         if deferred_copies:
             self._snapshots_are_free.clear()
         self._pending_checkpoint = self._threads.submit(

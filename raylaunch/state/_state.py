@@ -19,7 +19,7 @@ from torch import nn
 
 from raylaunch._client import Client, CostMeter, NodeMemory, ResumableShard
 from raylaunch._context import Context, get_context
-from raylaunch._internal.failures.errors import ConfigError, StateError, StateUsageError
+from raylaunch._internal.failures.errors import ConfigError, StateError
 from raylaunch.state._arguments import (
     check_arguments,
     check_entry_names,
@@ -83,14 +83,14 @@ class State:
             generators of Python, numpy, torch and CUDA are always saved.
         path: Where to write checkpoints: a directory that all nodes share, or an fsspec URL. Checkpoints are unpickled,
             so use only a path that you trust. If None, the state is lost when the run ends.
-            The path must be the same after a restart, or the State raises `StateUsageError`.
+            The path must be the same after a restart, or the State raises `StateError`.
         per_rank: Entries that differ between the ranks, such as a `StatefulDataLoader`. They can't be restored at a
             different world size, so a run whose size can change refuses trained parameters and optimizers here.
         skip_frozen: The names of the entries whose frozen parameters aren't saved, such as `["model"]` for LoRA. A
             dotted name, such as "model.backbone", selects a submodule. The program must load these parameters before it
             creates the State. Their checksums are verified at each resume and at each checkpoint.
-        save_interval_s: The interval between checkpoints, in seconds, or None for ten minutes. Checkpoints are written
-            in the background.
+        save_interval_seconds: The interval between checkpoints, in seconds, or None for ten minutes. Checkpoints are
+            written in the background.
         keep: The number of most recent checkpoints to keep.
         overhead: The largest fraction of the training time for which snapshots may block training, such as 0.03.
             Snapshots become rarer while no failure occurs, and they use the network for at most a fifth of the time.
@@ -118,7 +118,7 @@ class State:
             means that the program trains the entries without `steps`, `epochs` or `save`, so that nothing is saved.
 
     Raises:
-        StateUsageError: An argument is invalid, the run has several ranks but no process group, or the run's size can
+        StateError: An argument is invalid, the run has several ranks but no process group, or the run's size can
             change and `per_rank` contains a trained parameter or an optimizer.
         CheckpointError: `path` is inaccessible, or isn't shared by all ranks.
         StateError: An entry can't be restored in place, all existing checkpoints are damaged, or the saved state
@@ -138,7 +138,7 @@ class State:
         path: str | os.PathLike[str] | None = None,
         per_rank: Mapping[str, Any] | None = None,
         skip_frozen: Collection[str] = (),
-        save_interval_s: float | None = None,
+        save_interval_seconds: float | None = None,
         keep: int = 3,
         overhead: float | Literal["every_step", "no_regular_snapshots"] = 0.03,
         first_step: int = 0,
@@ -153,7 +153,7 @@ class State:
             path=path,
             per_rank=per_rank,
             skip_frozen=skip_frozen,
-            save_interval_s=save_interval_s,
+            save_interval_seconds=save_interval_seconds,
             overhead=overhead,
             hyperparameters=hyperparameters,
             check_replicas=check_replicas,
@@ -209,7 +209,7 @@ class State:
             meter=meter,
             messages=messages,
             local_world_size=context.local_world_size,
-            save_interval_s=save_interval_s,
+            save_interval_seconds=save_interval_seconds,
             overhead=overhead,
         )
         # The entries in `per_rank` can't be restored at another world size. An elastic run, which allows several world
@@ -262,7 +262,7 @@ class State:
             A summary of the saved state, or None if no readable state exists.
 
         Raises:
-            StateUsageError: `path` is invalid.
+            StateError: `path` is invalid.
             CheckpointError: `path` is inaccessible and there is no snapshot, or the newest checkpoint can't be read.
         """
         check_path(path)
@@ -308,7 +308,7 @@ class State:
             A summary of the checkpoint, with its step.
 
         Raises:
-            StateUsageError: An argument is invalid.
+            StateError: An argument is invalid.
             CheckpointError: `path` can't be read.
             StateError: `path` has no checkpoint, or none of this step; or the checkpoint is damaged, or doesn't match
                 the entries. The message lists the saved steps or entries.
@@ -384,7 +384,7 @@ class State:
                     state["best_loss"] = min(state["best_loss"], validation_loss)
 
         Raises:
-            StateUsageError: `name` isn't a string or is the reserved name "raylaunch", or the value would replace a
+            StateError: `name` isn't a string or is the reserved name "raylaunch", or the value would replace a
                 restored object such as an optimizer before the loop.
             StateError: An added entry can't be restored in place, or doesn't match the loaded state.
         """
@@ -401,7 +401,7 @@ class State:
         # A module may be replaced, because a wrapper such as DDP keeps the restored parameters.
         replaces_object = is_stateful(value) and value is not entries.get(name) and not isinstance(value, nn.Module)
         if self._loop.is_setting_up and replaces_object:
-            raise StateUsageError(
+            raise StateError(
                 f"the entry {name!r} exists already, so the new {type(value).__name__} wouldn't be restored. Give the"
                 " State only the final object"
             )
@@ -508,14 +508,14 @@ class State:
             The loader. Iterate over it inside `epochs`, or use `Loader.endless` with `steps`.
 
         Raises:
-            StateUsageError: An argument is invalid or differs between the ranks, or the loop has already started.
+            StateError: An argument is invalid or differs between the ranks, or the loop has already started.
         """
         self._loop.reraise_planned_exit()
         if id_column is not None:
             try:
                 shard = ResumableShard(dataset, id_column=id_column)
             except ConfigError as error:
-                raise StateUsageError(str(error)) from None
+                raise StateError(str(error)) from None
             check_shard_arguments(
                 dataset, options, shuffle=shuffle, sampler=sampler, batch_sampler=batch_sampler, seed=seed, group=group
             )
@@ -526,7 +526,7 @@ class State:
         rank = self._peers.rank if group is None else dist.get_rank(group)
         world_size = self._peers.size if group is None else dist.get_world_size(group)
         if rank < 0:
-            raise StateUsageError(f"group: rank {self._peers.rank} isn't a member. Pass each rank's own group")
+            raise StateError(f"group: rank {self._peers.rank} isn't a member. Pass each rank's own group")
 
         sampler_name = check_sampler(
             sampler=sampler, batch_sampler=batch_sampler, global_batch_size=global_batch_size, shuffle=shuffle
@@ -535,7 +535,7 @@ class State:
         if batch_sampler is None:
             items_per_batch = integer("global_batch_size", global_batch_size, minimum=world_size)
         elif micro_batch_size is not None:
-            raise StateUsageError(
+            raise StateError(
                 "a batch_sampler chooses the size of each batch, so omit micro_batch_size. To accumulate gradients,"
                 " take several batches from loader.endless() in each iteration of state.steps"
             )
@@ -565,7 +565,7 @@ class State:
                 messages=self._messages,
             )
         except (TypeError, ValueError) as error:
-            raise StateUsageError(f"the DataLoader refuses the arguments of state.loader: {error}") from error
+            raise StateError(f"the DataLoader refuses the arguments of state.loader: {error}") from error
         self._loop.attach(source)
         return Loader(source, self._loop)
 
@@ -583,9 +583,7 @@ class State:
         from raylaunch.state._data.shards import ShardSource  # This module needs Ray Data and pyroaring.
 
         if self._contents.stages.first_rank is not None:
-            raise StateUsageError(
-                "Ray Data would give other rows to each stage of a pipeline. Use a map-style data set"
-            )
+            raise StateError("Ray Data would give other rows to each stage of a pipeline. Use a map-style data set")
         order = DataOrder(
             length=0,
             global_batch_size=integer("global_batch_size", global_batch_size, minimum=self._peers.size),
@@ -629,7 +627,7 @@ class State:
 
         Raises:
             PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
-            StateUsageError: `total` isn't a non-negative integer, or the State is closed or already has a loop.
+            StateError: `total` isn't a non-negative integer, or the State is closed or already has a loop.
             NotFiniteError: A trained tensor contains NaN or infinity.
             CheckpointError: The final checkpoint can't be written.
             StateError: An entry can't be saved, or the saved training run used `epochs`.
@@ -660,7 +658,7 @@ class State:
 
         Raises:
             PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
-            StateUsageError: `total` isn't a non-negative integer; the State is closed, already has a loop, has no
+            StateError: `total` isn't a non-negative integer; the State is closed, already has a loop, has no
                 loader or starts at a `first_step`; or an epoch didn't iterate over the loader.
             NotFiniteError: A trained tensor contains NaN or infinity.
             CheckpointError: The final checkpoint can't be written.
@@ -669,7 +667,7 @@ class State:
         return self._loop.start("epochs", integer("total", total, minimum=0))
 
     def save(self, timeout: float = PEER_TIMEOUT) -> None:
-        """Write a checkpoint, regardless of `save_interval_s`. All ranks must call this method at the same step.
+        """Write a checkpoint, regardless of `save_interval_seconds`. All ranks must call this method at the same step.
 
         Outside the loop, the method blocks until the checkpoint is complete. After a `break`, it also marks the loop as
         complete, as `close` does.
@@ -693,7 +691,7 @@ class State:
         Raises:
             NotFiniteError: A trained tensor contains NaN or infinity.
             CheckpointError: The method was called outside the loop, and the checkpoint can't be written.
-            StateUsageError: Another rank hasn't called this method, or the State is closed.
+            StateError: Another rank hasn't called this method, or the State is closed.
             StateError: An entry can't be saved.
         """
         self._loop.save(timeout)
@@ -722,7 +720,7 @@ class State:
             PlannedExit: The checkpoint has been written.
             NotFiniteError: A trained tensor contains NaN or infinity.
             CheckpointError: The checkpoint can't be written, so the run isn't paused.
-            StateUsageError: The State has no path or is closed, an exception has ended the loop, the program has left
+            StateError: The State has no path or is closed, an exception has ended the loop, the program has left
                 the loop over the loader, or another rank hasn't called this method.
         """
         self._loop.pause(timeout)
@@ -750,7 +748,7 @@ class State:
         Raises:
             NotFiniteError: A trained tensor contains NaN or infinity.
             CheckpointError: The checkpoint can't be written.
-            StateUsageError: The other ranks haven't exited the loop at the same step, or the process group was
+            StateError: The other ranks haven't exited the loop at the same step, or the process group was
                 destroyed before the state could be saved.
             StateError: An entry can't be saved.
         """
@@ -800,9 +798,9 @@ def _create_peer_group(context: Context, *, call: str) -> PeerGroup:
         peers = PeerGroup()
         calls = set(peers.gather(call))
     if len(calls) > 1:
-        raise StateUsageError("only some ranks have called State.peek(). All ranks must do that together")
+        raise StateError("only some ranks have called State.peek(). All ranks must do that together")
     if peers.size == 1 and context.world_size > 1:
-        raise StateUsageError("State needs the process group: call init_process_group before you create it")
+        raise StateError("State needs the process group: call init_process_group before you create it")
     return peers
 
 

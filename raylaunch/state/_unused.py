@@ -16,7 +16,8 @@ from raylaunch.state._entries.contents import StateContents
 from raylaunch.state._entries.omissions import is_optimizer_of_entries, saved_ids_of
 from raylaunch.state._messages import Messages
 
-#: A few updates are no training, even if they take longer than `save_interval_s`, as when torch compiles the model.
+#: A few updates are no training, even if they take longer than `save_interval_seconds`, as when torch compiles the
+#: model.
 WARM_UP_UPDATES = 20
 
 _pending_checks: list[UnusedStateCheck] = []
@@ -25,11 +26,11 @@ _pending_checks: list[UnusedStateCheck] = []
 class UnusedStateCheck:
     """Counts the updates of a State's entries, until the State is closed or `cancel_all_checks` is called."""
 
-    def __init__(self, contents: StateContents, *, messages: Messages, save_interval_s: float) -> None:
+    def __init__(self, contents: StateContents, *, messages: Messages, save_interval_seconds: float) -> None:
         # The global hook must not keep the entries of an abandoned State alive.
         self._contents = weakref.ref(contents)
         self._messages = messages
-        self._save_interval_s = save_interval_s
+        self._save_interval_seconds = save_interval_seconds
         self._saved_ids: set[int] | None = None
         self._updates = 0
         self._warn_at = 0.0
@@ -47,7 +48,7 @@ class UnusedStateCheck:
 
         self._updates += 1
         if self._updates == 1:
-            self._warn_at = time.monotonic() + self._save_interval_s
+            self._warn_at = time.monotonic() + self._save_interval_seconds
         if self._updates > WARM_UP_UPDATES and time.monotonic() >= self._warn_at:
             self.warn_if_trained()
 

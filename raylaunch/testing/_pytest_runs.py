@@ -47,7 +47,7 @@ def adapted_runs(item: pytest.Item) -> Iterator[None]:
         cleanup.callback(coverage.merge)
         setup = RankSetup(modules=_test_modules(item), coverage=coverage)
         call = RankCall(setup, options.train_fn, function_name(options.train_fn))
-        return replace(options, train_fn=call, no_retry=(*options.no_retry, AssertionError, Skipped))
+        return replace(options, train_fn=call, no_restart_on=(*options.no_restart_on, AssertionError, Skipped))
 
     with contextlib.ExitStack() as cleanup, pytest.MonkeyPatch.context() as patch:
         patch.setattr(api, "Options", adapted_options)  # `run` may have been imported by name, so it can't be replaced.
@@ -103,7 +103,7 @@ def describe_failure(
 ) -> None:
     """Make a report show the test's own frames, the traceback of the failed rank, and the output of that rank."""
     summary = error.message
-    if failure.ending._cause is Cause.NO_RETRY and failure.ending.error_type:
+    if failure.ending._cause is Cause.NO_RESTART and failure.ending.error_type:
         summary = f"rank {failure.rank} {failure.ending.describe()}"
     rank_traceback = _PYTEST_FRAME.sub("", failure.ending.traceback)
 

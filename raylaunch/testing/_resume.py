@@ -222,7 +222,7 @@ def _protect_saved_files(*, older_than: float) -> None:
             path=path,
             per_rank={},
             skip_frozen=(),
-            save_interval_s=None,
+            save_interval_seconds=None,
             overhead=overhead,
             hyperparameters=None,
             check_replicas=True,

@@ -25,7 +25,7 @@ from torch.numa.binding import NumaOptions
 from raylaunch._internal.core.protocol.rank_command import Logs
 from raylaunch._internal.core.system.own_ray import import_ray
 from raylaunch._internal.failures.endings import Failure
-from raylaunch._internal.failures.errors import ConfigError, PlacementTimeout, RunFailedError
+from raylaunch._internal.failures.errors import ConfigError, PlacementTimeoutError, RunFailedError
 from raylaunch._internal.options.checks import refuse_other_accelerators, require_linux
 from raylaunch._internal.options.run_options import Options, Timeouts, random_id
 from raylaunch._internal.torchrun.entry import Entrypoint, command_from_entrypoint, with_identity
@@ -222,7 +222,7 @@ def launch_agent(
                 from raylaunch._internal.torchrun.attach import load_result
 
                 result = load_result(run_id)
-    except PlacementTimeout as error:
+    except PlacementTimeoutError as error:
         recorder.record_failure(error)
         raise RendezvousTimeoutError(str(error)) from error
     except RunFailedError as error:

@@ -16,7 +16,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch import _client as client
 from raylaunch._api import run
-from raylaunch._internal.failures.errors import ConfigError, PlacementTimeout, RunFailedError, _format_run_error
+from raylaunch._internal.failures.errors import ConfigError, PlacementTimeoutError, RunFailedError, _format_run_error
 from raylaunch.train import _ray_train_private, _settings
 from raylaunch.train._controller import FINAL_ERRORS, Controller, portable
 from raylaunch.train._session import Program, fetch, train_on_rank
@@ -129,7 +129,7 @@ class TorchTrainer(ray.train.torch.TorchTrainer):  # type: ignore[misc]
             changes_directory=os.environ.get("RAY_CHDIR_TO_TRIAL_DIR", "1").lower() in ("1", "true"),
         )
         # A restart can repair neither an unsupported call nor an error of the controller.
-        options["no_retry"] = (*options.get("no_retry", ()), ConfigError, *FINAL_ERRORS)
+        options["no_restart_on"] = (*options.get("no_restart_on", ()), ConfigError, *FINAL_ERRORS)
         try:
             values = run(functools.partial(train_on_rank, program), datasets=datasets, run_id=run_id, **options)
             result = fetch(controller.succeed.remote())
@@ -174,7 +174,7 @@ def _as_ray_error(error: RunFailedError, controller: Any) -> Any:
     if isinstance(error.__cause__, FINAL_ERRORS):
         return error.__cause__
     root_cause = error.root_cause
-    if root_cause is None or root_cause.rank is None or isinstance(error, PlacementTimeout):
+    if root_cause is None or root_cause.rank is None or isinstance(error, PlacementTimeoutError):
         return ControllerError(error)
 
     exception = error.__cause__ or _ray_train_private.dead_worker_error(root_cause.describe())

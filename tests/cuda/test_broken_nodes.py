@@ -63,7 +63,7 @@ def test_a_run_that_needs_the_node_fails_before_its_placement_timeout(start, bro
     timeouts = raylaunch.Timeouts(start=60)
     error = start(gpu_in_use, on=["two", "three"], num_workers=4, timeouts=timeouts, **light_forks()).error()
     assert "fewer workers" not in caplog.text + error.message
-    assert isinstance(error, raylaunch.PlacementTimeout)
+    assert isinstance(error, raylaunch.PlacementTimeoutError)
     assert all(words in error.message for words in (broken.id[:8], "802", "fabric manager"))
 
 

@@ -115,7 +115,7 @@ def train(name, path):
     model = torch.nn.ParameterDict({"weight": torch.nn.Parameter(numbers(0))})
     weight = model["weight"]
     optimizer = torch.optim.Adam(model.parameters())
-    options = {"save_interval_s": 0, "overhead": "every_step"}
+    options = {"save_interval_seconds": 0, "overhead": "every_step"}
     state = raylaunch.State({"model": model, "optimizer": optimizer, "late": None}, path=path, **options)
     if not state.step:
         for step in state.steps(9):
@@ -168,7 +168,7 @@ CheckpointStore.write = lambda *args: is_enqueued.wait() and write(*args)
 source = torch.tensor([1.0]).cuda()
 target = torch.tensor([0.0]).cuda()
 result = ctypes.c_float.from_address(target.data_ptr())
-options = {"save_interval_s": 0, "overhead": "no_regular_snapshots"}
+options = {"save_interval_seconds": 0, "overhead": "no_regular_snapshots"}
 state = raylaunch.State({}, per_rank={"value": torch.ones(10**6).cuda()}, path="checkpoints", **options)
 for step in state.steps(9):
     if step == 3:

@@ -12,7 +12,7 @@ import types
 import pytest
 
 import raylaunch
-from raylaunch._internal.failures.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations import _calls
 
 # Lightning warns about each of the small settings that make these trainings fast.
@@ -260,7 +260,7 @@ def test_a_changed_batch_size_is_refused_and_a_crash_releases_the_threads(traini
             thread.join(60)
             assert not thread.is_alive()
     monkeypatch.setattr(trainings.Model, "batch_size", 5)
-    with pytest.raises(raylaunch.StateUsageError, match="batch size 4"):
+    with pytest.raises(raylaunch.StateError, match="batch size 4"):
         trainings.train("Model", tmp_path, options={})
 
 
@@ -296,7 +296,7 @@ def test_a_missing_name_causes_the_fallback(trainings, tmp_path, caplog, monkeyp
     monkeypatch.setattr(_support, "UNDOCUMENTED_NAMES", ("fit_loop.renamed",))
     if lacks_advance:
         monkeypatch.setattr(_support, "ADVANCE", "fit_loop.renamed")
-    options = {"save_interval_s": 0, "keep": 2}
+    options = {"save_interval_seconds": 0, "keep": 2}
     crash(trainings, "StopsEarly", tmp_path, 3, options=options)
     assert "fit_loop.renamed" in caplog.text
     assert resumed_steps(trainings, "StopsEarly", tmp_path, options=options)[0] == 3
@@ -323,7 +323,7 @@ def test_a_stateful_loader_continues_at_the_next_sample_in_the_fallback(training
 
     monkeypatch.setattr(trainings.Model, "train_dataloader", lambda _: StatefulDataLoader(trainings.Samples(20), 4))
     trainings.train("Model", tmp_path / "plain", options=None)
-    crash(trainings, "Model", tmp_path, 2, options={"save_interval_s": 0})
+    crash(trainings, "Model", tmp_path, 2, options={"save_interval_seconds": 0})
     assert resumed_steps(trainings, "Model", tmp_path)[0] == 2
     assert samples(trainings, tmp_path) == samples(trainings, tmp_path / "plain")
 
@@ -506,7 +506,7 @@ def test_a_restart_that_skips_a_finished_fold_is_refused(trainings, tmp_path, mo
     fit(0.0)
     monkeypatch.setattr("raylaunch.integrations._common.is_restart", lambda: True)
     fit(0.0)
-    with pytest.raises(StateUsageError, match="other data"):
+    with pytest.raises(StateError, match="other data"):
         fit(1.0)
 
 

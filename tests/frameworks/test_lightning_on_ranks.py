@@ -157,7 +157,7 @@ def test_a_size_that_does_not_divide_a_step_is_announced_and_refused(cluster, tm
     cluster.run("a", train, "Model", tmp_path, leaves_at=0)
     assert any("world_sizes=(1,)" in message for message in cluster.messages)
     error = next(filter(None, cluster.run("aa", train, "Model", tmp_path)))
-    assert type(error) is raylaunch.StateUsageError
+    assert type(error) is raylaunch.StateError
     assert "world_sizes=(1,)" in str(error)
 
 
@@ -174,13 +174,13 @@ def test_a_program_that_sets_the_accumulation_is_refused_at_another_size(cluster
 
     cluster.run("ab", run, leaves_at=0)
     (error,) = cluster.run("a", run)
-    assert type(error) is raylaunch.StateUsageError
+    assert type(error) is raylaunch.StateError
     assert "accumulate_grad_batches=2" in str(error)
 
 
 def test_ranks_that_would_train_alone_are_refused(cluster, tmp_path):
     error = next(filter(None, cluster.run("aa", train, "Model", tmp_path, devices=1)))
-    assert type(error) is raylaunch.StateUsageError
+    assert type(error) is raylaunch.StateError
     assert "LOCAL_WORLD_SIZE" in str(error)
 
 

@@ -21,7 +21,7 @@ import pytest
 from raylaunch._internal.core.coordinator.run import Run
 from raylaunch._internal.core.node.cleanup_directories import clean_directory
 from raylaunch._internal.core.protocol.events import StateAction
-from raylaunch._internal.failures.errors import StateError, StateUsageError
+from raylaunch._internal.failures.errors import StateError
 from tests.helpers import forked_ranks, trainings
 
 pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
@@ -153,7 +153,7 @@ def test_resume_trainer_continues_a_failed_run_but_not_a_successful_run(cluster,
 
 @pytest.mark.parametrize("kind", ["", "own_loading"], ids=["state", "fallback"])
 def test_a_new_run_goes_back_to_a_checkpoint_and_then_keeps_its_progress(cluster, kind):
-    arguments = {"kind": kind, "max_steps": 8, "options": {"save_interval_s": 0}, **BY_STEPS}
+    arguments = {"kind": kind, "max_steps": 8, "options": {"save_interval_seconds": 0}, **BY_STEPS}
     output_dir = cluster.folder / "line" / "out"
     run(cluster, "a", "line", **arguments)
     arguments["resume"] = str(output_dir / "checkpoint-2")
@@ -199,10 +199,10 @@ def test_resume_trainer_refuses_a_finished_copy_with_other_data(cluster, kind, n
     arguments = {"kind": kind, "plain": True, "resume_trainer": True, "max_steps": 1, "save_strategy": "epoch"}
     run(cluster, "a", "line", **arguments)
     arguments["corrects_label"] = True
-    with pytest.raises(StateUsageError, match="after the restart"):
+    with pytest.raises(StateError, match="after the restart"):
         run(cluster, "a", "line", **arguments)
     begin_another_run(cluster)
-    with pytest.raises(StateUsageError, match=f"out/{name},"):
+    with pytest.raises(StateError, match=f"out/{name},"):
         run(cluster, "a", "line", **arguments)
 
     shutil.rmtree(cluster.folder / "line" / "out" / name)
@@ -413,9 +413,9 @@ def test_other_sizes_and_batches_are_refused_or_reported(cluster):
     cluster.elastic = True
     assert run(cluster, "a", "line", failures=[(IN_STEP, 2)], gradient_accumulation_steps=3) is None
     assert any("world_sizes=(1, 3)" in message for message in cluster.messages)
-    with pytest.raises(StateUsageError, match="2 ranks"):
+    with pytest.raises(StateError, match="2 ranks"):
         run(cluster, "ab", "line", gradient_accumulation_steps=3)
-    with pytest.raises(StateUsageError, match="per_device_train_batch_size=2"):
+    with pytest.raises(StateError, match="per_device_train_batch_size=2"):
         run(cluster, "a", "line", per_device_train_batch_size=4)
     assert run(cluster, "a", "line", per_device_train_batch_size=3)["counts"][:2] == (6, 6)
     assert any("keeps its 6 samples" in message for message in cluster.messages)
@@ -437,7 +437,7 @@ def test_a_named_checkpoint_at_max_steps_continues_as_without_raylaunch(cluster,
 def test_the_users_checkpoint_is_the_starting_point(cluster, step):
     expected = run(cluster, "a", "plain", plain=True, save_strategy="steps", save_steps=step)
     checkpoint = cluster.folder / "plain" / "out" / f"checkpoint-{step}"
-    with pytest.raises(StateUsageError, match="resume_from_checkpoint"):
+    with pytest.raises(StateError, match="resume_from_checkpoint"):
         run(cluster, "a", "line", resume=f"{checkpoint}0")
     result = run_through(cluster, "a", [(IN_STEP, step)], resume=str(checkpoint))
     assert result["steps"][0] == step
@@ -490,7 +490,9 @@ def test_an_unusable_output_dir_costs_only_the_checkpoints(cluster):
 
 
 def test_the_fallback_trains_on_if_one_rank_cannot_save(cluster):
-    result = run(cluster, "ab", "line", kind="unwritable_optimizer", max_steps=3, options={"save_interval_s": 1e-9})
+    result = run(
+        cluster, "ab", "line", kind="unwritable_optimizer", max_steps=3, options={"save_interval_seconds": 1e-9}
+    )
     assert result["steps"] == [0, 1, 2]
     assert list((cluster.folder / "line" / "out").glob("_raylaunch-fallback/checkpoint-*")) == []
     assert any("the disk is full" in message for message in cluster.messages)
@@ -544,7 +546,9 @@ def test_a_planned_change_costs_no_step(cluster, first, second, arguments):
 
 def test_a_diverged_training_finishes_and_keeps_its_last_finite_state(cluster):
     expected = run(cluster, "ab", "plain", plain=True)
-    results = cluster.run("ab", trainings.diverging, scenario, cluster.folder / "line", options={"save_interval_s": 0})
+    results = cluster.run(
+        "ab", trainings.diverging, scenario, cluster.folder / "line", options={"save_interval_seconds": 0}
+    )
     assert [result["steps"] for result in results] == [expected["steps"]] * 2
     assert any("NaN" in message for message in cluster.messages)
     assert StateAction.DIVERGED not in [event.action for event in cluster.events]
@@ -557,7 +561,7 @@ def test_a_diverged_training_finishes_and_keeps_its_last_finite_state(cluster):
 
 def test_a_value_that_one_rank_cannot_pickle_costs_only_the_saves(cluster):
     expected = run(cluster, "ab", "plain", plain=True, kind="unpicklable")
-    assert_same(run(cluster, "ab", "line", kind="unpicklable", options={"save_interval_s": 0}), expected)
+    assert_same(run(cluster, "ab", "line", kind="unpicklable", options={"save_interval_seconds": 0}), expected)
     (warning,) = cluster.messages
     assert "on rank 1" in warning
 
@@ -629,7 +633,7 @@ def saved_steps(directory: Path) -> list[int]:
     ],
 )
 def test_the_fallback_saves_although_the_strategy_is_no(cluster, arguments):
-    arguments = {"length": 12, "options": {"save_interval_s": 0, "keep": 2}, **arguments}
+    arguments = {"length": 12, "options": {"save_interval_seconds": 0, "keep": 2}, **arguments}
     expected = run(cluster, "ab", "plain", plain=True, **arguments)
     result = run_through(cluster, "ab", [(IN_STEP, 4)], **arguments)
 
@@ -641,7 +645,7 @@ def test_the_fallback_saves_although_the_strategy_is_no(cluster, arguments):
 
 
 def test_the_fallback_counts_save_interval_from_the_last_checkpoint_of_either_kind(cluster):
-    arguments = {"save_strategy": "steps", "save_steps": 5, "options": {"save_interval_s": 600}}
+    arguments = {"save_strategy": "steps", "save_steps": 5, "options": {"save_interval_seconds": 600}}
     run(cluster, "a", "line", kind="own_loading", step_seconds=200, max_steps=10, **arguments)
     assert saved_steps(cluster.folder / "line" / "out" / "_raylaunch-fallback") == [3, 8]
 
@@ -653,7 +657,7 @@ def test_the_fallback_paces_its_checkpoints_by_the_fastest_clock(cluster):
 
 @pytest.mark.parametrize("strategy", [{**BY_EPOCH, **BEST}, {**BY_STEPS, "save_only_model": True}])
 def test_the_fallback_leaves_the_users_checkpoints_alone(cluster, strategy):
-    arguments = {"kind": "own_loading", "length": 6, "options": {"save_interval_s": 0, "keep": 1}}
+    arguments = {"kind": "own_loading", "length": 6, "options": {"save_interval_seconds": 0, "keep": 1}}
     arguments |= {**strategy, "save_total_limit": 2}
     expected = run(cluster, "a", "plain", plain=True, **arguments)
     result = run_through(cluster, "a", [("on_epoch_end", 3), (IN_STEP, 3)], **arguments)
@@ -674,7 +678,7 @@ def test_in_the_fallback_newer_weights_lose_to_a_checkpoint_with_an_optimizer(cl
     assert result["steps"] == [1, 2, 3]
     assert result["weights"] == expected["weights"]
 
-    with pytest.raises(StateUsageError, match="save_only_model"):
+    with pytest.raises(StateError, match="save_only_model"):
         run(cluster, "ab", "plain", resume=True, **arguments)
 
 
@@ -688,20 +692,20 @@ def test_newer_weights_lose_to_a_checkpoint_of_state(cluster):
 
 def test_zero_continues_after_a_planned_change_but_refuses_other_sizes(cluster):
     cluster.elastic = True
-    with pytest.raises(StateUsageError, match="num_workers=2"):
+    with pytest.raises(StateError, match="num_workers=2"):
         run(cluster, "ab", "line", **zero(2))
     assert not (cluster.folder / "line" / "samples").exists()
 
     cluster.elastic = False
     left_at = run(cluster, "ab", "line", notice_at=1, **zero(2))["left_at"]
-    with pytest.raises(StateUsageError, match="world size of 2"):
+    with pytest.raises(StateError, match="world size of 2"):
         run(cluster, "a", "line", **zero(2))
     assert run(cluster, "ab", "line", **zero(2))["steps"][0] == left_at
 
 
 def test_deepspeed_without_zero_refuses_a_size_that_changes_the_global_batch(cluster):
     run(cluster, "a", "line", leave_at=1, **zero(0))
-    with pytest.raises(StateUsageError, match="world size of 1"):
+    with pytest.raises(StateError, match="world size of 1"):
         run(cluster, "ab", "line", **zero(0))
 
 
@@ -723,7 +727,7 @@ def test_a_request_not_to_resume_is_refused_in_a_used_directory(cluster, kind):
     arguments = {"kind": kind, "resume": False, "max_steps": 3, **BY_STEPS}
     assert run_through(cluster, "a", [(IN_STEP, 2)], **arguments)["steps"] == [2]
     begin_another_run(cluster)
-    with pytest.raises(StateUsageError, match="resume_from_checkpoint=False"):
+    with pytest.raises(StateError, match="resume_from_checkpoint=False"):
         run(cluster, "a", "line", **arguments)
 
 
@@ -732,7 +736,7 @@ def test_the_fallback_refuses_another_directory_unless_the_training_was_complete
     run(cluster, "a", "complete", kind="stream", max_steps=1)
     assert run(cluster, "a", "interrupted", kind="stream", max_steps=2, failures=[(IN_STEP, 1)]) is None
     # ms-swift numbers its output_dir at each start, and its users have only a command line.
-    with pytest.raises(StateUsageError, match=r"path has changed.* --output_dir.* --add_version false"):
+    with pytest.raises(StateError, match=r"path has changed.* --output_dir.* --add_version false"):
         run(cluster, "a", "other", kind="stream", max_steps=2)
 
 
@@ -754,7 +758,7 @@ def test_a_new_run_loads_resized_embeddings_and_reports_other_data(cluster):
     expected = run(cluster, "a", "line", kind="new_token", max_steps=2)
     assert cluster.messages == []
     # A restart that has skipped the finished fold would receive that fold's weights.
-    with pytest.raises(StateUsageError, match="output_dir"):
+    with pytest.raises(StateError, match="output_dir"):
         run(cluster, "a", "line", kind="new_token", max_steps=2, length=17)
     begin_another_run(cluster)
     assert run(cluster, "a", "line", kind="new_token", max_steps=2, length=17)["weights"] == expected["weights"]
@@ -800,7 +804,9 @@ def test_a_scheduler_without_a_state(cluster, kind):
 
 
 def test_the_fallback_trains_with_a_scheduler_that_trainer_cannot_save(cluster):
-    result = run(cluster, "a", "line", kind="no_state_dict_in_fallback", max_steps=2, options={"save_interval_s": 1e-9})
+    result = run(
+        cluster, "a", "line", kind="no_state_dict_in_fallback", max_steps=2, options={"save_interval_seconds": 1e-9}
+    )
     assert result["steps"] == [0, 1]
     assert any("state_dict" in message for message in cluster.messages)
 

@@ -31,7 +31,7 @@ OUT_OF_MEMORY = Ending(EndKind.NODE_OUT_OF_MEMORY)
 NODE_LOST = Ending(EndKind.NODE_LOST)
 CLOSED = Ending(EndKind.RAISED, error_type="RuntimeError", message="Connection closed by peer", _cause=Cause.LOST_PEER)
 RAISED = Ending(EndKind.RAISED, error_type="ValueError", message="no such column")
-FATAL = Ending(EndKind.RAISED, error_type="KeyError", message="'model'", _cause=Cause.NO_RETRY)
+FATAL = Ending(EndKind.RAISED, error_type="KeyError", message="'model'", _cause=Cause.NO_RESTART)
 
 
 def nan(finite_step: int, step: int, cause: Cause = Cause.DIVERGENCE) -> tuple[dict[str, Any], Ending]:

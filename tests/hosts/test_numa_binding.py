@@ -19,7 +19,7 @@ def cpus_of_all_threads():
         os.kill(os.getpid(), signal.SIGKILL)
 
 result = raylaunch.run(
-    cpus_of_all_threads, num_workers=2, numa_binding="node", isolation=sys.argv[1], no_retry=(AssertionError,)
+    cpus_of_all_threads, num_workers=2, numa_binding="node", isolation=sys.argv[1], no_restart_on=(AssertionError,)
 )
 assert result.restarts == 1
 """

@@ -17,8 +17,8 @@ from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.classification import ending_of
 from raylaunch._internal.failures.endings import Ending, EndKind, Failure
 from raylaunch._internal.failures.errors import (
-    _MESSAGE_LIMIT,
-    PlacementTimeout,
+    MESSAGE_LIMIT,
+    PlacementTimeoutError,
     RunFailedError,
     RunPausedError,
     RunStoppedError,
@@ -200,7 +200,7 @@ def test_unusual_types_become_the_plain_error(cause):
     assert pickle.loads(pickle.dumps(error)).run_id == "r1"
 
 
-@pytest.mark.parametrize("kind", [PlacementTimeout, RunFailedError])
+@pytest.mark.parametrize("kind", [PlacementTimeoutError, RunFailedError])
 def test_every_kind_of_failed_run_pickles(kind):
     error = kind("no room", None, {}, "r1", "/j")
     again = pickle.loads(pickle.dumps(error))
@@ -222,7 +222,7 @@ def test_only_errors_of_the_devices_and_of_the_network_between_ranks_are_device_
 
 def test_a_placement_timeout_is_a_timeout_error():
     with pytest.raises(TimeoutError, match="no room"):
-        raise PlacementTimeout("no room")
+        raise PlacementTimeoutError("no room")
 
 
 def test_the_number_of_restarts_survives_a_cause_and_pickling():
@@ -239,7 +239,7 @@ def test_an_unpicklable_cause_is_left_out():
 
 def test_a_long_exception_text_is_cut():
     ending = ending_of(ValueError("x" * 10**6))
-    assert len(ending.message) <= _MESSAGE_LIMIT + 50
+    assert len(ending.message) <= MESSAGE_LIMIT + 50
     assert len(ending.traceback) <= TRACEBACK_LIMIT + 50
     assert ending.message.startswith("xxx")
 

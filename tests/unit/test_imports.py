@@ -22,8 +22,9 @@ COORDINATOR_FILES = {*INTERNAL.glob("core/coordinator/**/*.py"), *INTERNAL.glob(
 COORDINATOR = sorted(COORDINATOR_FILES - IMPURE_FILES)
 #: The modules of raylaunch that the pure modules may import.
 PURE = re.compile(
-    r"raylaunch\.(errors|result|_internal\.(core\.coordinator|core\.protocol\.(events|commands)"
-    r"|core\.plugin_loader|failures\.(causes|signals)|options|text|plugins\.[\w.]+\.(coordinator|events|commands)))\b"
+    r"raylaunch\.(_result|_internal\.(core\.coordinator|core\.protocol\.(events|commands)"
+    r"|core\.plugin_loader|failures\.(causes|endings|errors|signals)|options|text"
+    r"|plugins\.[\w.]+\.(coordinator|events|commands)))\b"
 )
 
 #: Modules that could change a replayed coordinator's decisions: clocks, randomness, environment, concurrency.

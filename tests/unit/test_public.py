@@ -94,7 +94,7 @@ def received_types(value: object) -> set[str]:
 
 def test_users_can_import_the_types_that_they_receive() -> None:
     exported = {}
-    for suffix in ("", ".client", ".distutils", ".elastic", ".state", ".testing", ".torchrun"):
+    for suffix in ("", ".distutils", ".elastic", ".state", ".testing", ".torchrun"):
         module = importlib.import_module(f"raylaunch{suffix}")
         exported |= {name: getattr(module, name) for name in module.__all__}
     source = "".join(path.read_text(encoding="utf-8") for path in PACKAGE.rglob("*.py"))

@@ -40,7 +40,7 @@ from raylaunch._internal.core.system.paths import ray_session_directory
 from raylaunch._internal.core.system.timer import calling_if_slow
 from raylaunch._internal.core.system.versions import versions
 from raylaunch._internal.failures.causes import SHARED_MEMORY_REMEDY
-from raylaunch._internal.failures.errors import ConfigError, PlacementTimeout, RunFailedError, RunStoppedError
+from raylaunch._internal.failures.errors import ConfigError, PlacementTimeoutError, RunFailedError, RunStoppedError
 from raylaunch._internal.options.run_options import Options, Timeouts
 from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.driver import forget
@@ -398,7 +398,7 @@ def _test_run(activity: str, *, probes: Mapping[str, Any]) -> Iterator[str]:
 
 def _describe_failed_run(name: str, error: Exception, *, backend: str, has_started: bool) -> Check:
     summary = str(error).splitlines()[0]
-    if isinstance(error, PlacementTimeout) and not has_started:
+    if isinstance(error, PlacementTimeoutError) and not has_started:
         return Check(name, ok=None, found=summary, remedy="try again when the cluster has free capacity")
     remedy = f"if no check above has failed, set {backend.upper()}_SOCKET_IFNAME to the network interface's name"
     if backend == "nccl":

@@ -79,7 +79,7 @@ class Cause(str, enum.Enum):
     ECC_ERROR      = "ecc_error",      Origin.NODE,            Priority.RESOURCE_LOSS, Remedy.EXCLUDE_NODE
     LOST_NODE      = "lost_node",      Origin.NODE,            Priority.RESOURCE_LOSS, Remedy.RESTART
     OUT_OF_MEMORY  = "out_of_memory",  Origin.PROGRAM_OR_NODE, Priority.RESOURCE_LOSS, Remedy.RESTART
-    NO_RETRY       = "no_retry",       Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.END_RUN
+    NO_RESTART     = "no_restart_on",  Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.END_RUN
     WRONG_STATE    = "wrong_state",    Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.END_RUN
     TYPO           = "typo",           Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.RESTART
     DIVERGENCE     = "divergence",     Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.RESTART

@@ -23,7 +23,6 @@ from raylaunch._internal.failures.errors import (
     NotFiniteError,
     RaylaunchError,
     StateError,
-    StateUsageError,
     UnsharedPathError,
 )
 
@@ -63,7 +62,6 @@ _STATE_CAUSES = {
     UnsharedPathError: Cause.WRONG_STATE,
     CheckpointError: Cause.STORAGE_ERROR,
     NotFiniteError: Cause.DIVERGENCE,
-    StateUsageError: Cause.WRONG_STATE,
     StateError: Cause.WRONG_STATE,
 }
 #: A StateError that quotes the `repr` of an error from the user's `state_dict` or `load_state_dict`.
@@ -84,7 +82,9 @@ _WATCHDOG_MESSAGES = {
 }
 
 
-def ending_of(error: BaseException, *, no_retry: tuple[type[BaseException], ...] = (), skip_frames: int = 0) -> Ending:
+def ending_of(
+    error: BaseException, *, no_restart_on: tuple[type[BaseException], ...] = (), skip_frames: int = 0
+) -> Ending:
     """Return the `Ending` of a worker whose program raised `error`.
 
     `sys.exit(0)` and `sys.exit()` count as a normal return. The outermost `skip_frames` frames are omitted from the
@@ -122,20 +122,20 @@ def ending_of(error: BaseException, *, no_retry: tuple[type[BaseException], ...]
         error_type=error_type,
         message=message,
         traceback=traceback_text,
-        _cause=_cause_of_exception(error, message, no_retry=no_retry),
+        _cause=_cause_of_exception(error, message, no_restart_on=no_restart_on),
     )
 
 
-def _cause_of_exception(error: BaseException, message: str, *, no_retry: tuple[type[BaseException], ...]) -> Cause:
-    # This check comes first, because gloo's errors are RuntimeErrors, which `no_retry` may list. A lost peer may also
-    # cause a StateError, by interrupting a collective in `load_state_dict`.
+def _cause_of_exception(error: BaseException, message: str, *, no_restart_on: tuple[type[BaseException], ...]) -> Cause:
+    # This check comes first, because gloo's errors are RuntimeErrors, which `no_restart_on` may list. A lost peer may
+    # also cause a StateError, by interrupting a collective in `load_state_dict`.
     if is_collateral(error):
         return collateral_cause(message)
-    if _ECC_ERROR in message and not isinstance(error, no_retry):
+    if _ECC_ERROR in message and not isinstance(error, no_restart_on):
         return Cause.ECC_ERROR
     state_cause = next((cause for kind, cause in _STATE_CAUSES.items() if isinstance(error, kind)), None)
-    if isinstance(error, no_retry) and state_cause is not Cause.WRONG_STATE:
-        return Cause.NO_RETRY
+    if isinstance(error, no_restart_on) and state_cause is not Cause.WRONG_STATE:
+        return Cause.NO_RESTART
     if state_cause is not None:
         return state_cause
     has_device_type = any(isinstance(exception, _device_error_types()) for exception in _chain(error))

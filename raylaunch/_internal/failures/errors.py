@@ -55,10 +55,6 @@ class NotFiniteError(StateError):
     """
 
 
-class StateUsageError(StateError, ConfigError):
-    """A `State` received an invalid argument, or its methods were called in the wrong order."""
-
-
 class PlannedExit(SystemExit):
     """Raised by the loops of `State` to exit a rank gracefully, after the state has been saved.
 
@@ -164,7 +160,7 @@ class RunFailedError(RaylaunchError):
         return _unpickle_run_error, (_importable_type(type(self)), arguments, pickled_cause)
 
 
-class PlacementTimeout(RunFailedError, TimeoutError):  # noqa: N818 - a common name for it
+class PlacementTimeoutError(RunFailedError, TimeoutError):
     """The resources for the run didn't become available within `timeouts.placement`.
 
     The message lists the requested resources and the free resources.
@@ -236,7 +232,7 @@ def _combine_with_cause(error: RunFailedError, cause: BaseException | None) -> R
         return error
 
     error_class = type(error)
-    if error_class is not PlacementTimeout and _is_ordinary_exception(cause):
+    if error_class is not PlacementTimeoutError and _is_ordinary_exception(cause):
         # Some classes can't be subclassed. The error then keeps its own class.
         with contextlib.suppress(Exception):
             cause_class = type(cause)
@@ -308,7 +304,7 @@ def _namespace_for(cause: BaseException) -> dict[str, Any]:
 
 def _importable_type(cls: type[RunFailedError]) -> type[RunFailedError]:
     """Return the nearest base class that pickle can import. The combined classes are created at run time."""
-    return next(base for base in cls.__mro__ if base in (PlacementTimeout, RunFailedError))
+    return next(base for base in cls.__mro__ if base in (PlacementTimeoutError, RunFailedError))
 
 
 def _unpickle_run_error(cls: type[RunFailedError], arguments: tuple[Any, ...], cause: bytes | None) -> RunFailedError:

@@ -46,7 +46,7 @@ def is_int(value: Any) -> bool:
 
 
 def check_integer(
-    name: str, value: Any, minimum: int, *, maximum: int | None = None, error_type: type[ConfigError] = ConfigError
+    name: str, value: Any, minimum: int, *, maximum: int | None = None, error_type: type[Exception] = ConfigError
 ) -> int:
     """Return the argument `name` as an `int`. Raise `error_type` unless it is an integer within the bounds."""
     if is_int(value) and int(value) >= minimum and (maximum is None or int(value) <= maximum):

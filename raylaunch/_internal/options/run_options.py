@@ -682,7 +682,7 @@ class Options(SharedOptions):
         default=None, check=optional(must("map argument names to values", _has_string_keys))
     )
     datasets: Mapping[str, Any] | None = option(default=None, check=optional(_check_datasets))
-    no_retry: Sequence[type[BaseException]] = option(
+    no_restart_on: Sequence[type[BaseException]] = option(
         default=(), check=must("be a tuple of exception types, such as (ValueError,)", _are_exception_types)
     )
     on_report: Callable[[Report], object] | None = option(default=None, check=optional(_check_on_report))

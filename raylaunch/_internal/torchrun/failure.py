@@ -20,7 +20,7 @@ from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.failures.endings import EndKind, Failure
 from raylaunch._internal.failures.errors import (
     ConfigError,
-    PlacementTimeout,
+    PlacementTimeoutError,
     RunFailedError,
     RunPausedError,
     RunStoppedError,
@@ -139,7 +139,7 @@ def _needs_table(error: RunFailedError) -> bool:
 def _is_ranks_exception(error: RunFailedError) -> bool:
     """Return whether a script's exception has ended the run. The driver then logs only the exception's type."""
     has_raised = error.root_cause is not None and error.root_cause.ending.kind is EndKind.RAISED
-    return has_raised and not isinstance(error, PlacementTimeout)
+    return has_raised and not isinstance(error, PlacementTimeoutError)
 
 
 def failure_table(program: str, error: RunFailedError) -> str:

@@ -123,7 +123,7 @@ class FunctionRank(WorkerProcess):
 
         #: train_fn with its arguments bound, or None until the worker has joined the process group.
         self._call: Callable[[], Any] | None = None
-        self._no_retry: NoRetry = ()
+        self._no_restart_on: NoRetry = ()
         self._value: Any = None
         self._is_training = False
         self._must_check_seed = False
@@ -218,7 +218,7 @@ class FunctionRank(WorkerProcess):
         self._early_imports.start_program(config.directory)
 
         try:
-            call, self._no_retry = load(pickled, references, buffers)
+            call, self._no_restart_on = load(pickled, references, buffers)
             # Unpickling imports modules, which may set their own log levels. The driver's levels take precedence.
             log_settings.set_levels(config.log_settings)
             apply_settings(config.torch_settings)
@@ -246,7 +246,7 @@ class FunctionRank(WorkerProcess):
         rank_pid = os.getpid()
         self._is_training = True
         dumps = functools.partial(cpu_pickler.dumps, self._pickler)
-        outcome = run_function(self._call, no_retry=self._no_retry, dumps=dumps)
+        outcome = run_function(self._call, no_restart_on=self._no_restart_on, dumps=dumps)
         self._value = outcome.value
         self._is_training = False
 
@@ -342,7 +342,7 @@ class FunctionRank(WorkerProcess):
             return Ending(EndKind.LEFT)
         if is_collateral(error):
             return None
-        return ending_of(error, no_retry=self._no_retry)
+        return ending_of(error, no_restart_on=self._no_restart_on)
 
 
 def _print_to_log(text: str) -> None:
@@ -399,14 +399,14 @@ class FunctionOutcome(NamedTuple):
     pickled_exception: bytes | None = None
 
 
-def run_function(call: Callable[[], Any], *, no_retry: NoRetry = (), dumps: Dumps) -> FunctionOutcome:
+def run_function(call: Callable[[], Any], *, no_restart_on: NoRetry = (), dumps: Dumps) -> FunctionOutcome:
     """Call train_fn, and return its outcome. This function never raises.
 
     During the call, SIGTERM raises `Terminated`, so that train_fn can clean up.
 
     Args:
         call: train_fn with its arguments bound.
-        no_retry: The exception types that fail the run without a restart.
+        no_restart_on: The exception types that fail the run without a restart.
         dumps: The function with which to pickle an exception.
     """
     received_sigterm = False
@@ -436,7 +436,7 @@ def run_function(call: Callable[[], Any], *, no_retry: NoRetry = (), dumps: Dump
         if not is_requested_exit or isinstance(error.__context__, Exception):
             # Python sets this name for an uncaught exception. `sys.last_value` would keep the open files unflushed.
             sys.last_type = type(error)
-        ending = ending_of(error, no_retry=no_retry, skip_frames=skip_frames)
+        ending = ending_of(error, no_restart_on=no_restart_on, skip_frames=skip_frames)
         if received_sigterm and ending.kind is EndKind.EXITED:
             ending = Ending(EndKind.SIGNALED, signal=signal.SIGTERM)
 

@@ -23,7 +23,7 @@ except ModuleNotFoundError:
 # `seed_everything` makes such a change, and usually runs before `fit`.
 import raylaunch.state._checkpoints.storage  # noqa: F401
 from raylaunch._context import get_context
-from raylaunch._internal.failures.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._calls import call_suffix, record_call, redirect_during_check
 from raylaunch.integrations._common import SETTINGS_KEY, warn_once
 from raylaunch.integrations.lightning import _support
@@ -54,9 +54,9 @@ class Snapshots(Callback):  # type: ignore[misc]
         path: Where to write checkpoints: a directory that all nodes share, or an fsspec URL. Use a separate path for
             each experiment. If a process calls `fit` several times, each later call gets a subdirectory. The files
             are unpickled, so use only a path that you trust.
-        save_interval_s: The interval between checkpoints, in seconds, or None for ten minutes. If training falls back
-            to Lightning's own checkpoints, None instead selects an interval that depends on how long a save takes and
-            on how long training has run without a failure.
+        save_interval_seconds: The interval between checkpoints, in seconds, or None for ten minutes. If training falls
+            back to Lightning's own checkpoints, None instead selects an interval that depends on how long a save takes
+            and on how long training has run without a failure.
         keep: The number of checkpoints to keep in `path`.
         overhead: The largest fraction of the training time that may be spent on snapshots. The values "every_step" and
             "no_regular_snapshots" are also allowed. See `State`.
@@ -69,7 +69,7 @@ class Snapshots(Callback):  # type: ignore[misc]
         check_replicas: Pass False if the ranks' copies of the weights may differ by rounding. See `State`.
 
     Raises:
-        StateUsageError: An argument is invalid.
+        StateError: An argument is invalid.
 
     Example:
         ::
@@ -90,7 +90,7 @@ class Snapshots(Callback):  # type: ignore[misc]
         self,
         path: str | os.PathLike[str],
         *,
-        save_interval_s: float | None = None,
+        save_interval_seconds: float | None = None,
         keep: int = 3,
         overhead: float | Literal["every_step", "no_regular_snapshots"] = 0.03,
         skip_frozen: Collection[str] | None = None,
@@ -98,13 +98,13 @@ class Snapshots(Callback):  # type: ignore[misc]
         check_replicas: bool = True,
     ) -> None:
         if path is None:
-            raise StateUsageError("path=None: Snapshots needs a directory that all nodes share, or a URL")
+            raise StateError("path=None: Snapshots needs a directory that all nodes share, or a URL")
         check_arguments(
             {"model": None},
             path=path,
             per_rank={},
             skip_frozen=[] if skip_frozen is None else skip_frozen,
-            save_interval_s=save_interval_s,
+            save_interval_seconds=save_interval_seconds,
             overhead=overhead,
             hyperparameters=hyperparameters,
             check_replicas=check_replicas,
@@ -114,7 +114,7 @@ class Snapshots(Callback):  # type: ignore[misc]
         #: The path of the current `fit`. A sweep may use one callback in several working directories.
         self._absolute_path = ""
         self._options = {
-            "save_interval_s": save_interval_s,
+            "save_interval_seconds": save_interval_seconds,
             "keep": integer("keep", keep, 1),
             "overhead": overhead,
             "skip_frozen": None if skip_frozen is None else list(skip_frozen),
@@ -130,7 +130,7 @@ class Snapshots(Callback):  # type: ignore[misc]
 
         _check_world_size(trainer)
         if sum(isinstance(callback, Snapshots) for callback in trainer.callbacks) > 1:
-            raise StateUsageError("the Trainer has several Snapshots callbacks. Keep only one of them")
+            raise StateError("the Trainer has several Snapshots callbacks. Keep only one of them")
 
         # Run first, so that the state is loaded before the other callbacks start, and saved before they finish.
         trainer.callbacks = [self, *(callback for callback in trainer.callbacks if callback is not self)]
@@ -237,10 +237,10 @@ def _is_tuning(trainer: Any) -> bool:
 
 
 def _check_world_size(trainer: Any) -> None:
-    """Raise `StateUsageError` if the Trainer isn't configured for the number of ranks that were launched."""
+    """Raise `StateError` if the Trainer isn't configured for the number of ranks that were launched."""
     launched_ranks = get_context().world_size
     if launched_ranks > 1 and trainer.world_size != launched_ranks:
-        raise StateUsageError(
+        raise StateError(
             f"the launcher has started {launched_ranks} ranks, but the Trainer has the world size"
             f" {trainer.world_size}, so the ranks wouldn't train together."
             " Create it with devices=int(os.environ['LOCAL_WORLD_SIZE']),"

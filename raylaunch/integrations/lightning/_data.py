@@ -31,7 +31,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from raylaunch._internal.failures.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch._internal.private_apis import torch_private
 from raylaunch.integrations._common import warn_once
 from raylaunch.integrations.lightning._support import WRAPPED_SAMPLER
@@ -202,9 +202,9 @@ class ResumableBatchSampler:
         return {"order": asdict(self.order), "draw": shuffle_states}
 
     def check_compatible(self, saved_order: BatchOrder) -> None:
-        """Raise `StateUsageError` if the batch size has changed, and warn if the number of samples has changed."""
+        """Raise `StateError` if the batch size has changed, and warn if the number of samples has changed."""
         if saved_order.batch_size != self.order.batch_size:
-            raise StateUsageError(
+            raise StateError(
                 f"the saved training run has the batch size {saved_order.batch_size}, but the loader has"
                 f" {self.batch_size}, which would change the samples of each step and the schedule."
                 " Use the old batch size, or give Snapshots another path."

@@ -63,7 +63,7 @@ class CheckpointFallback:
         path: The `path` argument of `Snapshots`.
         reason: The reason why State can't be used, for the warning.
         index: The result of `read_index`.
-        save_interval_s: The longest time between two checkpoints, in seconds, or None to let `_pacing.py` choose.
+        save_interval_seconds: The longest time between two checkpoints, in seconds, or None to let `_pacing.py` choose.
         keep: The number of checkpoints to keep in `path`.
     """
 
@@ -74,13 +74,13 @@ class CheckpointFallback:
         *,
         reason: str,
         index: dict[str, Any] | None,
-        save_interval_s: float | None,
+        save_interval_seconds: float | None,
         keep: int,
     ) -> None:
         self._trainer = trainer
         self._path = path
         self._reason = reason
-        self._timer = FallbackTimer(save_interval_s)
+        self._timer = FallbackTimer(save_interval_seconds)
         self._peers = PeerGroup()  # A poll on the training's process group would wait for the GPU in every step.
         self._schedule = Schedule(self._peers)
         self._keep = keep
@@ -93,7 +93,7 @@ class CheckpointFallback:
 
         message = (
             f"Snapshots falls back to Lightning's checkpoints, because {reason}. A failure now costs the steps since"
-            " the last checkpoint (save_interval_s sets a fixed interval). After a restart in the middle"
+            " the last checkpoint (save_interval_seconds sets a fixed interval). After a restart in the middle"
             " of an epoch, samples may be repeated and others left out, and metrics omit the earlier batches."
             " Another world size changes the global batch"
         )

@@ -28,7 +28,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from raylaunch._context import get_context
-from raylaunch._internal.failures.errors import PlannedExit, StateUsageError
+from raylaunch._internal.failures.errors import PlannedExit, StateError
 from raylaunch.integrations import _calls, _common
 from raylaunch.integrations._common import missing_attributes
 from raylaunch.integrations._data_digest import without_changed_parts
@@ -141,7 +141,7 @@ class FitHandler:
                 )
         elif self._saved_state is not None:
             if "lightning.progress" not in self._saved_state.values:
-                raise StateUsageError(f"{self._path} has the State of another program. Give Snapshots another path")
+                raise StateError(f"{self._path} has the State of another program. Give Snapshots another path")
             self._saved_progress = FitProgress.unpickle(self._saved_state.values["lightning.progress"])
             self._size_adapter.adapt(self._saved_progress.position)
 
@@ -280,7 +280,7 @@ class FitHandler:
         _contents.load_structure(trainer, self._saved_progress.structure)
         self._create_state(first_step=0)
         if not self._entry.pinned_contents:
-            raise StateUsageError(f"the saved state in {self._path} has disappeared or is damaged. Choose another path")
+            raise StateError(f"the saved state in {self._path} has disappeared or is damaged. Choose another path")
 
         assert self._state is not None
         if self._state.has_new_hyperparameters:
@@ -519,7 +519,7 @@ class FitHandler:
             self._path,
             reason=reason,
             index=index,
-            save_interval_s=self._state_options["save_interval_s"],
+            save_interval_seconds=self._state_options["save_interval_seconds"],
             keep=self._state_options["keep"],
         )
         if has_progress:

@@ -13,7 +13,7 @@ import math
 from typing import Any
 
 from raylaunch._context import get_context
-from raylaunch._internal.failures.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations import _common
 from raylaunch.integrations.lightning import _data, _support
 
@@ -115,7 +115,7 @@ class WorldSizeAdapter:
             if get_context().world_size == self.world_size:
                 # This call raises a more helpful error, which lists the valid world sizes.
                 _common.accumulation_steps(batches_per_step, option=_ACCUMULATION_OPTION)
-            raise StateUsageError(
+            raise StateError(
                 f"a step of the saved training run has {batches_per_step} batches, which {self.world_size}"
                 " data-parallel ranks can't share. Continue with a number of ranks that divides it"
             )
@@ -131,7 +131,7 @@ class WorldSizeAdapter:
             return
 
         if self._accumulation not in (None, trainer.accumulate_grad_batches):
-            raise StateUsageError(
+            raise StateError(
                 f"the program has set {_ACCUMULATION_OPTION}={trainer.accumulate_grad_batches} during the training,"
                 f" but Snapshots has adapted that setting to {self.world_size} ranks. Continue on"
                 f" {initial_world_size} ranks, as the training began, and give the run that fixed size"

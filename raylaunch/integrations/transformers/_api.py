@@ -12,7 +12,7 @@ from typing import Any, Literal
 from transformers import TrainerCallback
 
 from raylaunch._context import get_context
-from raylaunch._internal.failures.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._calls import call_suffix, record_call, redirect_during_check
 from raylaunch.integrations.transformers._fallback import train_with_checkpoints
 from raylaunch.integrations.transformers._old_releases import adapt_old_trainer
@@ -36,7 +36,7 @@ def train(
     *,
     path: str | os.PathLike[str] | None = IN_OUTPUT_DIR,
     skip_frozen: Collection[str] | None = None,
-    save_interval_s: float | None = None,
+    save_interval_seconds: float | None = None,
     keep: int = 3,
     overhead: float | Literal["every_step", "no_regular_snapshots"] = 0.03,
     hyperparameters: Literal["saved", "program"] | None = None,
@@ -69,9 +69,9 @@ def train(
         skip_frozen: Pass `["model"]` to leave frozen parameters out of the snapshots, or `[]` to save them. By default,
             parameters are left out only for a PEFT model, such as a model with LoRA: the frozen pretrained layers, and
             the frozen token embeddings and output layer unless the vocabulary was resized.
-        save_interval_s: The interval between checkpoints, in seconds, or None for ten minutes. If training falls back
-            to Trainer's own checkpoints, None instead selects an interval that depends on how long a save takes and on
-            how long training has run without a failure.
+        save_interval_seconds: The interval between checkpoints, in seconds, or None for ten minutes. If training falls
+            back to Trainer's own checkpoints, None instead selects an interval that depends on how long a save takes
+            and on how long training has run without a failure.
         keep: The number of these checkpoints to keep. The checkpoints of `save_strategy` aren't affected.
         overhead: The largest fraction of the training time that may be spent on snapshots. The values "every_step" and
             "no_regular_snapshots" are also allowed. See `State`.
@@ -86,7 +86,7 @@ def train(
     Raises:
         PlannedExit: The rank must exit for a planned change or a stop, and has saved its state. Don't catch this
             exception.
-        StateUsageError: An argument is invalid, the global batch can't be divided evenly among the ranks, or the
+        StateError: An argument is invalid, the global batch can't be divided evenly among the ranks, or the
             training couldn't resume, as with DeepSpeed at a changing world size.
         StateError: The saved state doesn't match the program, or its latest checkpoint is damaged.
         CheckpointError: `path` can't be read.
@@ -100,7 +100,7 @@ def train(
     """
     _check_world_size(trainer)
     if options.get("trial") is not None:
-        raise StateUsageError(
+        raise StateError(
             "train() can't resume a trial of a hyperparameter search. Call trainer.train(), without --resume-trainer"
         )
 
@@ -114,7 +114,7 @@ def train(
         path=path,
         per_rank={},
         skip_frozen=[] if skip_frozen is None else skip_frozen,
-        save_interval_s=save_interval_s,
+        save_interval_seconds=save_interval_seconds,
         overhead=overhead,
         hyperparameters=hyperparameters,
         check_replicas=check_replicas,
@@ -135,7 +135,7 @@ def train(
     state_options = {
         "path": path,
         "skip_frozen": skip_frozen,
-        "save_interval_s": save_interval_s,
+        "save_interval_seconds": save_interval_seconds,
         "keep": keep,
         "overhead": overhead,
         "hyperparameters": hyperparameters,
@@ -192,10 +192,10 @@ class _EvaluationProgress(TrainerCallback):  # type: ignore[misc]
 
 
 def _check_world_size(trainer: Any) -> None:
-    """Raise `StateUsageError` if Trainer isn't configured for the number of ranks that were launched."""
+    """Raise `StateError` if Trainer isn't configured for the number of ranks that were launched."""
     world_size = get_context().world_size
     if trainer.args.world_size != world_size:
-        raise StateUsageError(
+        raise StateError(
             f"Trainer sees {trainer.args.world_size} processes, but the launcher's world size is {world_size}, so the"
             " ranks wouldn't share the samples. Start them with raylaunch or torchrun, and on CPUs pass use_cpu=True"
         )

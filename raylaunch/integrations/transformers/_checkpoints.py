@@ -22,7 +22,7 @@ from typing import Any
 from accelerate.utils import broadcast_object_list
 
 from raylaunch._context import get_context
-from raylaunch._internal.failures.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._common import SETTINGS_KEY, is_restart_of, warn_once
 from raylaunch.integrations.transformers._data import StepLayout
 from raylaunch.integrations.transformers._support import (
@@ -250,18 +250,18 @@ def identify_request(requested: Any, checkpoint: TrainerCheckpoint | None) -> st
 
 
 def reject_missing_checkpoint(requested: Any, output_dir: str) -> None:
-    """Raise `StateUsageError` if the user asked for a specific checkpoint. Call this if there is nothing to resume."""
+    """Raise `StateError` if the user asked for a specific checkpoint. Call this if there is nothing to resume."""
     is_explicit_path = requested and requested is not True
     if is_explicit_path and not _is_checkpoint_in_output_dir(requested, output_dir):
-        raise StateUsageError(
+        raise StateError(
             f"resume_from_checkpoint={requested!r} is missing, or isn't a complete checkpoint of Trainer."
             " Pass a directory with a trainer_state.json, or True for the newest checkpoint in output_dir"
         )
 
 
-def earlier_training_error(path: object) -> StateUsageError:
+def earlier_training_error(path: object) -> StateError:
     """Return the error for `resume_from_checkpoint=False` in a directory that an earlier run has used."""
-    return StateUsageError(
+    return StateError(
         f"resume_from_checkpoint=False asks for a new training run, but an earlier run has saved a training run in"
         f" {path}. To continue that training run, omit resume_from_checkpoint. For a new training run, choose another"
         " output_dir, and another path if you pass one to train()"

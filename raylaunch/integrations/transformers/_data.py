@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from raylaunch._internal.failures.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._common import accumulation_steps, warn_about_world_sizes, warn_once
 from raylaunch.integrations.transformers._support import global_batch_sampler
 from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
@@ -68,11 +68,11 @@ def adapted_accumulation(initial: StepLayout, current: StepLayout) -> int:
     """Return the value of `gradient_accumulation_steps` that preserves the initial global batch size.
 
     Raises:
-        StateUsageError: The global batch can't be divided evenly at the current batch size and world size.
+        StateError: The global batch can't be divided evenly at the current batch size and world size.
     """
     batches_per_step, remainder = divmod(initial.global_batch_size, current.batch_size)
     if remainder:
-        raise StateUsageError(
+        raise StateError(
             f"the saved training run has {initial.global_batch_size} samples in a step, which can't be divided into"
             f" batches of {current.batch_size}. Set per_device_train_batch_size={initial.batch_size} again, or pass"
             " resume_from_checkpoint=True to continue with another global batch"

@@ -21,7 +21,7 @@ from transformers import TrainerCallback
 from transformers.trainer_utils import SaveStrategy
 
 from raylaunch._context import get_context
-from raylaunch._internal.failures.errors import PlannedExit, StateUsageError
+from raylaunch._internal.failures.errors import PlannedExit, StateError
 from raylaunch.integrations._calls import begin_fallback, cleanup_directories, inherit_directories
 from raylaunch.integrations._common import (
     SETTINGS_KEY,
@@ -139,7 +139,7 @@ def train_with_checkpoints(
                 trainer,
                 directory=directory,
                 owns_output_dir=owns_output_dir,
-                save_interval_s=state_options["save_interval_s"],
+                save_interval_seconds=state_options["save_interval_seconds"],
                 keep=keep,
                 can_resume=checkpoint is not None and checkpoint.has_optimizer,
             )
@@ -238,7 +238,7 @@ def _initial_settings(
 
 def _announce_fallback(args: Any, *, reason: str, missing: list[str]) -> None:
     """Tell the user what a failure will cost. `missing` lists the `SAVING_ATTRIBUTES` that Trainer lacks."""
-    advice = "save_interval_s sets a fixed interval"
+    advice = "save_interval_seconds sets a fixed interval"
     if missing:
         advice = f"this version of Trainer lacks {missing[0]}, so set save_steps"
     warn_once(
@@ -250,10 +250,10 @@ def _announce_fallback(args: Any, *, reason: str, missing: list[str]) -> None:
 
 
 def _require_fixed_size(feature: str, checkpoint: TrainerCheckpoint | None, layout: StepLayout) -> None:
-    """Raise `StateUsageError` if the run's world size can change, or if a new size has changed the global batch."""
+    """Raise `StateError` if the run's world size can change, or if a new size has changed the global batch."""
     context = get_context()
     if len(context.world_sizes) > 1:
-        raise StateUsageError(
+        raise StateError(
             f"Trainer can't resume at another world size with {feature}, but this run's size can change. Give the run"
             f" a fixed size, with num_workers={context.world_size} or a single number for --nnodes"
         )
@@ -262,16 +262,16 @@ def _require_fixed_size(feature: str, checkpoint: TrainerCheckpoint | None, layo
         return
     is_resized = checkpoint.layout.world_size != layout.world_size
     if is_resized and checkpoint.layout.global_batch_size != layout.global_batch_size:
-        raise StateUsageError(
+        raise StateError(
             f"{checkpoint.path} was written at a world size of {checkpoint.layout.world_size}. With {feature}, another"
             " size changes the samples and the schedule. Use the earlier size, or begin again in another output_dir"
         )
 
 
 def _check_deepspeed_checkpoint(trainer: Any, checkpoint: TrainerCheckpoint) -> None:
-    """Raise `StateUsageError` if DeepSpeed can't load a checkpoint. DeepSpeed's own error would cause restarts."""
+    """Raise `StateError` if DeepSpeed can't load a checkpoint. DeepSpeed's own error would cause restarts."""
     if not checkpoint.has_optimizer:
-        raise StateUsageError(
+        raise StateError(
             f"DeepSpeed can't resume from {checkpoint.path}, which has no optimizer (save_only_model). To begin a new"
             " training with these weights, load them with from_pretrained, and omit resume_from_checkpoint"
         )
@@ -282,7 +282,7 @@ def _check_deepspeed_checkpoint(trainer: Any, checkpoint: TrainerCheckpoint) -> 
     counted_size = None if trainer.args.save_on_each_node else checkpoint.world_size
     saved_size = counted_size if checkpoint.layout is None else checkpoint.layout.world_size
     if is_partitioned and saved_size not in (None, trainer.args.world_size):
-        raise StateUsageError(
+        raise StateError(
             f"{checkpoint.path} was written at a world size of {saved_size}, and ZeRO can't load it at"
             f" {trainer.args.world_size}. Use the earlier size, or begin a new training run in another output_dir"
         )
@@ -334,20 +334,20 @@ class _SavingCallback(TrainerCallback):  # type: ignore[misc]
         *,
         directory: str,
         owns_output_dir: bool,
-        save_interval_s: float | None,
+        save_interval_seconds: float | None,
         keep: int,
         can_resume: bool,
     ) -> None:
         self._directory = directory
         self._owns_output_dir = owns_output_dir
-        self._saves_after_stop = save_interval_s != math.inf
+        self._saves_after_stop = save_interval_seconds != math.inf
         self._trainer = trainer
         self._get_batch_samples = trainer.get_batch_samples
-        self._timer = FallbackTimer(save_interval_s)
+        self._timer = FallbackTimer(save_interval_seconds)
         self._keep = keep
         # Many scripts request their last checkpoint at every start. If that checkpoint will have only weights, a better
         # checkpoint must exist by then.
-        self._saves_at_once = trainer.args.save_only_model and not can_resume and save_interval_s != math.inf
+        self._saves_at_once = trainer.args.save_only_model and not can_resume and save_interval_seconds != math.inf
         self._omits_export = not may_read_exported_model(trainer)
         self._saved_step = 0
         self._handled_step: int | None = None

@@ -19,7 +19,7 @@ from typing import Any
 
 from transformers import TrainerState
 
-from raylaunch._internal.failures.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._calls import inherit_directories
 from raylaunch.integrations._common import (
     announce_abandoned_copy,
@@ -131,7 +131,7 @@ def _find_starting_point(args: Any, requested: Any, path: Any) -> StartingPoint:
         return StartingPoint(layout=layout, checkpoint=checkpoint, request=request)
 
     if PROGRESS_KEY not in saved_state.values:
-        raise StateUsageError(f"{path} has the State of another program. Pass another path to train()")
+        raise StateError(f"{path} has the State of another program. Pass another path to train()")
     progress = TrainerProgress.unpickle(saved_state.values[PROGRESS_KEY])
     inherit_directories(progress.cleanup_directories)
     if requested is False and not is_restart_of(progress.run_id):
@@ -200,7 +200,7 @@ def _loader_factory(trainer: Any, callback: StateCallback, *, accumulation: int)
             try:
                 _support.check_loader(loader, trainer.args.train_batch_size)
             except _support.UnsupportedTrainerError as error:  # The fallback would run the program's code again.
-                raise StateUsageError(f"{error}. Set up the data before you call train()") from None
+                raise StateError(f"{error}. Set up the data before you call train()") from None
             return callback.track_loader(loader)
         return callback.track_loader(take_early_loader())
 

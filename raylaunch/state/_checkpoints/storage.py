@@ -34,7 +34,7 @@ from torch.distributed.checkpoint.metadata import MetadataIndex
 from torch.distributed.checkpoint.planner import WriteItem, WriteItemType
 
 from raylaunch._client import wait_until
-from raylaunch._internal.failures.errors import CheckpointError, StateError, StateUsageError, UnsharedPathError
+from raylaunch._internal.failures.errors import CheckpointError, StateError, UnsharedPathError
 from raylaunch.state._candidates import CheckpointId
 from raylaunch.state._checkpoints.checksums import ChecksumError, CommitMarker, UnreadableError
 from raylaunch.state._checkpoints.directories import COMMIT_MARKER, OWNER_MARKER, DirectoryManager
@@ -74,7 +74,7 @@ class CheckpointStore:
         is_optional: Whether an integration writes the checkpoints on its own. The training then doesn't depend on them.
 
     Raises:
-        StateUsageError: The URL is invalid, or requires a package that isn't installed.
+        StateError: The URL is invalid, or requires a package that isn't installed.
         CheckpointError: The server can't be reached.
     """
 
@@ -153,7 +153,7 @@ class CheckpointStore:
         Raises:
             CheckpointError: The path can't be read, the ranks see different directories, or the path has no checkpoint
                 and can't be written. If the store is optional, an empty path only has to be readable.
-            StateUsageError: The path is a checkpoint itself.
+            StateError: The path is a checkpoint itself.
         """
         checkpoints = self.list_checkpoints()
         if not checkpoints and self._is_restart:
@@ -183,7 +183,7 @@ class CheckpointStore:
         """Return the committed checkpoints. Unlike `checkpoints`, this method writes nothing."""
         checkpoints = self._on_rank_0(lambda: retry(self._directories.checkpoints, max_retries=LISTING_RETRIES))
         if not checkpoints and self._on_rank_0(lambda: self._files.exists(COMMIT_MARKER)):
-            raise StateUsageError(
+            raise StateError(
                 f"path={self.path!r} is a checkpoint, but must be a directory that contains checkpoints. To continue"
                 " from this checkpoint, copy or link it into an empty directory, and pass that directory"
             )
@@ -439,7 +439,7 @@ def _open_files(path: str) -> StorageRoot:
     try:
         return StorageRoot(path)
     except (ImportError, ValueError, TypeError) as error:  # fsspec names the package that a URL needs.
-        failure = StateUsageError(f"path={without_password(path)!r}: {describe_error(error, path)}")
+        failure = StateError(f"path={without_password(path)!r}: {describe_error(error, path)}")
     except Exception as error:  # Some file systems connect to their server at once.
         failure = CheckpointError(f"{without_password(path)} can't be reached: {describe_error(error, path)}")
     raise failure

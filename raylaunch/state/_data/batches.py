@@ -26,7 +26,7 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch.utils.data import DataLoader, Dataset, default_collate, get_worker_info
 
-from raylaunch._internal.failures.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._data.digest import dataset_digest
 from raylaunch.state._data.permutation import MAX_STORED_PERMUTATION
 from raylaunch.state._data.sampling import EpochOrder, sampler_length, set_sampler_epoch
@@ -187,7 +187,7 @@ class BatchSource:
         while len(epoch_order.get(self.position.items, step_size)) == step_size:
             yield from itertools.islice(indices, self.batches_per_step)
         if self.position.items == 0:
-            raise StateUsageError(f"epoch {epoch} has too few samples for one step. Choose a smaller global_batch_size")
+            raise StateError(f"epoch {epoch} has too few samples for one step. Choose a smaller global_batch_size")
 
     def take_batch(self, leftover: Iterable[Any] = ()) -> Any:
         """Load the next batch of the current epoch. The batch begins with the items `leftover` of earlier epochs."""
@@ -213,7 +213,7 @@ class BatchSource:
     def take_endless_batch(self) -> Any:
         """Load the next batch. If the current epoch has too few samples left, fill the batch from the next epoch."""
         if self._is_endless is False:
-            raise StateUsageError(_MIXED_USE_MESSAGE)
+            raise StateError(_MIXED_USE_MESSAGE)
         if self._remaining_slices:
             return self.take_batch()
         size = self.order.global_batch_size
@@ -221,7 +221,7 @@ class BatchSource:
         while True:
             epoch_order = self._epoch_order or self._draw_epoch(is_endless=True)
             if self.sampler is None and len(self.dataset) < self.position.order.length:
-                raise StateUsageError(
+                raise StateError(
                     "the data set has shrunk in the middle of an epoch. Use state.epochs, and change the data set"
                     " above the loop over the loader"
                 )
@@ -229,7 +229,7 @@ class BatchSource:
             if len(leftover) + len(items) == size:
                 return self.take_batch(leftover)
             if not items and self.position.items == 0:
-                raise StateUsageError(f"the loader has no samples in epoch {self.position.epoch}")
+                raise StateError(f"the loader has no samples in epoch {self.position.epoch}")
             leftover += items
             self.move_to_epoch(self.position.epoch + 1)
 
@@ -269,7 +269,7 @@ class BatchSource:
         """Draw the order of the current epoch, and verify that the other ranks and a resume get the same order."""
         is_first_draw = self._is_endless is None
         if not is_first_draw and self._is_endless != is_endless:
-            raise StateUsageError(_MIXED_USE_MESSAGE)
+            raise StateError(_MIXED_USE_MESSAGE)
         self._is_endless = is_endless
         if is_first_draw and self._is_resumed:
             self._warn_about_changed_length()
@@ -281,7 +281,7 @@ class BatchSource:
         position = replace(before, order=_with_length(self.order, length))
         epoch_order = EpochOrder(position, self.sampler)
         if is_first_draw and EpochOrder(position, self.sampler).digest != epoch_order.digest:
-            raise StateUsageError(
+            raise StateError(
                 "the sampler has given two orders for the same epoch and seed, so a resume couldn't repeat its order."
                 " Its __iter__ must not depend on earlier calls: shuffle a copy of its lists, take the epoch from"
                 " set_epoch, and draw from the global generators or from a generator that is an attribute"
@@ -304,12 +304,12 @@ class BatchSource:
         (rank_0_order, rank_0_digest), *others = self._peers.gather((self.position.order, self.position.sampler_digest))
         for rank, (order, digest) in enumerate(others, start=1):
             if order != rank_0_order:
-                raise StateUsageError(
+                raise StateError(
                     f"the loaders of rank 0 and rank {rank} differ: {_describe_differences(rank_0_order, order)}. Give"
                     " state.loader the whole data set and the same seed on all ranks; it divides the samples itself"
                 )
             if digest != rank_0_digest:
-                raise StateUsageError(
+                raise StateError(
                     f"the samplers of rank 0 and rank {rank} give different orders, but state.loader divides the"
                     " samples itself. Give all ranks the same sampler, with the same weights. Remove a"
                     " DistributedSampler, or create it with num_replicas=1 and rank=0"

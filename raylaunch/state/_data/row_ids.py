@@ -19,7 +19,7 @@ import torch
 from ray.data.collate_fn import ArrowBatchCollateFn, NumpyBatchCollateFn, PandasBatchCollateFn, is_tensor_batch_type
 
 from raylaunch._client import ResumableShard
-from raylaunch._internal.failures.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateError
 
 ID_ADVICE = (
     "Number the rows once, for example with a counter in a single actor of `map_batches`, and store these numbers with"
@@ -63,7 +63,7 @@ def batches_with_ids(
             yield _copy_ids(batch, shard), batch
     except (RuntimeError, TypeError, ValueError) as error:
         # Ray Data 2.60 doesn't name the column that it can't convert to a tensor, such as a column of strings.
-        if not isinstance(error, (StateUsageError, ray.exceptions.RayError, torch.OutOfMemoryError)):
+        if not isinstance(error, (StateError, ray.exceptions.RayError, torch.OutOfMemoryError)):
             id_type = shard.id_type()
             if isinstance(id_type, pa.DataType) and not pa.types.is_integer(id_type):
                 _refuse_type(shard, id_type)
@@ -74,7 +74,7 @@ def _copy_ids(rows: Any, shard: ResumableShard) -> torch.Tensor:
     """Return the ids of a dict of columns, an Arrow table or a data frame, as a new tensor of 64-bit integers."""
     columns = rows.column_names if isinstance(rows, pa.Table) else list(rows)
     if shard.id_column not in columns:
-        raise StateUsageError(
+        raise StateError(
             f"id_column={shard.id_column!r}: the dataset {shard.name!r} has only the columns {columns}. Its"
             f" transformations must keep the ids. {ID_ADVICE}"
         )
@@ -87,7 +87,7 @@ def _copy_ids(rows: Any, shard: ResumableShard) -> torch.Tensor:
 
 
 def _refuse_type(shard: ResumableShard, id_type: object) -> NoReturn:
-    raise StateUsageError(
+    raise StateError(
         f"id_column={shard.id_column!r}: each row needs one integer, but this column of the dataset {shard.name!r} has"
         f" the type {id_type}. {ID_ADVICE}"
     )

@@ -22,7 +22,7 @@ import torch
 from pyroaring import BitMap64
 
 from raylaunch._client import ResumableShard
-from raylaunch._internal.failures.errors import StateUsageError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._data.discarding import Discarding
 from raylaunch.state._data.row_ids import ID_ADVICE, batches_with_ids
 from raylaunch.state._format import DataOrder, LoaderPosition, TrainedRows
@@ -83,7 +83,7 @@ class ShardSource:
 
     def restore(self, saved: LoaderPosition | None, *, is_new_run: bool) -> None:  # noqa: ARG002
         if len(set(self._peers.gather((self._shard.name, self.order)))) > 1:
-            raise StateUsageError("the ranks' loaders differ. Give state.loader the same arguments on all ranks")
+            raise StateError("the ranks' loaders differ. Give state.loader the same arguments on all ranks")
         if saved is not None:
             self.position = replace(saved, order=self.order)
             if saved.items and self._peers.rank == 0:
@@ -174,7 +174,7 @@ class ShardSource:
             raise
         has_enough = len(self._ready) >= count
         if not has_enough and self.position.items == 0:
-            raise StateUsageError(
+            raise StateError(
                 f"the dataset {self._shard.name!r} has too few rows for one step. Choose a smaller global_batch_size"
             )
         return has_enough
@@ -222,7 +222,7 @@ class ShardSource:
 
     def _refuse_repeated_ids(self, count_on_rank_0: int) -> None:
         if self._peers.is_true_on_any_rank(count_on_rank_0 > 0):
-            raise StateUsageError(
+            raise StateError(
                 f"id_column={self._shard.id_column!r}: several rows of the dataset {self._shard.name!r} have the same"
                 f" id, so a resume can't tell which of these rows have been trained. {ID_ADVICE}"
             )

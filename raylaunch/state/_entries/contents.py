@@ -27,7 +27,7 @@ from typing import Any
 
 import torch
 
-from raylaunch._internal.failures.errors import StateError, StateUsageError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _tree
 from raylaunch.state._entries import objects
 from raylaunch.state._entries.capture import EntryTraversal, InitialInventory, is_array, is_random_generator
@@ -526,7 +526,7 @@ class StateContents:
         ]
         keys = self._peers.gather_texts(min(keys, default=None))
         if keys:
-            raise StateUsageError(
+            raise StateError(
                 f"{keys[0]} in per_rank is a trained parameter or an optimizer, and a resize would reset it. Give the"
                 " run a fixed size, or shard the parameters as DTensors, for example with fully_shard, and move them"
                 " and their optimizer out of per_rank"

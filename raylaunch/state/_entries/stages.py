@@ -8,7 +8,7 @@ each stage numbers its parameters from 0.
 
 from __future__ import annotations
 
-from raylaunch._internal.failures.errors import StateError, StateUsageError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._format import Structure
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._tensors import Chunk, digest
@@ -44,9 +44,9 @@ class Stages:
         return structure.stages[self._stage]
 
     def check_loader_group(self, group: object) -> None:
-        """Raise `StateUsageError` if the loader would, by default, give each stage of a pipeline different samples."""
+        """Raise `StateError` if the loader would, by default, give each stage of a pipeline different samples."""
         if self.first_ranks and group is None:
-            raise StateUsageError(
+            raise StateError(
                 "in a pipeline, state.loader needs the data-parallel group."
                 " Otherwise, the labels of the last stage wouldn't belong to the inputs of the first stage. Pass"
                 " group=mesh['dp'].get_group(), even if that group has a single rank. If each rank should receive"

@@ -153,7 +153,7 @@ def test_the_message_says_what_the_caller_holds(in_group):
     """The caller's bundles are too few for the run, which then finds no room for its own bundles."""
 
     def waits():
-        with pytest.raises(raylaunch.PlacementTimeout) as caught:
+        with pytest.raises(raylaunch.PlacementTimeoutError) as caught:
             raylaunch.run(place, num_workers=4, timeouts=raylaunch.Timeouts(placement=0), **QUICK)
         return str(caught.value)
 

@@ -76,7 +76,7 @@ def test_the_last_reports_arrive_and_a_callback_can_stop_the_run(one_node, tmp_p
     run = functools.partial(raylaunch.run, spares=0, log_dir=tmp_path, backend=None, **light_forks(__name__))
     reports = []
     with pytest.raises(ValueError, match="diverged") as raised:
-        run(die_and_then_raise, no_retry=(ValueError,), on_report=reports.append)
+        run(die_and_then_raise, no_restart_on=(ValueError,), on_report=reports.append)
     *_, failing_line, _ = "\n".join(raised.value._render_traceback_()).splitlines()  # Jupyter shows these lines.
     assert failing_line.strip() == 'raise ValueError("diverged")'
     assert [(report.generation, report.step) for report in reports] == [(1, 0), (1, 1), (2, 0), (2, 1)]

@@ -149,7 +149,7 @@ def test_a_broken_runtime_env_is_shown(one_node, start, tmp_path):
 def test_too_many_workers_are_refused_with_the_resources(one_node, start):
     """The run doesn't wait for ten minutes, since this process has started the cluster: no other node will join."""
     error = start(os.getpid, num_workers=9).error()
-    assert isinstance(error, raylaunch.PlacementTimeout)
+    assert isinstance(error, raylaunch.PlacementTimeoutError)
     assert error.root_cause is None
     for fact in ("timeouts.placement", "9 x {CPU: 1}", socket.gethostname(), "4/4 CPU free", "PENDING"):
         assert fact in str(error)

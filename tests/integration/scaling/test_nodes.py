@@ -101,7 +101,7 @@ def test_a_run_fails_when_no_node_replaces_a_lost_one_and_the_next_run_works(two
 
     error = run.error()
     two_nodes.add_node()
-    assert isinstance(error, raylaunch.PlacementTimeout)
+    assert isinstance(error, raylaunch.PlacementTimeoutError)
     for fact in ("timeouts.placement", "2 x {CPU: 2}", staying.node_id[:8], lost.node_id[:8]):
         assert fact in str(error)
 

@@ -70,7 +70,7 @@ def hung_during_a_stalled_write():
     write = CheckpointStore.write
     os.mkfifo(OUT / "storage")
     CheckpointStore.write = lambda *arguments: (say("writing"), (OUT / "storage").read_text(), write(*arguments))
-    with raylaunch.State({"value": 0}, path=OUT / "checkpoints", save_interval_s=1) as state:
+    with raylaunch.State({"value": 0}, path=OUT / "checkpoints", save_interval_seconds=1) as state:
         for _ in state.steps(10**9):
             if (OUT / "writing").exists():
                 say("validating")

@@ -188,7 +188,7 @@ def test_unusable_ids_are_refused(one_node, start, tmp_path):
                 with contextlib.suppress(InterruptedError):
                     train(path, after_batch=interrupt, dataset=name, **options)
                 train(path, after_batch=lambda _state, epoch, _index: 1 / (1 - epoch), dataset=name, **options)
-            except raylaunch.StateUsageError as error:
+            except raylaunch.StateError as error:
                 messages.append(str(error))
         return messages
 

@@ -31,7 +31,7 @@ def read(_):
     return int(fsspec.filesystem("s3").cat_file(f"{path}-data"))
 
 dist.init_process_group("gloo")
-counter = counting.Counter(path=path, save_interval_s=0, overhead="every_step")
+counter = counting.Counter(path=path, save_interval_seconds=0, overhead="every_step")
 say("loaded", counter.state.step)
 loader = DataLoader(range(4), num_workers=1, collate_fn=read, multiprocessing_context="fork")
 batches = itertools.chain.from_iterable(itertools.repeat(loader))

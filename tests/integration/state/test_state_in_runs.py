@@ -54,7 +54,7 @@ FORKS = light_forks("torch", __name__, "raylaunch.state._loading", "raylaunch.st
 ELASTIC = {
     "resources_per_worker": {"CPU": 2},
     "timeouts": Timeouts(min_generation_age=0, stop=60),  # Under pytest, a stop would wait only 10 s for a save.
-    "no_retry": (AssertionError,),
+    "no_restart_on": (AssertionError,),
     **FORKS,
 }
 

@@ -95,7 +95,7 @@ def fail_once():
         if raylaunch.get_context().restart_count == 0:
             pytest.fail(f"the first attempt: {error}")
 
-def test_no_retry(cluster):
+def test_no_restart_on(cluster):
     cluster.start_run(fail_once, spares=0).result()
 
 def test_xfail(cluster):
@@ -115,7 +115,7 @@ def test_runs_with_and_without_the_fixture_report_their_ranks(start_pytest, tmp_
     assert one.outcomes() == {
         "test_plain_run_first": "PASSED",
         "test_plain_run_last": "PASSED",
-        "test_no_retry": "FAILED",
+        "test_no_restart_on": "FAILED",
         "test_xfail": "XFAIL",
     }, one.said()
     assert "the first attempt: assert 52 == 51" in one.said()

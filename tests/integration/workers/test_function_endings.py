@@ -62,7 +62,7 @@ ENDINGS_OF_ACTORS = ("SIGTERM", "watchdog", "left", "exit handler")
     [("actors", ENDINGS_OF_ACTORS), pytest.param("forks", tuple(ENDINGS), marks=pytest.mark.nightly)],
 )
 def test_endings_are_reported_exactly(one_node, request, workers, names):
-    """Each generation ends in another way. A peer's RuntimeError is only a consequence, so `no_retry` ignores it."""
+    """Each generation ends in another way. A peer's RuntimeError is a consequence, so `no_restart_on` ignores it."""
     endings = [ENDINGS[name] for name in names]
 
     def train():
@@ -77,7 +77,7 @@ def test_endings_are_reported_exactly(one_node, request, workers, names):
         return raylaunch.get_context().world_size
 
     run = request.getfixturevalue(workers)
-    result = run(train, max_restarts=-1, no_retry=(RuntimeError,))
+    result = run(train, max_restarts=-1, no_restart_on=(RuntimeError,))
     assert list(result) == [result.world_size] * result.world_size
     for recovery, (_, description) in zip(result.recoveries, endings, strict=True):
         assert re.match(f"rank {result.world_size - 1}.*{re.escape(description)}", recovery.cause)
@@ -91,13 +91,13 @@ def test_a_failed_runs_error_is_the_users_own(forks, one_node, logs):
             raise DataError("prices", column="euros")
         total()
 
-    error = error_of(forks, read_prices, max_restarts=5, no_retry=(ValueError,))
+    error = error_of(forks, read_prices, max_restarts=5, no_restart_on=(ValueError,))
     cause = error.root_cause
     assert isinstance(error.__cause__, DataError)
     assert error.column == error.__cause__.column == "euros"
     assert cause.ending.message == "no euros in prices"
     assert cause.node == one_node.nodes[0].node_id
-    assert "no_retry" in str(error)
+    assert "no_restart_on" in str(error)
     assert "in read_prices" in str(error)
     assert "raylaunch/_internal/core/rank" not in str(error)  # The traceback begins with the user's code.
     assert pickle.loads(pickle.dumps(error)).root_cause == cause

@@ -67,7 +67,7 @@ def test_ranks_and_spares_are_actors(gpu_node, start, gate, capfd):
             assert signal.alarm(0) == 0, "Ray's handler would abort the process while it saves"
             return os.getpid(), psutil.Process().parent().name(), context.get_job_id(), context.get_actor_id()
 
-    run = start(train, num_workers=2, spares="auto", use_gpu=True, backend="gloo", no_retry=(AssertionError,))
+    run = start(train, num_workers=2, spares="auto", use_gpu=True, backend="gloo", no_restart_on=(AssertionError,))
     ranks = run.running(1, spares=2).members
     names = actors_of(run)
     for rank, member in ranks.items():

@@ -161,7 +161,7 @@ def test_a_nan_is_found_in_a_module_inside_another_object():
 
 def test_a_background_checkpoint_finds_the_nan_without_snapshots(tmp_path):
     weight = nn.Parameter(torch.ones(1))
-    state = raylaunch.State({"weight": weight}, path=tmp_path, save_interval_s=0)
+    state = raylaunch.State({"weight": weight}, path=tmp_path, save_interval_seconds=0)
 
     def train_forever():
         for _ in state.steps(10**9):

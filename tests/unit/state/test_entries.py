@@ -572,7 +572,7 @@ def test_a_change_of_structure_gets_one_warning(tmp_path, caplog, change):
             elif step == 1:
                 optimizer.add_param_group({"params": model[0].parameters()})
 
-        return Training({"model": model, "optimizer": optimizer}, step, lambda _: None, {"save_interval_s": 0})
+        return Training({"model": model, "optimizer": optimizer}, step, lambda _: None, {"save_interval_seconds": 0})
 
     train(build, tmp_path)
     assert len([message for message in said(caplog) if "new process" in message]) == 1

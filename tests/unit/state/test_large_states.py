@@ -102,7 +102,9 @@ def test_neither_steps_nor_checkpoints_wait_for_a_mirror(cluster, tmp_path):
             mirror(store)
 
         memory.SnapshotStore.mirror = slow_mirror
-        with raylaunch.State({"weight": torch.zeros(1)}, path=path, save_interval_s=0, keep=9, overhead=0.99) as state:
+        with raylaunch.State(
+            {"weight": torch.zeros(1)}, path=path, save_interval_seconds=0, keep=9, overhead=0.99
+        ) as state:
             for step in state.steps(9):
                 if step == 4:
                     state.save()
@@ -175,7 +177,7 @@ def count_with_checkpoints(path, total, *, before_copy=lambda: None):
     captured.BYTES_PER_WRITER = 1
     tensors = [torch.zeros(1000) for _ in range(8)]
     own = torch.zeros(1000) + dist.get_rank()
-    options = {"path": path, "save_interval_s": 0, "keep": 99, "overhead": "every_step"}
+    options = {"path": path, "save_interval_seconds": 0, "keep": 99, "overhead": "every_step"}
     with raylaunch.State({"tensors": tensors}, per_rank={"own": own}, **options) as state, torch.inference_mode():
         first = state.step
         for step in state.steps(total):
@@ -327,7 +329,7 @@ def test_the_stages_of_a_pipeline_do_not_silently_receive_different_samples(clus
         with pytest.raises(raylaunch.StateError, match="pipeline_stage"):
             raylaunch.State({"model": model})
         with raylaunch.State({"model": model}, pipeline_stage=dist.get_rank()) as state:
-            with pytest.raises(raylaunch.StateUsageError, match="group="):
+            with pytest.raises(raylaunch.StateError, match="group="):
                 state.loader(range(8), global_batch_size=2)
             loader = state.loader(range(8), global_batch_size=2, shuffle=False, group=mesh["dp"].get_group())
             batches = loader.endless()

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch.utils.data import BatchSampler, DistributedSampler, Subset, WeightedRandomSampler
 
 import raylaunch
-from raylaunch import StateUsageError
+from raylaunch import StateError
 from raylaunch.state._data import sampling
 from tests.helpers.trainings import InjectedError
 from tests.unit.state.loops import IGNORE_LOOP_WARNINGS, Noisy
@@ -130,7 +130,7 @@ def test_the_length_is_that_of_the_current_epoch_but_a_resumed_set_up_sees_the_f
 
 
 def test_a_sampler_that_depends_on_earlier_epochs_is_refused_at_once():
-    with pytest.raises(StateUsageError, match="shuffle a copy"):
+    with pytest.raises(StateError, match="shuffle a copy"):
         read(None, range(9), global_batch_size=3, sampler=InPlace(range(9)), fails_at=0)
 
 
@@ -185,10 +185,10 @@ def test_another_order_after_a_resume_is_reported(tmp_path, caplog):
 def test_ranks_divide_the_batches_of_one_sampler_and_resume_at_another_size(cluster, tmp_path):
     def on_ranks():
         torch.manual_seed(7 + dist.get_rank())
-        with pytest.raises(StateUsageError, match="num_replicas=1"):
+        with pytest.raises(StateError, match="num_replicas=1"):
             read(None, range(9), global_batch_size=2, sampler=DistributedSampler(range(9)))
         growing = list(range(9))
-        with pytest.raises(StateUsageError, match="length"):
+        with pytest.raises(StateError, match="length"):
             read(None, growing, global_batch_size=2, change=lambda _: growing.extend([0] * dist.get_rank()))
         return read(tmp_path / "run", range(9), batch_sampler=Buckets(), fails_at=5)
 
@@ -227,9 +227,9 @@ def test_workers_see_a_change_after_a_batch_that_spans_two_epochs(tmp_path):
 
 def test_endless_refuses_data_that_shrinks_in_an_epoch_or_is_empty():
     data = list(range(9))
-    with pytest.raises(StateUsageError, match="shrunk"):
+    with pytest.raises(StateError, match="shrunk"):
         read(None, data, loop="steps", global_batch_size=2, change=lambda _: data.pop())
-    with pytest.raises(StateUsageError, match="no samples"):
+    with pytest.raises(StateError, match="no samples"):
         read(None, data, loop="steps", global_batch_size=2, sampler=[])
 
 
@@ -248,7 +248,7 @@ def test_a_use_of_a_further_loader_that_cannot_resume_is_refused(combine):
         first = state.loader(range(4), 1)
         second = state.loader(range(2), 1)
         for _ in state.epochs(1):
-            with pytest.raises(StateUsageError):
+            with pytest.raises(StateError):
                 list(combine(first, second))
             break
 

@@ -20,7 +20,7 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 import raylaunch
-from raylaunch import StateError, StateUsageError
+from raylaunch import StateError
 from raylaunch._internal.workers.function_rank import run_function
 from tests.helpers.trainings import InjectedError
 from tests.unit.state.loops import IGNORE_LOOP_WARNINGS, LOOPS, Noisy, epochs_with_evaluation
@@ -131,7 +131,7 @@ def test_a_failed_function_gets_no_advice_about_break(tmp_path, caplog, monkeypa
 
     monkeypatch.setattr(sys, "last_type", None, raising=False)  # This restores the name after the test.
     del sys.last_type
-    run_function(train_and_exit if has_handler else train, no_retry=(), dumps=lambda _: b"")
+    run_function(train_and_exit if has_handler else train, no_restart_on=(), dumps=lambda _: b"")
     gc.collect()
     assert "close()" not in caplog.text
 
@@ -361,7 +361,7 @@ def test_an_optimizer_step_for_each_micro_batch_is_reported(tmp_path, caplog):
 
 
 def test_a_batch_sampler_has_no_micro_batches():
-    with raylaunch.State({}) as state, pytest.raises(raylaunch.StateUsageError, match="micro_batch_size"):
+    with raylaunch.State({}) as state, pytest.raises(raylaunch.StateError, match="micro_batch_size"):
         state.loader(range(4), batch_sampler=[[0, 1], [2, 3]], micro_batch_size=1)
 
 
@@ -438,7 +438,7 @@ MISUSES = {
 
 @pytest.mark.parametrize("misuse", MISUSES)
 def test_misuse_is_refused_at_once(misuse):
-    with pytest.raises(StateUsageError), raylaunch.State({}) as state:
+    with pytest.raises(StateError), raylaunch.State({}) as state:
         MISUSES[misuse](state)
 
 

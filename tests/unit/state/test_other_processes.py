@@ -142,7 +142,7 @@ def test_a_loader_worker_that_starts_during_a_checkpoint_does_not_hold_its_tenso
         storage.CheckpointStore.write = lambda *arguments: is_measured.wait(60) and write(*arguments)
         weight = torch.ones(20 * 10**6)
         sizes = []
-        for step in raylaunch.State({"weight": weight}, path=tmp_path / "run", save_interval_s=0).steps(2):
+        for step in raylaunch.State({"weight": weight}, path=tmp_path / "run", save_interval_seconds=0).steps(2):
             sizes.append(in_a_loader_worker(lambda: psutil.Process().memory_info().rss))
             if step == 1:
                 is_measured.set()

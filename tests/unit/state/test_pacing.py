@@ -129,7 +129,7 @@ def test_mirrors_take_a_fifth_of_the_time(cluster, mirror_seconds, steps):
 
 
 def test_frequent_checkpoints_are_copied_in_the_background_and_add_no_mirrors(cluster, tmp_path):
-    options = {"path": tmp_path / "run", "save_interval_s": 20}
+    options = {"path": tmp_path / "run", "save_interval_seconds": 20}
     for mirrors, checkpoints in cluster.run("ab", train_on_a_slow_network, [30], **options):
         assert mirrors == [0, 15, 30, 45]
         assert len(checkpoints) > 20
@@ -137,7 +137,7 @@ def test_frequent_checkpoints_are_copied_in_the_background_and_add_no_mirrors(cl
 
 
 def test_a_checkpoint_waits_only_two_minutes_for_a_mirror(cluster, tmp_path):
-    options = {"path": tmp_path / "run", "save_interval_s": 100}
+    options = {"path": tmp_path / "run", "save_interval_seconds": 100}
     for _, checkpoints in cluster.run("ab", train_on_a_slow_network, [1000], **options):
         assert list(checkpoints) == [22, 44]
 
@@ -151,7 +151,7 @@ def test_a_snapshot_without_a_mirror_does_not_replace_the_mirrored_snapshot(clus
         state = raylaunch.State({}, per_rank={"count": torch.zeros(1)}, path=path)
         return state.step, state["count"].item()
 
-    cluster.run("ab", train_on_a_slow_network, [30], last_step=24, path=path, save_interval_s=40)
+    cluster.run("ab", train_on_a_slow_network, [30], last_step=24, path=path, save_interval_seconds=40)
     path.rename(tmp_path / "hidden")
     cluster.lose(lost_node)
     assert cluster.run("ab", load) == [(step, step)] * 2

@@ -10,7 +10,7 @@ import pytest
 import torch.distributed as dist
 
 import raylaunch
-from raylaunch import CheckpointError, PlannedExit, StateUsageError
+from raylaunch import CheckpointError, PlannedExit, StateError
 from raylaunch._internal.core.protocol.events import StateAction
 from raylaunch.state._checkpoints.storage import CheckpointStore
 from tests.unit.state.loops import Noisy, Trainer, epochs_with_evaluation
@@ -95,7 +95,7 @@ def test_epochs_that_end_early_pause_above_the_loader(tmp_path):
                     state.pause()
         return trainer.export(state, lambda _: None)
 
-    with pytest.raises(StateUsageError, match="above the loop"):
+    with pytest.raises(StateError, match="above the loop"):
         train("run", pauses="below")
     with pytest.raises(PlannedExit):
         train("run", pauses="above")
@@ -124,7 +124,7 @@ def test_a_pause_that_cannot_save_is_an_error(tmp_path, monkeypatch):
     def write(*_):
         raise CheckpointError("the disk is full")
 
-    with pytest.raises(StateUsageError, match="path"):
+    with pytest.raises(StateError, match="path"):
         job(None, pause_at=6)
     monkeypatch.setattr(CheckpointStore, "write", write)
     with pytest.raises(CheckpointError, match="full"):

@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from raylaunch import State, StateUsageError
+from raylaunch import State, StateError
 
 
 def count(path, total: int, *, stop_at: int | None = None, **options) -> list[int]:
@@ -46,7 +46,7 @@ def test_peek_passes_over_a_damaged_checkpoint(tmp_path):
 
 
 def test_peek_refuses_an_invalid_path():
-    with pytest.raises(StateUsageError, match="path"):
+    with pytest.raises(StateError, match="path"):
         State.peek(7)
 
 
@@ -60,7 +60,7 @@ def test_the_first_step_counts_only_if_nothing_newer_is_saved(tmp_path):
 def test_a_first_step_is_refused_in_a_loop_over_epochs():
     with State({}, first_step=3) as state:
         state.loader(range(8), global_batch_size=2)
-        with pytest.raises(StateUsageError, match="first_step"):
+        with pytest.raises(StateError, match="first_step"):
             state.epochs(2)
 
 

@@ -81,7 +81,7 @@ def test_training_outlives_an_outage_and_a_node_that_is_lost_in_it(cluster, buck
     def in_an_outage():
         steps = itertools.count(1)
         with pytest.raises(raylaunch.StateError, match="ServiceUnavailable"):
-            train_at(bucket, 30, save_interval_s=0, during=lambda *_: (next(steps), bucket.outage.touch()))
+            train_at(bucket, 30, save_interval_seconds=0, during=lambda *_: (next(steps), bucket.outage.touch()))
         return next(steps) - 1
 
     assert cluster.run("ab", in_an_outage) == [30, 30]

@@ -45,7 +45,7 @@ def killed_in(owner, method: str, call: int, kind: str, **options):
 def test_a_killed_rank_changes_no_bit(cluster, tmp_path):
     """It dies in a step, and then in each phase of a snapshot, of a checkpoint and of the restoring."""
     expected = cluster.run("ab", train, "fsdp", 30, agents=False)
-    options = {"total": 20, "path": tmp_path / "run", "save_interval_s": 0}
+    options = {"total": 20, "path": tmp_path / "run", "save_interval_seconds": 0}
     cluster.run("ab", train, "fsdp", during=dies_at(4), **options)
     phases = [
         (parts.SnapshotPart, "fill", 4),
@@ -156,7 +156,7 @@ def test_odd_tensors_return_exactly(cluster, tmp_path, agents):
         {"overhead": 0},
         {"overhead": 1.0},
         {"overhead": "always"},
-        {"save_interval_s": math.nan},
+        {"save_interval_seconds": math.nan},
         {"path": "nowhere://a"},
         {"per_rank": {"a": 1}},
         {"skip_frozen": "a"},
@@ -187,7 +187,7 @@ def test_too_little_memory_means_storage_alone(cluster, tmp_path):
             memory.free_memory, memory.SLACK_BYTES = lambda: (0, 10**9), 0
         return train("ddp", **options)
 
-    assert first_step(cluster.run("ab", on_a_full_node, path=tmp_path / "run", save_interval_s=0)) == 0
+    assert first_step(cluster.run("ab", on_a_full_node, path=tmp_path / "run", save_interval_seconds=0)) == 0
     assert len(cluster.messages) == 1
     assert [node.parts() for node in cluster.nodes.values()] == [[], []]
     assert steps_in(tmp_path / "run")[-1] == 8
@@ -239,7 +239,7 @@ def test_slow_or_full_storage_stops_no_step_and_fails_only_at_the_end(cluster, t
 
         storage._ChunkPlanner.resolve_data = resolve_data
         with pytest.raises(StateError, match="No space"):
-            train("ddp", 40, during=during, path=tmp_path / "run", save_interval_s=0)
+            train("ddp", 40, during=during, path=tmp_path / "run", save_interval_seconds=0)
         return len(steps)
 
     assert cluster.run("aa", with_bad_storage) == [40, 40]
@@ -285,7 +285,7 @@ def saves_with_durations(path, durations):
     seal = memory.SnapshotStore.seal
     memory.SnapshotStore.seal = lambda self, step: (snapshots.append(step), seal(self, step))
 
-    with raylaunch.State({"count": torch.zeros(1)}, path=path, save_interval_s=100, keep=100) as state:
+    with raylaunch.State({"count": torch.zeros(1)}, path=path, save_interval_seconds=100, keep=100) as state:
         for step in state.steps(len(durations)):
             elapsed += durations[step]
             state._loop._saver._wait_for_vote()

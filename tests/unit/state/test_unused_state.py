@@ -19,7 +19,7 @@ def train(training, steps):
 
 def test_a_plain_range_warns_once_while_the_program_trains(tmp_path, caplog):
     training = Training()
-    with raylaunch.State(training.entries, path=tmp_path, save_interval_s=0):
+    with raylaunch.State(training.entries, path=tmp_path, save_interval_seconds=0):
         train(training, range(30))
         assert "state.steps" in caplog.text
     assert len(said(caplog)) == 1
@@ -37,7 +37,7 @@ def test_a_short_training_warns_at_its_end_even_after_another_state(tmp_path, ca
 
 
 def slow_warm_up(training, path):
-    with raylaunch.State(training.entries, path=path, save_interval_s=0) as state:
+    with raylaunch.State(training.entries, path=path, save_interval_seconds=0) as state:
         train(training, range(11))
         train(training, state.steps(30))
 
@@ -49,34 +49,34 @@ def search_for_a_learning_rate(training, path):
 
 
 def explicit_saves(training, path):
-    with raylaunch.State(training.entries, path=path, save_interval_s=0) as state:
+    with raylaunch.State(training.entries, path=path, save_interval_seconds=0) as state:
         train(training, range(10))
         state.save()
         train(training, range(30))
 
 
 def training_after_loading(training, path):
-    raylaunch.State(training.entries, path=path, save_interval_s=0).close()
+    raylaunch.State(training.entries, path=path, save_interval_seconds=0).close()
     train(training, range(30))
 
 
 def teacher_in_a_state(training, path):
-    with raylaunch.State({"teacher": Training().model}, path=path, save_interval_s=0):
+    with raylaunch.State({"teacher": Training().model}, path=path, save_interval_seconds=0):
         train(training, range(30))
 
 
 def two_states_with_one_loop(training, path):
-    with raylaunch.State({"best": training.model}, path=path, save_interval_s=0), training.state() as state:
+    with raylaunch.State({"best": training.model}, path=path, save_interval_seconds=0), training.state() as state:
         train(training, state.steps(30))
 
 
 def integration(training, path):
-    with DrivenState(training.entries, restored_properties=(), program_settings={}, path=path, save_interval_s=0):
+    with DrivenState(training.entries, restored_properties=(), program_settings={}, path=path, save_interval_seconds=0):
         train(training, range(30))
 
 
 def ignored_warning(training, path):
-    with raylaunch.State(training.entries, path=path, save_interval_s=0, ignore_warnings=["loop"]):
+    with raylaunch.State(training.entries, path=path, save_interval_seconds=0, ignore_warnings=["loop"]):
         train(training, range(30))
 
 

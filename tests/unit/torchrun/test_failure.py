@@ -13,7 +13,7 @@ from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.endings import Ending, EndKind, Failure
 from raylaunch._internal.failures.errors import (
     ConfigError,
-    PlacementTimeout,
+    PlacementTimeoutError,
     RunFailedError,
     RunPausedError,
     RunStoppedError,
@@ -45,7 +45,7 @@ def failure(kind: EndKind, rank: int = 1, **ending) -> Failure:
         (failed(failure(EndKind.NODE_LOST)), 1),
         (failed(failure(EndKind.CANNOT_WORK, message="no such file")), 1),
         (RunFailedError("no rank failed"), 1),
-        (PlacementTimeout("no room"), 1),
+        (PlacementTimeoutError("no room"), 1),
         (RunStoppedError("`raylaunch stop` was called"), 130),
         (RunPausedError("the program has called state.pause()"), 75),
         (ConfigError("--nnodes=0"), 2),
@@ -121,7 +121,7 @@ def test_the_table_of_a_thousand_ranks_is_short():
 
 
 def test_a_run_without_room_has_its_message():
-    table = failure_table("train.py", PlacementTimeout("no room for 9 x {CPU: 1}"))
+    table = failure_table("train.py", PlacementTimeoutError("no room for 9 x {CPU: 1}"))
     assert "no room for 9 x {CPU: 1}" in table
     assert "Root cause" not in table
 

@@ -83,7 +83,7 @@ def decide(
             return Verdict()
         if remedy is Remedy.END_RUN_OR_EXCLUDE_NODE and not is_first_start:
             return Verdict(excludes_node=True)
-        reason = "no_retry names this exception" if cause is Cause.NO_RETRY else "a restart can't help"
+        reason = "no_restart_on names this exception" if cause is Cause.NO_RESTART else "a restart can't help"
         return Verdict(end_reason=reason)
 
     if cause is Cause.DIVERGENCE and has_returned:

@@ -14,7 +14,7 @@ import ray.cloudpickle
 from raylaunch._internal.core.driver.console_logging import recent_output
 from raylaunch._internal.core.protocol.commands import Finish, Outcome
 from raylaunch._internal.failures.errors import (
-    PlacementTimeout,
+    PlacementTimeoutError,
     RunFailedError,
     RunPausedError,
     RunStoppedError,
@@ -51,7 +51,7 @@ def build_error(
 
     failures = {failure.rank: failure for failure in finish.failures if failure.rank is not None}
     message = f"{finish.reason}\n{details}" if details else finish.reason
-    error_class = PlacementTimeout if finish.outcome is Outcome.NO_ROOM else RunFailedError
+    error_class = PlacementTimeoutError if finish.outcome is Outcome.NO_ROOM else RunFailedError
     error = error_class(message, finish.root_cause, failures, run_id, journal, restarts=finish.restarts)
     _wrap_excepthook()
     return _combine_with_cause(error, _load_exception(exception))

@@ -62,7 +62,7 @@ def from_torchs_error_file(error, folder):
 def test_only_errors_that_would_recur_are_fatal(report, tmp_path):
     permanent = {
         "plain": raised(errors.StateError("an entry is refused")),
-        "usage": raised(errors.StateUsageError("keep=0")),
+        "usage": raised(errors.StateError("keep=0")),
         "with a cause": raised(errors.StateError("an entry is refused"), cause=KeyError("weight")),
         "several lines": raised(errors.StateError("entries are refused:\n  model\nadvice: add a state_dict")),
     }
@@ -104,7 +104,7 @@ def test_the_run_ends_without_a_restart(report, tmp_path):
     scenario.wait(5)
     assert (scenario.finish.outcome, scenario.finish.generation, scenario.finish.restarts) == (Outcome.FAILED, 1, 0)
     assert scenario.finish.root_cause.ending == ending
-    assert "no_retry" not in scenario.finish.reason
+    assert "no_restart_on" not in scenario.finish.reason
 
 
 def test_the_run_ends_although_a_peers_error_arrives_first(tmp_path):

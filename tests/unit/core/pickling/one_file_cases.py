@@ -22,23 +22,23 @@ import importlib, sys
 from raylaunch._internal.core.pickling import pickled_call
 from raylaunch._internal.core.rank import cpu_pickler
 from raylaunch._internal.workers import function_rank
-call, no_retry = pickled_call.load(sys.stdin.buffer)
+call, no_restart_on = pickled_call.load(sys.stdin.buffer)
 dumps = lambda value: cpu_pickler.dumps(importlib.import_module(sys.argv[1]), value)
-ending, value, error = function_rank.run_function(call, no_retry=no_retry, dumps=dumps)
+ending, value, error = function_rank.run_function(call, no_restart_on=no_restart_on, dumps=dumps)
 print(ending.traceback, file=sys.stderr)
-sys.stdout.buffer.write(dumps("fatal") if ending._cause.value == "no_retry" else error or dumps(value))
+sys.stdout.buffer.write(dumps("fatal") if ending._cause.value == "no_restart_on" else error or dumps(value))
 """
 
 
-def pack(function, *args, isolation="process", no_retry=()):
+def pack(function, *args, isolation="process", no_restart_on=()):
     from raylaunch._internal.core.pickling import serialization
     from raylaunch._internal.options.run_options import Options
 
-    return serialization.pack(Options(function, args=args, no_retry=no_retry, isolation=isolation))
+    return serialization.pack(Options(function, args=args, no_restart_on=no_restart_on, isolation=isolation))
 
 
 def execute(packed, pickler="cloudpickle"):
-    """Return the call's value or exception, or "fatal" for an exception in `no_retry`."""
+    """Return the call's value or exception, or "fatal" for an exception in `no_restart_on`."""
     command = [sys.executable, "-c", RANK, pickler]
     rank = subprocess.run(command, input=packed.data, stdout=subprocess.PIPE, check=True, timeout=120)
     return pickle.loads(rank.stdout)
@@ -109,11 +109,11 @@ def case_returned_objects_leave_the_drivers_definitions_alone():
     assert in_rank(lambda old: (type(old) is Net, old.scale()), net) == (True, 2)
 
 
-def case_no_retry_matches_a_class_of_the_script():
+def case_no_restart_on_matches_a_class_of_the_script():
     def fail():
         raise DivergedError
 
-    assert in_rank(fail, no_retry=(DivergedError,)) == "fatal"
+    assert in_rank(fail, no_restart_on=(DivergedError,)) == "fatal"
 
 
 class Sample(typing.NamedTuple):

@@ -106,10 +106,10 @@ def test_what_was_packed_is_called_with_its_arguments():
     class Mine(Exception):
         pass
 
-    data = serialization.pack(Options(lambda a, b: (a, b), args=(1,), kwargs={"b": 2}, no_retry=(Mine,))).data
-    call, no_retry = load(io.BytesIO(data))
+    data = serialization.pack(Options(lambda a, b: (a, b), args=(1,), kwargs={"b": 2}, no_restart_on=(Mine,))).data
+    call, no_restart_on = load(io.BytesIO(data))
     assert call() == (1, 2)
-    assert [kind.__name__ for kind in no_retry] == ["Mine"]
+    assert [kind.__name__ for kind in no_restart_on] == ["Mine"]
 
 
 @pytest.mark.parametrize(
@@ -175,8 +175,8 @@ def test_a_function_that_does_not_load_says_why(packed_elsewhere, then, words):
     assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)
 
 
-def run(function, no_retry=()):
-    return run_function(function, no_retry=no_retry, dumps=dumps)
+def run(function, no_restart_on=()):
+    return run_function(function, no_restart_on=no_restart_on, dumps=dumps)
 
 
 def raising(error):
@@ -223,9 +223,9 @@ def test_an_exception_arrives_with_the_users_frames_only():
     assert repr(pickle.loads(sent)) == "ValueError('no such column')"
 
 
-def test_no_retry_includes_subclasses():
-    assert run(raising(FileNotFoundError("data")), no_retry=(KeyError, OSError))[0]._cause is Cause.NO_RETRY
-    assert run(raising(ValueError()), no_retry=(KeyError, OSError))[0]._cause is Cause.EXCEPTION
+def test_no_restart_on_includes_subclasses():
+    assert run(raising(FileNotFoundError("data")), no_restart_on=(KeyError, OSError))[0]._cause is Cause.NO_RESTART
+    assert run(raising(ValueError()), no_restart_on=(KeyError, OSError))[0]._cause is Cause.EXCEPTION
 
 
 @pytest.mark.parametrize(

@@ -95,8 +95,8 @@ def warn_if_started_over(state: CoordinatorState) -> None:
 
     if uses_state:
         advice = (
-            "Its State found no snapshot and no checkpoint: give it a path, and a save_interval_s shorter than the"
-            " time between failures"
+            "Its State found no snapshot and no checkpoint: give it a path, and a save_interval_seconds shorter than"
+            " the time between failures"
         )
     else:
         advice = (
