@@ -32,7 +32,7 @@ def refuse_other_accelerators(resources_per_worker: Mapping[str, float] | None) 
         raise ConfigError(
             f"resources_per_worker[{name!r}]: raylaunch sets up a function's ranks only for CPUs and GPUs, so the"
             f" function wouldn't train on the {name}. Use Ray Train's own trainer, or write a script for torchrun and"
-            " start it with `raylaunch run --nproc-per-node=auto`. To train on CPUs, remove the resource"
+            f" start it with `raylaunch run --resources-per-worker={name}=1`. To train on CPUs, remove the resource"
         )
 
 

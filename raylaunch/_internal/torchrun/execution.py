@@ -27,6 +27,7 @@ from raylaunch._internal.core.system.inheritance import Inheritance
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.failures.signals import signal_name
 from raylaunch._internal.job_cluster import slurm
+from raylaunch._internal.options.checks import OTHER_ACCELERATORS
 from raylaunch._internal.options.run_options import Options, StopLimits
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.torchrun.plan import DEFAULT_SHUTDOWN_SECONDS, Plan, Size, most_gpus, size_for
@@ -154,7 +155,8 @@ def with_unreserved_gpus(
             f" {'--use-gpu' if size.use_gpu else '--no-use-gpu'} confirms this. For N GPUs per worker, use"
             " --resources-per-worker=GPU=N --virtual-local-rank"
         )
-    wants_cpus = plan.size_request.per_node == "cpu" or os.environ.get(CUDA) in NO_GPU_MASKS
+    declines_accelerator = not plan.size_request.resources.keys().isdisjoint(OTHER_ACCELERATORS)  # The amount is 0.
+    wants_cpus = plan.size_request.per_node == "cpu" or os.environ.get(CUDA) in NO_GPU_MASKS or declines_accelerator
     return replace(plan, command=replace(plan.command, refuses_gpu_nodes=not size.use_gpu and not wants_cpus))
 
 

@@ -126,8 +126,8 @@ def _max_workers_per_node(request: SizeRequest, nodes: Sequence[Mapping[str, flo
     if not capacities:
         raise ConfigError(
             f"--nproc-per-node={request.per_node}: no node of the cluster has {describe_resources(resources)}"
-            " for one worker. If such a node will join the cluster, give the number of workers per node instead"
-            f"{', and add --use-gpu' if device == 'GPU' else ''}"
+            " for one worker. If such a node will join the cluster, give the number of workers per node instead, and"
+            " add --use-gpu if the workers need GPUs"
         )
 
     # All nodes run the same number of workers, so the smallest of the required nodes sets the limit.

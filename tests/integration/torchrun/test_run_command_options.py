@@ -7,6 +7,7 @@ import signal
 from pathlib import Path
 
 import pytest
+from ray.util import placement_group_table
 
 from tests.helpers.harness import eventually
 
@@ -50,6 +51,16 @@ size, generation = os.environ["WORLD_SIZE"], os.environ["RAYLAUNCH_GENERATION"]
 say(f"{generation}-{RANK}-of-{size}", os.environ["GROUP_WORLD_SIZE"])
 wait_for("enough")
 """
+
+
+def test_a_script_is_not_sent_to_the_cpus_of_an_accelerator_that_joins_late(changing_nodes, command, monkeypatch):
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)  # An empty mask would confirm the CPUs.
+    run = command("LOGS --nproc-per-node=3 train.py", "say('trained', 1)")
+    eventually(lambda: "PENDING" in {group["state"] for group in placement_group_table().values()}, "the run waits")
+    changing_nodes.add_node(cpus=3, resources={"NPU": 3})
+    assert run.exit_code() != 0
+    assert "--resources-per-worker=NPU=1" in run.stderr
+    assert not (run.out / "trained").exists()
 
 
 def test_changing_nodes_re_form_the_group_and_late_gpus_are_mentioned(changing_nodes, command, monkeypatch):

@@ -42,6 +42,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import pickle
 import shutil
@@ -125,6 +126,7 @@ from raylaunch._internal.core.system.paths import (
 from raylaunch._internal.core.system.versions import versions
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.endings import Ending, EndKind
+from raylaunch._internal.options.checks import other_accelerator
 from raylaunch._internal.options.run_options import matching_exclusion
 from raylaunch._internal.options.user_env import OTHER_DEVICE_MASKS
 from raylaunch._internal.text import short_id
@@ -474,6 +476,13 @@ class NodeAgent:
             )
             return Ending(EndKind.CANNOT_WORK, message=message, _cause=Cause.UNFIT_NODE)
 
+        if self._config.command.refuses_gpu_nodes and (name := await asyncio.to_thread(_accelerator_of, self._node)):
+            message = (
+                f"{node_label} has the resource {name}, but the workers reserve none, so they would train on CPUs. Use"
+                f" --resources-per-worker={name}=1 to wait for such nodes, or --no-use-gpu to train on CPUs"
+            )
+            return Ending(EndKind.CANNOT_WORK, message=message, _cause=Cause.UNFIT_NODE)
+
         error_code = await self._cuda_error(devices)
         if error_code:
             message = f"on {node_label}, {cuda_driver.describe(error_code)}; {cuda_driver.remedy(error_code)}"
@@ -820,3 +829,9 @@ def _exit_when_raylet_dies(raylet: Process) -> None:
         while not handle.wait(3600):
             pass
     os._exit(1)
+
+
+@functools.cache
+def _accelerator_of(node_id: str) -> str | None:
+    """Return the name of a node's accelerator other than a GPU, or None. A node's resources never change."""
+    return other_accelerator(next((node["Resources"] for node in ray.nodes() if node["NodeID"] == node_id), None))

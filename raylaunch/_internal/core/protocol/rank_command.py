@@ -57,7 +57,7 @@ class RankCommand:
     master_port: int = 0
     #: How many of a node's GPUs the ranks see, even if the run has reserved fewer.
     visible_gpus: int = 0
-    #: Whether the ranks use CPUs only because Ray has reported no GPUs. A node that does have GPUs then ends the run.
+    #: Whether the ranks use CPUs only because Ray has reported no devices. A node that does have some ends the run.
     refuses_gpu_nodes: bool = False
     #: The encoded `LaunchIdentity` of the launcher, if other launchers may follow the run. See `torchrun/attach.py`.
     launch_identity: bytes = field(default=b"", repr=False)
