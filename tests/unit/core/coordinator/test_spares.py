@@ -167,6 +167,7 @@ def test_a_planned_change_starts_all_spares_at_once(change, max_restarts):
     else:
         scenario.send(e.NodeDraining, "b")
     assert [scenario.starts[spare].node for spare in scenario.due()].count("a") == 2
+    assert "keep training" in scenario.logged()
     scenario.start()
     scenario.wait(3)
     assert scenario.phase is not Phase.RUNNING or scenario.coordinator.generation.exit_request

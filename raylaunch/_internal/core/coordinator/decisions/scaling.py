@@ -396,6 +396,8 @@ def _plan_change(state: CoordinatorState, reason: str, *, is_drain: bool) -> Pla
         deadline=state.now + timeout,
     )
     state.generation.plan_change(plan)
+    if plan.awaited_spares and state.generation.first_warning("planned change"):
+        state.log(f"{reason}: the ranks keep training until the next generation's workers have started")
     return plan
 
 
