@@ -121,7 +121,7 @@ class Chaos:
         progress = self.progress()
         if progress.generation > status.generation and progress.first_step < saved_step:
             self.violate(f"training resumed at step {progress.first_step}, although step {saved_step} was saved")
-        restarts = self.run.running(seconds=TIMEOUT).restarts - status.restarts
+        restarts = self.run.running(seconds=TIMEOUT).restart_count - status.restart_count
         if restarts > allowed_restarts:
             self.violate(f"a round cost {restarts} restarts instead of at most {allowed_restarts}")
         if self.counts.total() >= WARM_UP_FAULTS:
@@ -416,7 +416,7 @@ def check_weights(result: raylaunch.RunResult, directory: Path) -> Iterator[str]
     )
     if different:
         yield f"the weights differ from those of an undisturbed training, first in {different[0]}"
-    if undisturbed.restarts:
+    if undisturbed.restart_count:
         yield "the undisturbed training has restarted"
 
 
@@ -441,7 +441,7 @@ def main() -> None:
         finally:
             print_counts(chaos.counts)
 
-        print(f"seed {options.seed}: {result.costs.with_time()}")
+        print(f"seed {options.seed}: {result.costs._with_time()}")
         violations = [
             *chaos.violations,
             *check_processes(),

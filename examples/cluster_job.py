@@ -50,7 +50,7 @@ def main() -> None:
         resources_per_worker={"CPU": options.cpus_per_worker},
     )
     accuracy = result[0]["accuracy"]
-    print(f"{result.world_size} workers, {result.restarts} restarts, {accuracy:.1%} of the images recognized")
+    print(f"{result.world_size} workers, {result.restart_count} restarts, {accuracy:.1%} of the images recognized")
 
 
 if __name__ == "__main__":

@@ -150,7 +150,7 @@ def check_claims(
             differences.append((rank_result["weights"][name] - expected).abs().max())
     difference = torch.stack(differences).max().item()
     accuracy = result[0]["accuracy"]
-    recovery_times = " and ".join(f"{recovery.seconds:.1f} s" for recovery in result.recoveries)
+    recovery_times = " and ".join(f"{recovery.total_seconds:.1f} s" for recovery in result.recoveries)
     # The surviving rank may have reported its loss for the step that a failure has interrupted. That step was never
     # finished, so the run and its report don't count it as repeated.
     repeated_finished_steps = " and ".join(str(recovery.repeated_steps) for recovery in result.recoveries)
@@ -165,7 +165,10 @@ def check_claims(
             repeated_for_rank <= 1 and repeated_for_node <= 1,
             f"Each failure cost at most one step. Of the finished steps, {repeated_finished_steps} were repeated.",
         ),
-        (repeated_for_growth == 0 and result.restarts == 2, "Growing repeated no step, and didn't count as a restart."),
+        (
+            repeated_for_growth == 0 and result.restart_count == 2,
+            "Growing repeated no step, and didn't count as a restart.",
+        ),
         (
             difference < TOLERANCE,
             f"The weights equal those of the undisturbed training, up to rounding ({difference:.0e}).",

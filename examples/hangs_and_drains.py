@@ -146,7 +146,7 @@ def check_result(directory: Path, result: raylaunch.RunResult) -> None:
     print(f"\n{result[0]} steps, {len(result.recoveries)} recoveries, {lost_to_failures} steps lost to failures")
     for recovery in result.recoveries:
         summary = recovery.cause.splitlines()[0]
-        print(f"  {recovery.seconds:5.2f} s  {summary[:150]}")
+        print(f"  {recovery.total_seconds:5.2f} s  {summary[:150]}")
     print(f"{lost_to_planned_changes} steps lost to planned changes")
 
     assert lost_to_planned_changes == 0

@@ -49,4 +49,4 @@ if __name__ == "__main__":
     # On a cluster, choose a directory that all nodes share.
     with tempfile.TemporaryDirectory() as checkpoint_dir:
         result = raylaunch.run(train, args=(checkpoint_dir, 10), num_workers=(1, 2))
-    print(f"{result.world_size} workers, {result.restarts} restarts, {result[0]:.1%} of the images recognized")
+    print(f"{result.world_size} workers, {result.restart_count} restarts, {result[0]:.1%} of the images recognized")

@@ -29,8 +29,8 @@ class Recovery:
     Attributes:
         generation: The generation that was formed after the failure.
         cause: A description of the failure.
-        seconds: The time from the failure to the next completed step, or to the next failure if that came first. If no
-            step was observed, as in a program without a torch optimizer, this equals `reforming_seconds`.
+        total_seconds: The time from the failure to the next completed step, or to the next failure if that came first.
+            If no step was observed, as in a program without a torch optimizer, this equals `reforming_seconds`.
         world_size: The number of ranks in the new generation.
         reforming_seconds: The time from the failure until all new ranks had started. It includes the wait for the old
             ranks to exit.
@@ -44,12 +44,12 @@ class Recovery:
 
             result = raylaunch.run(train, num_workers=4, max_restarts=3)
             for recovery in result.recoveries:
-                print(f"{recovery.cause}: {recovery.seconds:.1f} s")
+                print(f"{recovery.cause}: {recovery.total_seconds:.1f} s")
     """
 
     generation: int
     cause: str
-    seconds: float
+    total_seconds: float
     world_size: int
     reforming_seconds: float = 0.0
     setup_seconds: float | None = None
@@ -62,7 +62,7 @@ class Costs:
 
     Attributes:
         elapsed_seconds: The time since the run was requested, including Ray's startup if the run has started Ray.
-        recoveries: The number of recoveries, including a recovery that is still in progress.
+        recovery_count: The number of recoveries, including a recovery that is still in progress.
         recovery_seconds: The total duration of the recoveries. This is a lower bound if `setup_seconds` is None.
         reforming_seconds: The part of `recovery_seconds` that passed before the new ranks had started.
         setup_seconds: The rest of `recovery_seconds`, in which the program prepared and ran its first step. None if no
@@ -81,7 +81,7 @@ class Costs:
     """
 
     elapsed_seconds: float = 0.0
-    recoveries: int = 0
+    recovery_count: int = 0
     recovery_seconds: float = 0.0
     reforming_seconds: float = 0.0
     setup_seconds: float | None = 0.0
@@ -90,7 +90,7 @@ class Costs:
     goodput: float | None = None
     outage_seconds: float = 0.0
 
-    def with_time(self) -> str:
+    def _with_time(self) -> str:
         """Return the elapsed time followed by `describe()`, for example `6 h 12 min; 3 recoveries cost ...`."""
         elapsed_time = duration(self.elapsed_seconds)
         summary = self.describe()
@@ -102,8 +102,8 @@ class Costs:
         The summary is empty if the run had no recovery and no outage, and repeated no step.
         """
         parts = []
-        if self.recoveries:
-            recoveries = plural(self.recoveries, "recovery", "recoveries")
+        if self.recovery_count:
+            recoveries = plural(self.recovery_count, "recovery", "recoveries")
             total = duration(self.recovery_seconds)
             if self.setup_seconds is None:
                 total = f"at least {total}"
@@ -120,8 +120,8 @@ class Costs:
         if self.outage_seconds:
             parts.append(f"outages cost {duration(self.outage_seconds)}")
 
-        has_lost_time = self.recoveries or self.outage_seconds
-        if self.goodput is None and self.recoveries:
+        has_lost_time = self.recovery_count or self.outage_seconds
+        if self.goodput is None and self.recovery_count:
             parts.append("repeated steps and goodput unknown")
         elif self.repeated_steps or (has_lost_time and self.goodput):
             percent = 100 * (self.goodput or 0.0)
@@ -140,7 +140,7 @@ class RunResult(Sequence[Value_co]):
         Print the return value of rank 0 and the number of restarts::
 
             result = raylaunch.run(train, num_workers=4)
-            print(result[0], result.restarts)
+            print(result[0], result.restart_count)
 
         Plot a loss that the ranks have passed to `Context.report`::
 
@@ -151,8 +151,8 @@ class RunResult(Sequence[Value_co]):
         run_id: The id of the run.
         world_size: The number of ranks in the last generation.
         generation: The number of the last generation, which is 1 if the process group was never re-formed.
-        restarts: The total number of restarts after failures. It can exceed `max_restarts`, which limits only the
-            restarts without progress.
+        restart_count: The total number of restarts after failures. It can exceed `max_restarts`, which limits only
+            the restarts without progress.
         journal: The path of the journal, the file that records the events of the run.
         recoveries: The cause and the cost of each recovery from a failure.
         costs: The duration of the run, the total cost of its recoveries, and its goodput.
@@ -168,7 +168,7 @@ class RunResult(Sequence[Value_co]):
     run_id: str
     world_size: int
     generation: int
-    restarts: int
+    restart_count: int
     journal: str
     recoveries: tuple[Recovery, ...] = field(default=())
     costs: Costs = field(default_factory=Costs)
@@ -183,15 +183,15 @@ class RunResult(Sequence[Value_co]):
         return self.values[rank]
 
     def __repr__(self) -> str:
-        return f"<RunResult of {self.run_id}: values of {len(self.values)} rank(s), restarts={self.restarts}>"
+        return f"<RunResult of {self.run_id}: values of {len(self.values)} rank(s), restart_count={self.restart_count}>"
 
     def _repr_html_(self) -> str:
         """Return a summary table for a notebook. The table omits the return values, which may be large."""
         rows = [
             ("Run", self.run_id),
             ("World size", str(self.world_size)),
-            ("Restarts", str(self.restarts)),
-            ("Time", self.costs.with_time()),
+            ("Restarts", str(self.restart_count)),
+            ("Time", self.costs._with_time()),
         ]
         if self.recoveries:
             rows.append(("Last failure", self.recoveries[-1].cause))

@@ -12,7 +12,7 @@ raylaunch's pytest plugin (_pytest_plugin.py) provides a `LocalCluster` as a fix
         run = raylaunch_cluster.start_run(train, num_workers=2)
         run.running()
         raylaunch_cluster.kill_worker(run, rank=1)
-        assert run.result().restarts == 1
+        assert run.result().restart_count == 1
 
 Each name is imported on first use, so importing this package imports neither Ray nor torch.
 """

@@ -57,7 +57,7 @@ class BackgroundRun(Generic[Value_co]):
             run.running()  # Wait for the ranks to start.
             cluster.kill_worker(run, rank=1)
             run.running(generation=2)  # Wait for the restart.
-            assert run.result().restarts == 1
+            assert run.result().restart_count == 1
     """
 
     def __init__(self, cluster: ClusterInterface, train_fn: Callable[..., Value_co], arguments: dict[str, Any]) -> None:

@@ -210,8 +210,8 @@ class LocalCluster:
     def status(self, run: BackgroundRun | str) -> Status:
         """Return the current status of a run.
 
-        The status has the attributes `phase`, `generation`, `ready_spares`, `restarts` and `members`. `members` maps
-        each rank to the object that `member` returns.
+        The status has the attributes `phase`, `generation`, `ready_spares`, `restart_count` and `members`. `members`
+        maps each rank to the object that `member` returns.
 
         Args:
             run: The run, or its ID.

@@ -227,7 +227,7 @@ def launch_agent(
         raise RendezvousTimeoutError(str(error)) from error
     except RunFailedError as error:
         recorder.record_failure(error)
-        _put_metrics(plan, outcome="failed", restarts=error.restarts)
+        _put_metrics(plan, outcome="failed", restarts=error.restart_count)
         torch_error = child_failed_error(plan.command.target, error)
         if torch_error is None:
             raise
@@ -237,7 +237,7 @@ def launch_agent(
         raise
 
     recorder.record_success(result)
-    _put_metrics(plan, outcome="success", restarts=result.restarts)
+    _put_metrics(plan, outcome="success", restarts=result.restart_count)
     return dict(enumerate(result))
 
 
@@ -367,7 +367,7 @@ def _process_failure(error: RunFailedError, failure: Failure) -> ProcessFailure:
 
     # The constructor would read these values from the error file, but that file may be on another host.
     data = error_data(error, failure)
-    process_failure.timestamp = int(to_epoch_seconds(failure.monotonic_time))
+    process_failure.timestamp = int(to_epoch_seconds(failure._monotonic_time))
     process_failure.error_file_data = data
     process_failure.message = data["message"]
     if failure.ending.traceback:

@@ -69,7 +69,7 @@ def test_actors_on_two_nodes_lose_a_rank_and_continue_in_their_spares(libraries,
         cluster.kill_worker(run, rank=num_workers - 1)
         result = run.result(PATIENCE_SECONDS)
 
-    assert result.restarts == 1
+    assert result.restart_count == 1
     assert {rank["pid"] for rank in result} == spares
     assert len({rank["actor"] for rank in result}) == num_workers
     assert sorted(rank["gpus"] for rank in result) == [[gpu] for gpu in gpus]

@@ -43,7 +43,7 @@ def test_the_next_spare_repeats_the_earlier_imports(cluster, start, tmp_path, mo
         run.running(generation, spares=1)
         assert not any(has_started_cuda(pid) for pid in run.wait_for_spares(1))
         cluster.kill_worker(run, rank=0)
-    assert run.result().restarts == 2
+    assert run.result().restart_count == 2
 
     assert (packages / "early").read_text().splitlines() == ["", "slow_metrics", "slow_metrics"]
     assert len(list(packages.glob("quantization-*"))) == 4  # three ranks and one spare

@@ -89,7 +89,7 @@ def test_kills_and_a_drain_to_one_rank_leave_the_weights_unchanged(changing_node
 
     (weights,) = result.values
     assert weights == pytest.approx([float(word) for word in (tmp_path / "expected-0").read_text().split()], abs=1e-5)
-    assert result.restarts == 2
+    assert result.restart_count == 2
     assert [file.name for file in tmp_path.glob("exported-*")] == ["exported-4"]
     steps = [[int(word) for word in (tmp_path / f"steps-{number}").read_text().split()] for number in (1, 2, 3, 4)]
     # A kill may interrupt the commit of the last snapshot, while rank 0 has already begun the next step.

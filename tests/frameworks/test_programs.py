@@ -79,7 +79,7 @@ def test_growth_loses_no_step(program, tmp_path, library):
 
     assert [rank["world_size"] for rank in told] == [3, 3, 3]
     assert (tmp_path / "steps-0").read_text().split() == [str(step + 1) for step in range(STEPS)]
-    assert run.run.result().restarts == 0
+    assert run.run.result().restart_count == 0
 
 
 @pytest.mark.parametrize("library", ["lightning"])

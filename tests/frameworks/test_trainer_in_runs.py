@@ -29,7 +29,7 @@ def test_a_kill_costs_a_step_and_a_drain_costs_none(changing_nodes, start, tmp_p
     changing_nodes.drain_node(changing_nodes.nodes[1], seconds=600)
     result = run.result(PATIENCE_SECONDS)
 
-    assert result.restarts == 1
+    assert result.restart_count == 1
     assert result.values[0]["difference"] < 1e-5
     assert result.values[0]["moves_in_evaluation"] > 0
     assert [path.name for path in tmp_path.glob("exported-*")] == ["exported-1"]

@@ -75,12 +75,12 @@ def test_state_resumes_from_memory_and_then_from_storage(request, tmp_path, capl
 
     caplog.set_level("INFO", logger="raylaunch")
     killed = train(steps=STEPS, deadly_step=DEADLY_STEP)
-    assert killed.restarts == 1
+    assert killed.restart_count == 1
     assert "continuing from the snapshot" in caplog.text
     assert_resumed_exactly(killed, first_steps=SURVIVING_STEPS)
 
     continued = train(steps=2 * STEPS)
-    assert continued.restarts == 0
+    assert continued.restart_count == 0
     assert_resumed_exactly(continued, first_steps=(STEPS,))
 
 
@@ -110,7 +110,7 @@ def test_a_profile_finds_the_rank_that_nccl_waits_for(one_node, tmp_path, monkey
     output, errors = cli(one_node, "profile", run.id, "--json").communicate()
     (tmp_path / "stop").touch()
 
-    assert run.result().restarts == 0
+    assert run.result().restart_count == 0
     if "SIMULATED_GPU_FAULTS" in os.environ:  # Simulated GPUs have no CUPTI.
         assert "CUPTI" in errors
     else:

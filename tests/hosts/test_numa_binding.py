@@ -21,7 +21,7 @@ def cpus_of_all_threads():
 result = raylaunch.run(
     cpus_of_all_threads, num_workers=2, numa_binding="node", isolation=sys.argv[1], no_restart_on=(AssertionError,)
 )
-assert result.restarts == 1
+assert result.restart_count == 1
 """
 
 

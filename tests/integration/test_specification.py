@@ -78,7 +78,7 @@ def test_after_a_rank_is_killed_the_group_forms_again_in_fresh_processes(two_nod
     eventually(lambda: not any(runs(pid) for pid in pids_of(before)), "the surviving rank has ended too")
     gate("enough").touch()
     result = run.result()
-    assert (result.world_size, result.generation, result.restarts) == (2, 2, 1)
+    assert (result.world_size, result.generation, result.restart_count) == (2, 2, 1)
     (recovery,) = result.recoveries
     assert "rank 1" in recovery.cause
     assert "SIGKILL" in recovery.cause
@@ -122,7 +122,7 @@ def test_a_run_shrinks_when_a_node_is_lost_and_grows_when_a_node_joins(two_nodes
     enough.touch()
     result = run.result()
     assert result.world_size == 2
-    assert result.restarts == 1, "the lost node is a failure, but growth is not"
+    assert result.restart_count == 1, "the lost node is a failure, but growth is not"
     (recovery,) = result.recoveries
     assert recovery.world_size == 1
     assert lost.node_id[:8] in recovery.cause
@@ -161,7 +161,7 @@ def test_a_run_leaves_a_drained_node_without_losing_a_step(two_nodes, start, tmp
     enough.touch()
     result = run.result()
     two_nodes.add_node()
-    assert result.restarts == 0
+    assert result.restart_count == 0
     assert steps_made(tmp_path) == list(range(1, result[0] + 1))
 
 
@@ -280,7 +280,7 @@ def test_state_resumes_after_a_kill_with_the_result_of_an_undisturbed_run(two_no
 
     killed = start(train_with_state, kwargs={"killed_in_step": 12}, num_workers=2).result()
 
-    assert killed.restarts == 1
+    assert killed.restart_count == 1
     assert 8 < killed[0]["first_step"] <= 12, "training has resumed in the middle of the second epoch"
     assert killed[0]["weights"] == killed[1]["weights"] == undisturbed[0]["weights"]
     assert killed[0]["metrics"] == undisturbed[0]["metrics"]

@@ -51,7 +51,7 @@ class Final(Exception):
         raise TypeError("no subclasses")
 
 
-FAILURE = Failure(Ending(EndKind.RAISED, error_type="X", traceback="Traceback: ..."), rank=2, node="ab" * 20, pid=7)
+FAILURE = Failure(Ending(EndKind.RAISED, error_type="X", traceback="Traceback: ..."), rank=2, node_id="ab" * 20, pid=7)
 
 
 def failed(cause):
@@ -178,7 +178,7 @@ def test_an_attribute_that_cannot_be_pickled_leaves_the_others_intact():
 def test_the_text_has_the_traceback_and_ends_with_the_failing_line():
     trace = 'Traceback (most recent call last):\n  File "train.py", line 7, in load\n    check()\nValueError: no column'
     ending = Ending(EndKind.RAISED, error_type="ValueError", message="no column", traceback=trace)
-    failure = Failure(ending, rank=2, phase="running")
+    failure = Failure(ending, rank=2, _phase="running")
     lines = str(RunFailedError(failure.describe(), failure, {2: failure}, "r1", "/j")).splitlines()
     assert lines[0].endswith("no column")
     assert lines.count("ValueError: no column") == 1
@@ -226,8 +226,8 @@ def test_a_placement_timeout_is_a_timeout_error():
 
 
 def test_the_number_of_restarts_survives_a_cause_and_pickling():
-    error = _combine_with_cause(RunFailedError("it failed", restarts=2), ValueError())
-    assert pickle.loads(pickle.dumps(error)).restarts == 2
+    error = _combine_with_cause(RunFailedError("it failed", restart_count=2), ValueError())
+    assert pickle.loads(pickle.dumps(error)).restart_count == 2
 
 
 def test_an_unpicklable_cause_is_left_out():

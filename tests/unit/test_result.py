@@ -20,7 +20,7 @@ def test_a_notebook_shows_a_summary_without_reading_the_journal():
         run_id="bert",
         world_size=4,
         generation=1,
-        restarts=0,
+        restart_count=0,
         journal=journal,
         costs=Costs(elapsed_seconds=42),
     )
@@ -32,15 +32,15 @@ def test_a_notebook_shows_a_summary_without_reading_the_journal():
 
 def test_a_notebook_shows_markup_in_a_failure_as_text():
     cause = "rank 1 raised ValueError: <script>alert(1)</script> & more"
-    recovery = Recovery(generation=2, cause=cause, seconds=1.0, world_size=4)
+    recovery = Recovery(generation=2, cause=cause, total_seconds=1.0, world_size=4)
     result = RunResult(
-        values=(), run_id="bert", world_size=4, generation=2, restarts=1, journal="", recoveries=(recovery,)
+        values=(), run_id="bert", world_size=4, generation=2, restart_count=1, journal="", recoveries=(recovery,)
     )
     assert notebook_table(result)["Last failure"] == cause
 
 
 def test_a_result_with_large_values_is_short():
     values = ("x" * 10_000,) * 512
-    result = RunResult(values=values, run_id="bert", world_size=512, generation=2, restarts=1, journal="")
+    result = RunResult(values=values, run_id="bert", world_size=512, generation=2, restart_count=1, journal="")
     assert len(repr(result)) < 100
     assert len(result._repr_html_()) < 1000

@@ -466,7 +466,7 @@ def check_recovery(name: str, result: RunResult) -> Check:
         f"killed a rank at step {KILLED_STEP}, resumed at step {resumed_step} after"
         f" {result.costs.recovery_seconds:.1f} s, {weights}; {result.costs.elapsed_seconds:.0f} s in all"
     )
-    if wrong_ranks or result.restarts != 1 or resumed_step < EARLIEST_RESUMED_STEP:
+    if wrong_ranks or result.restart_count != 1 or resumed_step < EARLIEST_RESUMED_STEP:
         causes = "; ".join(recovery.cause for recovery in result.recoveries)
         remedy = "if no check above has failed, report this table as a bug, and don't rely on recoveries here"
         return Check(name, ok=False, found=f"{found}. Restarts: {causes}", remedy=remedy)

@@ -116,7 +116,7 @@ def _journal_without_status(run: str | None, lookup_error: Exception) -> str:
 
 
 def _describe_access_error(status: RunStatus, error: OSError, *, problem: str) -> str:
-    location = f"{status.journal} on {status.driver_host}"
+    location = f"{status.journal} on {status.driver_address}"
     if os.path.lexists(status.journal):
         return f"run {status.run}: {error}. If you trust the journal, give its path: {location}"
     return f"run {status.run}: its journal {location} can't be read: {problem}"
@@ -129,7 +129,7 @@ def _fetch(run: RunStatus, path: str, copy_path: str) -> str:
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     read: Any = ray.remote(_read)
-    strategy = NodeAffinitySchedulingStrategy(run.driver_node, soft=False)
+    strategy = NodeAffinitySchedulingStrategy(run.driver_node_id, soft=False)
     try:
         data_ref = read.options(num_cpus=0, max_retries=0, scheduling_strategy=strategy).remote(run, path)
         Path(copy_path).write_bytes(ray.get(data_ref, timeout=NODE_TIMEOUT))

@@ -71,7 +71,7 @@ def profile_run(run: str | None, *, steps: int, as_json: bool, log: Callable[[st
             shown = choose_extremes(profiles, MAX_SHOWN_RANKS)
             paths = _save_traces(nodes, [profile.rank for profile in shown], log=log)
 
-    names = {node.node: node.name for node in target.status.nodes}
+    names = {node.node_id: node.name for node in target.status.nodes}
     node_names = {rank: names.get(member.node) or short_id(member.node) for rank, member in status.members.items()}
     conclusion = conclude(profiles, node_names)
     if as_json:

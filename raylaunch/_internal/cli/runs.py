@@ -208,7 +208,7 @@ def stop(run: str | None, *, at_once: bool, log: Callable[[str], None]) -> RunSt
                 # The message suggests SIGKILL, because SIGTERM has no effect on a suspended process.
                 pid = latest_status.driver_pid
                 raise ConnectionError(
-                    f"run {latest_status.run}: its driver, process {pid} on {latest_status.driver_host}, doesn't"
+                    f"run {latest_status.run}: its driver, process {pid} on {latest_status.driver_address}, doesn't"
                     f" answer. If it is suspended, continue it with `fg` or `kill -CONT {pid}`. `kill -KILL {pid}` ends"
                     " the run without a checkpoint"
                 )

@@ -73,8 +73,8 @@ def format_details(status: RunStatus, now: float) -> str:
     lines.append(("ranks", size))
 
     restarts = f"{status.restarts_used}/{_format_max_restarts(status)}"
-    if status.restarts > status.restarts_used:
-        restarts += f" since the last progress, {status.restarts} in total"
+    if status.restart_count > status.restarts_used:
+        restarts += f" since the last progress, {status.restart_count} in total"
     lines.append(("restarts", restarts))
     if costs := status.costs.describe():
         lines.append(("costs", costs))
@@ -86,7 +86,7 @@ def format_details(status: RunStatus, now: float) -> str:
     messages = [f"{time.strftime('%H:%M:%S', time.localtime(item.time))}  {item.text}" for item in status.messages]
     lines += _with_title("messages", [line.splitlines()[0] for line in messages[-MESSAGE_LINES:]])
 
-    driver = f"process {status.driver_pid} on {status.driver_host} (node {short_id(status.driver_node)})"
+    driver = f"process {status.driver_pid} on {status.driver_address} (node {short_id(status.driver_node_id)})"
     lines.append(("driver", f"{driver}, in Ray job {status.ray_job}" if status.ray_job else driver))
     more = f"raylaunch {'report' if ended else 'stacks'} {status.run}, raylaunch logs {status.run}"
     formatted_lines = [_truncate(f"{title:10}{text}") for title, text in lines]
@@ -179,7 +179,7 @@ def _idle_lines(status: RunStatus) -> list[str]:
 def _node_lines(nodes: Sequence[NodeRanks]) -> list[str]:
     """Return a line for each node. If there are many nodes, nodes with the same number of ranks share a line."""
     if len(nodes) <= NODE_LINES:
-        return [f"{node.name} ({node.host}): {_format_node_ranks([node])}" for node in nodes]
+        return [f"{node.name} ({node.address}): {_format_node_ranks([node])}" for node in nodes]
 
     nodes_by_count: dict[int, list[NodeRanks]] = defaultdict(list)
     for node in nodes:
@@ -189,7 +189,7 @@ def _node_lines(nodes: Sequence[NodeRanks]) -> list[str]:
         node = group[0]
         size = plural(node.count, "rank")
         if len(group) == 1:
-            lines.append(f"{node.name} ({node.host}) with {size}: {_format_node_ranks(group)}")
+            lines.append(f"{node.name} ({node.address}) with {size}: {_format_node_ranks(group)}")
         else:
             lines.append(f"{len(group)} nodes with {size} each: {_format_node_ranks(group)}")
     return lines[:NODE_LINES]

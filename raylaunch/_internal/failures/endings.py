@@ -180,29 +180,33 @@ class Failure:
     #: The local rank, or None if the worker hadn't been assigned a rank.
     local_rank: int | None = None
     #: The id of the Ray node, in hexadecimal.
-    node: str = ""
-    #: The address of the node.
-    host: str = ""
+    node_id: str = ""
+    #: The IP address of the node, or an empty string if the worker never started.
+    address: str = ""
+    #: The name of the node's host, or an empty string if it is unknown. Several nodes can share a host.
+    hostname: str = ""
     #: The pid of the failed process, or 0 if it is unknown.
     pid: int = 0
     #: The generation in which the worker failed.
     generation: int = 0
+
+    # The following fields are private to raylaunch, not to this class.
     #: The phase in which the worker failed, such as "forming" or "running".
-    phase: str = ""
+    _phase: str = field(default="", repr=False)
     #: The time at which the failure was reported to the coordinator, in seconds on the driver's monotonic clock.
-    monotonic_time: float = 0.0
-    #: The name of the node's host. If several nodes share the host, a slash and the start of the node's id follow.
-    node_name: str = ""
+    _monotonic_time: float = field(default=0.0, repr=False)
+    #: The name by which messages refer to the node. See `ClusterState.name_of`.
+    _node_name: str = field(default="", repr=False)
 
     def describe(self) -> str:
         """Return a sentence such as "rank 2 (node gpu-12, pid 71) killed by SIGKILL while running"."""
-        node_name = self.node_name or short_id(self.node)
+        node_name = self._node_name or short_id(self.node_id)
         if self.ending.kind is EndKind.NODE_LOST:
             reason = f" ({self.ending.message})" if self.ending.message else ""
             return f"node {node_name} was lost{reason}"
 
         location = []
-        if self.node:
+        if self.node_id:
             location.append(f"node {node_name}")
         if self.pid:
             location.append(f"pid {self.pid}")
@@ -214,9 +218,9 @@ class Failure:
             # The message is already a complete sentence.
             return f"{worker}: {self.ending.message}"
         if self.ending.kind is EndKind.RAISED:  # The phase would seem to continue the exception's message.
-            phase = "" if self.phase in ("", "running") else f", while {self.phase},"
+            phase = "" if self._phase in ("", "running") else f", while {self._phase},"
             return f"{worker}{phase} {self.ending.describe()}"
-        phase = f" while {self.phase}" if self.phase else ""
+        phase = f" while {self._phase}" if self._phase else ""
         return f"{worker} {self.ending.describe()}{phase}"
 
 

@@ -89,7 +89,7 @@ class RunFailedError(RaylaunchError):
                 raylaunch.run(train, num_workers=4)
             except raylaunch.RunFailedError as error:
                 if error.root_cause is not None:
-                    print(error.root_cause.host, error.root_cause.describe())
+                    print(error.root_cause.address, error.root_cause.describe())
 
     Attributes:
         message: A description of the problem, with advice on how to solve it.
@@ -98,7 +98,7 @@ class RunFailedError(RaylaunchError):
         failures: All failures of the last generation, by rank.
         run_id: The id of the run.
         journal: The path of the run's journal, or an empty string if there is no journal.
-        restarts: The number of restarts after failures, as in `RunResult.restarts`.
+        restart_count: The number of restarts after failures, as in `RunResult.restart_count`.
     """
 
     message: str
@@ -106,7 +106,7 @@ class RunFailedError(RaylaunchError):
     failures: dict[int, Failure]
     run_id: str
     journal: str
-    restarts: int
+    restart_count: int
     #: Whether the console of this process has shown the traceback of the root cause.
     _is_traceback_shown = False
 
@@ -123,7 +123,7 @@ class RunFailedError(RaylaunchError):
         failures: dict[int, Failure] | None = None,
         run_id: str = "",
         journal: str = "",
-        restarts: int = 0,
+        restart_count: int = 0,
     ) -> None:
         Exception.__init__(self, message)
         self.message = message
@@ -131,7 +131,7 @@ class RunFailedError(RaylaunchError):
         self.failures = dict(failures or {})
         self.run_id = run_id
         self.journal = journal
-        self.restarts = restarts
+        self.restart_count = restart_count
 
     def __str__(self) -> str:
         # A program that catches the error may send its text anywhere, so that text is complete. The output of an
@@ -155,7 +155,7 @@ class RunFailedError(RaylaunchError):
         return f"{type(self).__name__}({self.message!r})"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        arguments = (self.message, self.root_cause, self.failures, self.run_id, self.journal, self.restarts)
+        arguments = (self.message, self.root_cause, self.failures, self.run_id, self.journal, self.restart_count)
         pickled_cause = None if self.__cause__ is None else pickle_exception(self.__cause__, pickle.dumps)
         return _unpickle_run_error, (_importable_type(type(self)), arguments, pickled_cause)
 
@@ -238,7 +238,12 @@ def _combine_with_cause(error: RunFailedError, cause: BaseException | None) -> R
             cause_class = type(cause)
             combined_class = type(cause_class.__name__, (error_class, cause_class), _namespace_for(cause))
             error = combined_class(
-                error.message, error.root_cause, error.failures, error.run_id, error.journal, restarts=error.restarts
+                error.message,
+                error.root_cause,
+                error.failures,
+                error.run_id,
+                error.journal,
+                restart_count=error.restart_count,
             )
             vars(error)["args"] = cause.args
     error.__cause__ = cause
@@ -259,7 +264,7 @@ def _is_ordinary_exception(error: BaseException) -> bool:
 
 
 #: The attributes that a `RunFailedError` keeps, even if its cause has attributes with the same names.
-_RUN_ERROR_ATTRIBUTES = ("message", "root_cause", "failures", "run_id", "journal", "restarts")
+_RUN_ERROR_ATTRIBUTES = ("message", "root_cause", "failures", "run_id", "journal", "restart_count")
 
 
 class _CauseAttribute:

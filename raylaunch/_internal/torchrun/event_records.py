@@ -49,8 +49,8 @@ class ElasticEventRecorder:
     def record_success(self, result: RunResult) -> None:
         self._run_id = result.run_id
         for rank in range(result.world_size):
-            self._record("SUCCEEDED", rank=rank, world_size=result.world_size, restarts=result.restarts)
-        self._record("SUCCEEDED", world_size=result.world_size, restarts=result.restarts)
+            self._record("SUCCEEDED", rank=rank, world_size=result.world_size, restarts=result.restart_count)
+        self._record("SUCCEEDED", world_size=result.world_size, restarts=result.restart_count)
 
     def record_failure(self, error: BaseException) -> None:
         """Record a FAILED event for each failed rank, or for the launcher if no rank failed."""

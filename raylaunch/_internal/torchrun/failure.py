@@ -164,7 +164,7 @@ def failure_table(program: str, error: RunFailedError) -> str:
 def _other_failure_lines(failures: list[Failure], root_cause: Failure) -> list[str]:
     lines = []
     for failure in failures[:MAX_OTHER_FAILURES]:
-        timestamp = f"{_format_time(failure.monotonic_time)} " if failure.monotonic_time else ""
+        timestamp = f"{_format_time(failure._monotonic_time)} " if failure._monotonic_time else ""
         remark = "  <- caused by the root cause" if failure.ending._cause.is_collateral else ""
         is_same_error = failure.ending.traceback and failure.ending.traceback == root_cause.ending.traceback
         description = f"rank {failure.rank} failed in the same way" if is_same_error else failure.describe()
@@ -184,9 +184,9 @@ def _root_cause_lines(error: RunFailedError, failure: Failure) -> list[str]:
     signal_suffix = f" ({signal_name(-code)})" if code < 0 else ""
     rows = {
         "rank": rank + local_rank_suffix,
-        "time": _format_time(failure.monotonic_time) if failure.monotonic_time else "",
-        "host": failure.host,
-        "node": failure.node,
+        "time": _format_time(failure._monotonic_time) if failure._monotonic_time else "",
+        "host": failure.address,
+        "node": failure.node_id,
         "pid": str(failure.pid or ""),
         "exitcode": f"{code}{signal_suffix}" if failure.pid else "",
         "stderr": rank_log_path(error, failure, "stderr.log"),
@@ -227,7 +227,7 @@ def error_data(error: RunFailedError, failure: Failure) -> dict[str, Any]:
 
     ending = failure.ending
     message = f"{ending.error_type}: {ending.message}" if ending.error_type else failure.describe()
-    timestamp = int(to_epoch_seconds(failure.monotonic_time))
+    timestamp = int(to_epoch_seconds(failure._monotonic_time))
     extra_info = {"py_callstack": ending.traceback or message, "timestamp": str(timestamp)}
     return {"message": {"message": message, "extraInfo": extra_info}}
 

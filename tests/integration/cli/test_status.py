@@ -86,13 +86,13 @@ def test_a_run_is_watched_through_a_failure(two_nodes, start, tmp_path):
     assert scraped["ray_raylaunch_world_size"] == 2
     assert abs(scraped["ray_raylaunch_last_step_timestamp_seconds"] - time.time()) < 600
     now = status(two_nodes, run.id)
-    assert (now["state"], now["generation"], now["ranks"], now["restarts"]) == ("training", 2, 2, 1)
+    assert (now["state"], now["generation"], now["ranks"], now["restart_count"]) == ("training", 2, 2, 1)
     assert "rank 1" in now["cause"]
     assert "SIGKILL" in command(two_nodes, "status", run.id)
     assert sum(node["count"] for node in now["nodes"]) == 2
 
     (tmp_path / "enough").touch()
-    assert run.result().restarts == 1
+    assert run.result().restart_count == 1
     rest, _ = follower.communicate()
     assert follower.returncode == 0
     own = [line for line in rest.splitlines() if line.startswith("[rank1]")]

@@ -115,7 +115,7 @@ def test_runs_use_the_callers_bundles_one_after_another(in_group, tmp_path):
         next_trial = placement_group([{"GPU": 2}])  # it waits, and must not block growth
         second = raylaunch.run(place, num_workers=(1, 8), **options)
         remove_placement_group(next_trial)
-        return ray.util.get_current_placement_group().id.hex(), first.restarts, first[0], sorted(second)
+        return ray.util.get_current_placement_group().id.hex(), first.restart_count, first[0], sorted(second)
 
     group, restarts, first, second = in_group(trial, [{"CPU": 1}] + [{"CPU": 1, "GPU": 1}] * 2)
     assert restarts == 1

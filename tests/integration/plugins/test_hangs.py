@@ -120,7 +120,7 @@ def test_the_next_generation_waits_until_the_evidence_of_a_script_is_saved(one_n
         timeouts=Timeouts(hang=2),
         runtime_env={"env_vars": {"PATH": f"{tmp_path}:{os.environ['PATH']}"}},
     )
-    assert run.result().restarts == 1
+    assert run.result().restart_count == 1
     outputs = run.journal.with_name("generation_1").glob("nvidia-smi*")
     assert [file.read_text() for file in outputs] == ["alive\n"]
 

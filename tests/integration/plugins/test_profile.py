@@ -63,7 +63,7 @@ def test_the_slow_loader_of_a_function_on_two_nodes_is_found(two_nodes, start, p
     output, errors = cli(two_nodes, "profile", run.id, "--json", "--steps=8").communicate()
     Path("enough").touch()
 
-    assert run.result().restarts == 0
+    assert run.result().restart_count == 0
     assert output, errors
     fast, slow = json.loads(output)["ranks"]
     assert fast["awaited_seconds"] == 0 < slow["awaited_seconds"]
@@ -108,7 +108,7 @@ def test_interrupted_profiles_leave_the_run_alone(two_nodes, start, program):
     command = begin_profile()
     Path("enough").touch()
     assert_gives_up(command)
-    assert run.result().restarts == 1
+    assert run.result().restart_count == 1
 
 
 @pytest.mark.nightly
@@ -124,7 +124,7 @@ def test_a_program_without_steps_gets_advice(two_nodes, start, program):
     errors = cli(two_nodes, "profile", run.id).communicate()[1]
     enough.touch()
     assert raylaunch.Context.progress.__name__ in errors
-    assert run.result().restarts == 0
+    assert run.result().restart_count == 0
 
 
 @pytest.mark.nightly

@@ -62,7 +62,7 @@ def test_every_generation_gets_equal_shards(one_node, start, caplog):
         max_restarts=1,
     ).result()
     (began_at, first), (_, second) = result
-    assert result.restarts == 1
+    assert result.restart_count == 1
     assert 0 < began_at <= 8
     assert caplog.text.count("'train' begins again") == 1
     assert len(first) == len(second) == len(set(first + second)) / 2 >= 40
@@ -204,4 +204,4 @@ def test_reading_goes_on_with_fewer_ranks_after_a_drain(changing_nodes, start, t
     cluster.drain_node(cluster.nodes[1], seconds=30)
     reads(2, 1)
     (tmp_path / "enough").touch()
-    assert run.result().restarts == 0
+    assert run.result().restart_count == 0

@@ -84,7 +84,7 @@ def test_evictions_and_preemptions_cost_no_step(evicted, changing_nodes, start, 
         enough.touch()
         result = run.result()
 
-    assert result.restarts == 0
+    assert result.restart_count == 0
     assert steps_made(tmp_path) == list(range(1, result[0] + 1))
     assert caplog.text.count("metadata service") == 1
     gc.collect()  # The drained node of this process must outlive the objects of the run.

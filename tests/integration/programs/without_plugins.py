@@ -53,7 +53,7 @@ def main(folder: Path) -> None:
         result = run.result()
 
     assert result.world_size == 1
-    assert result.restarts == 2
+    assert result.restart_count == 2
     for weight, location in result:
         assert abs(weight - 3) < 1e-4
         assert folder in Path(location).parents

@@ -134,6 +134,6 @@ def test_nodes_that_join_and_cannot_run_a_rank_are_excluded(changing_nodes, star
 
     gate("enough").touch()
     result = run.result()
-    assert result.restarts == 1
+    assert result.restart_count == 1
     assert without_logs.node_id[:8] in result.recoveries[-1].cause
     assert "logs" in result.recoveries[-1].cause

@@ -120,7 +120,7 @@ def test_an_agent_that_dies_with_its_reaper_is_one_recovery_and_leaves_nothing(t
     rank = run.running(spares=1).members[0]
     kill_agent_and_reaper(two_nodes, run, rank.node)
     status = run.running(generation=2)
-    assert (status.generation, status.restarts) == (2, 1)
+    assert (status.generation, status.restart_count) == (2, 1)
     assert not runs(rank.process.pid)
     assert not runs(daemon_of(1))
 
@@ -231,4 +231,4 @@ def test_two_killed_raylets_are_one_recovery_and_leave_nothing(changing_nodes, s
         changing_nodes.forget_node(node)
     gate("enough").touch()
     result = run.result()
-    assert (result.world_size, result.restarts) == (1, 1)
+    assert (result.world_size, result.restart_count) == (1, 1)

@@ -71,7 +71,7 @@ def test_each_failure_while_forming_is_named_and_costs_one_restart(one_node, sta
     result = run.result()
     assert "in hang" in str(stacks), "the stacks show why the rank doesn't join"
     assert list(result) == [4, 4]
-    assert result.restarts == 3
+    assert result.restart_count == 3
     while_peers_join, never_joined, after_joining = result.recoveries
     assert re.search("rank 1.*SIGKILL.* while forming", while_peers_join.cause)
     assert "rank 1 had not joined" in never_joined.cause
@@ -104,4 +104,4 @@ def test_actors_that_die_or_hang_while_they_start_are_replaced(one_node, start, 
     assert result.generation == 1
     timeouts = caplog.text.count("starting new workers")  # On a busy machine, a healthy actor may time out too.
     assert timeouts >= 1
-    assert result.restarts == timeouts, "the death before the promotion is free"
+    assert result.restart_count == timeouts, "the death before the promotion is free"

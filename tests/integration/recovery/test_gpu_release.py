@@ -46,4 +46,4 @@ def test_new_ranks_wait_for_the_loader_workers_of_old_ranks(changing_nodes, star
     pid_files = [tmp_path / f"loading-{rank}" for rank in range(2)]
     run.wait_until(lambda: all(path.exists() and path.read_text() for path in pid_files), "both ranks load data")
     os.kill(int(pid_files[1].read_text()), signal.SIGKILL)
-    assert run.result().restarts == 1
+    assert run.result().restart_count == 1

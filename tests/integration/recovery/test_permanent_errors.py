@@ -40,7 +40,7 @@ def test_a_module_of_the_driver_alone_is_named(one_node, start, tmp_path, monkey
     error = fails_at_once(start(module.train, **NO_GROUP))
     assert "No module named 'only_on_the_driver'" in str(error)
     assert "runtime_env={'working_dir': ...}" in str(error)
-    assert error.root_cause.node == one_node.nodes[0].node_id
+    assert error.root_cause.node_id == one_node.nodes[0].node_id
     assert socket.gethostname() in str(error)
 
 
@@ -84,7 +84,7 @@ def test_a_node_with_a_much_older_raylaunch_names_its_version(one_node, start, t
 def test_an_import_that_crashes_is_shown(one_node, start, tmp_path):
     (tmp_path / "crashes.py").write_text("import ctypes; ctypes.string_at(0)")
     error = start(os.getpid, preload=("crashes",), env={"PYTHONPATH": str(tmp_path)}).error()
-    assert error.root_cause.phase == "starting"
+    assert error.root_cause._phase == "starting"
     assert "Segmentation fault" in str(error)
     assert "crashes.py" in str(error)
 
@@ -106,7 +106,7 @@ def test_a_node_that_cannot_write_logs_is_named(one_node, start, tmp_path):
     run = start(os.getpid, run_id="no-logs", preload=("blocks_logs",), backend=None, env={"PYTHONPATH": str(tmp_path)})
     error = fails_at_once(run)
     assert re.search(message_pattern(f"logs ... {tmp_path}"), str(error))
-    assert error.root_cause.node == one_node.nodes[0].node_id
+    assert error.root_cause.node_id == one_node.nodes[0].node_id
 
 
 @pytest.mark.nightly

@@ -70,7 +70,7 @@ def test_a_run_returns_from_a_size_that_its_program_does_not_support(two_nodes, 
     result = run.result()
     steps = int(stepped.read_text())
     assert list(result) == [(steps, steps)], "no step is lost"
-    assert result.restarts == 0
+    assert result.restart_count == 0
     assert "world_sizes" in caplog.text
     assert caplog.text.count(" instead of ") == 1, "the returning rank loads its own snapshot, which needs no resizing"
 
@@ -153,5 +153,5 @@ def test_growth_yields_to_other_jobs_and_an_agent_stays_only_while_it_is_useful(
     eventually(lambda: not agent_pids(), "the agent leaves the drained node")
     enough.touch()
     result = run.result()
-    assert result.restarts == 0
+    assert result.restart_count == 0
     assert steps_made(tmp_path) == list(range(1, result[0] + 1))

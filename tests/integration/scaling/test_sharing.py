@@ -71,7 +71,7 @@ def test_a_run_gives_a_node_back_and_grows_again(two_nodes, start, tmp_path, cap
     enough.touch()
 
     result = run.result()
-    assert result.restarts == 0
+    assert result.restart_count == 0
     assert any("shrink" in message and other_job in message for message in caplog.messages)
     undisturbed = torch.zeros(4, dtype=torch.float64)
     for step in range(len(steps_made(tmp_path))):

@@ -220,7 +220,7 @@ def test_without_a_path_the_state_survives_each_change_that_keeps_a_node(changin
     enough.touch()
 
     result = run.result()
-    assert result.restarts == 1
+    assert result.restart_count == 1
     assert exporting_generations(tmp_path) == [result.generation], "growth and drains skip the code after the loop"
     since_the_loss = steps_made(tmp_path, since_generation=recovered)
     since_the_move = steps_made(tmp_path, since_generation=moved)

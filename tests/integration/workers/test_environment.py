@@ -157,7 +157,7 @@ def column(ranks, name: str) -> list[str]:
 
 def test_ranks_form_their_group_from_the_environment(ranks):
     assert [rank.total for rank in ranks] == [3.0, 3.0, 3.0]
-    assert ranks.restarts == 0
+    assert ranks.restart_count == 0
 
 
 def test_no_other_process_can_take_the_master_port(ranks):

@@ -62,4 +62,4 @@ def test_slots_that_die_while_starting_cost_no_restart(one_node, start, tmp_path
     importing(tmp_path)
     os.kill(agent_of(one_node), signal.SIGKILL)
     (tmp_path / "go-on").touch()
-    assert run.result().restarts == 0
+    assert run.result().restart_count == 0

@@ -7,6 +7,7 @@ import functools
 import os
 import pickle
 import re
+import socket
 import threading
 import time
 from pathlib import Path
@@ -96,7 +97,8 @@ def test_a_failed_runs_error_is_the_users_own(forks, one_node, logs):
     assert isinstance(error.__cause__, DataError)
     assert error.column == error.__cause__.column == "euros"
     assert cause.ending.message == "no euros in prices"
-    assert cause.node == one_node.nodes[0].node_id
+    assert cause.node_id == one_node.nodes[0].node_id
+    assert cause.hostname == socket.gethostname()
     assert "no_restart_on" in str(error)
     assert "in read_prices" in str(error)
     assert "raylaunch/_internal/core/rank" not in str(error)  # The traceback begins with the user's code.

@@ -103,7 +103,7 @@ def test_a_killed_agent_is_a_failure_and_threads_that_delay_the_end_are_named(on
 
     result = run.result(LONGEST)
     assert set(result).isdisjoint(first_pids)
-    assert result.restarts == 1
+    assert result.restart_count == 1
     assert "agent" in result.recoveries[0].cause
 
 

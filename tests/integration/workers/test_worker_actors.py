@@ -131,7 +131,7 @@ def test_ranks_of_one_bundle_have_their_gpus_after_ray_kill(gpu_node, start):
         return ray.get_gpu_ids(), context.local_rank, os.environ["CUDA_VISIBLE_DEVICES"]
 
     result = start(train, num_workers=2, workers_per_node=2, use_gpu=True, **WITHOUT_TORCH).result()
-    assert result.restarts == 1
+    assert result.restart_count == 1
     assert result.recoveries[0].cause.startswith("rank 1")
     assert list(result) == [([0], 0, "0,1"), ([1], 1, "0,1")]
 
@@ -177,7 +177,7 @@ sys.stdin.read()
         run.wait_for_event("WorkerReturned")
         is_still_running = runs(stuck)
     result = run.result()
-    assert result.restarts == 1
+    assert result.restart_count == 1
     assert list(result) == [([0, 1], 0, "0,1"), ([2, 3], 0, "2,3")]
     if not is_traced:
         pytest.skip("ptrace is not permitted")
@@ -224,7 +224,7 @@ def test_an_error_in_an_agents_background_task_is_shown_once(gpu_node, start, tm
         "NodeWorker._resume = lambda worker: 1 / (not worker._is_spare)"
     )
     run = start(os.getpid, num_workers=2, runtime_env={"env_vars": {"PYTHONPATH": str(tmp_path)}}, **WITHOUT_TORCH)
-    assert run.result().restarts == 0
+    assert run.result().restart_count == 0
     assert sum("ZeroDivisionError" in message for message in caplog.messages) == 1
 
 
@@ -289,5 +289,5 @@ def test_ray_data_feeds_every_generation(gpu_node, start):
         return rows
 
     result = start(train, args=(ray.data.range(100),), num_workers=2, max_restarts=1).result()
-    assert result.restarts == 1
+    assert result.restart_count == 1
     assert sorted(result[0] + result[1]) == list(range(100))

@@ -71,7 +71,9 @@ def test_a_bad_node_is_named(name, change, found):
 )
 def test_one_rank_can_fail_the_training(resumed_step, difference, restarts, ok):
     values = ((KILLED_STEP, 0.0), (resumed_step, difference))
-    result = RunResult(values, run_id="doctor", world_size=2, generation=restarts + 1, restarts=restarts, journal="")
+    result = RunResult(
+        values, run_id="doctor", world_size=2, generation=restarts + 1, restart_count=restarts, journal=""
+    )
     assert check_recovery("NCCL", result).ok is ok
 
 

@@ -117,7 +117,9 @@ def test_an_exceptions_text_cannot_control_the_terminal(rays_folder, capsys, cap
     text = "\x1b[31mred\x1b[0m \x1b]0;title\x07 \x9b2J \x08 größer \rforged"
     ray_session_dir = rays_folder / "session_2026-01-01_1"
     ray_session_dir.mkdir()
-    status = make_status("job", Activity.FAILED, messages=(StatusMessage(0.0, text),), driver_host=text, journal=text)
+    status = make_status(
+        "job", Activity.FAILED, messages=(StatusMessage(0.0, text),), driver_address=text, journal=text
+    )
     status_files.write(str(ray_session_dir), status)
     shown = []
     for command in (["status"], ["status", "job"], ["logs", "job"], ["report", "job"]):

@@ -14,7 +14,7 @@ from raylaunch._internal.plugins.status.coordinator import Activity
 from tests.helpers.specs import make_status
 
 HERE = FoundCluster("10.0.0.7:6379")
-MINE = FoundRun(make_status("mine", driver_pid=4711, driver_host="10.0.0.7"), HERE)
+MINE = FoundRun(make_status("mine", driver_pid=4711, driver_address="10.0.0.7"), HERE)
 
 
 def test_without_an_id_only_the_users_only_run_is_stopped():

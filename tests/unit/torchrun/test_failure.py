@@ -28,8 +28,8 @@ def failed(*failures: Failure, journal: str = "") -> RunFailedError:
 
 
 def failure(kind: EndKind, rank: int = 1, **ending) -> Failure:
-    where = {"local_rank": rank, "node": "3f2a" * 14, "host": "10.0.0.7", "pid": 71, "generation": 2}
-    return Failure(Ending(kind, **ending), rank=rank, phase="running", monotonic_time=time.monotonic(), **where)
+    where = {"local_rank": rank, "node_id": "3f2a" * 14, "address": "10.0.0.7", "pid": 71, "generation": 2}
+    return Failure(Ending(kind, **ending), rank=rank, _phase="running", _monotonic_time=time.monotonic(), **where)
 
 
 @pytest.mark.parametrize(

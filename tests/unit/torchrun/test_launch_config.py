@@ -182,7 +182,7 @@ def test_an_entrypoint_that_cannot_work_is_refused():
 
 
 def failure(rank: int, ending: Ending, at: float) -> Failure:
-    return Failure(ending, rank, rank % 2, "3f2a" * 14, "10.0.0.7", 70 + rank, 1, "running", at)
+    return Failure(ending, rank, rank % 2, "3f2a" * 14, "10.0.0.7", "gpu-7", 70 + rank, 1, "running", at)
 
 
 @pytest.fixture

@@ -140,7 +140,7 @@ def _recoveries_figure(costs: Costs) -> Figure:
     qualifier = "at least " if costs.setup_seconds is None else ""
     parts = describe_recovery_parts(costs.reforming_seconds, costs.setup_seconds)
     note = f"took {qualifier}{duration(costs.recovery_seconds)}: {parts}"
-    return "recoveries", f"{costs.recoveries:,}", note if costs.recoveries else ""
+    return "recoveries", f"{costs.recovery_count:,}", note if costs.recovery_count else ""
 
 
 def _repeated_steps_figure(costs: Costs) -> Figure:
@@ -182,7 +182,7 @@ def _failure_rows(history: History) -> list[Row]:
         {
             "cause": (_describe_cause(group[-1]), group),
             "rank": _summarize_names([_describe_rank(record) for record in group]),
-            "node": _summarize_names([_node_name(history, record.root_cause.node) for record in group]),
+            "node": _summarize_names([_node_name(history, record.root_cause.node_id) for record in group]),
             **_cost_cells([recovery for record in group for recovery in record.recoveries]),
         }
         for group in sorted(groups.values(), key=lambda group: -len(group))
@@ -195,7 +195,7 @@ def _cost_cells(recoveries: Sequence[Recovery]) -> Row:
     repeated = [record.repeated_steps for record in recoveries if record.repeated_steps is not None]
     qualifier = "at least " if len(setups) < len(recoveries) else ""
     cells = {
-        "no training for": qualifier + duration(sum(record.seconds for record in recoveries)),
+        "no training for": qualifier + duration(sum(record.total_seconds for record in recoveries)),
         "re-forming": duration(sum(record.reforming_seconds for record in recoveries)),
         "set-up": f"{qualifier}{duration(sum(setups))}" if setups else UNKNOWN,
         "steps repeated": f"{sum(repeated):,}" if repeated else UNKNOWN,
@@ -311,7 +311,7 @@ def _node_rows(history: History) -> list[Row]:
     """Return the nodes with failures or other events. Those with the most failures come first."""
     rows = []
     for node in history.nodes:
-        failures = sum(record.root_cause.node == node.id for record in history.failures)
+        failures = sum(record.root_cause.node_id == node.id for record in history.failures)
         exclusions = [record for record in history.exclusions if record.node == node.id]
         seconds = sum((record.ended or history.ended) - record.began for record in exclusions)
         notes = []

@@ -75,7 +75,7 @@ class Status:
     generation: int
     members: dict[int, Member]
     ready_spares: int
-    restarts: int
+    restart_count: int
 
 
 def actor_name(run_id: str) -> str:
@@ -212,7 +212,7 @@ class CoordinatorActor:
             generation=machine.generation.number,
             members=members,
             ready_spares=sum(1 for worker in workers.values() if worker.state is WorkerState.READY),
-            restarts=machine.run.restarts.total,
+            restart_count=machine.run.restarts.total,
         )
 
     async def launch_identity(self) -> bytes:

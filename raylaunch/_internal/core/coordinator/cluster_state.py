@@ -111,19 +111,22 @@ class Worker:
     #: The fields of `imported_as` on which the imported libraries depend. See `WorkerReady.pinned`.
     pinned: tuple[str, ...] = ()
 
-    def failure(self, ending: Ending, state: WorkerState, at: float) -> Failure:
+    def failure(self, ending: Ending, state: WorkerState, at: float, *, node_name: str = "") -> Failure:
         """Return a `Failure` with this worker's rank, node and process. `state` is the state in which it failed."""
+        node_id = self.node or self.slot.bundle.node
+        node_name = node_name or self.node_name
         return Failure(
             ending=ending,
             rank=self.rank,
             local_rank=self.local_rank,
-            node=self.node or self.slot.bundle.node,
-            node_name=self.node_name,
-            host=self.host,
+            node_id=node_id,
+            address=self.host,
+            hostname="" if node_name == short_id(node_id) else node_name.partition("/")[0],
             pid=ending.pid or (self.process.pid if self.process else 0),
             generation=self.generation,
-            phase=FAILURE_PHASES.get(state, ""),
-            monotonic_time=at,
+            _phase=FAILURE_PHASES.get(state, ""),
+            _monotonic_time=at,
+            _node_name=node_name,
         )
 
 

@@ -196,7 +196,7 @@ class Incident:
 
     def _explain_by_node_loss(self, failure: Failure) -> Failure:
         """Turn a failure on a lost node into a NODE_LOST failure, unless it has an explanation of its own."""
-        if failure.node not in self.lost_nodes or is_primary(failure.ending):
+        if failure.node_id not in self.lost_nodes or is_primary(failure.ending):
             return failure
         return replace(failure, ending=Ending(EndKind.NODE_LOST))
 
@@ -219,20 +219,20 @@ class Incident:
         if root_cause.ending._cause.origin is Origin.PROGRAM:
             return None
         if self.compares_nodes:
-            return None if self._is_raised_on_most_nodes(root_cause.ending.error_type) else root_cause.node
-        nodes = {root_cause.node}
+            return None if self._is_raised_on_most_nodes(root_cause.ending.error_type) else root_cause.node_id
+        nodes = {root_cause.node_id}
         if root_cause.ending._cause.origin is Origin.PEER_OR_NODE:
             if self.returned_ranks:  # A rank that has left the process group explains the error just as well.
                 return None
             failures = self.failures.values()
-            nodes.update(failure.node for failure in failures if failure.ending._cause is root_cause.ending._cause)
+            nodes.update(failure.node_id for failure in failures if failure.ending._cause is root_cause.ending._cause)
         else:
             if root_cause.ending._cause.priority >= Priority.COLLATERAL:
                 return None
-            nodes.update(failure.node for failure in self.failures.values() if is_primary(failure.ending))
+            nodes.update(failure.node_id for failure in self.failures.values() if is_primary(failure.ending))
             if root_cause is self.absences.get(worker_id):
-                nodes.update(failure.node for failure in self.absences.values())
-        return root_cause.node if len(nodes) == 1 else None
+                nodes.update(failure.node_id for failure in self.absences.values())
+        return root_cause.node_id if len(nodes) == 1 else None
 
     def _is_raised_on_most_nodes(self, error_type: str) -> bool:
         """Compare only the types of the exceptions, because a message may name a rank's own file.
@@ -240,14 +240,14 @@ class Incident:
         A majority is sufficient, because a few nodes may be too slow to reach the exception.
         """
         own_failures = [failure for failure in self.failures.values() if is_primary(failure.ending)]
-        nodes = {failure.node for failure in own_failures if failure.ending.error_type == error_type}
+        nodes = {failure.node_id for failure in own_failures if failure.ending.error_type == error_type}
         return len(nodes) > len(self.member_nodes()) / 2
 
     def describe(self) -> str:
         root_cause = self.root_cause().failure
         text = root_cause.describe()
         if root_cause.ending.kind is EndKind.NODE_LOST:
-            node_failures = [failure for failure in self.failures.values() if failure.node == root_cause.node]
+            node_failures = [failure for failure in self.failures.values() if failure.node_id == root_cause.node_id]
             ranks = [failure.rank for failure in node_failures if failure.rank is not None]
             if ranks:
                 text = text.replace(" lost", f" lost with {format_ranks(ranks)}", 1)

@@ -400,7 +400,7 @@ class Run:
         return Recovery(
             generation=record.generation,
             cause=record.describe(),
-            seconds=reforming_seconds + (setup_seconds or 0.0),
+            total_seconds=reforming_seconds + (setup_seconds or 0.0),
             world_size=record.world_size,
             reforming_seconds=reforming_seconds,
             setup_seconds=setup_seconds if reached_step else None,
@@ -431,7 +431,7 @@ class Run:
         totals = self.progress.steps.totals()
         costs = Costs(
             elapsed_seconds=run_seconds,
-            recoveries=len(records),
+            recovery_count=len(records),
             recovery_seconds=reforming_seconds + known_setup_seconds,
             reforming_seconds=reforming_seconds,
             setup_seconds=None if None in setup_times else known_setup_seconds,

@@ -249,7 +249,7 @@ class DriverLoop:
         """Complete the run's future. If a rank has failed, first fetch its exception from the agent."""
         exception = None
         if finish.root_cause is not None and finish.root_cause.ending.kind is not EndKind.NODE_LOST:
-            exception = await self._executor.fetch_exception(finish.root_cause.node, finish.culprit)
+            exception = await self._executor.fetch_exception(finish.root_cause.node_id, finish.culprit)
 
         for hooks in self.hooks:
             if hooks.before_result is not None:

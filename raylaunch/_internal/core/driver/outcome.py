@@ -30,7 +30,7 @@ def build_result(finish: Finish, values: Sequence[Any], *, run_id: str, journal:
         run_id=run_id,
         world_size=finish.world_size,
         generation=finish.generation,
-        restarts=finish.restarts,
+        restart_count=finish.restart_count,
         journal=journal,
         recoveries=finish.recoveries,
         costs=finish.costs,
@@ -52,7 +52,7 @@ def build_error(
     failures = {failure.rank: failure for failure in finish.failures if failure.rank is not None}
     message = f"{finish.reason}\n{details}" if details else finish.reason
     error_class = PlacementTimeoutError if finish.outcome is Outcome.NO_ROOM else RunFailedError
-    error = error_class(message, finish.root_cause, failures, run_id, journal, restarts=finish.restarts)
+    error = error_class(message, finish.root_cause, failures, run_id, journal, restart_count=finish.restart_count)
     _wrap_excepthook()
     return _combine_with_cause(error, _load_exception(exception))
 

@@ -298,7 +298,7 @@ class Finish(Command):
     workers: tuple[int, ...] = ()
     world_size: int = 0
     generation: int = 0
-    restarts: int = 0
+    restart_count: int = 0
     recoveries: tuple[Recovery, ...] = ()
     costs: Costs = field(default_factory=Costs)
     #: See `core/node/cleanup_directories.py`.

@@ -49,11 +49,11 @@ ENDED = frozenset({Activity.FINISHED, Activity.FAILED, Activity.STOPPED, Activit
 class NodeRanks:
     """The ranks of one node, which are `range(first, first + count)`."""
 
-    node: str
-    host: str
+    node_id: str
+    address: str
     first: int
     count: int
-    #: See `Failure.node_name`.
+    #: The name by which messages refer to the node.
     name: str = ""
 
 
@@ -75,7 +75,7 @@ class FailedRank:
 
     generation: int
     rank: int
-    node: str
+    node_id: str
 
 
 @dataclass(frozen=True)
@@ -105,7 +105,7 @@ class RunStatus:
     #: The rank that caused the latest failure, or None if no rank did.
     failed: FailedRank | None
     #: The total number of restarts.
-    restarts: int
+    restart_count: int
     #: The number of restarts since the run last made progress. Only these restarts count against `max_restarts`.
     restarts_used: int
     max_restarts: int
@@ -144,8 +144,8 @@ class RunStatus:
     written: float = 0.0
     #: The journal's path on the driver's node. The ranks' logs are under the same log directory on their own nodes.
     journal: str = ""
-    driver_node: str = ""
-    driver_host: str = ""
+    driver_node_id: str = ""
+    driver_address: str = ""
     driver_pid: int = 0
     driver_user: str = ""
     #: The submission id of the Ray job whose entry point has started the run. It is empty outside a Ray job.
@@ -183,7 +183,7 @@ def status_of(state: CoordinatorState, epoch: float) -> RunStatus:
         formed=0.0 if state.generation.formed_at is None else state.generation.formed_at + epoch,
         cause=preceding_failure,
         failed=_failed_rank(state),
-        restarts=state.run.restarts.total,
+        restart_count=state.run.restarts.total,
         restarts_used=state.run.restarts.used,
         max_restarts=state.spec.max_restarts,
         step=NO_STEP if steps is None else steps.step,
@@ -228,7 +228,7 @@ def _failed_rank(state: CoordinatorState) -> FailedRank | None:
     _, root_cause = state.run.incidents.newest.root_cause()
     if root_cause.rank is None:
         return None
-    return FailedRank(generation=root_cause.generation, rank=root_cause.rank, node=root_cause.node)
+    return FailedRank(generation=root_cause.generation, rank=root_cause.rank, node_id=root_cause.node_id)
 
 
 def _idle_ranks(state: CoordinatorState) -> tuple[IdleRanks, ...]:
@@ -260,6 +260,8 @@ def _node_ranks(state: CoordinatorState) -> tuple[NodeRanks, ...]:
         if worker is not None:
             ranks[worker.node, worker.host].append(rank)
     return tuple(
-        NodeRanks(node=node, host=host, first=node_ranks[0], count=len(node_ranks), name=state.cluster.name_of(node))
+        NodeRanks(
+            node_id=node, address=host, first=node_ranks[0], count=len(node_ranks), name=state.cluster.name_of(node)
+        )
         for (node, host), node_ranks in ranks.items()
     )

@@ -81,8 +81,8 @@ class StatusPublisher:
         self._coordinator = coordinator
         self._driver_fields = {
             "journal": journal,
-            "driver_node": ray.get_runtime_context().get_node_id(),
-            "driver_host": ray.util.get_node_ip_address(),
+            "driver_node_id": ray.get_runtime_context().get_node_id(),
+            "driver_address": ray.util.get_node_ip_address(),
             "driver_pid": os.getpid(),
             "driver_user": user_name(),
             "ray_job": ray_job_id(os.environ) or "",

@@ -79,7 +79,7 @@ def _samples(status: RunStatus) -> Iterator[GaugeSample]:
     yield GaugeSample("raylaunch_idle_ranks", sum(len(group.ranks) for group in status.idle))
     yield GaugeSample("raylaunch_hung", bool(status.hang))
     yield GaugeSample("raylaunch_generation", status.generation)
-    yield GaugeSample("raylaunch_recoveries", costs.recoveries)
+    yield GaugeSample("raylaunch_recoveries", costs.recovery_count)
     if status.max_restarts >= 0:
         yield GaugeSample("raylaunch_restarts_left", status.max_restarts - status.restarts_used)
 

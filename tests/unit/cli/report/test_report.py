@@ -81,7 +81,7 @@ def test_a_journal_tells_the_whole_run(path: str):
     assert 0 < recovery.reforming_seconds < 1
     assert recovery.setup_seconds == pytest.approx(LOAD_SECONDS, abs=0.1)
     assert history.spent[Stage.SETUP] == pytest.approx(4 * LOAD_SECONDS, abs=1)
-    assert [one.id for one in history.nodes if one.lost] == [lost.root_cause.node]
+    assert [one.id for one in history.nodes if one.lost] == [lost.root_cause.node_id]
     run = history.run
     assert run.finish is not None
     assert (run.finish.outcome, run.step) == (Outcome.SUCCEEDED, 10_000)
@@ -91,7 +91,7 @@ def test_a_journal_tells_the_whole_run(path: str):
     for fact in (
         "scenario",
         "ValueError: no such column",
-        lost.root_cause.node,
+        lost.root_cause.node_id,
         "10,000",
         duration(run.costs.elapsed_seconds),
     ):
@@ -178,8 +178,8 @@ def test_a_report_of_every_kind_of_run(tmp_path: Path):
         book.close()
         history = History(book.path)
         recoveries = [one for failure in history.failures for one in failure.recoveries]
-        assert all(0 <= one.reforming_seconds <= one.seconds for one in recoveries)
-        assert sum(one.seconds for one in recoveries) == pytest.approx(history.run.costs.recovery_seconds)
+        assert all(0 <= one.reforming_seconds <= one.total_seconds for one in recoveries)
+        assert sum(one.total_seconds for one in recoveries) == pytest.approx(history.run.costs.recovery_seconds)
         run = history.run
         assert run.costs == (run.finish or run).costs
         assert run.costs.recovery_seconds <= run.costs.elapsed_seconds

@@ -51,7 +51,9 @@ def test_a_recovery_lasts_until_the_first_step():
     assert "37 s after the failure" in scenario.logged()
     finish = scenario.succeed()
     (one,), costs = finish.recoveries, finish.costs
-    assert (one.seconds, one.reforming_seconds, one.setup_seconds, one.repeated_steps) == pytest.approx((37, 2, 35, 20))
+    assert (one.total_seconds, one.reforming_seconds, one.setup_seconds, one.repeated_steps) == pytest.approx(
+        (37, 2, 35, 20)
+    )
     assert (costs.recovery_seconds, costs.reforming_seconds, costs.setup_seconds) == pytest.approx((37, 2, 35))
     assert costs == status.costs
     assert (costs.repeated_steps, costs.goodput) == (20, pytest.approx(199 / scenario.now))
@@ -66,7 +68,10 @@ def test_a_generation_that_fails_before_its_first_step_is_lost_time():
     restart(scenario)
     train(scenario, 100, 200)
     finish = scenario.succeed()
-    assert [(round(one.seconds), one.setup_seconds is None) for one in finish.recoveries] == [(9, True), (22, False)]
+    assert [(round(one.total_seconds), one.setup_seconds is None) for one in finish.recoveries] == [
+        (9, True),
+        (22, False),
+    ]
     assert finish.costs.recovery_seconds == pytest.approx(31)
 
 
@@ -85,7 +90,7 @@ def test_a_recovery_includes_the_time_to_notice_the_failure():
     scenario.send(e.HeartbeatMissed, scenario.rank(0), silent, after=1000)
     scenario.start()
     scenario.join()
-    assert scenario.succeed().recoveries[0].seconds == pytest.approx(silent)
+    assert scenario.succeed().recoveries[0].total_seconds == pytest.approx(silent)
 
 
 @pytest.mark.parametrize("earlier_steps", [False, True])
@@ -110,7 +115,7 @@ def test_without_the_loaded_step_the_goodput_is_unknown_after_a_restart():
     assert status_of(scenario.coordinator, 0).step_is_relative
     finish = scenario.succeed()
     assert (finish.costs.goodput, finish.costs.repeated_steps, finish.recoveries[0].repeated_steps) == (None,) * 3
-    assert finish.recoveries[0].seconds == pytest.approx(22)
+    assert finish.recoveries[0].total_seconds == pytest.approx(22)
     assert "lost" not in scenario.logged()
 
 
@@ -146,7 +151,7 @@ def test_repeated_steps_lower_the_goodput():
             scenario.join()
     costs = scenario.succeed().costs
     assert costs.elapsed_seconds == scenario.now
-    assert (costs.recoveries, costs.recovery_seconds) == (2, pytest.approx(4))
+    assert (costs.recovery_count, costs.recovery_seconds) == (2, pytest.approx(4))
     assert costs.repeated_steps == 10 + 20
     assert costs.goodput == pytest.approx(200 / scenario.now)
 

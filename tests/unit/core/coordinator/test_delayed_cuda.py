@@ -37,7 +37,7 @@ def test_a_run_waits_for_a_node_that_it_needs():
     scenario.get_ready(2)
     scenario.join()
     assert nodes(scenario) == {"good", "late"}
-    assert scenario.succeed().restarts == 0
+    assert scenario.succeed().restart_count == 0
 
 
 def test_an_elastic_run_starts_elsewhere_and_adds_the_node_later():

@@ -27,7 +27,7 @@ def test_the_run_returns_without_using_a_restart(ending: Ending, is_first_report
     step(scenario)
     scenario.warm().wait(200)
     assert scenario.generation == 3
-    assert scenario.succeed().restarts == 0
+    assert scenario.succeed().restart_count == 0
 
 
 def test_the_run_returns_to_the_nodes_with_the_snapshot():
@@ -56,7 +56,7 @@ def test_a_kill_is_an_ordinary_failure(ending: Ending, is_first_report: bool, ma
     scenario.lose(scenario.rank(2), ending)
     if max_restarts:
         assert form(scenario) == "abc"
-        assert scenario.succeed().restarts == 1
+        assert scenario.succeed().restart_count == 1
     else:
         scenario.wait(5)
         assert scenario.finish.root_cause.ending == ending

@@ -48,7 +48,7 @@ def test_ranks_have_time_to_save():
     assert [node for node, *_ in scenario.ranks()] == ["a", "b"]
     assert "from 3 to 2 ranks: node c" in scenario.logged()
     scenario.join()
-    assert scenario.succeed().restarts == 0
+    assert scenario.succeed().restart_count == 0
 
 
 def test_a_late_answer_to_an_earlier_notice_costs_no_checkpoint():
@@ -154,7 +154,7 @@ def test_a_needed_node_ends_after_sigterm():
     scenario.wait(1)
     scenario.start()
     scenario.join()
-    assert scenario.succeed().restarts == 0
+    assert scenario.succeed().restart_count == 0
 
 
 def test_a_stop_does_not_interrupt_a_save():

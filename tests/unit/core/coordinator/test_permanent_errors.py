@@ -102,7 +102,11 @@ def test_the_run_ends_without_a_restart(report, tmp_path):
     scenario = Scenario(2, max_restarts=-1).run("a", "b").warm()
     scenario.fail(1, ending)
     scenario.wait(5)
-    assert (scenario.finish.outcome, scenario.finish.generation, scenario.finish.restarts) == (Outcome.FAILED, 1, 0)
+    assert (scenario.finish.outcome, scenario.finish.generation, scenario.finish.restart_count) == (
+        Outcome.FAILED,
+        1,
+        0,
+    )
     assert scenario.finish.root_cause.ending == ending
     assert "no_restart_on" not in scenario.finish.reason
 

@@ -603,7 +603,7 @@ def test_a_needed_node_returns_when_it_passes_its_check():
     scenario = with_rejected_node()
     fail_checks(scenario, 200)
     assert recover(scenario) < 15
-    assert scenario.succeed().restarts == 1
+    assert scenario.succeed().restart_count == 1
     assert scenario.logged().count(BAD.message) == 1
 
 

@@ -43,7 +43,7 @@ def test_the_ranks_save_at_the_notice_and_move_in_one_change(num_workers, second
     scenario.start()
     assert restart(scenario) == "cb"
     assert not pending(scenario)
-    assert scenario.succeed().restarts == 0
+    assert scenario.succeed().restart_count == 0
 
 
 @FIXED_AND_ELASTIC
@@ -306,7 +306,7 @@ def test_a_fixed_run_replaces_a_silent_node(do_others_wait):
     start_on(scenario, "c")
     scenario.send(e.NodeLost, "b", after=400)
     assert nodes_with_ranks(scenario) == "ac"
-    assert scenario.succeed().restarts == 1
+    assert scenario.succeed().restart_count == 1
 
 
 @pytest.mark.parametrize("nodes", ["ab", "ba"], ids=["growth group", "minimum group"])
@@ -372,4 +372,4 @@ def test_a_renewed_request_avoids_a_node_only_while_that_node_is_silent(strategy
     assert [request.avoid_nodes for request in scenario.new(c.RequestBundles) if request.minimum] == [("b",), ()]
     scenario.place(*pending(scenario), *nodes)
     start_on(scenario, nodes)
-    assert scenario.succeed().restarts == 1
+    assert scenario.succeed().restart_count == 1

@@ -44,7 +44,7 @@ def test_a_fixed_run_goes_through_every_phase():
     assert scenario.new(c.CollectResult) == [c.CollectResult(worker=scenario.rank(0), generation=1)]
     assert not scenario.new(c.ReleaseBundles)
     finish = scenario.succeed()
-    assert (finish.outcome, finish.world_size, finish.generation, finish.restarts) == (Outcome.SUCCEEDED, 2, 1, 0)
+    assert (finish.outcome, finish.world_size, finish.generation, finish.restart_count) == (Outcome.SUCCEEDED, 2, 1, 0)
     assert finish.workers == (1, 2)
     assert scenario.new(c.ReleaseBundles) == [c.ReleaseBundles(groups=(1,))]
 
@@ -169,7 +169,7 @@ def test_a_killed_rank_is_replaced_by_a_spare():
     assert "rank 1" in scenario.logged()
     assert "SIGKILL" in scenario.logged()
     finish = scenario.succeed()
-    assert finish.restarts == 1
+    assert finish.restart_count == 1
     assert [(r.generation, r.world_size) for r in finish.recoveries] == [(2, 2)]
 
 
@@ -208,7 +208,7 @@ def test_a_second_failure_is_handled_like_the_first():
     scenario.join()
     assert (scenario.phase, scenario.generation) == (Phase.RUNNING, 3)
     finish = scenario.succeed()
-    assert finish.restarts == 2
+    assert finish.restart_count == 2
     assert len(finish.recoveries) == 2
 
 
@@ -220,7 +220,7 @@ def test_one_failure_and_its_consequences_cost_one_restart():
         scenario.send(e.WorkerFailed, worker, 1, CLOSED, after=0.02)
         scenario.lose(worker, KILLED, after=0.01)
     scenario.join()
-    assert scenario.succeed().restarts == 1
+    assert scenario.succeed().restart_count == 1
 
 
 def test_the_same_exception_everywhere_costs_one_restart():
@@ -229,7 +229,7 @@ def test_the_same_exception_everywhere_costs_one_restart():
     for worker in old:
         scenario.send(e.WorkerFailed, worker, 1, RAISED, after=0.001)
     scenario.join()
-    assert scenario.succeed().restarts == 1
+    assert scenario.succeed().restart_count == 1
 
 
 def test_a_dead_spare_is_replaced_while_running():
@@ -284,7 +284,7 @@ def test_hanging_starts_are_replaced_and_charged():
     assert scenario.finish.outcome is Outcome.FAILED
     assert "timeouts.start" in scenario.finish.reason
     assert "node b" in scenario.finish.reason
-    assert scenario.finish.root_cause.phase == "starting"
+    assert scenario.finish.root_cause._phase == "starting"
 
 
 def test_the_pause_before_renewal_is_not_counted():
@@ -339,7 +339,7 @@ def test_a_finished_rank_is_not_needed(how: str):
     assert scenario.phase is Phase.RUNNING
     scenario.send(e.WorkerReturned, scenario.rank(0), 1, after=3600)
     scenario.send(e.ResultCollected, scenario.rank(0), 1)
-    assert (scenario.finish.outcome, scenario.finish.restarts) == (Outcome.SUCCEEDED, 0)
+    assert (scenario.finish.outcome, scenario.finish.restart_count) == (Outcome.SUCCEEDED, 0)
 
 
 def test_a_lost_group_restarts_its_unfinished_ranks():
@@ -388,7 +388,7 @@ def test_an_exhausted_budget_fails_the_run():
     scenario.wait(5)
     assert scenario.new(c.ReleaseBundles)
     finish = scenario.finish
-    assert (finish.outcome, finish.restarts) == (Outcome.FAILED, 1)
+    assert (finish.outcome, finish.restart_count) == (Outcome.FAILED, 1)
     assert "rank 1" in finish.reason
     assert "ValueError: no such column" in finish.reason
     assert re.search("restart.*used up", finish.reason)
@@ -399,7 +399,7 @@ def test_a_fatal_exception_is_not_tried_again():
     scenario.fail(1, FATAL)
     scenario.wait(5)
     finish = scenario.finish
-    assert (finish.outcome, finish.generation, finish.restarts) == (Outcome.FAILED, 1, 0)
+    assert (finish.outcome, finish.generation, finish.restart_count) == (Outcome.FAILED, 1, 0)
     assert finish.root_cause is not None
     assert finish.root_cause.ending.error_type == "KeyError"
 
@@ -537,7 +537,7 @@ def test_two_nodes_lost_at_once_are_one_recovery():
     assert scenario.generation == 2
     scenario.join()
     assert scenario.ranks() == [("a", 0, 1, 0)]
-    assert scenario.succeed().restarts == 1
+    assert scenario.succeed().restart_count == 1
 
 
 def test_a_lost_node_shrinks_an_elastic_run():
@@ -555,7 +555,7 @@ def test_a_lost_node_shrinks_an_elastic_run():
     scenario.lose(3, NODE_LOST, after=1.0)
     scenario.wait(5)
     assert "node c was lost" in scenario.logged()
-    assert scenario.succeed().restarts == 1
+    assert scenario.succeed().restart_count == 1
 
 
 @pytest.mark.parametrize("first", [SIGABRT, KILLED], ids=["agent", "ray"])
@@ -576,7 +576,7 @@ def test_a_node_lost_under_nccl_costs_one_restart(first: Ending):
     scenario.send(e.NodeLost, "b", after=1.5)
     scenario.wait(1)
     assert "node b was lost with rank 1" in scenario.logged()
-    assert scenario.succeed().restarts == 1
+    assert scenario.succeed().restart_count == 1
 
 
 def test_rank_0_stays_on_its_node_until_that_is_replaced():
@@ -618,7 +618,7 @@ def test_below_the_minimum_a_run_waits_for_room():
     scenario.join()
     assert scenario.phase is Phase.RUNNING
     assert [node for node, *_ in scenario.ranks()] == ["a", "c"]
-    assert scenario.succeed().restarts == 1
+    assert scenario.succeed().restart_count == 1
 
 
 def test_half_the_placement_timeout_renews_everything_once():
@@ -847,7 +847,7 @@ def test_a_new_node_is_taken_in_free():
     assert (scenario.generation, scenario.coordinator.generation.world_size) == (2, 3)
     scenario.join()
     finish = scenario.succeed()
-    assert (finish.restarts, finish.recoveries) == (0, ())
+    assert (finish.restart_count, finish.recoveries) == (0, ())
 
 
 def test_growth_first_warms_every_slot():
@@ -998,7 +998,7 @@ def test_a_draining_node_is_left_early():
     scenario.join()
     assert 2 in [group for release in scenario.all(c.ReleaseBundles) for group in release.groups]  # so the node can end
     assert "spot instance reclaimed" in scenario.logged()
-    assert scenario.succeed().restarts == 0
+    assert scenario.succeed().restart_count == 0
 
 
 def test_spares_on_a_draining_node_are_not_awaited():
@@ -1038,7 +1038,7 @@ def test_a_needed_draining_node_stays_in_use():
     scenario.start()
     scenario.join()
     finish = scenario.succeed()
-    assert (finish.outcome, finish.restarts) == (Outcome.SUCCEEDED, 0)
+    assert (finish.outcome, finish.restart_count) == (Outcome.SUCCEEDED, 0)
 
 
 @pytest.mark.parametrize("ending", [NODE_LOST, SIGKILL])
@@ -1078,7 +1078,7 @@ def test_a_run_grows_onto_a_node_only_while_it_is_reachable(is_planned):
     scenario.start()
     scenario.join()
     assert [place[0] for place in scenario.ranks()] == ["a", "b"]
-    assert scenario.succeed().restarts == 0
+    assert scenario.succeed().restart_count == 0
 
 
 def test_an_unreachable_node_is_given_up():
@@ -1120,7 +1120,7 @@ def test_a_dead_node_is_the_cause_early(seconds: float, refused: bool):
     scenario.send(e.NodeUnreachable, "c", seconds, refused, after=seconds)
     scenario.wait(1)
     assert scenario.finish.root_cause is not None
-    assert (scenario.finish.root_cause.node, scenario.finish.root_cause.rank) == ("c", 2)
+    assert (scenario.finish.root_cause.node_id, scenario.finish.root_cause.rank) == ("c", 2)
     assert "node c was lost with rank 2" in scenario.finish.reason
 
 
@@ -1133,7 +1133,7 @@ def test_the_loss_of_an_idle_node_explains_nothing():
     scenario.send(e.NodeUnreachable, "b", 1.0, True)
     scenario.wait(1)
     assert scenario.finish.root_cause is not None
-    assert scenario.finish.root_cause.node == "b"
+    assert scenario.finish.root_cause.node_id == "b"
 
 
 def test_a_moment_without_connection_explains_no_error():
@@ -1189,7 +1189,7 @@ def test_a_frozen_rank_0_is_replaced():
     assert not any(decision.commands for decision in decisions)
     assert not scenario.coordinator.is_current(1)
     assert scenario.coordinator.is_current(2)
-    assert scenario.succeed().restarts == 1
+    assert scenario.succeed().restart_count == 1
 
 
 @pytest.mark.parametrize("ending", [CLOSED, RAISED, FATAL])
@@ -1349,7 +1349,7 @@ def test_failures_while_stopping_restart_nothing():
     assert not scenario.new(c.StartWorker)
     assert not scenario.new(c.Promote)
     scenario.wait(20)
-    assert (scenario.finish.outcome, scenario.finish.restarts) == (Outcome.STOPPED, 0)
+    assert (scenario.finish.outcome, scenario.finish.restart_count) == (Outcome.STOPPED, 0)
 
 
 def test_a_stop_ends_as_soon_as_all_ranks_are_dead():

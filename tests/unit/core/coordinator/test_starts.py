@@ -64,7 +64,7 @@ def test_an_outage_on_all_nodes_leaves_training_and_the_next_restart_alone(endin
     scenario.fail(0)
     scenario.start()
     scenario.join()
-    assert scenario.succeed().restarts == 1
+    assert scenario.succeed().restart_count == 1
     assert "excluded" not in scenario.logged()
 
 
@@ -74,7 +74,7 @@ def test_a_restart_outlasts_an_outage_on_all_nodes():
     fail_starts(scenario, "ab", 200, NO_SCRIPT)
     fail_starts(scenario, "", 60)
     scenario.join()
-    assert scenario.succeed().restarts == 1
+    assert scenario.succeed().restart_count == 1
 
 
 def test_a_script_that_is_missing_at_the_first_start_ends_the_run():

@@ -45,7 +45,11 @@ def test_a_pause_stops_the_run_however_the_ranks_exit(crashes):
         else:
             scenario.send(e.WorkerReturned, worker, 1)
             scenario.send(e.ResultCollected, worker, 1)
-    assert (scenario.finish.outcome, scenario.finish.is_paused, scenario.finish.restarts) == (Outcome.STOPPED, True, 0)
+    assert (scenario.finish.outcome, scenario.finish.is_paused, scenario.finish.restart_count) == (
+        Outcome.STOPPED,
+        True,
+        0,
+    )
 
 
 def test_a_pause_holds_if_a_failure_has_overtaken_it():

@@ -97,7 +97,7 @@ def test_a_drain_shrinks_the_group_to_a_listed_size():
     scenario.join()
     assert nodes_of_ranks(scenario) == "ac"
     assert "from 4 to 2 ranks" in scenario.logged()
-    assert scenario.succeed().restarts == 0
+    assert scenario.succeed().restart_count == 0
 
 
 def test_an_unused_node_replaces_a_lost_node():

@@ -61,8 +61,8 @@ def begin_comparison(state: CoordinatorState, incident: Incident, failure: Failu
     mistyped path, would therefore look like a fault of the fastest node.
     """
     is_exception = failure.ending.kind is EndKind.RAISED and not failure.ending._cause.is_collateral
-    can_compare = is_exception and len(incident.member_nodes()) > 1 and incident.blamed_node() == failure.node
-    if not can_compare or _reason_to_exclude(state, failure.node, incident) is None:
+    can_compare = is_exception and len(incident.member_nodes()) > 1 and incident.blamed_node() == failure.node_id
+    if not can_compare or _reason_to_exclude(state, failure.node_id, incident) is None:
         return 0.0
     incident.compare_nodes(until=state.now + COMPARISON_SECONDS)
     return COMPARISON_SECONDS
@@ -167,7 +167,7 @@ def may_exclude_soon(state: CoordinatorState) -> bool:
     if not state.run.blame:  # This is the usual case.
         return False
     for incident in state.run.incidents.open:
-        candidates = incident.suspect_nodes() | {incident.root_cause().failure.node}
+        candidates = incident.suspect_nodes() | {incident.root_cause().failure.node_id}
         if any(_reason_to_exclude(state, node_id, incident) for node_id in candidates & state.run.blame.keys()):
             return True
     return False

@@ -167,7 +167,7 @@ def _apply_verdict(state: CoordinatorState, incident: Incident, failure: Failure
     """Carry out what the restart policy decides about a rank's failure. Return whether the run continues."""
     restarts = state.run.restarts
     # An exception may be a mere consequence of a killed rank, or of a drain.
-    is_charged = incident.root_cause().failure == failure and failure.node not in state.cluster.draining_nodes
+    is_charged = incident.root_cause().failure == failure and failure.node_id not in state.cluster.draining_nodes
     has_returned = restarts.errors.record(failure, next_generation=state.generation.number + 1, is_charged=is_charged)
     verdict = restart_policy.decide(
         failure.ending._cause,
@@ -179,7 +179,7 @@ def _apply_verdict(state: CoordinatorState, incident: Incident, failure: Failure
     )
     incident.is_only_restart |= verdict.is_only_restart
     if verdict.excludes_node:
-        exclusion.exclude(state, state.cluster.node(failure.node), reason="can't run a rank")
+        exclusion.exclude(state, state.cluster.node(failure.node_id), reason="can't run a rank")
     if verdict.end_reason:
         incident.fatal_generation = failure.generation
         fail_run(state, verdict.end_reason)
@@ -197,8 +197,8 @@ def _require_health_check(state: CoordinatorState, worker: Worker, ending: Endin
 
 
 def make_failure(state: CoordinatorState, worker: Worker, ending: Ending) -> Failure:
-    failure = worker.failure(ending, worker.state, state.now)
-    return replace(failure, node_name=state.cluster.name_of(failure.node))  # The worker may not have started yet.
+    node_name = state.cluster.name_of(worker.node or worker.slot.bundle.node)  # The worker may not have started yet.
+    return worker.failure(ending, worker.state, state.now, node_name=node_name)
 
 
 def find_or_open_incident(state: CoordinatorState, worker: Worker, ending: Ending) -> Incident:
@@ -268,13 +268,13 @@ def finish_run(state: CoordinatorState, outcome: Outcome, reason: str, incident:
 
     costs = state.run.costs(state.now)
     if outcome is Outcome.SUCCEEDED:
-        reason = f"{reason} in {costs.with_time()}"
+        reason = f"{reason} in {costs._with_time()}"
         state.log(reason)
     else:
         is_announced = state.phase is Phase.STOPPING  # The user has been told when the stop began.
         state.log(reason, Level.DEBUG if is_announced else Level.WARNING, summary=_summary(state, outcome, root_cause))
         # This bypasses `state.log`, so that the reason remains the last message in the run's status.
-        state.output.add(Log(text=f"run {state.spec.run_id} took {costs.with_time()}"))
+        state.output.add(Log(text=f"run {state.spec.run_id} took {costs._with_time()}"))
 
     recoveries = tuple(state.run.recovery(record, state.now) for record in state.run.incidents.recoveries)
     # After any other outcome, the next run needs the saved states, including those that are complete.
@@ -292,7 +292,7 @@ def finish_run(state: CoordinatorState, outcome: Outcome, reason: str, incident:
             workers=workers,
             world_size=state.generation.world_size,
             generation=state.generation.number,
-            restarts=state.run.restarts.total,
+            restart_count=state.run.restarts.total,
             recoveries=recoveries,
             costs=costs,
             directories_to_clean=tuple(cleanup_directories.values()),
@@ -375,7 +375,7 @@ def record_late_failure(state: CoordinatorState, worker_id: int, ending: Ending)
     earlier_failure = incident.failures.get(worker_id)
     if earlier_failure is not None:
         failure = replace(
-            earlier_failure, ending=ending, pid=ending.pid or earlier_failure.pid, monotonic_time=state.now
+            earlier_failure, ending=ending, pid=ending.pid or earlier_failure.pid, _monotonic_time=state.now
         )
     elif ending.signal == SIGTERM:  # The agent terminates scripts with SIGTERM, so this isn't a failure.
         state.output.explain("killed by the coordinator")

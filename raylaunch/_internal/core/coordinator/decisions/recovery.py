@@ -23,7 +23,7 @@ def record_first_step(state: CoordinatorState, generation: int, at: float) -> No
 
     recovery = state.run.recovery(record, state.now)
     breakdown = describe_recovery_parts(recovery.reforming_seconds, recovery.setup_seconds)
-    message = f"training again {duration(recovery.seconds)} after the failure ({breakdown})"
+    message = f"training again {duration(recovery.total_seconds)} after the failure ({breakdown})"
     interrupted_records = _interrupted_recoveries_before(state, record)
     if interrupted_records:
         total_seconds = at - interrupted_records[-1].failed_at

@@ -88,8 +88,8 @@ def handle_spare_failure(state: CoordinatorState, worker: Worker, ending: Ending
     verdict = restart_policy.decide(ending._cause, is_spare=True, is_first_start=state.generation.number == 0)
     if verdict.end_reason:
         _fail_before_first_generation(state, worker, failure, verdict.end_reason)
-    elif verdict.excludes_node and failure.node:  # The node may be unknown if Ray has moved the bundle.
-        node = state.cluster.node(failure.node)
+    elif verdict.excludes_node and failure.node_id:  # The node may be unknown if Ray has moved the bundle.
+        node = state.cluster.node(failure.node_id)
         exclusion.reject(state, node, ending.describe())
         retry_at = node.unhealthy_until if state.phase is Phase.RUNNING else state.now + RECHECK_SECONDS
         state.cluster.set_due(worker.slot, retry_at)
@@ -108,7 +108,7 @@ def _retry_start(state: CoordinatorState, worker: Worker, failure: Failure) -> N
         is_setup_error = failure.ending.kind is EndKind.CANNOT_WORK and worker.imported_as is None
         if state.phase is Phase.RENDEZVOUS:
             if slot.exhausted and state.generation.number == 0:
-                reason = _describe_repeated_failures(slot.failed_starts, failure.node)
+                reason = _describe_repeated_failures(slot.failed_starts, failure.node_id)
                 _fail_before_first_generation(state, worker, failure, reason)
                 return
             is_new_reason = state.rendezvous.record_start_failure(failure.ending.describe())
@@ -116,8 +116,8 @@ def _retry_start(state: CoordinatorState, worker: Worker, failure: Failure) -> N
                 state.log(f"{failure.describe()}; starting another worker", Level.WARNING)
         elif is_setup_error and state.generation.first_warning("failed start"):
             state.log(f"{failure.describe()}; training continues, and the start is retried", Level.WARNING)
-        if slot.failed_starts == MAX_FAILED_STARTS and failure.node and not slot.bundle.occupied:
-            _exclude_failing_node(state, state.cluster.node(failure.node), failure)
+        if slot.failed_starts == MAX_FAILED_STARTS and failure.node_id and not slot.bundle.occupied:
+            _exclude_failing_node(state, state.cluster.node(failure.node_id), failure)
 
     if slot.bundle.group.id in state.cluster.groups:
         attempt = min(slot.failed_starts, len(RETRY_SECONDS))
