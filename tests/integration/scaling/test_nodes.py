@@ -91,6 +91,31 @@ def test_a_fixed_run_waits_for_a_node(two_nodes, start, gate):
     assert lost.node_id[:8] in recovery.cause
 
 
+def test_a_run_that_has_lost_its_first_node_leaves_a_cpu_for_tasks(two_nodes, occupy, start, gate):
+    """Ray places the lost minimum group again, on the node on which the run has already continued."""
+    staying, lost = two_nodes.nodes
+    other_job = occupy(staying)
+    options = {"workers_per_node": 1, "timeouts": Timeouts(last_call=60, min_generation_age=600), **light_forks()}
+    run = start(wait_for_file, args=(gate("enough"),), num_workers=(1, 2), **options)
+    run.wait_for_event("BundlesPlaced")
+    remove_placement_group(other_job)
+    run.wait_for_spares(2)
+
+    two_nodes.kill_node(lost)
+
+    def requests_another_node() -> bool:
+        groups = placement_group_table().values()
+        return any(group["state"] == "PENDING" and run.id in group["name"] for group in groups)
+
+    run.running(generation=2)
+    run.wait_until(requests_another_node, "the run requests another node")
+    assert ray.get(ray.remote(num_cpus=1)(lambda: "done").remote(), timeout=60) == "done"
+    assert run.running().generation == 2
+    gate("enough").touch()
+    run.result()
+    two_nodes.add_node()
+
+
 def test_a_run_fails_when_no_node_replaces_a_lost_one_and_the_next_run_works(two_nodes, start, gate):
     options = {"resources_per_worker": WHOLE_NODE, "timeouts": Timeouts(placement=6)}
     run = start(wait_for_file, args=(gate("never"),), num_workers=2, **options)

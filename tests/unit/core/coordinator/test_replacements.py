@@ -246,6 +246,46 @@ def test_a_program_that_ignores_notices_is_not_restarted_for_a_returned_bundle()
     assert (scenario.generation, reserved_nodes(scenario), notices(scenario)) == (2, "acd", [])
 
 
+def without_minimum_group(staying: str, lost: str, **spec: Any) -> Scenario:
+    """Return a run with one rank on each node, whose ranks have been promoted after the loss of its first nodes."""
+    num_workers = (len(lost), len(lost + staying))
+    scenario = training(num_workers, lost + staying, workers_per_node=1, max_restarts=2, **spec)
+    scenario.send(e.StepReached, 50, 1, loaded=0)
+    for index, node in enumerate(lost):
+        scenario.send(e.NodeLost, node)
+        del scenario.where[1, index]
+    scenario.start()
+    scenario.wait(1)
+    assert scenario.phase is Phase.FORMING
+    return scenario
+
+
+@pytest.mark.parametrize("spares", [0, 8])
+@pytest.mark.parametrize("has_joined", [False, True])
+@pytest.mark.parametrize(("staying", "lost", "returned"), [("b", "a", "b"), ("cd", "ab", "cd"), ("cd", "ab", "ec")])
+def test_a_minimum_group_that_returns_beside_the_ranks_is_released(staying, lost, returned, has_joined, spares):
+    """The program may need the idle resources for its first step, as it does with Ray Data."""
+    scenario = without_minimum_group(staying, lost, spares=spares)
+    if has_joined:
+        scenario.join()
+    for index, node in enumerate(returned):
+        scenario.move(1, index, node)
+    while scenario.due():
+        scenario.start(scenario.due()[0])
+    if not has_joined:
+        scenario.join()
+    assert reserved_nodes(scenario) == staying
+
+    scenario.send(e.StepReached, 51, scenario.generation, loaded=50)
+    scenario.warm().wait(60)
+    assert not notices(scenario)
+    for node in "xy"[: len(lost)]:
+        offer(scenario, node)
+    scenario.start()
+    scenario.wait(60)
+    assert restart(scenario) == staying + "xy"[: len(lost)]
+
+
 @pytest.mark.parametrize("num_workers", [3, (1, 3)])
 @pytest.mark.parametrize("stop_position", [0, 1, 2])
 def test_a_stop_at_the_same_moment_as_the_drains_saves(num_workers, stop_position):

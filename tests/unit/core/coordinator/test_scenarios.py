@@ -1259,16 +1259,11 @@ def test_a_returning_bundle_replaces_growth_on_its_node():
     scenario.start()
     scenario.join()
     assert scenario.coordinator.generation.world_size == 2
-    scenario.warm()
-    scenario.send(e.NodeLost, "a")
-    scenario.join()
-    assert [place[0] for place in scenario.ranks()] == ["b"]
+    scenario.send(e.NodeLost, "a")  # Node b has no spare yet, so the bundle returns before the next generation forms.
     scenario.move(1, 0, "b")  # Ray 2.60 doesn't know that the two groups must not share a node
     scenario.mark()
     scenario.wait(1)
-    scenario.start()
-    scenario.wait(3)
-    scenario.start()
+    scenario.start(scenario.due()[-1])
     scenario.join()
     assert scenario.coordinator.generation.world_size == 1
     assert [release.groups for release in scenario.new(c.ReleaseBundles)] == [(growth.group,)]

@@ -13,6 +13,8 @@ while the minimum group waits.
 
 Ray applies STRICT_SPREAD only within a placement group, so two growth groups can land on a node that has room for both.
 The run then releases one of them. This can't repeat, because each new request avoids the nodes that the run uses.
+Ray can likewise place a lost bundle of the minimum group beside a growth group. If ranks use that growth group and no
+rank uses the minimum group, the run releases the minimum group, and continues with growth groups alone.
 
 With `world_sizes`, new bundles stay reserved but unused until they add up to the next listed size. If the run released
 them, it could never collect enough bundles, and an autoscaler would remove their nodes. The same applies after a
@@ -314,17 +316,20 @@ def _release_leftover_bundles(state: CoordinatorState) -> None:
 
 
 def _release_colocated_bundles(state: CoordinatorState) -> None:
-    """With STRICT_SPREAD, release unused growth groups that share their node with another bundle.
+    """With STRICT_SPREAD, release the placement groups that have no ranks, and share a node with another bundle.
 
-    The other bundle is a growth group, or a lost bundle of the minimum group that Ray has placed again. Groups are
-    released one by one, so that the node keeps a bundle.
+    The run can't use two bundles on a node, and the program's own tasks, such as Ray Data's, may need the resources.
+    Groups are released one by one, so that the node keeps a bundle. The minimum group comes last, so it is released
+    only if the other bundle has ranks.
     """
     if state.spec.placement_strategy != "STRICT_SPREAD":
         return
-    for bundle in reversed(state.cluster.growth_bundles()):
-        shares_node = bundle.placed and len(state.cluster.nodes[bundle.node].bundles) > 1
-        if shares_node and not bundle.occupied:
-            state.release_groups([bundle.group])
+    nodes = state.cluster.nodes
+    for group in sorted(state.cluster.groups.values(), key=lambda group: (group.minimum, -group.id)):
+        if any(bundle.occupied for bundle in group.bundles):
+            continue
+        if any(bundle.placed and len(nodes[bundle.node].bundles) > 1 for bundle in group.bundles):
+            state.release_groups([group])
 
 
 # -- planned changes -------------------------------------------------------------------------------------------------
