@@ -482,7 +482,7 @@ def test_a_full_disk_does_not_prevent_the_end(tmp_path, python):
 def test_a_worker_asked_for_exit_record_ends(tmp_path, python, says, ending):
     process = python(
         "import sys, threading\n"
-        "from raylaunch.errors import Ending, EndKind\n"
+        "from raylaunch import Ending, EndKind\n"
         "from raylaunch._internal.core.protocol.exit_record import ExitRecord\n"
         f"import os; os.makedirs(sys.argv[1], exist_ok=True)\n"
         f"ExitRecord(sys.argv[1]).serve_exit_requests(lambda: {says})\n"

@@ -9,10 +9,12 @@ import re
 import signal
 import sys
 import threading
+from pathlib import Path
 
 import pytest
 import ray.cloudpickle
 
+import raylaunch
 from raylaunch._internal.core.pickling import serialization
 from raylaunch._internal.core.pickling.pickled_call import PayloadError, dump, load
 from raylaunch._internal.failures.causes import Cause, Remedy
@@ -219,7 +221,7 @@ def test_an_exception_arrives_with_the_users_frames_only():
     assert ending._cause.remedy is Remedy.RESTART
     assert value is None
     assert "train_fn" in ending.traceback
-    assert "raylaunch/_internal/core/rank" not in ending.traceback
+    assert f"{Path(raylaunch.__file__).parent}/" not in ending.traceback
     assert repr(pickle.loads(sent)) == "ValueError('no such column')"
 
 
