@@ -12,8 +12,7 @@ from pathlib import Path
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from raylaunch import ElasticLauncher
-from raylaunch.elastic import split_batch
+from raylaunch.elastic import ElasticLauncher, split_batch
 
 STEPS = 300
 

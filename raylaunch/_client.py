@@ -1,37 +1,17 @@
-"""The interface between the launcher and a library that saves checkpoints. `raylaunch.State` is such a library.
+"""What State, the integrations and the trainer for Ray Train's programs need from the launcher, besides the `Context`.
 
-A library runs inside the ranks. It finds the generation in the `Context`, and reports steps and receives notices with
-`Context.between_steps`. This module adds what only a library needs:
+These packages import the launcher's machinery only through this module, so that the boundary is visible in one place
+(ADR 37).
 
-- `Client` shows messages, tells the run which paths are in use, and describes the earlier generations. It also lets a
-  library merge the all-reduce of `between_steps` into its own.
+- `Client` shows messages, tells the run which paths are in use, and describes the earlier generations. It also lets
+  State merge the all-reduce of `between_steps` into its own.
 - `NodeMemory` is memory that outlives a rank.
 - `CostMeter` publishes which steps have been saved, and at what cost.
 - `ResumableShard` continues an epoch of Ray Data, and `CustomSplit` divides a dataset in another way.
-- `new_group` and `wait_until` let a library communicate and wait without misleading hang detection.
-- `when_imported` lets a library wait for the program's import of a framework.
-- `check_integer` and `STEPS_LIMIT` let a library check its arguments as the launcher does.
-- `connect` lets a library that starts a run create its own actors first, and `draining_nodes` serves such actors.
+- `new_group` and `wait_until` communicate and wait without misleading hang detection.
+- `connect` and `draining_nodes` serve the trainer's controller, an actor that exists before the run.
 
 The module also works outside a run, where there is no `NodeMemory`, and where announcements have no effect.
-
-Example:
-    Keep the number of finished steps in the node's memory, so that a restarted rank continues from there::
-
-        context = raylaunch.get_context()
-        memory = Client().memory  # None outside a run
-        earlier_files = memory.find(f"step.{context.rank}.*")
-        step = max((int(file.read_text()) for file in earlier_files), default=0)
-
-        while step < total and context.between_steps(step, total):
-            train_step()
-            step += 1
-            with memory.create_file() as file:
-                file.write(str(step).encode())
-                file.flush()
-                memory.keep(f"step.{context.rank}.{context.generation}", file.fileno())
-
-    A real library also makes the ranks agree on a step, and writes checkpoints, because a node may be lost.
 """
 
 from __future__ import annotations
@@ -43,9 +23,9 @@ import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, cast
 
-from raylaunch._context import Notice, get_context
+from raylaunch._context import get_context
 from raylaunch._internal.core.protocol import agent_socket
 from raylaunch._internal.core.protocol.control_page import ControlPage
 from raylaunch._internal.core.protocol.events import StateAction
@@ -65,23 +45,8 @@ from raylaunch._internal.options.splits import CustomSplit
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
-__all__ = [
-    "NOT_SAVED",
-    "STEPS_LIMIT",
-    "Client",
-    "CostMeter",
-    "CustomSplit",
-    "NodeMemory",
-    "ResumableShard",
-    "StateAction",
-    "check_integer",
-    "connect",
-    "draining_nodes",
-    "free_memory",
-    "new_group",
-    "wait_until",
-    "when_imported",
-]
+#: The names that this module only passes on.
+__all__ = ["STEPS_LIMIT", "CustomSplit", "StateAction", "check_integer", "free_memory", "wait_until", "when_imported"]
 
 #: The value that `CostMeter` takes instead of a step if there is no snapshot or checkpoint.
 NOT_SAVED = -1
@@ -89,8 +54,17 @@ NOT_SAVED = -1
 _MEMORY_TIMEOUT = 60.0
 
 
+class Notice(NamedTuple):
+    """A request to the ranks to save between two steps, and perhaps to exit. A newer notice replaces an older one."""
+
+    number: int
+    #: The time at which the nodes or processes will be terminated, in seconds since the epoch, if it is known.
+    deadline: float | None
+    should_exit: bool
+
+
 class Client:
-    """A library's connection to the run. A client is cheap to create, and any thread may use it.
+    """A rank's connection to the run. A client is cheap to create, and any thread may use it.
 
     Attributes:
         memory: The memory of this node, or None outside a run.
@@ -99,13 +73,13 @@ class Client:
         earlier_paths: The paths that earlier generations have passed to `announce`.
         interrupted_path: The path of a loop that an earlier generation began and didn't complete, or an empty string.
         follows_exception: Whether the program has raised an exception in an earlier generation, and training has made
-            no progress since. If the exception occurs again, the run may fail and lose its `NodeMemory`. A library
-            should therefore begin by writing a checkpoint of any state that exists only in memory.
+            no progress since. If the exception occurs again, the run may fail and lose its `NodeMemory`. State
+            therefore begins by writing a checkpoint of any state that exists only in memory.
         may_save_in_background: Whether training may continue while that checkpoint is written. This is true after
             the first exception without progress, provided that the run and its `NodeMemory` would survive a second
             occurrence. If false, wait for the checkpoint before training.
         last_suspect_step: If an earlier generation has found NaN or infinity and announced `DIVERGED`, the last step in
-            which that value may have arisen. Otherwise None. A library can check each step up to this step to find the
+            which that value may have arisen. Otherwise None. State checks each step up to this step to find the
             exact origin.
     """
 
@@ -132,14 +106,31 @@ class Client:
         return loop is not None and bool(loop.page.is_terminating)
 
     def peek_notice(self) -> Notice | None:
-        """Act like `Context.poll_notice`, but don't acknowledge a request to exit.
+        """Return the latest notice of this generation, or None. A notice can reach the ranks at different steps.
 
-        If the program returns afterwards, its training counts as complete. Call `poll_notice` before a planned exit.
+        The call records that the program handles notices, so that the run gives the program time to save.
         """
-        return self._context._poll_notice(acknowledges=False)
+        loop = self._context._loop
+        if loop is None:
+            return None
+        loop.record_poll()
+        page = loop.page
+        if not page.notice:
+            return None
+        return Notice(number=page.notice, deadline=page.deadline or None, should_exit=bool(page.leaves))
+
+    def acknowledge_exit(self) -> None:
+        """Accept a notice's request to exit, so that the run doesn't mistake the exit for the end of the training."""
+        loop = self._context._loop
+        if loop is not None and loop.page.leaves:
+            loop.page.left = 1
+
+    def is_last_attempt(self) -> bool:
+        """Return whether the run has used as many restarts as `max_restarts` allows."""
+        return 0 <= self._context._max_restarts <= self._context.restart_count
 
     def has_saving_loop(self) -> bool:
-        """Return whether a library such as State has begun a training loop in this rank.
+        """Return whether State or an integration's fallback has begun a training loop in this rank.
 
         Such a loop saves the state when a `Notice` arrives, so other code needn't handle notices.
         """
@@ -147,7 +138,7 @@ class Client:
         return loop is not None and bool(loop.page.saves)
 
     def cast_vote(self, step: int) -> Sequence[int]:
-        """Return a few 64-bit integers, which the library adds to its own all-reduce. See `between_steps`."""
+        """Return a few 64-bit integers, which State adds to its own all-reduce. See `between_steps`."""
         context = self._context
         loop = context._loop
         return () if loop is None else loop.cast_vote(step, context.rank, context.world_size)
@@ -155,9 +146,9 @@ class Client:
     def between_steps(self, step: int, total: int | None, *, save: Callable[[], Any], votes: Sequence[int]) -> bool:
         """Act like `Context.between_steps`, but start no all-reduce.
 
-        `Context.between_steps` uses an all-reduce to make all ranks act on a notice at the same step. A library that
-        has its own all-reduce in each step can avoid this second collective. Append the integers from `cast_vote` to
-        the library's tensor, reduce the tensor with `ReduceOp.MAX`, and pass the reduced integers as `votes`.
+        `Context.between_steps` uses an all-reduce to make all ranks act on a notice at the same step. State has its
+        own all-reduce in each step, and avoids this second collective. State appends the integers from `cast_vote` to
+        its tensor, reduces the tensor with `ReduceOp.MAX`, and passes the reduced integers as `votes`.
 
         The votes may come from this step or the previous step. If `votes` is empty on all ranks, the call makes a
         blocking all-reduce instead.
@@ -206,7 +197,7 @@ class Client:
         """
         loop = self._context._loop
         if loop is not None and action in (StateAction.COMPLETED, StateAction.RAISED, StateAction.PAUSED):
-            # The library's loop has ended, so a stop has no save to wait for until another loop begins.
+            # The loop has ended, so a stop has no save to wait for until another loop begins.
             loop.expect_save(is_expected=False)
             loop.has_storage = True
             loop.page.optimizer_steps_at_loop_end = loop.page.optimizer_steps
@@ -231,7 +222,7 @@ class NodeMemory:
     """Files in a node's memory that outlive the ranks, until the node leaves the run. See `Client.memory`.
 
     All ranks of a node share these files, in all generations. A replaced rank may still be running, so a name should
-    contain the generation of its writer. Names have no slash, and all libraries share them. Compare a file's size with
+    contain the generation of its writer. Names have no slash. Compare a file's size with
     `free_memory` before you fill the file.
     """
 
@@ -279,15 +270,6 @@ class NodeMemory:
 
 class ResumableShard:
     """A shard of Ray Data whose epoch can continue without the rows that have been trained.
-
-    Example:
-        Read the rows whose ids aren't in the `pyroaring.BitMap64` that rank 0 has loaded::
-
-            shard = ResumableShard(context.get_dataset_shard("train"), id_column="id")
-            keys = [shard.omit(trained_ids.serialize()) if context.rank == 0 else None]
-            dist.broadcast_object_list(keys)
-            for batch in shard.remainder(keys[0]).iter_torch_batches():
-                train_step(batch)
 
     Args:
         iterator: The result of `Context.get_dataset_shard`.
@@ -346,22 +328,7 @@ class CostMeter:
     """Publishes the step of the last snapshot, the step of the last checkpoint, and the time spent on saving.
 
     `raylaunch status` shows these values. A snapshot is a copy in `NodeMemory`, and a checkpoint is a copy in storage.
-    The methods only write to shared memory, so a library can call them in every step.
-
-    Example:
-        Write a checkpoint after every 100 steps, and publish its step and its cost::
-
-            meter = CostMeter()
-            meter.begin(step, total, has_storage=True)
-
-            while step < total and context.between_steps(step, total):
-                train_step()
-                step += 1
-                if step % 100 == 0:
-                    with meter.blocking(), meter.writing():
-                        write_checkpoint(step)
-                    meter.record_checkpoint(step)
-                meter.record_step()
+    The methods only write to shared memory, so State can call them in every step.
     """
 
     def __init__(self) -> None:
@@ -447,8 +414,18 @@ class CostMeter:
         self._blocked_seconds = 0.0
 
 
+def world_sizes() -> Sequence[int]:
+    """Return the world sizes that this run can have, in ascending order. The result may be a very long `range`."""
+    context = get_context()
+    return context._world_sizes or (context.world_size,)
+
+
+def can_resize() -> bool:
+    return len(world_sizes()) > 1
+
+
 def new_group(timeout: float) -> ProcessGroup:
-    """Create a gloo process group of all ranks for a library's own collectives. All ranks must call this function.
+    """Create a gloo process group of all ranks for State's own collectives. All ranks must call this function.
 
     Hang detection derives its limit from the timeouts of the program's process groups, and ignores this group's
     `timeout`, which is in seconds.
@@ -463,12 +440,6 @@ def connect(**options: Any) -> None:
     """Connect the driver to Ray as `raylaunch.run` would, and start a local Ray instance if there is no cluster.
 
     Ray's own functions would otherwise start an instance with Ray's defaults. An existing connection is kept.
-
-    Example:
-        Create an actor that the ranks can call::
-
-            connect(num_workers=4)
-            raylaunch.run(train, args=(Counter.remote(),), num_workers=4)
 
     Args:
         options: The keyword arguments for `raylaunch.run`, except `run_id`. They determine the size of a new instance.

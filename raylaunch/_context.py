@@ -40,25 +40,6 @@ def _always_current() -> bool:
 
 
 @dataclass(frozen=True)
-class Notice:
-    """A request to the ranks to save their state between two steps, and perhaps to exit afterwards.
-
-    raylaunch sends a notice before it gives up a draining node, grows the run, or stops the run. A newer notice
-    replaces the previous notice. See `Context.poll_notice`.
-    """
-
-    #: A sequence number, with which a program can tell whether it has already handled this notice.
-    number: int
-    #: A human-readable reason for the notice.
-    reason: str
-    #: The time at which the nodes or processes will be terminated, in seconds since the epoch, or None if it is
-    #: unknown.
-    deadline: float | None
-    #: Whether all ranks should exit after saving. Otherwise they continue.
-    should_exit: bool
-
-
-@dataclass(frozen=True)
 class Context:
     """Describes the rank of the current process, and the run to which it belongs.
 
@@ -85,21 +66,16 @@ class Context:
     #: The number of restarts after failures so far, which is the same on all ranks. It can exceed `max_restarts`, which
     #: limits only the restarts without progress.
     restart_count: int = 0
-    max_restarts: int = 0
-    master_addr: str = "127.0.0.1"
-    master_port: int = 0
-    #: The world sizes that this run can have, in ascending order. The value is a tuple, or a `range` if the bounds of
-    #: an elastic run allow more than 1024 sizes. Outside a raylaunch run, it contains only the current world size.
-    world_sizes: Sequence[int] = field(default=(), repr=False)
+    _max_restarts: int = field(default=0, repr=False)
+    _master_addr: str = field(default="127.0.0.1", repr=False)
+    _master_port: int = field(default=0, repr=False)
+    #: The world sizes that this run can have, in ascending order. The sequence is empty outside a raylaunch run.
+    _world_sizes: Sequence[int] = field(default=(), repr=False)
     #: The name of the device, or None under torchrun, which assigns no device.
     _device_name: str | None = field(default="cpu", repr=False)
     _is_current: Callable[[], bool] = field(default=_always_current, repr=False, compare=False)
     #: The path of the control page that this rank shares with its node agent.
     _control_page: Path | None = field(default=None, repr=False, compare=False)
-
-    def __post_init__(self) -> None:
-        if not self.world_sizes:
-            object.__setattr__(self, "world_sizes", (self.world_size,))
 
     @property
     def device(self) -> torch.device:
@@ -180,48 +156,6 @@ class Context:
             return True
         loop.reached(finished_steps, total_steps, before_step=True)
         return loop.between(finished_steps, save, self.rank, self.world_size, carried)
-
-    def poll_notice(self) -> Notice | None:
-        """Return the latest notice of this generation, or None, and tell raylaunch that the program handles notices.
-
-        This method is for programs that can't call `between_steps`. Call it regularly. When it returns a new notice,
-        save a checkpoint on all ranks. If `notice.should_exit` is true, then return from the training function or exit
-        the script with code 0. A notice can reach the ranks at different steps, so they must agree on when to save.
-
-        The call has two side effects. It records that the program polls for notices, so that raylaunch gives the
-        program time to save. If the notice requests an exit, the call also acknowledges that request, so that raylaunch
-        doesn't mistake the exit for the end of training.
-
-        Example:
-            Exit on all ranks as soon as any rank has been asked to exit, using `raylaunch.distutils`::
-
-                notice = context.poll_notice()
-                should_exit = notice is not None and notice.should_exit
-                if distutils.all_reduce(should_exit, device=context.device):
-                    save_checkpoint()
-                    return
-        """
-        return self._poll_notice(acknowledges=True)
-
-    def _poll_notice(self, *, acknowledges: bool) -> Notice | None:
-        loop = self._loop
-        if loop is None:
-            return None
-
-        loop.record_poll()
-        page = loop.page
-        if not page.notice:
-            return None
-
-        should_exit = bool(page.leaves)
-        if should_exit and acknowledges:
-            page.left = 1
-        return Notice(
-            number=page.notice,
-            reason=page.reason.decode(errors="replace"),
-            deadline=page.deadline or None,
-            should_exit=should_exit,
-        )
 
     def progress(self, step: int | None = None) -> None:
         """Tell raylaunch that training has made progress.
@@ -385,9 +319,9 @@ def _context_from_environment(environ: Mapping[str, str]) -> Context:
         local_world_size=int(environ["LOCAL_WORLD_SIZE"]),
         node_rank=int(environ["GROUP_RANK"]),
         restart_count=int(environ["TORCHELASTIC_RESTART_COUNT"]),
-        max_restarts=int(environ["TORCHELASTIC_MAX_RESTARTS"]),
-        master_addr=environ["MASTER_ADDR"],
-        master_port=int(environ["MASTER_PORT"]),
+        _max_restarts=int(environ["TORCHELASTIC_MAX_RESTARTS"]),
+        _master_addr=environ["MASTER_ADDR"],
+        _master_port=int(environ["MASTER_PORT"]),
     )
     if "RAYLAUNCH_AGENT" not in environ:
         return Context(**torchrun_fields, run_id=environ["TORCHELASTIC_RUN_ID"], _device_name=None)
@@ -403,7 +337,7 @@ def _context_from_environment(environ: Mapping[str, str]) -> Context:
         _device_name=f"cuda:{local_rank}" if has_gpu else "cpu",
         run_id=environ["RAYLAUNCH_RUN_ID"],
         generation=generation,
-        world_sizes=decode_world_sizes(environ.get("RAYLAUNCH_WORLD_SIZES", "")),
+        _world_sizes=decode_world_sizes(environ.get("RAYLAUNCH_WORLD_SIZES", "")),
         _is_current=functools.partial(ask_agent, agent_directory, f"{IS_CURRENT} {generation}", lease),
         _control_page=control_page_path(_exit_record_path(environ)),
     )

@@ -27,7 +27,7 @@ def results_have_the_return_type_of_the_function(cluster: testing.LocalCluster) 
     assert_type(result[1:], tuple[float, ...])
     assert_type(list(result), list[float])
     assert_type(cluster.start_run(train).result()[0], float)
-    assert_type(raylaunch.ElasticLauncher()(train), list[float])
+    assert_type(raylaunch.elastic.ElasticLauncher()(train), list[float])
 
 
 def type_arguments_are_optional(result: raylaunch.RunResult, run: testing.BackgroundRun) -> None:

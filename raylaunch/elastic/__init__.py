@@ -3,7 +3,7 @@
     def train(launcher):
         return launcher.rank
 
-    launcher = raylaunch.ElasticLauncher("cuda:*").freeze()
+    launcher = raylaunch.elastic.ElasticLauncher("cuda:*").freeze()
     ranks = launcher(train, launcher)  # Calls train(launcher) on every rank.
 
 The class is an alternative to `raylaunch.run`, built on the same core. A *launch* is one call of a launcher.

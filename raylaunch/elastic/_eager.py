@@ -58,10 +58,10 @@ def run_eagerly(
     process group already exists, that process group is used, and isn't destroyed afterwards.
     """
     store, port = process_group.open_store(HOST)
-    context = Context(run_id=RUN_ID, master_addr=HOST, master_port=port, _device_name=device)
+    context = Context(run_id=RUN_ID, _master_addr=HOST, _master_port=port, _device_name=device)
     previous_context = _enter_context(context)
     try:
-        with environment(_rank_environment(context, launcher)), activate_launcher(launcher):
+        with environment(_rank_environment(launcher, port=port)), activate_launcher(launcher):
             owns_process_group = not process_group.is_joined()
             _set_device(device)
             if owns_process_group and backend is not None:
@@ -80,7 +80,7 @@ def run_eagerly(
         del store
 
 
-def _rank_environment(context: Context, launcher: RankInfo) -> dict[str, str]:
+def _rank_environment(launcher: RankInfo, *, port: int) -> dict[str, str]:
     assignment = Assignment(
         generation=0,
         rank=0,
@@ -89,8 +89,8 @@ def _rank_environment(context: Context, launcher: RankInfo) -> dict[str, str]:
         world_size=1,
         local_world_size=1,
         num_nodes=1,
-        master_addr=context.master_addr,
-        master_port=context.master_port,
+        master_addr=HOST,
+        master_port=port,
         restart_count=0,
         devices=(),
         own_devices=(),
@@ -98,7 +98,7 @@ def _rank_environment(context: Context, launcher: RankInfo) -> dict[str, str]:
     )
     variables = rank_env(
         assignment,
-        run_id=context.run_id,
+        run_id=RUN_ID,
         max_restarts=launcher.max_restarts,
         error_file="",
         virtual_local_rank=False,

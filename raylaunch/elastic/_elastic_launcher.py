@@ -21,7 +21,14 @@ from raylaunch._internal.options.checks import require_linux
 from raylaunch._internal.options.run_options import Options, R, check_callable, with_argument_hints
 from raylaunch.elastic._call import LAUNCHER_VARIABLE, active_launcher
 from raylaunch.elastic._device_strings import NodeDevices, parse_devices, resolve
-from raylaunch.elastic._params import PARAMETER_NAMES, RUN_OPTION_HINTS, Params, unknown_parameter_message
+from raylaunch.elastic._params import (
+    PARAMETER_NAMES,
+    RUN_OPTION_HINTS,
+    Params,
+    check_params,
+    node_range,
+    unknown_parameter_message,
+)
 from raylaunch.elastic._rank_info import RankInfo
 
 if TYPE_CHECKING:
@@ -132,7 +139,7 @@ class ElasticLauncher(RankInfo):
         Raises:
             ConfigError: A parameter is invalid.
         """
-        self._params.check()
+        check_params(self._params)
         object.__setattr__(self, "_frozen", True)
         return self
 
@@ -306,7 +313,7 @@ class ElasticLauncher(RankInfo):
         devices = parse_devices(self._params.devices)
         if self._params.eager_mode:
             return _eager.resolve_local_device(devices)
-        min_nodes, _ = self._params.node_range
+        min_nodes, _ = node_range(self._params)
         needs_nodes = devices.needs_nodes or devices.kind == "cuda"
         nodes = _rank_launch.fetch_node_resources(self._params) if needs_nodes else []
         return resolve(devices, nodes, min_nodes)
@@ -343,7 +350,7 @@ def get_current_launcher() -> ElasticLauncher:
     Example:
         ::
 
-            model.to(raylaunch.get_current_launcher().assigned_device)
+            model.to(raylaunch.elastic.get_current_launcher().assigned_device)
     """
     get_context()  # This keeps spares from importing a module that asks for the launcher during its import.
     launcher = active_launcher() or _default_launcher()

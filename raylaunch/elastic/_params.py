@@ -123,66 +123,71 @@ class Params:
         if self.run_options is None or isinstance(self.run_options, Mapping):
             object.__setattr__(self, "run_options", dict(self.run_options or {}))
 
-    def check(self) -> None:
-        """Raise `ConfigError` if a parameter is invalid, as far as that can be determined without a cluster."""
-        for parameter in fields(self):
-            if "check" in parameter.metadata:
-                parameter.metadata["check"](parameter.name, getattr(self, parameter.name))
-        check_backend(self.rdzv_backend)
 
-        # The parsers check the remaining parameters.
-        parse_devices(self.devices)
-        self.parse_timeouts()
-        self.parse_streams("redirects")
-        self.parse_streams("tee")
-        _, max_nodes = self.node_range
-        if max_nodes > 1 and self.standalone:
-            raise ConfigError(f"nnodes={self.nnodes!r}: standalone=True means one node")
+def check_params(params: Params) -> None:
+    """Raise `ConfigError` if a parameter is invalid, as far as that can be determined without a cluster."""
+    for parameter in fields(params):
+        if "check" in parameter.metadata:
+            parameter.metadata["check"](parameter.name, getattr(params, parameter.name))
+    check_backend(params.rdzv_backend)
 
-    @property
-    def node_range(self) -> tuple[int, int]:
-        """The minimum and maximum number of nodes. An invalid `nnodes` raises `ConfigError`."""
-        text = str(self.nnodes)
-        match = re.fullmatch(r"([0-9]{1,6})(?::([0-9]{1,6}))?", text)
-        if match is None or isinstance(self.nnodes, bool):
-            raise ConfigError(f"nnodes={self.nnodes!r}: must be 'N' or 'MIN:MAX', as in '2' or '1:4'")
-        min_nodes = int(match[1])
-        max_nodes = int(match[2] or match[1])
-        if not 0 < min_nodes <= max_nodes:
-            raise ConfigError(f"nnodes={self.nnodes!r}: must be 0 < MIN <= MAX")
-        return min_nodes, max_nodes
+    # The parsers check the remaining parameters.
+    parse_devices(params.devices)
+    rendezvous_timeouts(params)
+    parse_streams(params, "redirects")
+    parse_streams(params, "tee")
+    _, max_nodes = node_range(params)
+    if max_nodes > 1 and params.standalone:
+        raise ConfigError(f"nnodes={params.nnodes!r}: standalone=True means one node")
 
-    def parse_streams(self, name: str) -> PerLocalRank:
-        """Parse the parameter "redirects" or "tee", or raise `ConfigError` if its value is invalid."""
-        return values.parse_streams(name, str(getattr(self, name)))
 
-    def parse_timeouts(self) -> dict[str, float]:
-        """Return the timeouts in `rdzv_configs`, in seconds, or raise `ConfigError` if they are invalid."""
-        return parse_timeouts(parse_conf(self.rdzv_configs), "rdzv_configs ")
+def node_range(params: Params) -> tuple[int, int]:
+    """Return the minimum and maximum number of nodes. An invalid `nnodes` raises `ConfigError`."""
+    text = str(params.nnodes)
+    match = re.fullmatch(r"([0-9]{1,6})(?::([0-9]{1,6}))?", text)
+    if match is None or isinstance(params.nnodes, bool):
+        raise ConfigError(f"nnodes={params.nnodes!r}: must be 'N' or 'MIN:MAX', as in '2' or '1:4'")
+    min_nodes = int(match[1])
+    max_nodes = int(match[2] or match[1])
+    if not 0 < min_nodes <= max_nodes:
+        raise ConfigError(f"nnodes={params.nnodes!r}: must be 0 < MIN <= MAX")
+    return min_nodes, max_nodes
 
-    def describe_ignored_parameters(self) -> list[str]:
-        """Describe each ignored parameter that the user has set, together with the reason why it is ignored."""
-        defaults = Params()
-        return [
-            f"{name}={getattr(self, name)!r} ({reason})"
-            for name, reason in IGNORED_PARAMETERS.items()
-            if getattr(self, name) != getattr(defaults, name)
-        ]
 
-    def omp_threads_warning(self, environ: Mapping[str, str]) -> str | None:
-        """Return a warning if the driver's OMP_NUM_THREADS differs from `omp_num_threads`, or None otherwise.
+def parse_streams(params: Params, name: str) -> PerLocalRank:
+    """Parse the parameter "redirects" or "tee", or raise `ConfigError` if its value is invalid."""
+    return values.parse_streams(name, str(getattr(params, name)))
 
-        The conflict isn't an error, because Ray 2.60 itself sets the variable in jobs and actors, where a driver may
-        be running.
-        """
-        rank_threads = self.omp_num_threads
-        driver_threads = environ.get(OMP_NUM_THREADS)
-        if rank_threads is None or driver_threads is None or driver_threads == str(rank_threads):
-            return None
-        return (
-            f"omp_num_threads={rank_threads} is used in the ranks,"
-            f" although {OMP_NUM_THREADS}={driver_threads} in this process"
-        )
+
+def rendezvous_timeouts(params: Params) -> dict[str, float]:
+    """Return the timeouts in `rdzv_configs`, in seconds, or raise `ConfigError` if they are invalid."""
+    return parse_timeouts(parse_conf(params.rdzv_configs), "rdzv_configs ")
+
+
+def describe_ignored_parameters(params: Params) -> list[str]:
+    """Describe each ignored parameter that the user has set, together with the reason why it is ignored."""
+    defaults = Params()
+    return [
+        f"{name}={getattr(params, name)!r} ({reason})"
+        for name, reason in IGNORED_PARAMETERS.items()
+        if getattr(params, name) != getattr(defaults, name)
+    ]
+
+
+def omp_threads_warning(params: Params, environ: Mapping[str, str]) -> str | None:
+    """Return a warning if the driver's OMP_NUM_THREADS differs from `omp_num_threads`, or None otherwise.
+
+    The conflict isn't an error, because Ray 2.60 itself sets the variable in jobs and actors, where a driver may
+    be running.
+    """
+    rank_threads = params.omp_num_threads
+    driver_threads = environ.get(OMP_NUM_THREADS)
+    if rank_threads is None or driver_threads is None or driver_threads == str(rank_threads):
+        return None
+    return (
+        f"omp_num_threads={rank_threads} is used in the ranks,"
+        f" although {OMP_NUM_THREADS}={driver_threads} in this process"
+    )
 
 
 PARAMETER_NAMES = tuple(parameter.name for parameter in fields(Params))

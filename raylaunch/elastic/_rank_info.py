@@ -82,13 +82,13 @@ class RankInfo:
     def master_addr(self) -> str:
         """The address of rank 0's node. Outside a launch, this is the `master_addr` parameter."""
         context = get_context()
-        return context.master_addr if context.run_id else self.config.master_addr
+        return context._master_addr if context.run_id else self.config.master_addr  # noqa: SLF001
 
     @property
     def master_port(self) -> int | None:
         """The port of rank 0's `TCPStore`. Outside a launch, this is the `master_port` parameter."""
         context = get_context()
-        return context.master_port if context.run_id else self.config.master_port
+        return context._master_port if context.run_id else self.config.master_port  # noqa: SLF001
 
     @property
     def restart_count(self) -> int:

@@ -25,7 +25,15 @@ from raylaunch._internal.torchrun.rendezvous_options import DEFAULT_MASTER_PORT,
 from raylaunch._internal.workers import WORKERS_BY_ISOLATION
 from raylaunch.elastic._call import DevicesTakenError, RankEntrypoint
 from raylaunch.elastic._device_strings import NodeDevices
-from raylaunch.elastic._params import OMP_NUM_THREADS, Params
+from raylaunch.elastic._params import (
+    OMP_NUM_THREADS,
+    Params,
+    describe_ignored_parameters,
+    node_range,
+    omp_threads_warning,
+    parse_streams,
+    rendezvous_timeouts,
+)
 from raylaunch.elastic._rank_info import RankInfo
 
 logger = logging.getLogger("raylaunch")
@@ -35,7 +43,7 @@ def _connect(params: Params, options: Options) -> None:
     """Connect to Ray, or raise `ConfigError` if this launcher would repeat the training of another node's launcher."""
     from raylaunch._internal.core.driver.connection import connect_launcher
 
-    _, max_nodes = params.node_range
+    _, max_nodes = node_range(params)
     is_static = params.rdzv_backend == "static"  # With other backends, torch ignores node_rank and master_addr.
     if is_static and params.node_rank > 0 and max_nodes > 1:
         raise ConfigError(
@@ -79,10 +87,10 @@ def launch(
     assert node_devices is not None, "the launcher has resolved its devices"
     options = build_options(params, node_devices, backend)
 
-    threads_warning = params.omp_threads_warning(os.environ)
+    threads_warning = omp_threads_warning(params, os.environ)
     if threads_warning is not None:
         logger.warning("%s", threads_warning)
-    ignored_parameters = params.describe_ignored_parameters()
+    ignored_parameters = describe_ignored_parameters(params)
     if ignored_parameters:
         logger.warning("without effect on Ray: %s", "; ".join(ignored_parameters))
 
@@ -91,7 +99,7 @@ def launch(
     from raylaunch._internal.core.pickling.serialization import pack
     from raylaunch.elastic._gpu_indices import steer_to_gpus
 
-    logs = Logs(redirects=params.parse_streams("redirects"), tee=params.parse_streams("tee"))
+    logs = Logs(redirects=parse_streams(params, "redirects"), tee=parse_streams(params, "tee"))
 
     options = replace(
         options,
@@ -123,7 +131,7 @@ def launch(
 
 def build_options(params: Params, node_devices: NodeDevices, backend: str | None) -> Options:
     """Convert a launcher's parameters to the options of a run, or raise `ConfigError` if they are invalid."""
-    min_nodes, max_nodes = params.node_range
+    min_nodes, max_nodes = node_range(params)
     options = dict(params.run_options)
 
     user_resources = options.pop("resources_per_worker", None) or {}
@@ -161,6 +169,6 @@ def build_options(params: Params, node_devices: NodeDevices, backend: str | None
         max_restarts=params.max_restarts,
         env=env,
         log_dir=params.log_dir,
-        timeouts=replace(timeouts, **params.parse_timeouts()),
+        timeouts=replace(timeouts, **rendezvous_timeouts(params)),
         **options,
     )

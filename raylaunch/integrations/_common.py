@@ -12,7 +12,7 @@ import operator
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from raylaunch._client import Client, CostMeter
+from raylaunch._client import Client, CostMeter, world_sizes
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.integrations._calls import follows_other_call
@@ -55,7 +55,7 @@ def accumulation_steps(batches_per_step: int, *, option: str) -> int:
 
 def warn_about_world_sizes(batches_per_step: int, *, option: str) -> None:
     """Warn, once per run, if the run can reach a world size that doesn't divide `batches_per_step`."""
-    sizes = get_context().world_sizes
+    sizes = world_sizes()
     valid_sizes = [size for size in _divisors(batches_per_step) if size in sizes]
     if len(valid_sizes) == len(sizes):
         return

@@ -43,7 +43,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from raylaunch._client import STEPS_LIMIT, Client, CostMeter, StateAction
+from raylaunch._client import STEPS_LIMIT, Client, CostMeter, StateAction, can_resize, world_sizes
 from raylaunch._context import Context
 from raylaunch._internal.failures.errors import PlannedExit, StateError
 from raylaunch._internal.private_apis import torch_private
@@ -154,7 +154,7 @@ class TrainingLoop:
         self._saved_generators = saved.generators if saved is not None and has_saved_loop else None
         self._resumed_step = self.position.step
         self._is_resized = saved is not None and saved.world_size != peers.size
-        self._largest_world_size = max(0 if saved is None else saved.world_size, *context.world_sizes)
+        self._largest_world_size = max(0 if saved is None else saved.world_size, world_sizes()[-1])
         if self._is_resized:
             self.position = replace(self.position, epoch_generators=None)
 
@@ -395,7 +395,7 @@ class TrainingLoop:
             self._planned_steps = steps
 
         self._contents.finish_set_up()
-        if len(self._context.world_sizes) > 1:
+        if can_resize():
             self._contents.reject_training_in_per_rank()  # The constructor hasn't seen the late entries.
         self.save_after_exception()
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import torch.distributed as dist
 from torch import nn
 
-from raylaunch._client import Client, CostMeter, NodeMemory, ResumableShard
+from raylaunch._client import Client, CostMeter, NodeMemory, ResumableShard, can_resize
 from raylaunch._context import Context, get_context
 from raylaunch._internal.failures.errors import ConfigError, StateError
 from raylaunch.state._arguments import (
@@ -191,7 +191,7 @@ class State:
         local_chunks = []
         with contextlib.suppress(CaptureError):
             local_chunks = self._contents.capture(step=0, position=None).rank_local
-        if len(context.world_sizes) > 1:
+        if can_resize():
             self._contents.reject_training_in_per_rank()
 
         snapshot_peers = PeerGroup()
@@ -214,7 +214,7 @@ class State:
         )
         # The entries in `per_rank` can't be restored at another world size. An elastic run, which allows several world
         # sizes, resets these entries instead of failing.
-        may_reset_per_rank = bool(per_rank) and len(context.world_sizes) > 1
+        may_reset_per_rank = bool(per_rank) and can_resize()
         saved = saver.restore(first_step=first_step, may_reset_per_rank=may_reset_per_rank, is_restart=is_restart())
 
         self._loop = TrainingLoop(

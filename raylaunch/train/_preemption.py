@@ -20,7 +20,6 @@ import ray
 import ray.train
 
 from raylaunch import _client as client
-from raylaunch._context import Notice
 
 #: Without a checkpoint, the ranks exit at their first call that comes this many seconds after they saw the notice.
 #: A program that asks at the end of an epoch, and saves right afterwards, then doesn't lose that epoch.
@@ -30,7 +29,7 @@ PATIENCE_SECONDS = 2.0
 class RankNotice(NamedTuple):
     """The latest notice of one rank."""
 
-    notice: Notice | None = None
+    notice: client.Notice | None = None
     #: See `Client.is_terminating`.
     is_terminating: bool = False
 

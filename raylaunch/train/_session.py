@@ -191,7 +191,7 @@ class Session:
 
     def record_exception(self, error: Exception) -> None:
         """Send the function's exception to the controller, for `worker_failures` and `after_exception`."""
-        is_last_attempt = 0 <= self._context.max_restarts <= self._context.restart_count
+        is_last_attempt = Client().is_last_attempt()
         waits_for_peers = is_last_attempt or self._program.has_callbacks
         controller = self._program.controller
         with contextlib.suppress(ray.exceptions.RayError):  # That error would hide the function's exception.
@@ -325,7 +325,7 @@ class Session:
         """End the rank after its uploads, unless a loop such as State's is going to save and exit."""
         if not Client().has_saving_loop():
             self._wait_for_reports()
-            self._context.poll_notice()  # This tells the run that the training is incomplete.
+            Client().acknowledge_exit()
             raise PlannedExit
 
     def get_checkpoint(self) -> Checkpoint | None:

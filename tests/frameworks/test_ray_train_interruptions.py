@@ -188,7 +188,7 @@ def test_a_program_that_stops_asking_after_its_save_shrinks_and_grows(changing_n
 def test_growth_lets_a_program_save_the_epoch_after_which_it_asks(two_nodes):
     from raylaunch.train._preemption import Preemptions, RankNotice
 
-    notices = [RankNotice(notice=raylaunch.Notice(number=1, reason="", deadline=None, should_exit=True))]
+    notices = [RankNotice(notice=raylaunch._client.Notice(number=1, deadline=None, should_exit=True))]
     preemptions = Preemptions(limit=-1)
     preemptions.begin_generation([two_nodes.nodes[0].node_id], restart_count=0)
     assert preemptions.answer(notices) == (None, False)
@@ -198,7 +198,7 @@ def test_growth_lets_a_program_save_the_epoch_after_which_it_asks(two_nodes):
 def test_a_sigterm_preempts_all_nodes_and_the_ranks_exit_after_their_checkpoint():
     from raylaunch.train._preemption import Preemptions, RankNotice
 
-    notice = raylaunch.Notice(number=1, reason="", deadline=None, should_exit=True)
+    notice = raylaunch._client.Notice(number=1, deadline=None, should_exit=True)
     notices = [RankNotice(notice=notice, is_terminating=True)] * 2
     preemptions = Preemptions(limit=-1)
     preemptions.begin_generation(["a", "b"], restart_count=0)

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from raylaunch import ConfigError, ElasticLauncher, distutils
+from raylaunch import ConfigError, distutils
 from raylaunch._internal.cli.doctor import check_nodes
 from raylaunch._internal.cli.node_probe import NodeInfo
 from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import plan, size_for
-from raylaunch.elastic import _rank_launch
+from raylaunch.elastic import ElasticLauncher, _rank_launch
 
 NODES = [{"CPU": 8, "GPU": 2}]
 

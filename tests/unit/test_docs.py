@@ -119,7 +119,7 @@ def test_every_argument_of_run_is_documented() -> None:
 
 def test_every_launcher_parameter_is_documented() -> None:
     documented = rows(DOCS / "reference/elastic-launcher.md", "## Parameters")
-    parameters = inspect.signature(raylaunch.ElasticLauncher).parameters
+    parameters = inspect.signature(raylaunch.elastic.ElasticLauncher).parameters
     assert list(documented) == list(parameters)
     for name, (default, meaning) in documented.items():
         assert default == f"`{parameters[name].default!r}`", name
@@ -129,7 +129,7 @@ def test_every_launcher_parameter_is_documented() -> None:
 def test_every_launcher_property_is_documented() -> None:
     documented = rows(DOCS / "reference/elastic-launcher.md", "## Properties")
     named = {name for names in documented for name in re.findall(r"\w+", names)}
-    launcher = raylaunch.ElasticLauncher
+    launcher = raylaunch.elastic.ElasticLauncher
     assert named == {name for name in dir(launcher) if isinstance(getattr(launcher, name), property)}
 
 

@@ -32,7 +32,7 @@ def from_command(*words):
     return asked.options_for(Size(1, use_gpu=False)).spec("run").nice
 
 
-launcher = raylaunch.ElasticLauncher("cpu", run_options={"nice": 5}).freeze()
+launcher = raylaunch.elastic.ElasticLauncher("cpu", run_options={"nice": 5}).freeze()
 devices = resolve(parse_devices("cpu"), (), 1)
 found = {
     "run": Options(print, nice=5).spec("run").nice,

@@ -16,7 +16,7 @@ from raylaunch.torchrun import LaunchConfig, elastic_launch
     [
         lambda options: raylaunch.run(print, **options),
         lambda options: client.connect(**options),  # `TorchTrainer.fit` begins with this call.
-        lambda options: raylaunch.ElasticLauncher("cpu", run_options=options)(print),
+        lambda options: raylaunch.elastic.ElasticLauncher("cpu", run_options=options)(print),
         lambda options: elastic_launch(LaunchConfig(1, 1, 1, **options), print)(),
     ],
 )

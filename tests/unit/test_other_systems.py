@@ -40,7 +40,7 @@ def error_lines(program: str, *, before: str = "") -> list[str]:
     "program",
     [
         "import raylaunch; raylaunch.run(print, num_workers=1)",
-        "import raylaunch; raylaunch.ElasticLauncher('cpu').freeze()(print)",
+        "import raylaunch; raylaunch.elastic.ElasticLauncher('cpu').freeze()(print)",
         "from raylaunch.testing import LocalCluster; LocalCluster()",
         "from raylaunch.testing import check_resume; check_resume(print)",
     ],

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import pickle
-
 import pytest
 
-from raylaunch import Context
+from raylaunch import Context, _client
 from raylaunch._internal.core.system.env import decode_world_sizes, encode_world_sizes
 from raylaunch._internal.options.run_options import RunSpec
 from raylaunch._internal.plugins.starvation.driver import no_cpu_warning
@@ -41,8 +39,9 @@ def test_a_huge_maximum_is_not_expanded():
     assert len(sizes) > 10**12
 
 
-def test_outside_of_a_run_there_is_only_the_current_size():
-    assert pickle.loads(pickle.dumps(Context(world_size=3))).world_sizes == (3,)
+def test_outside_of_a_run_there_is_only_the_current_size(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("raylaunch._context._context", Context(world_size=3))
+    assert _client.world_sizes() == (3,)
 
 
 def test_a_callers_placement_group_limits_the_sizes():

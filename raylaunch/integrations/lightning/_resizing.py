@@ -12,6 +12,7 @@ import contextlib
 import math
 from typing import Any
 
+from raylaunch._client import can_resize
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations import _common
@@ -59,7 +60,7 @@ class WorldSizeAdapter:
             _common.warn_about_world_sizes(
                 trainer.accumulate_grad_batches * trainer.world_size, option=_ACCUMULATION_OPTION
             )
-        elif len(get_context().world_sizes) > 1:
+        elif can_resize():
             _common.warn_once(
                 f"the size of this run can change, but with {conflicting_feature}, {_ACCUMULATION_OPTION} can't be"
                 " adapted. The global batch and the number of steps would then change. To prevent that, give the run"

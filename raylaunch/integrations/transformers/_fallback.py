@@ -20,6 +20,7 @@ from accelerate.utils import broadcast_object_list
 from transformers import TrainerCallback
 from transformers.trainer_utils import SaveStrategy
 
+from raylaunch._client import can_resize
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import PlannedExit, StateError
 from raylaunch.integrations._calls import begin_fallback, cleanup_directories, inherit_directories
@@ -252,7 +253,7 @@ def _announce_fallback(args: Any, *, reason: str, missing: list[str]) -> None:
 def _require_fixed_size(feature: str, checkpoint: TrainerCheckpoint | None, layout: StepLayout) -> None:
     """Raise `StateError` if the run's world size can change, or if a new size has changed the global batch."""
     context = get_context()
-    if len(context.world_sizes) > 1:
+    if can_resize():
         raise StateError(
             f"Trainer can't resume at another world size with {feature}, but this run's size can change. Give the run"
             f" a fixed size, with num_workers={context.world_size} or a single number for --nnodes"

@@ -39,7 +39,7 @@ from collections.abc import Callable, Iterator
 
 import torch
 
-from raylaunch._client import NodeMemory, free_memory
+from raylaunch._client import NodeMemory, can_resize, free_memory
 from raylaunch._context import Context
 from raylaunch.state._candidates import (
     SHARD_PART,
@@ -96,7 +96,7 @@ class SnapshotStore:
         self._ordinal = ordinal
         self._generation = context.generation
         self._node_rank = context.node_rank
-        self._can_resize = len(context.world_sizes) > 1
+        self._can_resize = can_resize()
         self._peers = peers
 
         node_ranks = peers.gather(self._node_rank)

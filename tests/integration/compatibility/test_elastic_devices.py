@@ -11,8 +11,8 @@ import pytest
 import ray
 from ray.util.placement_group import placement_group, remove_placement_group
 
-from raylaunch import ConfigError, ElasticLauncher, RaylaunchError, RunFailedError, Timeouts
-from raylaunch.elastic import _gpu_indices
+from raylaunch import ConfigError, RaylaunchError, RunFailedError, Timeouts
+from raylaunch.elastic import ElasticLauncher, _gpu_indices
 from tests.helpers.advice import keyword_in
 from tests.helpers.harness import eventually
 

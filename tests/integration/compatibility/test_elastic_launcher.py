@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import raylaunch
-from raylaunch import ElasticLauncher
+from raylaunch.elastic import ElasticLauncher
 from tests.helpers.harness import LONGEST, cli, eventually, nothing_is_left
 
 
@@ -30,7 +30,7 @@ def what_a_rank_sees(launcher, first, *, second="default"):
     if launcher.rank == 0:  # an eager launch in a rank must not wait for the rank's peers
         eager = ElasticLauncher("cpu", eager_mode=True)
         assert eager(lambda: [eager.between_steps(step) for step in range(3)]) == [[True] * 3]
-    assert raylaunch.get_current_launcher() is launcher
+    assert raylaunch.elastic.get_current_launcher() is launcher
     environ = {name: os.environ[name] for name in ("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_NAME", "MASTER_ADDR")}
     return {
         "rank": launcher.rank,
@@ -100,7 +100,7 @@ def test_every_rank_knows_its_place(one_node, tmp_path, capfd, caplog):
         assert {name: value[name] for name in same} == same
         assert value["role"] == ("trainer", rank, 2)
     # On the driver it is outside again.
-    assert raylaunch.get_current_launcher().eager_mode
+    assert raylaunch.elastic.get_current_launcher().eager_mode
     assert (launcher.rank, launcher.world_size, launcher.rdzv_id) == (0, 1, "where")
 
     (warning,) = [message for message in caplog.messages if "without effect" in message]
@@ -138,7 +138,9 @@ def train(launcher, folder):
     (folder / "last").write_text(str(step))
 
 folder = Path(sys.argv[1])
-launcher = raylaunch.ElasticLauncher("cpu", rdzv_id="debugged", on_interrupt="save_then_stop", log_dir=folder / "runs")
+launcher = raylaunch.elastic.ElasticLauncher(
+    "cpu", rdzv_id="debugged", on_interrupt="save_then_stop", log_dir=folder / "runs"
+)
 launcher.run_options = {"spares": 0, "env": {"RAY_DEBUG": "legacy"}}
 try:
     launcher(train, launcher, folder)

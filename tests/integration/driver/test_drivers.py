@@ -104,7 +104,7 @@ NOTEBOOK = """
 def train():
     subprocess.Popen(["sleep", "1000"], start_new_session=True)  # as some data loaders do
     try:
-        say("port", raylaunch.get_context().master_port)
+        say("port", raylaunch.get_context()._master_port)
         wait_for("never")
     finally:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)

@@ -115,7 +115,7 @@ def train():
     if context.rank == 1:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
     look()
-    say(f"port-{context.rank}", context.master_port)
+    say(f"port-{context.rank}", context._master_port)
     try:
         wait_for("never")
     finally:

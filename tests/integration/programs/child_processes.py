@@ -10,7 +10,7 @@ import raylaunch
 from raylaunch._client import Client, CostMeter
 
 #: A launcher describes the process that uses it, so the ranks may share this variable with the driver.
-launcher = raylaunch.get_current_launcher()
+launcher = raylaunch.elastic.get_current_launcher()
 
 
 def in_child(context, client, meter, passed_launcher):
@@ -21,7 +21,7 @@ def in_child(context, client, meter, passed_launcher):
     meter.record_checkpoint(7)
     assert "torch" not in sys.modules or not multiprocessing.current_process().name.startswith("Spawn")
     context.report({"child": context.rank})
-    current_launcher = raylaunch.get_current_launcher()
+    current_launcher = raylaunch.elastic.get_current_launcher()
     assert current_launcher.eager_mode == passed_launcher.eager_mode
     return current_launcher.rank, current_launcher.role_name
 
@@ -30,7 +30,7 @@ def train(authkey):
     assert multiprocessing.get_start_method(allow_none=True) == "spawn"
     assert multiprocessing.current_process().authkey == authkey
     assert any(action == "error" and category is UnicodeWarning for action, _, category, *_ in warnings.filters)
-    assert launcher is raylaunch.get_current_launcher()
+    assert launcher is raylaunch.elastic.get_current_launcher()
 
     context = raylaunch.get_context()
     context.between_steps(0)  # This creates a process group, which can't be pickled.
@@ -48,7 +48,7 @@ if __name__ == "__main__":
     multiprocessing.log_to_stderr("INFO")
     key = bytes(multiprocessing.current_process().authkey)
     if sys.argv[1] == "launcher":
-        values = raylaunch.ElasticLauncher("cpu:0-1", role="trainer", run_options={"spares": 0})(train, key)
+        values = raylaunch.elastic.ElasticLauncher("cpu:0-1", role="trainer", run_options={"spares": 0})(train, key)
         assert values == [{(0, "trainer")}, {(1, "trainer")}]
     else:
         reports = []

@@ -74,7 +74,7 @@ with contextlib.suppress(OSError):
     dashboard_port = socket.create_server(("127.0.0.1", 8265))
 
 with LocalCluster(nodes=1, cpus=2) as cluster:
-    launcher = raylaunch.ElasticLauncher("cpu:0-1", run_options={"spares": 0})
+    launcher = raylaunch.elastic.ElasticLauncher("cpu:0-1", run_options={"spares": 0})
     assert list(launcher(collectives)) == [torch.tensor([1])] * 2
     assert elastic_launch(LaunchConfig(1, 1, 1, spares=0), abs)(-1) == {0: 1}
 

@@ -227,7 +227,7 @@ def test_each_row_is_trained_once_through_growth(changing_nodes, start, tmp_path
     def after_batch(state, epoch, index):
         if (raylaunch.get_context().generation, index) == (1, 3):
             (tmp_path / "waiting").touch()
-            raylaunch._client.wait_until(lambda: raylaunch.get_context().poll_notice() is not None)
+            raylaunch._client.wait_until(lambda: raylaunch._client.Client().peek_notice() is not None)
 
     run = start(
         train,

@@ -49,5 +49,5 @@ def test_forked_functions_see_their_gpus(gpu_node, start):
 
 
 def test_a_launchers_indices_count_the_visible_gpus(gpu_node):
-    launcher = raylaunch.ElasticLauncher("cuda:1", dist_backend=None, run_options={"spares": 0})
+    launcher = raylaunch.elastic.ElasticLauncher("cuda:1", dist_backend=None, run_options={"spares": 0})
     assert launcher(os.getenv, "CUDA_VISIBLE_DEVICES") == ["GPU-0a"]

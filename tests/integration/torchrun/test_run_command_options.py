@@ -46,7 +46,7 @@ def test_rays_options_and_the_signals_have_their_effect(two_nodes, command, tmp_
 
 ELASTIC = """
 import raylaunch
-assert raylaunch.get_context().world_sizes == (2, 4)
+assert raylaunch.get_context()._world_sizes == (2, 4)
 size, generation = os.environ["WORLD_SIZE"], os.environ["RAYLAUNCH_GENERATION"]
 say(f"{generation}-{RANK}-of-{size}", os.environ["GROUP_WORLD_SIZE"])
 wait_for("enough")

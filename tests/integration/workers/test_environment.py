@@ -244,11 +244,11 @@ def test_the_context_matches_the_environment(ranks):
             "WORLD_SIZE": context.world_size,
             "LOCAL_WORLD_SIZE": context.local_world_size,
             "NODE_RANK": context.node_rank,
-            "MASTER_ADDR": context.master_addr,
-            "MASTER_PORT": context.master_port,
+            "MASTER_ADDR": context._master_addr,
+            "MASTER_PORT": context._master_port,
             "TORCHELASTIC_RUN_ID": context.run_id,
             "TORCHELASTIC_RESTART_COUNT": context.restart_count,
-            "TORCHELASTIC_MAX_RESTARTS": context.max_restarts,
+            "TORCHELASTIC_MAX_RESTARTS": context._max_restarts,
             "RAYLAUNCH_GENERATION": context.generation,
         }
         for name, value in expected.items():

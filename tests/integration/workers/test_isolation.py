@@ -46,7 +46,7 @@ def test_values_and_context_belong_to_each_rank(ranks):
         assert (rank.text, rank.total.tolist()) == ("hello you", [2.0] * 3)
         assert (context.rank, context.world_size) == (number, 2)
         assert (context.run_id, context.generation) == (ranks.run_id, ranks.generation)
-        assert (context.device.type, context.max_restarts) == ("cpu", 3)
+        assert (context.device.type, context._max_restarts) == ("cpu", 3)
         assert rank.is_current
         assert rank.pid != os.getpid()
 

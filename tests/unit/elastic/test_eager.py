@@ -9,8 +9,8 @@ import sys
 import pytest
 
 import raylaunch
-from raylaunch import ConfigError, ElasticLauncher, get_context, get_current_launcher
-from raylaunch.elastic import split_batch
+from raylaunch import ConfigError, get_context
+from raylaunch.elastic import ElasticLauncher, get_current_launcher, split_batch
 
 
 def what_it_sees(launcher, *, number):
@@ -110,7 +110,7 @@ def test_a_breakpoint_is_pdb_on_the_terminal(monkeypatch):
         "    value = 41\n"
         "    breakpoint()\n"
         "    return value\n"
-        "print(raylaunch.ElasticLauncher('cpu', eager_mode=True)(trains), 'ray' in sys.modules)\n"
+        "print(raylaunch.elastic.ElasticLauncher('cpu', eager_mode=True)(trains), 'ray' in sys.modules)\n"
     )
     done = subprocess.run(
         [sys.executable, "-c", script], input="value = value + 1\nc\n", capture_output=True, text=True, check=True
@@ -119,5 +119,5 @@ def test_a_breakpoint_is_pdb_on_the_terminal(monkeypatch):
 
 
 def test_the_whole_batch_is_the_only_ranks():
-    assert raylaunch.get_current_launcher().world_size == 1
+    assert raylaunch.elastic.get_current_launcher().world_size == 1
     assert split_batch([1, 2, 3]) == [1, 2, 3]

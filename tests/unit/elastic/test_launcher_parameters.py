@@ -13,9 +13,16 @@ import sys
 import pytest
 
 import raylaunch
-from raylaunch import ConfigError, ElasticLauncher
+from raylaunch import ConfigError
+from raylaunch.elastic import ElasticLauncher
 from raylaunch.elastic._device_strings import NodeDevices
-from raylaunch.elastic._params import IGNORED_PARAMETERS, RUN_OPTIONS, Params
+from raylaunch.elastic._params import (
+    IGNORED_PARAMETERS,
+    RUN_OPTIONS,
+    Params,
+    describe_ignored_parameters,
+    omp_threads_warning,
+)
 from raylaunch.elastic._rank_launch import announce_run, build_options
 from tests.helpers.messages import message_pattern
 
@@ -113,16 +120,16 @@ def test_impossible_parameters_are_refused_by_freeze(given, words):
 
 def test_a_different_thread_count_is_reported():
     environ = {"OMP_NUM_THREADS": "4"}
-    assert Params().omp_threads_warning(environ) is None
-    assert Params(omp_num_threads=4).omp_threads_warning(environ) is None
-    assert Params(omp_num_threads=2).omp_threads_warning({}) is None
-    said = Params(omp_num_threads=2).omp_threads_warning(environ)
+    assert omp_threads_warning(Params(), environ) is None
+    assert omp_threads_warning(Params(omp_num_threads=4), environ) is None
+    assert omp_threads_warning(Params(omp_num_threads=2), {}) is None
+    said = omp_threads_warning(Params(omp_num_threads=2), environ)
     assert said is not None
     assert re.search("omp_num_threads=2.*OMP_NUM_THREADS=4", said)
 
 
 def test_parameters_without_effect_are_reported_if_given():
-    assert Params().describe_ignored_parameters() == []
+    assert describe_ignored_parameters(Params()) == []
     given = {
         "rdzv_endpoint": "host:29500",
         "rdzv_backend": "c10d",
@@ -134,7 +141,7 @@ def test_parameters_without_effect_are_reported_if_given():
         "start_method": "fork",
     }
     assert given.keys() == IGNORED_PARAMETERS.keys()
-    said = dataclasses.replace(Params(), **given).describe_ignored_parameters()
+    said = describe_ignored_parameters(dataclasses.replace(Params(), **given))
     assert re.search("master_port=29500.*rank 0", said[5])
     assert len(said) == len(given)
 
@@ -207,7 +214,7 @@ def test_the_driver_is_rank_0_of_1():
 def test_there_is_always_a_current_launcher():
     import torch
 
-    current = raylaunch.get_current_launcher()
+    current = raylaunch.elastic.get_current_launcher()
     assert isinstance(current, ElasticLauncher)
     assert (current.rank, current.world_size, current.eager_mode) == (0, 1, True)
     assert current.assigned_device == torch.device("cpu")
@@ -231,7 +238,8 @@ def test_impossible_devices_are_refused_before_the_start(launcher, words):
 
 LAUNCHES_ON_ONE_OF_SEVERAL_NODES = """
 import pytest
-from raylaunch import ConfigError, ElasticLauncher
+from raylaunch import ConfigError
+from raylaunch.elastic import ElasticLauncher
 
 for devices in ("cpu", "auto"):  # With "auto", the launcher connects earlier, to look for GPUs.
     for parameters, advice in (

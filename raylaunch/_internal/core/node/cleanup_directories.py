@@ -1,6 +1,6 @@
 """Deletes the temporary checkpoints of a library, once the whole run has succeeded.
 
-A library asks for this with `raylaunch._client.StateAction.REQUESTED_CLEANUP`. The ranks can't delete the checkpoints
+State asks for this with `StateAction.REQUESTED_CLEANUP`. The ranks can't delete the checkpoints
 themselves, because a run may still fail after a rank has exited. The driver's machine may not have the ranks' file
 system. The driver therefore asks the agent on the node of rank 0.
 """

@@ -38,8 +38,6 @@ if TYPE_CHECKING:
 
 #: `longest_pause` ignores this many initial progress updates, because they include warm-up work such as compilation.
 FIRST_STEPS = 5
-#: Maximum length of a notice's reason, in bytes.
-REASON_BYTES = 200
 CONTROL_PAGE_SUFFIX = ".steps"
 
 
@@ -131,7 +129,6 @@ class ControlPage(ctypes.Structure):
         ("stops_run", ctypes.c_uint64),  # whether the run ends with that exit
         ("is_terminating", ctypes.c_uint64),  # whether a signal such as SIGTERM has caused that stop
         ("deadline", ctypes.c_double),  # a Unix time, or 0 if there is no deadline
-        ("reason", ctypes.c_char * REASON_BYTES),
         ("notice", ctypes.c_uint64),  # the sequence number of the notice, which must remain the last field
     )
 
@@ -194,13 +191,11 @@ def write_notice(path: Path, notice: Notify) -> bool:
     """Deliver a notice to a rank. Return whether its program polls for notices."""
     try:
         deadline = 0.0 if notice.seconds is None else time.time() + notice.seconds
-        reason = notice.reason.encode()[: REASON_BYTES - 1]
         page = ControlPage(
             leaves=notice.leaves,
             stops_run=notice.stops_run,
             is_terminating=notice.is_terminating,
             deadline=deadline,
-            reason=reason,
             notice=notice.number,
         )
         notice_offset = ControlPage.leaves.offset  # The fields before this offset belong to the rank.

@@ -149,7 +149,7 @@ class StepLoop:
         self._last_handled_notice = 0
         #: The program's first update. It is kept until a second update allows `_refine_resumed_step` to use it.
         self._first_update: _FirstUpdate | None = None
-        #: Whether `between` has returned False. This differs from `page.left`, which `poll_notice` also sets.
+        #: Whether `between` has returned False. This differs from `page.left`, which `acknowledge_exit` also sets.
         self._has_exited_loop = False
         self._pid = os.getpid()
 

@@ -27,13 +27,14 @@ def train():
         pytest.param("IS_FIRST = is_first(); train()", True, id="through helpers"),
         pytest.param("class Config: rank = get_rank()", True, id="in the body of a class"),
         pytest.param("train()", False, id="in a function that the driver tries"),
-        pytest.param("raylaunch.get_current_launcher()", False, id="in raylaunch"),
+        pytest.param("raylaunch.elastic.get_current_launcher()", False, id="in raylaunch"),
         pytest.param("exec('get_rank()', {**globals(), '__name__': 'tools'})", False, id="in another module"),
     ],
 )
 def test_the_warning_names_the_line(line, is_warned, caplog, monkeypatch):
     monkeypatch.setattr(raylaunch._context, "_context", None)
-    raylaunch.ElasticLauncher("cpu", eager_mode=True)(lambda: None)  # An eager call doesn't make the process a rank.
+    # An eager call doesn't make the process a rank.
+    raylaunch.elastic.ElasticLauncher("cpu", eager_mode=True)(lambda: None)
     monkeypatch.setattr(current, "driver_calls", {})
     script = {"__name__": "__main__"}
     exec(DEFINITIONS, script)

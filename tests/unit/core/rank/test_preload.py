@@ -29,7 +29,7 @@ def test_a_read_of_the_rank_is_noticed(tmp_path, monkeypatch, expression, depend
     assert (variable is not None) == depends_on_rank
 
 
-@pytest.mark.parametrize("function", [raylaunch.get_context, raylaunch.get_current_launcher])
+@pytest.mark.parametrize("function", [raylaunch.get_context, raylaunch.elastic.get_current_launcher])
 def test_the_use_of_an_existing_context_is_noticed(monkeypatch, function):
     """A spare that repeated such an import would give the module the context of the previous generation."""
     monkeypatch.setattr("raylaunch._context._context", raylaunch.Context(generation=1))

@@ -15,7 +15,8 @@ import numpy as np
 import pytest
 import torch
 
-from raylaunch._context import Context, Notice, get_context
+from raylaunch._client import Client, Notice
+from raylaunch._context import Context, get_context
 from raylaunch._internal.core.protocol.commands import Notify
 from raylaunch._internal.core.protocol.control_page import read_steps, write_notice
 from raylaunch._internal.core.rank.progress import count_steps
@@ -65,17 +66,21 @@ def test_a_rank_that_cannot_create_its_control_page_trains_on(tmp_path: Path):
     assert Context(_control_page=tmp_path / "missing" / "rank.steps").between_steps(1)
 
 
-def test_a_notice_says_why_and_until_when(rank: Context):
-    assert rank.poll_notice() is None
+def test_a_notice_has_a_deadline_and_only_an_exit_is_acknowledged(rank: Context, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("raylaunch._context._context", rank)
+    assert Client().peek_notice() is None
     write_notice(rank._control_page, Notify(workers=(), generation=1, number=1, reason="SIGUSR1", leaves=False))
-    assert rank.poll_notice() == Notice(1, "SIGUSR1", None, should_exit=False)
+    assert Client().peek_notice() == Notice(1, None, should_exit=False)
+    Client().acknowledge_exit()
     assert not read_steps(rank._control_page).left
     deadline = pytest.approx(time.time() + 60, abs=5)
     write_notice(
         rank._control_page,
         Notify(workers=(), generation=1, number=2, reason="node a is being drained", leaves=True, seconds=60),
     )
-    assert rank.poll_notice() == Notice(2, "node a is being drained", deadline, should_exit=True)
+    assert Client().peek_notice() == Notice(2, deadline, should_exit=True)
+    assert not read_steps(rank._control_page).left
+    Client().acknowledge_exit()
     assert read_steps(rank._control_page).left
 
 
@@ -109,7 +114,7 @@ def test_torchrun_ranks_know_their_place(monkeypatch: pytest.MonkeyPatch):
     context = get_context()
     assert (context.rank, context.world_size, context.node_rank, context.restart_count) == (5, 8, 2, 1)
     assert context.between_steps(3, 10)
-    assert context.poll_notice() is None
+    assert Client().peek_notice() is None
 
 
 def test_steps_of_an_optimizer_are_counted(rank: Context, monkeypatch: pytest.MonkeyPatch):

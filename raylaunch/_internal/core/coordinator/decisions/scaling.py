@@ -78,9 +78,9 @@ MAX_PENDING_GROWTH = 16
 #: To grow beyond a failed size, a run collects bundles for this long in each period. The values are chosen.
 COLLECTION_SECONDS = 300.0
 COLLECTION_PERIOD_SECONDS = 1800.0
-#: The `Notice.reason` that the ranks receive before the run grows.
+#: The reason of the notice before the run grows.
 GROWTH_REASON = "new resources are available"
-#: The `Notice.reason` that the ranks receive before they move back into the minimum group.
+#: The reason of the notice before the ranks move back into the minimum group.
 SURPLUS_REASON = "the run has reserved more resources than it can use"
 #: An autoscaler is given time to add a node only if a drain's warning is at least this long. The value is chosen.
 LONG_WARNING_SECONDS = 60.0

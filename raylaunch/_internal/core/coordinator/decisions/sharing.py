@@ -35,7 +35,7 @@ HANDOVER_SECONDS = 10.0
 PROBATION_SECONDS = 10.0
 #: The driver may report a new node this long before Ray places a bundle there.
 NEW_NODE_SECONDS = 3.0
-#: The beginning of the `Notice.reason` that the ranks receive before the run gives back.
+#: The beginning of the reason of the notice before the run gives back.
 REASON = "the run gives resources back"
 
 _AVAILABLE_STATES = (BundleState.USABLE, BundleState.STARTING)
