@@ -13,14 +13,13 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, Literal
 
 from raylaunch._internal.core.system.inheritance import DriverEnvironment
 from raylaunch._internal.core.system.own_ray import import_ray
 from raylaunch._internal.failures.errors import RunStoppedError
 from raylaunch._internal.options.checks import refuse_other_accelerators, require_linux
 from raylaunch._internal.options.run_options import (
-    DEFAULT_NUM_WORKERS,
     Options,
     P,
     R,
@@ -55,16 +54,16 @@ def _with_hints(function: Callable[P, R]) -> Callable[P, R]:
 def run(
     train_fn: Callable[..., R],
     *,
-    num_workers: int | tuple[int, int] = DEFAULT_NUM_WORKERS,
+    num_workers: int | tuple[int, int] | Literal["auto"] = "auto",
     use_gpu: bool = False,
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
-    max_restarts: int | None = None,
+    max_restarts: int | Literal["auto"] = "auto",
     datasets: Mapping[str, Any] | None = None,
     on_report: Callable[[Report], object] | None = None,
     resources_per_worker: Mapping[str, float] | None = None,
     workers_per_node: int | None = None,
-    placement_strategy: str | None = None,
+    placement_strategy: str = "auto",
     label_selector: Mapping[str, str] | None = None,
     topology_label: str | None = None,
     exclude_nodes: Sequence[str] = (),
@@ -73,7 +72,7 @@ def run(
     spot: str | None = None,
     no_restart_on: Sequence[type[BaseException]] = (),
     health_check: Callable[[], Any] | Sequence[str] | None = None,
-    spares: int | str = "auto",
+    spares: int | Literal["auto"] = "auto",
     timeouts: Timeouts | None = None,
     backend: str | None = "auto",
     isolation: str = "actor",
@@ -94,8 +93,9 @@ def run(
     should load its latest checkpoint, for example with `State`. In an elastic run, a new generation has the largest
     allowed world size for which the cluster has capacity.
 
-    If you pass `max_restarts`, every exception gets that many restarts. The default is three restarts. However, a
-    function without a saved `State` may train from the beginning each time, so the default has two savings for it:
+    If `max_restarts` is a number, every exception gets that many restarts. The default, "auto", allows three restarts.
+    However, until a `State` has saved a trained step, the function may train from the beginning each time, so "auto"
+    has two savings for it:
 
     - A typo, such as a `NameError` or a `KeyError`, ends the run at once during the run's first 30 s.
     - Any other exception of the program gets one restart without progress. Killed ranks, lost nodes, and errors of a
@@ -125,7 +125,8 @@ def run(
     Args:
         train_fn: The function that each rank calls on its main thread. It must be importable on the workers, or be
             defined in `__main__`.
-        num_workers: The number of ranks, or a pair `(minimum, maximum)` for an elastic run. The default is 1.
+        num_workers: The number of ranks, or a pair `(minimum, maximum)` for an elastic run. "auto" means one rank,
+            or the bounds of `world_sizes` if that option is set.
         use_gpu: Whether to reserve a GPU for each worker.
         args: The positional arguments for `train_fn`, which are the same on every rank. A Ray `ObjectRef` is passed on
             without being resolved.
@@ -133,7 +134,7 @@ def run(
         max_restarts: The number of restarts that are allowed without progress, or -1 for no limit. The count is reset
             whenever training passes its highest step so far, as reported through `State` or `Context.progress`. If the
             program reports no steps, the limit applies to the whole run. The loss of a node counts as one failure.
-            Planned restarts, which add workers or move off a node that Ray is draining, don't count. None selects
+            Planned restarts, which add workers or move off a node that Ray is draining, don't count. "auto" selects
             the default that is described above.
         datasets: Ray Data datasets, by name. Each dataset is split evenly among the ranks of a generation. A rank
             obtains its shard from `Context.get_dataset_shard`.
@@ -143,9 +144,10 @@ def run(
             CPU, plus one GPU if `use_gpu` is true.
         workers_per_node: The number of workers to place on each node. If it is set, the run grows and shrinks by whole
             nodes.
-        placement_strategy: Ray's placement group strategy: "PACK" (the default), "SPREAD", "STRICT_PACK" or
-            "STRICT_SPREAD". In an elastic run, the strategy doesn't apply to the workers beyond the minimum. With
-            `workers_per_node`, each group of that many workers needs its own node, so only "STRICT_SPREAD" is allowed.
+        placement_strategy: Ray's placement group strategy: "PACK", "SPREAD", "STRICT_PACK" or "STRICT_SPREAD". In an
+            elastic run, the strategy doesn't apply to the workers beyond the minimum. With `workers_per_node`, each
+            group of that many workers needs its own node, so only "STRICT_SPREAD" is allowed. "auto" selects that
+            strategy with `workers_per_node`, and "PACK" otherwise.
         label_selector: The Ray labels that a node must have to be used.
         topology_label: The name of a Ray label that identifies the rack or NVLink domain of each node. Nodes with the
             same value are assigned neighboring ranks.

@@ -125,7 +125,7 @@ def run_options(trainer: Any, user_options: Mapping[str, Any]) -> dict[str, Any]
             **scaling.additional_resources_per_worker,
         },
         # "PACK" is the default of both launchers. Passing it on would contradict `workers_per_node`.
-        "placement_strategy": None if scaling.placement_strategy == "PACK" else scaling.placement_strategy,
+        "placement_strategy": "auto" if scaling.placement_strategy == "PACK" else scaling.placement_strategy,
         "label_selector": scaling.label_selector,
         "virtual_local_rank": gpus > 1,
         "max_restarts": trainer.run_config.failure_config.max_failures,

@@ -15,7 +15,7 @@ from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus
 from raylaunch._result import Costs
 
 
-def make_spec(*, run_id: str | None = None, max_restarts: int | None = 3, **options: Any) -> RunSpec:
+def make_spec(*, run_id: str | None = None, max_restarts: int | str = 3, **options: Any) -> RunSpec:
     """Return the spec of a run with these options. By default, a test may repeat one exception in each generation."""
     spec = Options(max_restarts=max_restarts, **options).spec(run_id or random_id())
     return replace(spec, plugins=PLUGINS)

@@ -26,8 +26,6 @@ def test_the_parameters_equal_the_fields():
         assert parameter.annotation == field.type
         assert parameter.kind == expected.kind
         assert parameter.default == expected.default
-        # Only its type distinguishes the default of num_workers from an explicit 1.
-        assert type(parameter.default) is type(expected.default)
 
 
 def test_every_parameter_is_documented_in_the_order_of_the_signature():

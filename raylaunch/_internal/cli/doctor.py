@@ -207,7 +207,7 @@ def _check_in_runs(
     gloo_nodes = [node for node in node_infos if nodes[node]["Resources"].get("CPU")] or list(node_infos)
     gloo_options = {
         "num_workers": max(2, len(gloo_nodes)),
-        "placement_strategy": "STRICT_SPREAD" if len(gloo_nodes) > 1 else None,
+        "placement_strategy": "STRICT_SPREAD" if len(gloo_nodes) > 1 else "auto",
         "exclude_nodes": tuple(nodes.keys() - gloo_nodes),
     }
     gpus = sum(info.ray_gpus for info in node_infos.values())

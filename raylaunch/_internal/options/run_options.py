@@ -30,7 +30,7 @@ import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
 
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import check_integer, is_int
@@ -331,6 +331,20 @@ def optional(check: Check) -> Check:
     return check_unless_none
 
 
+def or_auto(check: Check) -> Check:
+    """Return a check that also accepts "auto", which stands for a default that depends on the situation."""
+
+    def check_unless_auto(name: str, value: Any) -> None:
+        try:
+            if not (isinstance(value, str) and value == "auto"):
+                check(name, value)
+        except ConfigError as error:
+            advice = "; for the default, pass 'auto'" if value is None or isinstance(value, str) else ""
+            raise ConfigError(f"{error}{advice}") from None
+
+    return check_unless_auto
+
+
 def one_of(*choices: str | None) -> Check:
     return must(f"be one of {', '.join(map(repr, choices))}", lambda value: value in choices)
 
@@ -517,25 +531,16 @@ def _check_directory(name: str, path: Any) -> None:
         raise ConfigError(f"{name}={path!r}: must be a directory, not a URL; mount the storage on all nodes")
 
 
-class _DefaultNumber(int):
-    """An integer whose type shows that it is a default, and wasn't passed by the user."""
-
-
-#: The default of `num_workers`. Its type distinguishes it from an explicit `num_workers=1`, because `world_sizes` is
-#: checked against `num_workers` only if the user has passed both.
-DEFAULT_NUM_WORKERS = _DefaultNumber(1)
-
-
 @dataclass(frozen=True, kw_only=True)
 class SharedOptions:
     """The options that every process may see. Their values must be plain data without secrets."""
 
-    num_workers: int | tuple[int, int] = option(default=DEFAULT_NUM_WORKERS, check=_check_num_workers)
+    num_workers: int | tuple[int, int] | Literal["auto"] = option(default="auto", check=or_auto(_check_num_workers))
     world_sizes: Sequence[int] | None = option(default=None, check=optional(_check_world_sizes))
     use_gpu: bool = option(default=False, check=check_boolean)
     workers_per_node: int | None = option(default=None, check=optional(integer_from(1)))
     resources_per_worker: Mapping[str, float] | None = option(default=None, check=optional(_check_resources))
-    placement_strategy: str | None = option(default=None, check=optional(one_of(*PLACEMENT_STRATEGIES)))
+    placement_strategy: str = option(default="auto", check=or_auto(one_of(*PLACEMENT_STRATEGIES)))
     label_selector: Mapping[str, str] | None = option(
         default=None, check=optional(must("map label names to values, all strings", _are_labels))
     )
@@ -547,10 +552,10 @@ class SharedOptions:
     )
     exclude_nodes: Sequence[str] = option(default=(), check=_list_of_strings("['10.0.0.7', 'gpu-12']"))
     backend: str | None = option(default="auto", check=optional(_check_backend))
-    max_restarts: int | None = option(default=None, check=optional(check_max_restarts))
+    max_restarts: int | Literal["auto"] = option(default="auto", check=or_auto(check_max_restarts))
     grow: bool = option(default=True, check=check_boolean)
     spot: str | None = option(default=None, check=optional(one_of(*SPOT_CLOUDS)))
-    spares: int | str = option(
+    spares: int | Literal["auto"] = option(
         default="auto",
         check=must(
             "be a whole number per node, at least 0, or 'auto'",
@@ -704,16 +709,17 @@ class Options(SharedOptions):
         """Return a `RunSpec` that contains the shared options as plain data, with their defaults resolved."""
         values = {item.name: getattr(self, item.name) for item in fields(SharedOptions)}
         sizes = sorted(set(self.world_sizes or ()))
+        default_strategy = "STRICT_SPREAD" if self.workers_per_node else "PACK"
         values.update(
             run_id=run_id,
             health_check=self.health_check is not None,
             has_datasets=bool(self.datasets),
-            max_restarts=DEFAULT_MAX_RESTARTS if self.max_restarts is None else self.max_restarts,
-            has_default_restarts=self.max_restarts is None,
-            num_workers=(sizes[0], sizes[-1]) if sizes else _as_bounds(self.num_workers),
+            max_restarts=DEFAULT_MAX_RESTARTS if self.max_restarts == "auto" else self.max_restarts,
+            has_default_restarts=self.max_restarts == "auto",
+            num_workers=(sizes[0], sizes[-1]) if sizes else self._requested_bounds(),
             world_sizes=sizes or None,
             resources_per_worker=self._resolved_resources(),
-            placement_strategy=self.placement_strategy or ("STRICT_SPREAD" if self.workers_per_node else "PACK"),
+            placement_strategy=default_strategy if self.placement_strategy == "auto" else self.placement_strategy,
             label_selector=self.label_selector or None,
             exclude_nodes=[name.strip() for name in self.exclude_nodes],
             backend=self._resolved_backend(),
@@ -725,6 +731,10 @@ class Options(SharedOptions):
     def threads_per_worker(self) -> int:
         """Return the default of OMP_NUM_THREADS, which is the number of CPUs that a worker reserves."""
         return max(1, int(self._resolved_resources().get("CPU", 1)))
+
+    def _requested_bounds(self) -> tuple[int, ...]:
+        """Return the minimum and the maximum number of workers, without regard to `world_sizes`."""
+        return _as_bounds(1 if self.num_workers == "auto" else self.num_workers)
 
     def _resolved_resources(self) -> dict[str, float]:
         """Return the resources of one worker, including the defaults and omitting amounts of zero."""
@@ -739,15 +749,14 @@ class Options(SharedOptions):
     def _check_sizes(self) -> None:
         """Check that every size in `world_sizes` agrees with `workers_per_node` and `num_workers`."""
         argument = f"world_sizes={self.world_sizes!r}"
-        minimum, maximum = _as_bounds(self.num_workers)
-        has_bounds = not isinstance(self.num_workers, _DefaultNumber)
+        minimum, maximum = self._requested_bounds()
         for size in self.world_sizes or ():
             if size % (self.workers_per_node or 1):
                 raise ConfigError(
                     f"{argument}: {size} workers don't fill whole nodes; each size must be a multiple of"
                     f" workers_per_node={self.workers_per_node} (--nproc-per-node)"
                 )
-            if has_bounds and not minimum <= size <= maximum:
+            if self.num_workers != "auto" and not minimum <= size <= maximum:
                 allowed = f"only {minimum}" if minimum == maximum else f"{minimum} to {maximum}"
                 raise ConfigError(
                     f"{argument}: has the size {size}, but num_workers (--num-workers, or --nnodes times"
@@ -762,13 +771,13 @@ class Options(SharedOptions):
             raise ConfigError(f"resources_per_worker={self.resources_per_worker!r}: a worker must reserve something")
         if self.workers_per_node is None:
             return
-        if self.placement_strategy not in (None, "STRICT_SPREAD"):
+        if self.placement_strategy not in ("auto", "STRICT_SPREAD"):
             raise ConfigError(
                 f"placement_strategy={self.placement_strategy!r}: contradicts {per_node_argument}, which implies"
                 " 'STRICT_SPREAD' for groups of that many workers; leave out one of the two options"
             )
-        if not self.world_sizes and any(number % self.workers_per_node for number in _as_bounds(self.num_workers)):
-            raise ConfigError(f"num_workers={self.num_workers!r}: must be in multiples of {per_node_argument}")
+        if not self.world_sizes and any(number % self.workers_per_node for number in self._requested_bounds()):
+            raise ConfigError(f"num_workers={self.num_workers!r}: must be given in multiples of {per_node_argument}")
 
     def _check_gpus(self) -> None:
         """Check that the number of GPUs per worker agrees with `use_gpu`, the backend and `workers_per_node`."""

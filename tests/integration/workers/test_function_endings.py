@@ -179,14 +179,14 @@ def test_mismatched_collectives_show_their_line_and_are_tried_twice_by_default(a
 
         torch.distributed.all_reduce(torch.zeros(1 if is_last_rank() else 100))
 
-    error = error_of(actors, train, max_restarts=None, spares=0)
+    error = error_of(actors, train, max_restarts="auto", spares=0)
     assert "op.nbytes" in error.message
     assert __file__ in error.message
     assert "all_reduce(torch.zeros(" in str(error)
     assert error.root_cause.generation == 2
 
 
-@pytest.mark.parametrize(("max_restarts", "attempts"), [(None, 1), (2, 3)])
+@pytest.mark.parametrize(("max_restarts", "attempts"), [("auto", 1), (2, 3)])
 def test_a_typo_is_tried_once_unless_the_caller_passes_max_restarts(forks, max_restarts, attempts):
     error = error_of(forks, lambda: {}["typo"], max_restarts=max_restarts, backend=None, preload=())
     assert error.root_cause.generation == attempts

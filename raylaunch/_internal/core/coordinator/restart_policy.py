@@ -1,7 +1,7 @@
 """Decides what follows a failure: whether the run continues, on which nodes, and after which delay.
 
-The policy uses only what the user has declared, and never guesses whether an exception is a bug (ADR 60). It has three
-parts:
+If `max_restarts` is a number, or if a State has saved a trained step, the policy doesn't judge whether an exception is
+a bug. Only without both does it treat an early typo differently from other exceptions (ADR 60). It has three parts:
 
 1. `decide` applies the remedy of the failure's cause, for a rank or for a spare. It also contains the two savings for a
    run that has neither `max_restarts` nor a saved State, and whose function may therefore train from the beginning.
@@ -43,7 +43,10 @@ MAX_PATIENCE_SECONDS = 300.0
 PATIENCE_SHARES = (0.0, 0.25, 1.0)
 
 ADVICE = "for more restarts, pass max_restarts"
-ONLY_RESTART = f"by default, a function without a saved State gets only one restart after an exception ({ADVICE})"
+ONLY_RESTART = (
+    f"by default, a function without a saved State gets only one restart after an exception ({ADVICE}, or call"
+    " Context.progress, so that each new highest step renews the restart)"
+)
 
 
 class Verdict(NamedTuple):

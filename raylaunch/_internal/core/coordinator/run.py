@@ -207,7 +207,7 @@ class Progress:
     steps: StepStatistics = field(default_factory=StepStatistics)
     #: Whether raylaunch has observed a step in any generation.
     makes_steps: bool = False
-    #: Whether a State has ever had a snapshot or a checkpoint, so that a restart is cheap.
+    #: Whether a State has ever had a snapshot or a checkpoint that contains training, so that a restart is cheap.
     has_saved: bool = False
     #: Whether a rank has ever saved and exited because of a notice.
     exits_on_notice: bool = False
@@ -350,7 +350,9 @@ class Run:
 
     def record_step(self, event: StepReached, *, from_latest_generation: bool) -> bool:
         """Record a step from any source, and return whether the program itself has reported progress."""
-        if event.saved is not None and max(event.saved.snapshot, event.saved.checkpoint) >= 0:
+        # Step 0 of the first loop precedes all training. A later loop, however, begins with trained values.
+        first_trained_step = 0 if event.loop else 1
+        if event.saved is not None and max(event.saved.snapshot, event.saved.checkpoint) >= first_trained_step:
             self.progress.has_saved = True
         steps = self.progress.steps
         is_new = steps.record(event)

@@ -17,7 +17,7 @@ from tests.helpers.documentation import ROOT
 from tests.helpers.scenario import CLOSED, SIGABRT, SIGKILL, Scenario
 
 
-def start(*, essential_nodes=(), max_restarts=None):
+def start(*, essential_nodes=(), max_restarts="auto"):
     """Start a run on the nodes "a" and "b". The run needs only one node, unless a node is essential."""
     scenario = Scenario(2 if essential_nodes else (1, 2), max_restarts=max_restarts)
     scenario.send(e.ClusterMeasured, nodes=3, enough=True, growth=e.Growth.BY_HAND, essential_nodes=essential_nodes)
@@ -86,7 +86,7 @@ SAVED = {"source": e.StepSource.PROGRAM, "saved": e.SaveProgress(snapshot=100)}
 )
 @pytest.mark.parametrize("declared", ["nothing", "max_restarts", "State"])
 def test_how_often_a_function_trains(error, seconds, attempts, declared):
-    scenario = start(essential_nodes=("a", "b"), max_restarts=3 if declared == "max_restarts" else None)
+    scenario = start(essential_nodes=("a", "b"), max_restarts=3 if declared == "max_restarts" else "auto")
     step_fields = SAVED if declared == "State" else {}
     expected = attempts if declared == "nothing" else 4
     assert count_attempts(scenario, error, seconds=seconds, **step_fields) == expected
@@ -94,11 +94,26 @@ def test_how_often_a_function_trains(error, seconds, attempts, declared):
     assert "excluded" not in scenario.logged()
     assert ("pass max_restarts" in scenario.logged()) == (expected == 2)
     assert ("pass max_restarts" in scenario.finish.reason) == (expected <= 2)
+    assert ("Context.progress" in scenario.finish.reason) == (expected == 2)
 
 
-def test_a_state_that_has_saved_nothing_makes_no_restart_cheap():
-    unsaved = {"source": e.StepSource.PROGRAM, "saved": e.SaveProgress()}
-    assert count_attempts(start(), ValueError(), seconds=5, **unsaved) == 2
+@pytest.mark.parametrize(
+    ("step", "loop", "saved", "is_saved"),
+    [
+        pytest.param(100, 0, e.SaveProgress(), False, id="nothing"),
+        pytest.param(0, 0, e.SaveProgress(snapshot=0), False, id="a snapshot of step 0"),
+        pytest.param(0, 0, e.SaveProgress(snapshot=0, checkpoint=0), False, id="a checkpoint of step 0"),
+        pytest.param(1, 0, e.SaveProgress(snapshot=1), True, id="a snapshot of step 1"),
+        pytest.param(100, 0, e.SaveProgress(checkpoint=100), True, id="the checkpoint of an earlier run"),
+        pytest.param(100, 0, e.SaveProgress(snapshot=100), True, id="first_step"),
+        pytest.param(0, 1, e.SaveProgress(snapshot=0), True, id="step 0 of a second loop"),
+    ],
+)
+@pytest.mark.parametrize(("error", "unsaved_attempts"), [(NameError(), 1), (ValueError(), 2)], ids=repr)
+def test_only_a_state_that_has_saved_training_gets_all_restarts(step, loop, saved, is_saved, error, unsaved_attempts):
+    scenario = start(essential_nodes=("a", "b"))
+    scenario.send(e.StepReached, step, scenario.generation, loaded=step, loop=loop, saved=saved)
+    assert count_attempts(scenario, error, seconds=5, steps=[0] * 4) == (4 if is_saved else unsaved_attempts)
 
 
 def test_progress_renews_the_only_restart():
@@ -141,8 +156,8 @@ def outlasted_seconds(scenario, error, *, trained_seconds, **step_fields):
 @pytest.mark.parametrize(
     ("max_restarts", "step_fields"),
     [
-        pytest.param(None, SAVED, id="State"),
-        pytest.param(None, {}, id="the only restart"),
+        pytest.param("auto", SAVED, id="State"),
+        pytest.param("auto", {}, id="the only restart"),
         pytest.param(3, {}, id="a script without steps"),
     ],
 )

@@ -17,7 +17,7 @@ MISMATCH = Ending(EndKind.SIGNALED, signal=6, _cause=Cause.MISMATCH)
 CUDA_ERROR = Ending(EndKind.RAISED, error_type="torch.AcceleratorError", _cause=Cause.DEVICE_ERROR)
 
 
-def start(nodes="aa", *, max_restarts=None):
+def start(nodes="aa", *, max_restarts="auto"):
     scenario = Scenario(2, max_restarts=max_restarts)
     scenario.send(e.ClusterMeasured, nodes=len(set(nodes)), enough=True, growth=e.Growth.BY_HAND)
     return scenario.run(*nodes).warm()
