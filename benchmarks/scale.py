@@ -297,7 +297,7 @@ def measure(count: int) -> dict[str, float]:
         max_restarts=-1,
         num_workers=ranks,
         workers_per_node=RANKS_PER_NODE,
-        preload=(),
+        preload=None,
         timeouts=Timeouts(last_call=0),
     )
     # The measurement begins with the run's request, which therefore waits until the coordinator has started.

@@ -76,7 +76,7 @@ def run(
     timeouts: Timeouts | None = None,
     backend: str | None = "auto",
     isolation: str = "actor",
-    preload: Sequence[str] = ("torch",),
+    preload: Sequence[str] | None = (),
     apply_edits: bool = False,
     virtual_local_rank: bool = False,
     numa_binding: str | None = None,
@@ -173,11 +173,11 @@ def run(
             selects NCCL on GPUs and gloo on CPUs. Pass None if your framework initializes the process group itself.
         isolation: With "actor", each rank is a Ray actor. With "process", each rank is a plain process that isn't
             connected to Ray.
-        preload: The names of modules that are safe to import before a worker has a rank, such as
-            `("torch", "my_models")`. Importing in advance makes restarts faster. Spares already do so for common
-            libraries that the program uses, such as Transformers, so you needn't list those libraries. Of the listed
-            modules, torch and your project's own modules are imported when a worker starts. Other installed packages
-            are imported by spares, in the order in which the program imports them.
+        preload: Further modules that are safe to import before a worker has a rank, such as `("my_models",)`. Importing
+            in advance makes restarts faster. Workers already do so for torch, and spares for common libraries that the
+            program uses, such as Transformers. Your project's own modules are imported when a worker starts. Installed
+            packages are imported by spares, in the order in which the program imports them. None turns all early
+            imports off, as `--no-preload` does.
         apply_edits: Whether a restart uses the program's Python files as they are by then. By default, the run keeps
             each of these files as it has first read the file, so that you can edit the code while the run trains.
         virtual_local_rank: If true, each worker sees only its own GPU, as device 0, and its LOCAL_RANK is 0.

@@ -22,7 +22,7 @@ import time
 import uuid
 from collections.abc import Callable, Sequence
 from types import TracebackType
-from typing import Any
+from typing import Any, Literal
 
 import psutil
 import ray
@@ -48,6 +48,7 @@ from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.keeper import Keeper, KeeperSettings
 from raylaunch._internal.job_cluster.slurm import GPU_DEVICE_FILES
 from raylaunch._internal.options.checks import check_integer
+from raylaunch._internal.options.run_options import integer_from, or_auto
 from raylaunch._internal.private_apis import ray_private
 from raylaunch.testing._background_run import BackgroundRun, T
 
@@ -257,12 +258,14 @@ class LocalCluster:
         os.kill(pid, signal.SIGSTOP)
         return pid
 
-    def add_node(self, *, cpus: int | None = None, gpus: int | None = None, **options: Any) -> Any:
+    def add_node(
+        self, *, cpus: int | Literal["auto"] = "auto", gpus: int | Literal["auto"] = "auto", **options: Any
+    ) -> Any:
         """Add a node, wait until Ray has registered it, and return it.
 
         Args:
-            cpus: The node's number of CPUs. The default is the cluster's `cpus`.
-            gpus: The node's number of GPUs. The default is the cluster's `gpus`. The node may take the GPUs of a dead
+            cpus: The node's number of CPUs. "auto" selects the cluster's `cpus`.
+            gpus: The node's number of GPUs. "auto" selects the cluster's `gpus`. The node may take the GPUs of a dead
                 node. If too few GPUs are free, the node's GPUs are fake.
             options: Further node options for Ray, such as `labels={"zone": "a"}` or `resources={"disk": 1}`.
 
@@ -274,8 +277,10 @@ class LocalCluster:
         if invalid_names:
             raise ConfigError(f"{', '.join(sorted(invalid_names))}: no such argument; write cpus=, gpus=")
         _check_main_thread()
-        cpus = self.cpus if cpus is None else check_integer("cpus", cpus, minimum=0)
-        gpus = self.gpus if gpus is None else check_integer("gpus", gpus, minimum=0)
+        or_auto(integer_from(0))("cpus", cpus)
+        or_auto(integer_from(0))("gpus", gpus)
+        cpus = self.cpus if cpus == "auto" else int(cpus)
+        gpus = self.gpus if gpus == "auto" else int(gpus)
 
         given_variables = options.pop("env_vars", None) or {}
         variables = {

@@ -17,17 +17,19 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 
 from raylaunch._api import run
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import ConfigError
+from raylaunch._internal.options.checks import check_integer
+from raylaunch._internal.options.run_options import integer_from, or_auto
 from raylaunch.integrations import _calls
 from raylaunch.state import _state as state_module
 from raylaunch.state import _tree
-from raylaunch.state._arguments import check_arguments, integer
+from raylaunch.state._arguments import check_arguments
 from raylaunch.state._entries.capture import is_array
 from raylaunch.state._entries.restore import is_comparable, is_same
 from raylaunch.state._loop import TrainingLoop
@@ -73,7 +75,7 @@ def check_resume(
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
     num_workers: int = 2,
-    kill_at: int | None = None,
+    kill_at: int | Literal["auto"] = "auto",
     rtol: float = 1e-5,
     atol: float = 1e-7,
     **options: Any,
@@ -99,11 +101,12 @@ def check_resume(
         args: The positional arguments for the function, or further command-line arguments for the script.
         kwargs: The keyword arguments for the function.
         num_workers: The number of ranks.
-        kill_at: The number of finished steps after which the highest rank is killed. By default, the rank is killed
+        kill_at: The number of finished steps after which the highest rank is killed. "auto" kills the rank
             just after the middle of training.
         rtol: The relative tolerance for floating-point numbers.
         atol: The absolute tolerance for floating-point numbers.
-        options: Further arguments for `raylaunch.run`, such as `use_gpu` or `isolation`.
+        options: Further arguments for `raylaunch.run`, such as `use_gpu`. The check has its own defaults for some of
+            them: `spares=0`, and for a script `backend=None` and `isolation="process"`.
 
     Raises:
         AssertionError: Nothing was resumed, or the runs differ. The message names the first step and entry that differ.
@@ -122,8 +125,8 @@ def check_resume(
         args = _command_line(train_fn, args=args, kwargs=kwargs)
         train_fn = _run_script
         options = {"backend": None, "isolation": "process", **options}
-    num_workers = integer("num_workers", num_workers, 1)
-    kill_at = None if kill_at is None else integer("kill_at", kill_at, 1)
+    num_workers = check_integer("num_workers", num_workers, minimum=1)
+    or_auto(integer_from(1))("kill_at", kill_at)
 
     options.setdefault("spares", 0)
     started_at = time.time()
@@ -149,9 +152,9 @@ def check_resume(
             "the program has made no step in a loop over state.steps or state.epochs. Neither its own code for resuming"
             " nor the fallback of an integration can be checked"
         )
-    if kill_at is None:
-        # Avoid the exact middle. It is often the end of an epoch, where fewer mistakes would show.
-        kill_at = max(1, min(last_step // 2 + 1, last_step - 1))
+    # Avoid the exact middle. It is often the end of an epoch, where fewer mistakes would show.
+    after_middle = max(1, min(last_step // 2 + 1, last_step - 1))
+    kill_at = after_middle if kill_at == "auto" else int(kill_at)
     if kill_at > last_step:
         raise ConfigError(f"kill_at={kill_at}: the program makes only {last_step} steps")
 

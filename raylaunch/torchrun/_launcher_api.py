@@ -88,8 +88,7 @@ class LaunchConfig(torch_api.LaunchConfig):
         runtime_env: The Ray runtime environment, which provides code and packages to the workers.
         spares: The number of processes to start in advance on each node, for fast restarts. "auto" starts one spare for
             each rank.
-        preload: The modules that each node imports in advance. By default, torch is preloaded for a function, and no
-            additional module is preloaded for a script.
+        preload: Further modules that may be imported in advance, in addition to torch and the other known libraries.
         unreachable_timeout: How many seconds to wait for a node that is cut off. See `Timeouts.unreachable`.
     """
 
@@ -262,15 +261,12 @@ def plan_from_config(config: torch_api.LaunchConfig, entrypoint: Entrypoint, arg
         has_name = hasattr(entrypoint, "__qualname__")
         command = with_identity(command, function_args=args if has_name else [entrypoint, *args])
 
-    preload = _field_value(config, "preload")
-    if preload is None:
-        preload = ("torch",) if callable(entrypoint) else ()
     forwarded_options = {name: _field_value(config, name) for name in _FORWARDED_FIELDS}
     options = provisional_options(
         bounds,
         size_request,
         timeouts=_timeouts(config),
-        preload=tuple(preload),
+        preload=_field_value(config, "preload") or (),
         numa_binding=None if config.numa_options is None else config.numa_options.affinity_mode.value,
         log_dir=log_dir_of(config.logs_specs),
         **forwarded_options,

@@ -27,15 +27,16 @@ from raylaunch.testing._background_run import DEFAULT_TIMEOUT as LONGEST
 CONDA = str(Path(__file__).with_name("conda"))
 
 #: The options for actors without a process group. They still import torch, for their store.
-NO_GROUP = {"backend": None, "preload": ()}
+NO_GROUP = {"backend": None, "preload": None}
 
 
 def light_forks(*modules: str) -> dict[str, Any]:
     """Return the options for forks that share the import of `modules`, such as the module of their function.
 
-    The default preload, "torch", also imports `torch._dynamo`. That takes seconds, and only DDP and optimizers need it.
+    A forkserver also imports `torch._dynamo`. That takes seconds, and only DDP and optimizers need it. So these forks
+    do without that module, unless `modules` names it.
     """
-    return {"isolation": "process", "preload": ("torch.distributed", *modules)}
+    return {"isolation": "process", "preload": ("tests.helpers.without_dynamo", *modules)}
 
 
 def saves_spares(request: Any) -> bool:

@@ -102,7 +102,7 @@ def test_a_run_survives_without_any_private_function(one_node, start, monkeypatc
     monkeypatch.setattr(ray_private, "_gcs_client", SimpleNamespace)
     ray_private.hidden_workers.cache_clear()
     try:
-        assert list(start(lambda: 7, backend=None, preload=()).result()) == [7]
+        assert list(start(lambda: 7, backend=None, preload=None).result()) == [7]
     finally:
         ray_private.hidden_workers.cache_clear()
     assert caplog.text.count("drained nodes") == 1

@@ -134,7 +134,7 @@ def refused(train_fn=trains, **arguments) -> str:
         ({"env": []}, "env: ... map"),
         ({"copy_env": "WANDB_*"}, "copy_env='WANDB_*': ... tuple"),
         ({"runtime_env": "."}, "runtime_env: ... dictionary"),
-        ({"preload": "torch"}, "preload='torch': ... tuple ... ('torch',)"),
+        ({"preload": "torch"}, "preload='torch': ... tuple ... ('my_models',)"),
         ({"preload": ("",)}, "preload=('',): ... tuple ... empty"),
         ({"env": {"A": "\ud800"}}, "can't be encoded"),
         ({"log_dir": "a\0b"}, "log_dir ... zero byte"),

@@ -562,7 +562,7 @@ class SharedOptions:
             lambda value: value >= 0 if is_int(value) else value == "auto",
         ),
     )
-    preload: Sequence[str] = option(default=("torch",), check=_list_of_strings("('torch',)"))
+    preload: Sequence[str] | None = option(default=(), check=optional(_list_of_strings("('my_models',)")))
     timeouts: Timeouts | None = option(
         default=None, check=optional(must("be a raylaunch.Timeouts", lambda value: isinstance(value, Timeouts)))
     )
@@ -610,7 +610,7 @@ class RunSpec(SharedOptions):
     resources_per_worker: dict[str, float] = field()
     max_restarts: int = DEFAULT_MAX_RESTARTS
     exclude_nodes: tuple[str, ...] = ()
-    preload: tuple[str, ...] = ("torch",)
+    preload: tuple[str, ...] | None = ()
     placement_strategy: str = "PACK"
     #: The number of spares on each node, or `AUTO_SPARES`.
     spares: int = field()

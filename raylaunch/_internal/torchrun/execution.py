@@ -206,7 +206,7 @@ def forkserver_config(plan: Plan) -> WorkerConfig | None:
     config = WorkerConfig(
         spec=spec,
         command=plan.command,
-        preload=tuple(spec.preload),
+        preload=spec.preload or (),
         inherited=Inheritance(defaults={THREADS: str(options.threads_per_worker())}, is_local=True),
         node_threads=os.environ.get(THREADS),
         env=dict(options.env or {}),

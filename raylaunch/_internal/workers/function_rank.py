@@ -185,7 +185,7 @@ class FunctionRank(WorkerProcess):
             The names of the `Assignment` fields on which the imports depend (see `WorkerReady.pinned`), or an `Ending`
             if the imports have made this process unfit to become a rank.
         """
-        return self._early_imports.replay(record)
+        return () if self._config.spec.preload is None else self._early_imports.replay(record)
 
     def _join(
         self, rank: RankSettings, pickled: IO[bytes], references: Sequence[Any] = (), buffers: Sequence[Any] = ()

@@ -124,7 +124,7 @@ def deaf(folder: str) -> None:
 @pytest.mark.nightly
 def test_a_stop_at_once_waits_for_no_rank(two_nodes, start, tmp_path):
     """Until then, the run's id is refused for another run."""
-    options = {"args": (str(tmp_path),), "isolation": "process", "backend": None, "preload": ()}
+    options = {"args": (str(tmp_path),), "isolation": "process", "backend": None, "preload": None}
     run = start(deaf, timeouts=Timeouts(stop=600), **options)
     run.wait_until((tmp_path / "deaf").exists, "a rank that ignores SIGTERM")
     assert isinstance(start(deaf, run_id=run.id, **options).error(), ConfigError)

@@ -23,7 +23,7 @@ from tests.helpers.harness import LONGEST, eventually, nothing_is_left
 
 pytestmark = pytest.mark.nightly
 
-QUICK = {"spares": 0, "backend": None, "preload": ()}
+QUICK = {"spares": 0, "backend": None, "preload": None}
 
 
 @pytest.fixture(scope="module")

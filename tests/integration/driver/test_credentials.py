@@ -26,7 +26,7 @@ def train(_large_argument):
 ray.init(address="local", num_cpus=1, object_store_memory=100_000_000, object_spilling_directory=sys.argv[1], **HEAD)
 os.environ["COPIED_KEY"] = os.urandom(16).hex()
 env = {"PASSED_KEY": os.urandom(16).hex(), "LARGE": "a" * 100_000, "LARGER": "b" * 110_000}
-result = raylaunch.run(train, args=(bytes(200_000),), env=env, max_restarts=0, spares=0, backend=None, preload=())
+result = raylaunch.run(train, args=(bytes(200_000),), env=env, max_restarts=0, spares=0, backend=None, preload=None)
 assert result[0] == []
 """
 
@@ -49,7 +49,7 @@ def test_an_exception_that_quotes_credentials_is_masked(one_node, start, monkeyp
         raise PermissionError(f"{'.' * 110} {os.environ['DATA_PASSWORD']!r} {os.environ['HUB_TOKEN']} false 1")
 
     env = {"HUB_TOKEN": passed, "TOKENIZERS_PARALLELISM": "false", "MAX_TOKENS": "1"}
-    run = start(train, env=env, max_restarts=0, backend=None, preload=())
+    run = start(train, env=env, max_restarts=0, backend=None, preload=None)
     assert "*** false 1" in run.error().message
     for text in (run.journal.read_text(), page(History(str(run.journal)))):
         assert "PermissionError" in text

@@ -73,7 +73,7 @@ def train():
     wait_for("never")
 
 with ThreadPoolExecutor() as threads:
-    future = threads.submit(raylaunch.run, train, spares=0, preload=(), backend=None, log_dir=log_dir)
+    future = threads.submit(raylaunch.run, train, spares=0, preload=None, backend=None, log_dir=log_dir)
     wait_for("training")
     ray.shutdown()
     say("error", future.exception())
@@ -161,7 +161,7 @@ def train():
         say("saved")
 
 timeouts = raylaunch.Timeouts(stop=600)
-raylaunch.run(train, spares=0, run_id=run_id, log_dir=log_dir, timeouts=timeouts, backend=None, preload=())
+raylaunch.run(train, spares=0, run_id=run_id, log_dir=log_dir, timeouts=timeouts, backend=None, preload=None)
 """)
     driver.wait_for("up")
     driver.signal(signal.SIGTERM)
@@ -210,7 +210,7 @@ def test_an_interrupted_start_leaves_nothing(one_node, tmp_path, monkeypatch, ca
     monkeypatch.setattr(f"raylaunch._internal.core.driver.{interrupted_call}", interrupt)
     monkeypatch.setattr("raylaunch._internal.core.driver.loop.PRESTART_TIMEOUT", 60)
     with pytest.raises(KeyboardInterrupt):
-        raylaunch.run(print, num_workers=4, preload=(), log_dir=tmp_path / "runs")
+        raylaunch.run(print, num_workers=4, preload=None, log_dir=tmp_path / "runs")
     assert "ERROR" not in caplog.text  # A shutdown that has to wait for its timeout logs an error.
     nothing_is_left(tmp_path / "runs")
 
@@ -239,7 +239,7 @@ def announced_abandon(loop, abandon=DriverLoop.abandon):
 DriverLoop._shut_down = interrupted_shut_down
 DriverLoop.abandon = announced_abandon
 try:
-    raylaunch.run(train, spares=0, run_id=run_id, log_dir=log_dir, backend=None, preload=())
+    raylaunch.run(train, spares=0, run_id=run_id, log_dir=log_dir, backend=None, preload=None)
 except KeyboardInterrupt:
     say("interrupted")
 gc.collect()

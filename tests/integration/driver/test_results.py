@@ -13,7 +13,7 @@ from raylaunch._internal.core.coordinator import journal
 from tests.helpers.harness import leftovers, nothing_is_left
 
 MEGABYTE = 1_000_000
-QUICK = {"spares": 0, "backend": None, "preload": ()}
+QUICK = {"spares": 0, "backend": None, "preload": None}
 
 
 def a_lot():

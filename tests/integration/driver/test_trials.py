@@ -18,7 +18,7 @@ from tests.helpers.harness import eventually, nothing_is_left
 
 pytestmark = pytest.mark.nightly
 
-QUICK = {"spares": 0, "backend": None, "preload": ()}
+QUICK = {"spares": 0, "backend": None, "preload": None}
 
 
 @pytest.mark.frameworks  # Tune needs pandas and pyarrow.
@@ -103,7 +103,7 @@ CALLS_RUN_IN_A_TASK = """
 import ray, raylaunch
 
 def trial():
-    raylaunch.run(lambda: None, num_workers=2, spares=1, backend=None, preload=())
+    raylaunch.run(lambda: None, num_workers=2, spares=1, backend=None, preload=None)
 
 ray.init(address="auto")
 for _ in range(3):  # Ray's messages about one run arrive during the next run.

@@ -116,7 +116,7 @@ def test_the_next_generation_waits_until_the_evidence_of_a_script_is_saved(one_n
         RankCommand(Entry.SCRIPT, str(script)),
         num_workers=1,
         max_restarts=1,
-        preload=(),
+        preload=None,
         timeouts=Timeouts(hang=2),
         runtime_env={"env_vars": {"PATH": f"{tmp_path}:{os.environ['PATH']}"}},
     )

@@ -22,7 +22,7 @@ from tests.helpers.harness import cli, eventually, light_forks, nothing_is_left
 
 pytestmark = pytest.mark.nightly
 
-WITHOUT_TORCH = {"backend": None, "preload": ()}
+WITHOUT_TORCH = {"backend": None, "preload": None}
 
 
 def count(steps: int) -> None:

@@ -16,7 +16,7 @@ from tests.helpers.advice import keyword_in
 
 pytestmark = pytest.mark.nightly
 
-QUICK = {"backend": None, "preload": (), "spares": 0}
+QUICK = {"backend": None, "preload": None, "spares": 0}
 
 
 def failure(call, *args, **kwargs) -> str:

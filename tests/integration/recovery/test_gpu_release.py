@@ -39,7 +39,7 @@ def test_new_ranks_wait_for_the_loader_workers_of_old_ranks(changing_nodes, star
         script.write_text(program)
         run = start_command(RankCommand(Entry.SCRIPT, str(script)), **options)
     else:
-        isolation = light_forks() if kind == "fork" else {"preload": ()}
+        isolation = light_forks() if kind == "fork" else {"preload": None}
         run = start(lambda: exec(program, {}), backend=None, **options, **isolation)
 
     run.running(spares=2)

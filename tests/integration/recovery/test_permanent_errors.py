@@ -112,7 +112,7 @@ def test_a_node_that_cannot_write_logs_is_named(one_node, start, tmp_path):
 @pytest.mark.nightly
 def test_a_missing_preload_module_is_named(one_node, start):
     error = fails_at_once(start(os.getpid, preload=("json", "no_such_module")))
-    assert re.search(message_pattern("preload=['json', 'no_such_module'] ... import"), str(error))
+    assert re.search(message_pattern("preload=['torch', 'json', 'no_such_module'] ... import"), str(error))
     assert "No module named 'no_such_module'" in str(error)
 
 

@@ -202,7 +202,7 @@ def test_a_run_under_pytest_has_the_short_limit(one_node, start, tmp_path, caplo
         (tmp_path / "stuck").touch()
         time.sleep(1000)
 
-    run = start(train, num_workers=1, backend=None, preload=())
+    run = start(train, num_workers=1, backend=None, preload=None)
     run.wait_until((tmp_path / "stuck").exists, "the first step")
     cli(one_node, "stop", run.id).communicate()
     assert isinstance(run.error(), raylaunch.RunStoppedError)

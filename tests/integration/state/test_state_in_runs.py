@@ -49,7 +49,7 @@ say("exported")
 """
 
 #: Forks that share all their imports. Sharded tensors need `torch._dynamo`, which comes with "torch".
-FORKS = light_forks("torch", __name__, "raylaunch.state._loading", "raylaunch.state._checkpoints.storage")
+FORKS = light_forks("torch._dynamo", __name__, "raylaunch.state._loading", "raylaunch.state._checkpoints.storage")
 #: Each rank fills a node, and the run grows without delay. A wrong value in the state ends the run.
 ELASTIC = {
     "resources_per_worker": {"CPU": 2},

@@ -17,7 +17,7 @@ from tests.integration.programs.steps import wait_for_file
 
 pytestmark = pytest.mark.nightly
 
-WITHOUT_TORCH = {"backend": None, "preload": ()}
+WITHOUT_TORCH = {"backend": None, "preload": None}
 
 
 def test_a_second_cluster_is_refused(one_node):

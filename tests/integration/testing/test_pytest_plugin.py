@@ -147,7 +147,7 @@ address_file = Path(os.environ["RAY_TMPDIR"], "ray", "ray_current_cluster")
 def cluster(raylaunch_cluster_factory):
     return raylaunch_cluster_factory(nodes=1, cpus=2)
 
-QUICK = {"spares": 0, "backend": None, "preload": (), "run_id": "the-same"}
+QUICK = {"spares": 0, "backend": None, "preload": None, "run_id": "the-same"}
 
 def stays(started):
     subprocess.Popen([notes / "sleep", "1001"], executable="sleep", start_new_session=True)

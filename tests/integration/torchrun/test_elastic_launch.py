@@ -22,7 +22,7 @@ def config(one_node, tmp_path):
     from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
 
     def made(**changes) -> LaunchConfig:
-        usual = {"min_nodes": 1, "max_nodes": 1, "nproc_per_node": 2, "max_restarts": 0, "spares": 0, "preload": ()}
+        usual = {"min_nodes": 1, "max_nodes": 1, "nproc_per_node": 2, "max_restarts": 0, "spares": 0}
         logs = DefaultLogsSpecs(str(tmp_path / "runs"))
         return LaunchConfig(**{**usual, "logs_specs": logs, **changes})
 

@@ -49,7 +49,7 @@ def error_of(run, train_fn, *, max_restarts=0, **options):
 @pytest.mark.nightly
 def test_a_generator_is_refused_as_a_value(actors):
     """Ray would treat a generator as a stream of values."""
-    error = error_of(actors, lambda: (number for number in range(3)), max_restarts=3, backend=None, preload=())
+    error = error_of(actors, lambda: (number for number in range(3)), max_restarts=3, backend=None, preload=None)
     assert error.root_cause.ending.kind is EndKind.CANNOT_WORK
     assert "return value" in str(error)
 
@@ -188,5 +188,5 @@ def test_mismatched_collectives_show_their_line_and_are_tried_twice_by_default(a
 
 @pytest.mark.parametrize(("max_restarts", "attempts"), [("auto", 1), (2, 3)])
 def test_a_typo_is_tried_once_unless_the_caller_passes_max_restarts(forks, max_restarts, attempts):
-    error = error_of(forks, lambda: {}["typo"], max_restarts=max_restarts, backend=None, preload=())
+    error = error_of(forks, lambda: {}["typo"], max_restarts=max_restarts, backend=None, preload=None)
     assert error.root_cause.generation == attempts

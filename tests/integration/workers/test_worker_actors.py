@@ -26,7 +26,7 @@ from tests.helpers.harness import eventually, runs
 
 pytestmark = pytest.mark.nightly
 
-WITHOUT_TORCH = {"backend": None, "preload": ()}
+WITHOUT_TORCH = {"backend": None, "preload": None}
 
 
 @pytest.fixture(scope="module")
@@ -247,7 +247,7 @@ ray.init(
     runtime_env=dict(worker_process_setup_hook=hook),
     logging_config=ray.LoggingConfig(log_level="ERROR"),
 )
-options = dict(spares=0, backend=None, preload=())
+options = dict(spares=0, backend=None, preload=None)
 result = raylaunch.run(lambda: (os.environ["SET_BY_HOOK"], logging.getLogger().level), **options)
 assert result[0] == ("yes", logging.ERROR)
 """

@@ -378,6 +378,8 @@ def _worker_config(
             environment, variables={**spawn_settings.interpreter_variables(), **environment.variables}
         )
     inherited, inherited_locally = inheritances(environment, options, is_per_node=command.is_per_node)
+    # A script imports torch in its own order.
+    default_preload = ("torch",) if command.entry is Entry.FUNCTION else ()
 
     return WorkerConfig(
         spec=spec,
@@ -391,7 +393,7 @@ def _worker_config(
         is_nested=ray_private.in_worker(),
         driver_user=os.getuid(),
         env=plain(dict(options.env or {})),
-        preload=tuple(spec.preload),
+        preload=() if spec.preload is None else tuple(dict.fromkeys((*default_preload, *spec.preload))),
         log_dir="" if options.log_dir is None else os.path.abspath(os.path.expanduser(options.log_dir)),
         logs=logs,
         command=command,

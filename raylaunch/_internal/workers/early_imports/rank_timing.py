@@ -21,8 +21,8 @@ _NO_STEP = (
     " optimizer, call raylaunch.get_context().progress(step) in its loop"
 )
 _SPARE_NOT_READY = (
-    'no spare was ready. Restarts are fast after the message "the spares are ready", unless spares=0 or --no-preload is'
-    " set"
+    'no spare was ready. Restarts are fast after the message "the spares are ready", unless spares=0, preload=None or'
+    " --no-preload is set"
 )
 _NOT_RECORDED = "the previous generation didn't import it before its first step. Import it at the top of the program"
 
@@ -64,7 +64,7 @@ class ImportTimer:
             show_message(self._directory, self._describe(), topic="slow imports")
 
     def preload_advice(self, package: str) -> str:
-        option = f"preload=('torch', '{package}') to run() or fit()" if self._is_function else f"--preload={package}"
+        option = f"preload=('{package}',) to run() or fit()" if self._is_function else f"--preload={package}"
         return f"If the import of {package} does the same in each generation, pass {option}"
 
     def _describe(self) -> str:

@@ -109,11 +109,14 @@ def test_how_often_a_function_trains(error, seconds, attempts, declared):
         pytest.param(0, 1, e.SaveProgress(snapshot=0), True, id="step 0 of a second loop"),
     ],
 )
-@pytest.mark.parametrize(("error", "unsaved_attempts"), [(NameError(), 1), (ValueError(), 2)], ids=repr)
-def test_only_a_state_that_has_saved_training_gets_all_restarts(step, loop, saved, is_saved, error, unsaved_attempts):
-    scenario = start(essential_nodes=("a", "b"))
-    scenario.send(e.StepReached, step, scenario.generation, loaded=step, loop=loop, saved=saved)
-    assert count_attempts(scenario, error, seconds=5, steps=[0] * 4) == (4 if is_saved else unsaved_attempts)
+def test_only_a_state_that_has_saved_training_gets_all_restarts(step, loop, saved, is_saved):
+    def attempts(error):
+        scenario = start(essential_nodes=("a", "b"))
+        scenario.send(e.StepReached, step, scenario.generation, loaded=step, loop=loop, saved=saved)
+        return count_attempts(scenario, error, seconds=5, steps=[0] * 4)
+
+    assert attempts(NameError()) == (4 if is_saved else 1)
+    assert attempts(ValueError()) == (4 if is_saved else 2)
 
 
 def test_progress_renews_the_only_restart():

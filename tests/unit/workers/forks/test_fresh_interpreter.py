@@ -15,10 +15,10 @@ from raylaunch._internal.workers.forks.driver import _fresh_interpreter_reason
 @pytest.mark.parametrize(
     ("preload", "own", "job", "why"),
     [
-        (("torch",), {"pip": ["x"]}, {}, ""),
-        ((), {}, {}, "preload"),
-        (("torch",), {"nsight": "default"}, {}, "nsight"),
-        (("torch",), {}, {"nsight": "default"}, "nsight"),
+        ((), {"pip": ["x"]}, {}, ""),
+        (None, {}, {}, "preload"),
+        ((), {"nsight": "default"}, {}, "nsight"),
+        ((), {}, {"nsight": "default"}, "nsight"),
     ],
 )
 def test_the_reason_against_forks_is_told(monkeypatch, preload, own, job, why):
