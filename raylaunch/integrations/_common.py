@@ -17,6 +17,7 @@ from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.integrations._calls import follows_other_call
 from raylaunch.state import SavedState
+from raylaunch.state._arguments import check_arguments, integer, is_auto
 from raylaunch.state._checkpoints.room import require_room_for_program
 from raylaunch.state._checkpoints.urls import describe_error, without_password
 from raylaunch.state._entries.settings import check_changes, find_changes
@@ -29,6 +30,28 @@ from raylaunch.state._run_link import is_restart
 _MAX_LISTED_SIZES = 12
 #: The key of the settings in the framework's checkpoints.
 SETTINGS_KEY = "raylaunch settings"
+
+
+def check_state_options(
+    path: Any, *, skip_frozen: Any, save_interval_seconds: Any, keep: Any, **others: Any
+) -> dict[str, Any]:
+    """Validate an integration's arguments for State before training begins, and return all of them except `path`."""
+    if skip_frozen is None:
+        raise StateError("skip_frozen=None: pass [] to save all parameters, or 'auto' to skip a PEFT model's base")
+    check_arguments(
+        {"model": None},
+        path=path,
+        per_rank={},
+        skip_frozen=[] if is_auto(skip_frozen) else skip_frozen,
+        save_interval_seconds=None if is_auto(save_interval_seconds) else save_interval_seconds,
+        **others,
+    )
+    return {
+        "skip_frozen": skip_frozen if is_auto(skip_frozen) else list(skip_frozen),
+        "save_interval_seconds": save_interval_seconds,
+        "keep": integer("keep", keep, minimum=1),
+        **others,
+    }
 
 
 def accumulation_steps(batches_per_step: int, *, option: str) -> int:
@@ -156,25 +179,23 @@ def check_same_data(
     )
 
 
-def check_fallback_settings(
-    *, saved: dict[str, Any], program: dict[str, Any], choice: str | None, requested: Any
-) -> None:
+def check_fallback_settings(*, saved: dict[str, Any], program: dict[str, Any], policy: str, requested: Any) -> None:
     """Raise `StateError` if a fallback would resume another experiment, although no checkpoint was `requested`."""
     changes = find_changes(saved=saved, program=program)
     is_resized = changes.pop("world_size", None) is not None
     is_edited = not (requested or is_restart() or is_resized)
-    advice = 'choose another directory, because the fallback can\'t apply hyperparameters="program"'
-    warning = check_changes(changes, choice=choice, is_edited=is_edited, advice=advice)
+    advice = 'choose another directory, because the fallback can\'t apply hyperparameter_policy="program"'
+    warning = check_changes(changes, policy=policy, is_edited=is_edited, advice=advice)
     if warning is not None:
         warn_once(warning, topic=warning)
 
 
-def warn_if_choice_is_ignored(hyperparameters: str | None) -> None:
-    """Warn if the user has passed `hyperparameters`, although the framework loads its own checkpoint."""
-    if hyperparameters is not None:
+def warn_if_policy_is_ignored(hyperparameter_policy: str) -> None:
+    """Warn if the user has chosen a policy, although the framework loads its own checkpoint."""
+    if hyperparameter_policy != "error":
         warn_once(
-            f"{hyperparameters=} applies only to a saved State. From its own checkpoint, the framework restores the"
-            " optimizer and the scheduler as it does without raylaunch",
+            f"{hyperparameter_policy=} applies only to a saved State. From its own checkpoint, the framework restores"
+            " the optimizer and the scheduler as it does without raylaunch",
             topic="hyperparameters",
         )
 
@@ -194,7 +215,7 @@ def try_checkpoint(write: Callable[[], None], *, url: str, peers: PeerGroup) -> 
     except TimeoutError:
         raise CheckpointError(
             f"the ranks can't continue, because only some of them have finished writing {without_password(url)}"
-            f" ({problem or 'another rank hangs'}). Check the storage, or pass save_interval_seconds=math.inf"
+            f" ({problem or 'another rank hangs'}). Check the storage, or pass save_interval_seconds=None"
         ) from None
 
     problems = peers.gather_texts(problem)

@@ -22,7 +22,7 @@ _PLAIN_INITIALIZATIONS = (True, False, "gaussian", "eva", "orthogonal")
 
 
 def pretrained_keys(model: nn.Module) -> list[str]:
-    """Return the default of `skip_frozen` for the entry "model"."""
+    """Return what `skip_frozen="auto"` means for the entry "model"."""
     loaded_ids = set()
     for base in filter(_is_fixed_base, model.modules()):
         stacks = [module for module in base.modules() if isinstance(module, nn.ModuleList)]

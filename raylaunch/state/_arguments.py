@@ -30,7 +30,7 @@ def check_arguments(
     skip_frozen: Any,
     save_interval_seconds: Any,
     overhead: Any,
-    hyperparameters: Any,
+    hyperparameter_policy: Any,
     check_replicas: Any,
 ) -> None:
     check_entry_names("entries", entries)
@@ -44,20 +44,17 @@ def check_arguments(
         raise StateError(f"skip_frozen={skip_frozen!r}: must be a list of names of entries, such as ['model']")
 
     check_path(path)
-    if save_interval_seconds is not None and not (
-        isinstance(save_interval_seconds, int | float) and save_interval_seconds >= 0
-    ):
-        raise StateError(
-            f"save_interval_seconds={save_interval_seconds!r}: must be a number of seconds, or None for the default"
-        )
+    is_duration = isinstance(save_interval_seconds, int | float) and save_interval_seconds >= 0
+    if not is_duration and save_interval_seconds is not None:
+        raise StateError(f"{save_interval_seconds=}: must be a number of seconds, or None for no periodic checkpoints")
     is_fraction = isinstance(overhead, float) and 0 < overhead < 1
     if not is_fraction and overhead not in ("every_step", "no_regular_snapshots"):
         raise StateError(
             f"overhead={overhead!r}: must be a fraction of the training time above 0 and below 1, such as 0.03 for"
             " 3 %, or one of the modes 'every_step' and 'no_regular_snapshots'"
         )
-    if hyperparameters not in (None, "saved", "program"):
-        raise StateError(f"hyperparameters={hyperparameters!r}: must be 'saved', 'program' or None")
+    if hyperparameter_policy not in ("error", "saved", "program"):
+        raise StateError(f"{hyperparameter_policy=}: must be 'error', 'saved' or 'program'")
     if not isinstance(check_replicas, bool):
         raise StateError(f"check_replicas={check_replicas!r}: must be True or False")
 
@@ -117,7 +114,7 @@ def check_loader_arguments(dataset: Any, options: Mapping[str, Any]) -> None:
 
 def check_shard_arguments(shard: Any, options: Mapping[str, Any], **arguments_for_indices: Any) -> None:
     for name, value in arguments_for_indices.items():
-        is_given = value is not None and value is not False
+        is_given = value is not None and value is not False and not is_auto(value)
         if is_given:
             raise StateError(
                 f"state.loader doesn't take {name} for a shard, because Ray Data orders the rows, and divides them"
@@ -138,14 +135,20 @@ def check_shard_arguments(shard: Any, options: Mapping[str, Any], **arguments_fo
 
 def check_sampler(*, sampler: Any, batch_sampler: Any, global_batch_size: Any, shuffle: Any) -> str | None:
     """Return the name of the sampler argument that is used, if any. Raise `StateError` for a conflict."""
+    if shuffle not in ("auto", True, False):
+        raise StateError(f"{shuffle=}: must be True, False, or 'auto' to shuffle unless there is a sampler")
     if sampler is None and batch_sampler is None:
         return None
     if batch_sampler is not None and (sampler is not None or global_batch_size is not None):
         raise StateError("a batch_sampler forms the global batches, so omit global_batch_size and sampler")
     name = "sampler" if batch_sampler is None else "batch_sampler"
-    if shuffle:
+    if shuffle and not is_auto(shuffle):
         raise StateError(f"a {name} determines the order, so omit shuffle")
     return name
+
+
+def is_auto(value: Any) -> bool:
+    return isinstance(value, str) and value == "auto"  # An array would compare each of its items.
 
 
 def integer(name: str, value: Any, minimum: int) -> int:

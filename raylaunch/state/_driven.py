@@ -9,6 +9,7 @@ from raylaunch._client import Client
 from raylaunch._context import get_context
 from raylaunch.state._entries.contents import StateContents
 from raylaunch.state._messages import Messages
+from raylaunch.state._pacing import SAVE_INTERVAL_SECONDS, SaveInterval
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._state import State
 
@@ -48,6 +49,7 @@ class DrivenState(State):
             the user's hooks may have changed these objects since then, which mustn't count as an edit of the program.
         before_capture: A function that all ranks call before the entries are read for a save. Unlike a `state_dict`
             method, this function may run collectives, on the group that it receives.
+        save_interval_seconds: See `State`. "auto" selects the default of `State`.
         options: The other arguments of `State`.
     """
 
@@ -60,10 +62,12 @@ class DrivenState(State):
         restored_properties: Collection[str],
         program_settings: Mapping[str, Any],
         before_capture: Callable[[PeerGroup], None] | None = None,
+        save_interval_seconds: SaveInterval = "auto",
         **options: Any,
     ) -> None:
         self._program_settings = program_settings
-        super().__init__(entries, **options)
+        interval = SAVE_INTERVAL_SECONDS if save_interval_seconds == "auto" else save_interval_seconds
+        super().__init__(entries, save_interval_seconds=interval, **options)
         self._contents.parameter_changes.restored_properties = restored_properties
         self._contents.before_capture = [] if before_capture is None else [before_capture]
         self._loop.omission_check.is_enabled = False  # The integration saves the schedulers in its own entry.
@@ -86,7 +90,7 @@ class DrivenState(State):
 
     @property
     def has_new_hyperparameters(self) -> bool:
-        """Whether `hyperparameters="program"` has changed the loaded optimizers or schedulers."""
+        """Whether `hyperparameter_policy="program"` has changed the loaded optimizers or schedulers."""
         return self._contents.hyperparameters.has_applied_program
 
     def steps_until_closed(self, *, expected_total: int | None) -> Iterator[int]:

@@ -18,9 +18,12 @@ import math
 import os
 import time
 from collections.abc import Iterator
+from typing import Literal
 
 #: The default interval of State's checkpoints, which don't block training and therefore aren't paced.
 SAVE_INTERVAL_SECONDS = 600
+#: The argument `save_interval_seconds` of the integrations.
+SaveInterval = float | Literal["auto"] | None
 #: The time between failures that a fallback assumes in a new generation.
 FALLBACK_TIME_BETWEEN_FAILURES = 3600
 #: The largest fraction of the time during which regular snapshots are being sent to other nodes.
@@ -59,17 +62,17 @@ def fallback_interval(duration: float | None, *, age: float) -> float:
 
 
 class FallbackTimer:
-    """Tells a fallback when a checkpoint is due on this rank's clock. `save_interval_seconds` overrides the pace."""
+    """Tells a fallback when a checkpoint is due on this rank's clock. Only the interval "auto" is paced."""
 
-    def __init__(self, save_interval_seconds: float | None) -> None:
-        self._save_interval_seconds = save_interval_seconds
+    def __init__(self, save_interval_seconds: SaveInterval) -> None:
+        self._save_interval_seconds = math.inf if save_interval_seconds is None else save_interval_seconds
         self._duration: float | None = None
         self._interval_began_at = generation_age()
 
     def due_at(self) -> float:
         """Return the time of the next checkpoint on the monotonic clock."""
         interval = self._save_interval_seconds
-        if interval is None:
+        if interval == "auto":
             interval = fallback_interval(self._duration, age=self._interval_began_at)
         seconds_left = self._interval_began_at + interval - generation_age()
         return time.monotonic() + seconds_left

@@ -51,7 +51,7 @@ from raylaunch.state._entries.captured import CapturedState
 from raylaunch.state._entries.contents import CaptureError, StateContents, replica_mismatch_error
 from raylaunch.state._format import Structure
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages
-from raylaunch.state._pacing import SAVE_INTERVAL_SECONDS, generation_age, pause_after_mirror, snapshot_interval
+from raylaunch.state._pacing import generation_age, pause_after_mirror, snapshot_interval
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._run_link import raise_not_finite
 from raylaunch.state._schedule import Poll, Schedule
@@ -125,7 +125,7 @@ class Saver:
         self._meter = meter
         self._messages = messages
         self._local_world_size = local_world_size
-        self.save_interval_seconds = SAVE_INTERVAL_SECONDS if save_interval_seconds is None else save_interval_seconds
+        self.save_interval_seconds = math.inf if save_interval_seconds is None else save_interval_seconds
         self._overhead = overhead
         self._copy_durations: deque[float] = deque(maxlen=MEDIAN_WINDOW)
         self._mirror_durations: deque[float] = deque(maxlen=MEDIAN_WINDOW)

@@ -30,6 +30,7 @@ from raylaunch.state._arguments import (
     check_sampler,
     check_shard_arguments,
     integer,
+    is_auto,
 )
 from raylaunch.state._checkpoints.urls import absolute_path
 from raylaunch.state._data.batches import BatchSource
@@ -40,6 +41,7 @@ from raylaunch.state._format import DataOrder
 from raylaunch.state._loader import Loader
 from raylaunch.state._loop import PEER_TIMEOUT, TrainingLoop
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_long_wait
+from raylaunch.state._pacing import SAVE_INTERVAL_SECONDS
 from raylaunch.state._peers import PeerGroup, require_descriptors
 from raylaunch.state._run_link import RunLink, is_restart
 from raylaunch.state._saver import Saver
@@ -89,8 +91,9 @@ class State:
         skip_frozen: The names of the entries whose frozen parameters aren't saved, such as `["model"]` for LoRA. A
             dotted name, such as "model.backbone", selects a submodule. The program must load these parameters before it
             creates the State. Their checksums are verified at each resume and at each checkpoint.
-        save_interval_seconds: The interval between checkpoints, in seconds, or None for ten minutes. Checkpoints are
-            written in the background.
+        save_interval_seconds: The interval between periodic checkpoints, which are written in the background. With
+            None, State writes a checkpoint only for `save` and `pause`, before a planned change or a stop, and at the
+            end.
         keep: The number of most recent checkpoints to keep.
         overhead: The largest fraction of the training time for which snapshots may block training, such as 0.03.
             Snapshots become rarer while no failure occurs, and they use the network for at most a fifth of the time.
@@ -98,12 +101,12 @@ class State:
             snapshots only when the State must save, as before a planned change.
         first_step: The step at which `steps` starts, for a program that has loaded a checkpoint in its own format.
             Snapshots and checkpoints of earlier steps are ignored. A `loader` still starts at the first sample.
-        hyperparameters: Which values apply if you resume with changed optimizer or scheduler settings, such as a new
-            learning rate. "saved" ignores the change, and uses the saved values. "program" uses the new values: the
+        hyperparameter_policy: What happens if you resume with changed optimizer or scheduler settings, such as a new
+            learning rate. "error" raises `StateError`, except after a restart within a run or at a different world size
+            (many programs scale their learning rate with the world size). In these two cases, State warns and uses the
+            saved values. "saved" ignores the change, and uses the saved values. "program" uses the new values: the
             weights, the optimizer's moments, the step and the position in the data are restored, and the new scheduler
-            is advanced to the saved scheduler's `last_epoch`. With None, a change raises `StateError`, except after a
-            restart within a run or at a different world size (many programs scale their learning rate with the world
-            size). In these two cases, State warns and uses the saved values.
+            is advanced to the saved scheduler's `last_epoch`.
         check_replicas: Whether it is an error if the ranks' copies of a trained tensor differ in any bit. Pass False if
             the copies may differ by rounding, as when each rank autotunes its own kernels. A resume then takes each
             tensor from any one rank, so the result may differ from an undisturbed run's result.
@@ -138,11 +141,11 @@ class State:
         path: str | os.PathLike[str] | None = None,
         per_rank: Mapping[str, Any] | None = None,
         skip_frozen: Collection[str] = (),
-        save_interval_seconds: float | None = None,
+        save_interval_seconds: float | None = SAVE_INTERVAL_SECONDS,
         keep: int = 3,
         overhead: float | Literal["every_step", "no_regular_snapshots"] = 0.03,
         first_step: int = 0,
-        hyperparameters: Literal["saved", "program"] | None = None,
+        hyperparameter_policy: Literal["error", "saved", "program"] = "error",
         check_replicas: bool = True,
         pipeline_stage: int | None = None,
         ignore_warnings: Collection[str] = (),
@@ -155,7 +158,7 @@ class State:
             skip_frozen=skip_frozen,
             save_interval_seconds=save_interval_seconds,
             overhead=overhead,
-            hyperparameters=hyperparameters,
+            hyperparameter_policy=hyperparameter_policy,
             check_replicas=check_replicas,
         )
         check_ignore_warnings(ignore_warnings)
@@ -183,7 +186,7 @@ class State:
             skip_frozen=skip_frozen,
             peers=peers,
             messages=messages,
-            hyperparameters=hyperparameters,
+            hyperparameter_policy=hyperparameter_policy,
             check_replicas=check_replicas,
             pipeline_stage=pipeline_stage,
         )
@@ -432,10 +435,10 @@ class State:
         global_batch_size: int | None = None,
         *,
         micro_batch_size: int | None = None,
-        shuffle: bool | None = None,
+        shuffle: bool | Literal["auto"] = "auto",
         sampler: Iterable[Any] | None = None,
         batch_sampler: Iterable[Iterable[Any]] | None = None,
-        seed: int | None = None,
+        seed: int | Literal["auto"] = "auto",
         group: dist.ProcessGroup | None = None,
         id_column: str | None = None,
         **options: Any,
@@ -489,11 +492,11 @@ class State:
                 be at least the number of those ranks. It is required unless there is a `batch_sampler`.
             micro_batch_size: The largest number of samples that a rank receives at once, or None for no limit. It may
                 differ from the value of the saved training run. It isn't allowed with a `batch_sampler`.
-            shuffle: Whether to reshuffle the samples for each epoch. The default is True unless there is a sampler.
+            shuffle: Whether to reshuffle the samples for each epoch. "auto" shuffles unless there is a sampler.
             sampler: Yields the indices of an epoch, like a `WeightedRandomSampler`. It may be infinite.
             batch_sampler: Yields the indices of each global batch. If a batch has fewer samples than there are ranks,
                 samples are repeated so that each rank receives one.
-            seed: The seed for shuffling, sampling and augmentation. It must be the same on all ranks. By default, a
+            seed: The seed for shuffling, sampling and augmentation. It must be the same on all ranks. With "auto", a
                 new training run uses rank 0's `torch.initial_seed()`, and a resumed training run uses the saved seed.
             group: The data-parallel process group, or None for the default process group. With tensor parallelism, pass
                 `mesh["dp"].get_group()`. A process's rank within this group selects its slice of each global batch, so
@@ -540,11 +543,12 @@ class State:
                 " take several batches from loader.endless() in each iteration of state.steps"
             )
         batches_per_step = self._count_batches_per_step(items_per_batch, micro_batch_size, world_size=world_size)
-        seed = None if seed is None else integer("seed", seed, minimum=0)
+        if seed is None:
+            raise StateError("seed=None: must be an integer, or 'auto' for torch.initial_seed() or the saved seed")
         order = DataOrder(
             length=integer("len(dataset)", len(dataset), minimum=1),
             global_batch_size=items_per_batch,
-            shuffle=sampler_name is None if shuffle is None else bool(shuffle),
+            shuffle=sampler_name is None if is_auto(shuffle) else bool(shuffle),
             seed=0,
             sampler=sampler_name,
         )
@@ -554,7 +558,7 @@ class State:
             source = BatchSource(
                 dataset,
                 order=order,
-                seed=seed,
+                seed=None if is_auto(seed) else integer("seed", seed, minimum=0),
                 number=len(self._loop.sources),
                 sampler=sampler if batch_sampler is None else batch_sampler,
                 rank=rank,

@@ -227,7 +227,7 @@ def _protect_saved_files(*, older_than: float) -> None:
             skip_frozen=(),
             save_interval_seconds=None,
             overhead=overhead,
-            hyperparameters=None,
+            hyperparameter_policy="error",
             check_replicas=True,
         )
         initialize(self, entries, path=None, overhead="every_step", **options)

@@ -532,9 +532,9 @@ def test_a_finished_schedule_is_extended_only_on_request(trainings, tmp_path):
 
     expected = rates(tmp_path / "plain", None)
     trainings.train("Usual", tmp_path, options={}, max_epochs=1)
-    with pytest.raises(raylaunch.StateError, match=r'total_steps.*hyperparameters="program"'):
+    with pytest.raises(raylaunch.StateError, match=r'total_steps.*hyperparameter_policy="program"'):
         rates(tmp_path, {})
-    extended = rates(tmp_path, {"hyperparameters": "program"}, crash_at=4) | rates(tmp_path, {})
+    extended = rates(tmp_path, {"hyperparameter_policy": "program"}, crash_at=4) | rates(tmp_path, {})
     assert extended == pytest.approx({step: expected[step] for step in (3, 4, 5)})
 
 
@@ -596,10 +596,12 @@ def test_the_fallback_refuses_other_values_and_the_advice_works(
     assert resumed_steps(trainings, "Streaming", tmp_path, max_epochs=2) == [3, 4, 5]
 
     configure(rate=0.1, milestone=3)
-    with pytest.raises(raylaunch.StateError, match=r'lr is 0.1 in the program, but was 0.05.*hyperparameters="saved"'):
+    with pytest.raises(
+        raylaunch.StateError, match=r'lr is 0.1 in the program, but was 0.05.*hyperparameter_policy="saved"'
+    ):
         trainings.train("Streaming", tmp_path, options={})
     if remedy == "saved":
-        arguments = {"options": {"hyperparameters": "saved"}}
+        arguments = {"options": {"hyperparameter_policy": "saved"}}
     else:
         arguments = {"options": {}, "ckpt_path": tmp_path / "state" / "lightning" / "final-6.ckpt"}
     crash(trainings, "Streaming", tmp_path, 10, **arguments)
@@ -607,7 +609,7 @@ def test_the_fallback_refuses_other_values_and_the_advice_works(
 
     configure(rate=0.05, milestone=2)
     with pytest.raises(raylaunch.StateError, match=r"changed: scheduler0\.milestones"):
-        trainings.train("Streaming", tmp_path, options={"hyperparameters": "program"})
+        trainings.train("Streaming", tmp_path, options={"hyperparameter_policy": "program"})
 
 
 @pytest.mark.parametrize("falls_back", [False, True])

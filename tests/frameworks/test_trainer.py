@@ -777,10 +777,10 @@ def test_a_finished_schedule_is_extended_only_on_request(cluster):
     run(cluster, "a", "line", max_steps=2)
     arguments = {"max_steps": 4, "learning_rate": 0.1, "logging_steps": 1}
     begin_another_run(cluster)
-    with pytest.raises(StateError, match=r'initial_lr.*hyperparameters="program"'):
+    with pytest.raises(StateError, match=r'initial_lr.*hyperparameter_policy="program"'):
         run(cluster, "a", "line", **arguments)
     begin_another_run(cluster)
-    result = run(cluster, "a", "line", retry_options={"hyperparameters": "program"}, **arguments)
+    result = run(cluster, "a", "line", retry_options={"hyperparameter_policy": "program"}, **arguments)
     assert [entry["learning_rate"] for entry in result["log"][:-1]] == pytest.approx([0.05, 0.025])
 
 
@@ -790,7 +790,7 @@ def test_more_steps_extend_the_schedule_and_another_warm_up_is_refused(cluster):
     with pytest.raises(StateError, match="warmup_steps is 3"):
         run(cluster, "a", "line", max_steps=4, warmup_steps=3)
     begin_another_run(cluster)
-    result = run(cluster, "a", "line", max_steps=4, logging_steps=1, options={"hyperparameters": "program"})
+    result = run(cluster, "a", "line", max_steps=4, logging_steps=1, options={"hyperparameter_policy": "program"})
     assert [entry["learning_rate"] for entry in result["log"][:-1]] == pytest.approx([0.025, 0.0125])
 
 
@@ -834,16 +834,16 @@ def test_the_fallback_refuses_another_rate_and_the_advice_works(cluster, argumen
     arguments["learning_rate"] = 0.1
 
     begin_another_run(cluster)
-    with pytest.raises(StateError, match=r'is 0.1 in the program, but was 0.05.*hyperparameters="saved"'):
+    with pytest.raises(StateError, match=r'is 0.1 in the program, but was 0.05.*hyperparameter_policy="saved"'):
         run(cluster, "a", "line", **arguments)
     begin_another_run(cluster)
-    result = run_through(cluster, "a", [(IN_STEP, 5)], options={"hyperparameters": "saved"}, **arguments)
+    result = run_through(cluster, "a", [(IN_STEP, 5)], options={"hyperparameter_policy": "saved"}, **arguments)
     assert result["weights"] == expected["weights"]
 
     # The finished training has never used the new rate, so its model isn't the result of this program.
     begin_another_run(cluster)
     with pytest.raises(StateError, match=r"but was 0\.05"):
-        run(cluster, "a", "line", options={"hyperparameters": "program"}, **arguments)
+        run(cluster, "a", "line", options={"hyperparameter_policy": "program"}, **arguments)
 
 
 def test_the_fallback_accepts_another_schedule_only_with_an_explicit_checkpoint(cluster):
@@ -855,7 +855,7 @@ def test_the_fallback_accepts_another_schedule_only_with_an_explicit_checkpoint(
 
     begin_another_run(cluster)
     with pytest.raises(StateError, match=r"lr_scheduler_type is 'cosine'.*undo the change"):
-        run(cluster, "a", "line", options={"hyperparameters": "saved"}, **arguments)
+        run(cluster, "a", "line", options={"hyperparameter_policy": "saved"}, **arguments)
     begin_another_run(cluster)
     assert run_through(cluster, "a", [(IN_STEP, 5)], resume=True, **arguments)["weights"] == expected["weights"]
 

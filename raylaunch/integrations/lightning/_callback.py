@@ -25,10 +25,9 @@ import raylaunch.state._checkpoints.storage  # noqa: F401
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._calls import call_suffix, record_call, redirect_during_check
-from raylaunch.integrations._common import SETTINGS_KEY, warn_once
+from raylaunch.integrations._common import SETTINGS_KEY, check_state_options, warn_once
 from raylaunch.integrations.lightning import _support
 from raylaunch.integrations.lightning._fit import CHECKPOINT_KEY, FitHandler
-from raylaunch.state._arguments import check_arguments, integer
 from raylaunch.state._checkpoints.urls import absolute_path
 
 
@@ -54,18 +53,18 @@ class Snapshots(Callback):  # type: ignore[misc]
         path: Where to write checkpoints: a directory that all nodes share, or an fsspec URL. Use a separate path for
             each experiment. If a process calls `fit` several times, each later call gets a subdirectory. The files
             are unpickled, so use only a path that you trust.
-        save_interval_seconds: The interval between checkpoints, in seconds, or None for ten minutes. If training falls
-            back to Lightning's own checkpoints, None instead selects an interval that depends on how long a save takes
-            and on how long training has run without a failure.
+        save_interval_seconds: The interval between periodic checkpoints, or None for no periodic checkpoints. "auto"
+            means ten minutes. If training falls back to Lightning's own checkpoints, "auto" instead selects an interval
+            that depends on how long a save takes and on how long training has run without a failure.
         keep: The number of checkpoints to keep in `path`.
         overhead: The largest fraction of the training time that may be spent on snapshots. The values "every_step" and
             "no_regular_snapshots" are also allowed. See `State`.
         skip_frozen: The names of modules whose frozen parameters never change and needn't be saved. "model" is the
-            `LightningModule`, and "model.backbone" is its attribute `backbone`. By default, parameters are left out
+            `LightningModule`, and "model.backbone" is its attribute `backbone`. With "auto", parameters are left out
             only for a PEFT model, such as a model with LoRA: the frozen pretrained layers, and the frozen token
             embeddings and output layer unless the vocabulary was resized. Pass `[]` to save everything.
-        hyperparameters: Which values apply if the optimizer or the schedule differs from the saved training run:
-            "saved" or "program". With None, a difference in a new run is an error. See `State`.
+        hyperparameter_policy: What happens if the optimizer or the schedule differs from the saved training run.
+            "error" refuses a difference in a new run. "saved" and "program" choose which values apply. See `State`.
         check_replicas: Pass False if the ranks' copies of the weights may differ by rounding. See `State`.
 
     Raises:
@@ -90,37 +89,28 @@ class Snapshots(Callback):  # type: ignore[misc]
         self,
         path: str | os.PathLike[str],
         *,
-        save_interval_seconds: float | None = None,
+        save_interval_seconds: float | Literal["auto"] | None = "auto",
         keep: int = 3,
         overhead: float | Literal["every_step", "no_regular_snapshots"] = 0.03,
-        skip_frozen: Collection[str] | None = None,
-        hyperparameters: Literal["saved", "program"] | None = None,
+        skip_frozen: Collection[str] | Literal["auto"] = "auto",
+        hyperparameter_policy: Literal["error", "saved", "program"] = "error",
         check_replicas: bool = True,
     ) -> None:
         if path is None:
             raise StateError("path=None: Snapshots needs a directory that all nodes share, or a URL")
-        check_arguments(
-            {"model": None},
-            path=path,
-            per_rank={},
-            skip_frozen=[] if skip_frozen is None else skip_frozen,
+        self._options = check_state_options(
+            path,
+            skip_frozen=skip_frozen,
+            keep=keep,
             save_interval_seconds=save_interval_seconds,
             overhead=overhead,
-            hyperparameters=hyperparameters,
+            hyperparameter_policy=hyperparameter_policy,
             check_replicas=check_replicas,
         )
 
         self._path = os.fspath(path)
         #: The path of the current `fit`. A sweep may use one callback in several working directories.
         self._absolute_path = ""
-        self._options = {
-            "save_interval_seconds": save_interval_seconds,
-            "keep": integer("keep", keep, 1),
-            "overhead": overhead,
-            "skip_frozen": None if skip_frozen is None else list(skip_frozen),
-            "hyperparameters": hyperparameters,
-            "check_replicas": check_replicas,
-        }
         self._handler: FitHandler | None = None
 
     def setup(self, trainer: Any, _module: Any, stage: str) -> None:

@@ -27,7 +27,7 @@ from raylaunch.integrations._common import (
 from raylaunch.integrations.lightning._files import exists, identify_request, is_last_checkpoint, read_json, write_json
 from raylaunch.integrations.lightning._support import CONNECTOR_NAMES, has_stopped_early, stopped_run, wrap_method
 from raylaunch.state._checkpoints.urls import describe_error
-from raylaunch.state._pacing import FallbackTimer
+from raylaunch.state._pacing import FallbackTimer, SaveInterval
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._schedule import Schedule
 
@@ -63,7 +63,7 @@ class CheckpointFallback:
         path: The `path` argument of `Snapshots`.
         reason: The reason why State can't be used, for the warning.
         index: The result of `read_index`.
-        save_interval_seconds: The longest time between two checkpoints, in seconds, or None to let `_pacing.py` choose.
+        save_interval_seconds: See `Snapshots`.
         keep: The number of checkpoints to keep in `path`.
     """
 
@@ -74,7 +74,7 @@ class CheckpointFallback:
         *,
         reason: str,
         index: dict[str, Any] | None,
-        save_interval_seconds: float | None,
+        save_interval_seconds: SaveInterval,
         keep: int,
     ) -> None:
         self._trainer = trainer

@@ -225,16 +225,16 @@ class FitHandler:
     def _check_fallback_settings(self, restore_training_state: Callable[[], None]) -> None:
         """Compare the hyperparameters. By now, every strategy has created the optimizers and read the checkpoint."""
         saved = vars(self._connector)["_loaded_checkpoint"].get(_common.SETTINGS_KEY, {})
-        choice = self._state_options["hyperparameters"]
+        policy = self._state_options["hyperparameter_policy"]
         _common.check_fallback_settings(
-            saved=saved, program=self.fallback_settings, choice=choice, requested=self._user_ckpt_path
+            saved=saved, program=self.fallback_settings, policy=policy, requested=self._user_ckpt_path
         )
         self.fallback_settings |= saved  # Later checkpoints must name the values that really apply.
         restore_training_state()
 
     def _prepare_user_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Adapt the user's checkpoint and the Trainer to the current world size, before Lightning resumes from it."""
-        _common.warn_if_choice_is_ignored(self._state_options["hyperparameters"])
+        _common.warn_if_policy_is_ignored(self._state_options["hyperparameter_policy"])
         position = checkpoint.get(CHECKPOINT_KEY)
         self._user_position = {}
         if position is None:
@@ -330,8 +330,8 @@ class FitHandler:
         return entries | self._scheduler_entries
 
     def _skip_frozen_keys(self) -> list[str]:
-        keys: list[str] | None = self._state_options["skip_frozen"]
-        return pretrained_keys(self._trainer.lightning_module) if keys is None else keys
+        keys = self._state_options["skip_frozen"]
+        return pretrained_keys(self._trainer.lightning_module) if keys == "auto" else list(keys)
 
     def on_train_start(self) -> None:
         """Watch for optimizer steps under manual optimization, and restore the loop's counters when resuming."""

@@ -14,16 +14,14 @@ from transformers import TrainerCallback
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._calls import call_suffix, record_call, redirect_during_check
+from raylaunch.integrations._common import check_state_options
 from raylaunch.integrations.transformers._fallback import train_with_checkpoints
 from raylaunch.integrations.transformers._old_releases import adapt_old_trainer
 from raylaunch.integrations.transformers._resume import train_with_state
 from raylaunch.integrations.transformers._support import UnsupportedTrainerError, override_attributes
-from raylaunch.state._arguments import check_arguments
 from raylaunch.state._checkpoints.urls import absolute_path
 
-#: A placeholder for the default `path`, which is a subdirectory of Trainer's `output_dir`.
-IN_OUTPUT_DIR = "<in output_dir>"
-#: The name of that subdirectory. The leading underscore keeps `push_to_hub` from uploading it.
+#: The subdirectory of `output_dir` for `path="auto"`. The leading underscore keeps `push_to_hub` from uploading it.
 _STATE_DIRECTORY = "_raylaunch"
 
 #: The trainers for which a call of `train` is in progress. The patch of `--resume-trainer` does nothing meanwhile.
@@ -34,12 +32,12 @@ def train(
     trainer: Any,
     resume_from_checkpoint: str | os.PathLike[str] | bool | None = None,
     *,
-    path: str | os.PathLike[str] | None = IN_OUTPUT_DIR,
-    skip_frozen: Collection[str] | None = None,
-    save_interval_seconds: float | None = None,
+    path: str | os.PathLike[str] | None = "auto",
+    skip_frozen: Collection[str] | Literal["auto"] = "auto",
+    save_interval_seconds: float | Literal["auto"] | None = "auto",
     keep: int = 3,
     overhead: float | Literal["every_step", "no_regular_snapshots"] = 0.03,
-    hyperparameters: Literal["saved", "program"] | None = None,
+    hyperparameter_policy: Literal["error", "saved", "program"] = "error",
     check_replicas: bool = True,
     **options: Any,
 ) -> Any:
@@ -63,20 +61,20 @@ def train(
             that raylaunch has written**, even for later steps, which a restart would otherwise load. Trainer's own
             checkpoints are kept. However, if the earlier run was started from the same checkpoint, as when a job is
             submitted again, its progress is kept, and training continues from the latest saved step.
-        path: The directory or URL for State's checkpoints. The default is `_raylaunch` in `output_dir`, which all nodes
+        path: The directory or URL for State's checkpoints. "auto" means `_raylaunch` in `output_dir`, which all nodes
             must then share. If None, the state is kept only in memory. If a process trains several times, each call
             gets its own directory.
-        skip_frozen: Pass `["model"]` to leave frozen parameters out of the snapshots, or `[]` to save them. By default,
-            parameters are left out only for a PEFT model, such as a model with LoRA: the frozen pretrained layers, and
-            the frozen token embeddings and output layer unless the vocabulary was resized.
-        save_interval_seconds: The interval between checkpoints, in seconds, or None for ten minutes. If training falls
-            back to Trainer's own checkpoints, None instead selects an interval that depends on how long a save takes
-            and on how long training has run without a failure.
+        skip_frozen: Pass `["model"]` to leave frozen parameters out of the snapshots, or `[]` to save them. With
+            "auto", parameters are left out only for a PEFT model, such as a model with LoRA: the frozen pretrained
+            layers, and the frozen token embeddings and output layer unless the vocabulary was resized.
+        save_interval_seconds: The interval between periodic checkpoints, or None for no periodic checkpoints. "auto"
+            means ten minutes. If training falls back to Trainer's own checkpoints, "auto" instead selects an interval
+            that depends on how long a save takes and on how long training has run without a failure.
         keep: The number of these checkpoints to keep. The checkpoints of `save_strategy` aren't affected.
         overhead: The largest fraction of the training time that may be spent on snapshots. The values "every_step" and
             "no_regular_snapshots" are also allowed. See `State`.
-        hyperparameters: Which values apply if the optimizer or the schedule differs from the saved training run:
-            "saved" or "program". With None, a difference in a new run is an error. See `State`.
+        hyperparameter_policy: What happens if the optimizer or the schedule differs from the saved training run.
+            "error" refuses a difference in a new run. "saved" and "program" choose which values apply. See `State`.
         check_replicas: Pass False if the ranks' copies of the weights may differ by rounding. See `State`.
         options: Keyword arguments for `trainer.train`, such as `ignore_keys_for_eval`.
 
@@ -109,14 +107,13 @@ def train(
     progress = _EvaluationProgress()
     trainer.add_callback(progress)
 
-    check_arguments(
-        {"model": None},
-        path=path,
-        per_rank={},
-        skip_frozen=[] if skip_frozen is None else skip_frozen,
+    state_options = check_state_options(
+        path,
+        skip_frozen=skip_frozen,
+        keep=keep,
         save_interval_seconds=save_interval_seconds,
         overhead=overhead,
-        hyperparameters=hyperparameters,
+        hyperparameter_policy=hyperparameter_policy,
         check_replicas=check_replicas,
     )
 
@@ -125,22 +122,14 @@ def train(
     suffix = call_suffix(default_path)
     # The calls in `output_dir` are counted even with another `path`, because the fallback saves in `output_dir`.
     counted_paths = {default_path}
-    if path == IN_OUTPUT_DIR:
+    if path == "auto":
         path = default_path + suffix
     elif path is not None:
         path = absolute_path(path)
         counted_paths.add(path)
         if call_suffix(path):
             path = os.path.join(path, f"train{call_suffix(path)}")
-    state_options = {
-        "path": path,
-        "skip_frozen": skip_frozen,
-        "save_interval_seconds": save_interval_seconds,
-        "keep": keep,
-        "overhead": overhead,
-        "hyperparameters": hyperparameters,
-        "check_replicas": check_replicas,
-    }
+    state_options["path"] = path
 
     active_trainers.append(trainer)
     try:

@@ -70,7 +70,7 @@ from raylaunch.integrations.transformers._support import (
 )
 from raylaunch.state._arguments import integer
 from raylaunch.state._entries.settings import CODE_SUFFIX, read_settings
-from raylaunch.state._pacing import FallbackTimer
+from raylaunch.state._pacing import FallbackTimer, SaveInterval
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._run_link import is_restart
 from raylaunch.state._schedule import Schedule
@@ -102,7 +102,9 @@ def train_with_checkpoints(
     if branch.request is not None and checkpoint is not None and checkpoint != requested_checkpoint:
         warn_if_request_is_superseded(requested, step=checkpoint.step, path=directory)
     initial_layout, accumulation = _choose_layout(trainer, checkpoint, requested=requested)
-    settings = _initial_settings(trainer, checkpoint, requested=requested, choice=state_options["hyperparameters"])
+    settings = _initial_settings(
+        trainer, checkpoint, requested=requested, policy=state_options["hyperparameter_policy"]
+    )
     warn_about_moving_reference(trainer)
 
     # The program may shard its data itself, so the digests of different world sizes have no key in common.
@@ -222,7 +224,7 @@ def _choose_layout(trainer: Any, checkpoint: TrainerCheckpoint | None, *, reques
 
 
 def _initial_settings(
-    trainer: Any, checkpoint: TrainerCheckpoint | None, *, requested: Any, choice: str | None
+    trainer: Any, checkpoint: TrainerCheckpoint | None, *, requested: Any, policy: str
 ) -> dict[str, Any]:
     """Return the hyperparameters with which the training began, after comparing them with the program's."""
     args = trainer.args
@@ -233,7 +235,7 @@ def _initial_settings(
         entries |= {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler}
     settings = read_settings(entries) | schedule_settings(args)
     saved = checkpoint.settings if checkpoint is not None and checkpoint.has_optimizer else {}
-    check_fallback_settings(saved=saved, program=settings, choice=choice, requested=requested)
+    check_fallback_settings(saved=saved, program=settings, policy=policy, requested=requested)
     return saved or settings
 
 
@@ -335,20 +337,20 @@ class _SavingCallback(TrainerCallback):  # type: ignore[misc]
         *,
         directory: str,
         owns_output_dir: bool,
-        save_interval_seconds: float | None,
+        save_interval_seconds: SaveInterval,
         keep: int,
         can_resume: bool,
     ) -> None:
         self._directory = directory
         self._owns_output_dir = owns_output_dir
-        self._saves_after_stop = save_interval_seconds != math.inf
+        self._saves_regularly = save_interval_seconds not in (None, math.inf)
         self._trainer = trainer
         self._get_batch_samples = trainer.get_batch_samples
         self._timer = FallbackTimer(save_interval_seconds)
         self._keep = keep
         # Many scripts request their last checkpoint at every start. If that checkpoint will have only weights, a better
         # checkpoint must exist by then.
-        self._saves_at_once = trainer.args.save_only_model and not can_resume and save_interval_seconds != math.inf
+        self._saves_at_once = trainer.args.save_only_model and not can_resume and self._saves_regularly
         self._omits_export = not may_read_exported_model(trainer)
         self._saved_step = 0
         self._handled_step: int | None = None
@@ -387,7 +389,7 @@ class _SavingCallback(TrainerCallback):  # type: ignore[misc]
             record_stop(self._directory, step=state.global_step, is_final=is_final)
         if args.save_total_limit == 1 and state.best_model_checkpoint and not is_final:
             self._saved_step = 0  # Trainer is about to delete all of its checkpoints except the best.
-        if self._saves_after_stop:
+        if self._saves_regularly:
             with override_attributes(state, log_history=state.log_history[:-1]):
                 self._save()
 

@@ -26,7 +26,7 @@ from raylaunch.integrations._common import (
     is_new_choice,
     is_restart_of,
     prefers_state,
-    warn_if_choice_is_ignored,
+    warn_if_policy_is_ignored,
     warn_if_request_is_superseded,
 )
 from raylaunch.integrations.transformers import _support
@@ -94,7 +94,7 @@ def train_with_state(
         elif start.checkpoint is not None:
             checkpoint_path = start.checkpoint.path
             start.checkpoint.warn_if_weights_only()
-            warn_if_choice_is_ignored(state_options["hyperparameters"])
+            warn_if_policy_is_ignored(state_options["hyperparameter_policy"])
             warn_about_moving_reference(trainer)
             stack.enter_context(override_attributes(trainer, _load_optimizer_and_scheduler=callback.load_optimizer))
             is_stopped = start.checkpoint.is_stopped_early and requested is True and is_first_call

@@ -286,7 +286,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         entries["progress"] = self
 
         skip_frozen = self._state_options["skip_frozen"]
-        if skip_frozen is None:
+        if skip_frozen == "auto":
             skip_frozen = pretrained_keys(model)
         options = self._state_options | {"skip_frozen": skip_frozen, "first_step": self._first_step}
         program_groups = [dict(group) for group in objects["optimizer"].param_groups]

@@ -36,7 +36,7 @@ from raylaunch.state._entries.differing import find_differing_keys
 from raylaunch.state._entries.divided import DividedOptimizers
 from raylaunch.state._entries.frozen import SkippedParameters
 from raylaunch.state._entries.generators import get_generator_states
-from raylaunch.state._entries.hyperparameters import Choice, Hyperparameters
+from raylaunch.state._entries.hyperparameters import Hyperparameters, Policy
 from raylaunch.state._entries.loaders import StatefulLoaders
 from raylaunch.state._entries.parameters import ParameterChanges
 from raylaunch.state._entries.restore import Restoration, is_comparable
@@ -119,7 +119,7 @@ class StateContents:
         skip_frozen: Collection[str],
         peers: PeerGroup,
         messages: Messages,
-        hyperparameters: Choice = None,
+        hyperparameter_policy: Policy = "error",
         pipeline_stage: int | None = None,
         check_replicas: bool = True,
         is_driven: bool = False,
@@ -147,7 +147,7 @@ class StateContents:
         self.finite_step = 0
         #: The keys of the trained tensors that weren't finite before this process took its first step.
         self._initially_infinite_keys: set[str] = set()
-        self.hyperparameters = Hyperparameters(hyperparameters, world_size=peers.size, messages=messages)
+        self.hyperparameters = Hyperparameters(hyperparameter_policy, world_size=peers.size, messages=messages)
         self._initial_buffer_layouts: dict[str, str] = {}
         self.parameter_changes = ParameterChanges(messages)
         self.loaders = StatefulLoaders(rank=peers.rank, messages=messages)

@@ -23,8 +23,8 @@ from raylaunch.state._entries.settings import check_changes, class_key, find_cha
 from raylaunch.state._format import Position, Structure
 from raylaunch.state._messages import Messages, summarize
 
-#: The argument `hyperparameters` of `State`.
-Choice = Literal["saved", "program"] | None
+#: The argument `hyperparameter_policy` of `State`.
+Policy = Literal["error", "saved", "program"]
 
 #: The items of a parameter group that schedulers read or write. Some optimizers keep their state in other items.
 _RATES = ("lr", "initial_lr", "max_lr", "min_lr", "betas", "momentum", "max_momentum", "base_momentum", "weight_decay")
@@ -40,11 +40,11 @@ class Hyperparameters:
         has_applied_program: Whether the program's hyperparameters have replaced other saved values.
     """
 
-    def __init__(self, choice: Choice, *, world_size: int, messages: Messages) -> None:
+    def __init__(self, policy: Policy, *, world_size: int, messages: Messages) -> None:
         self.settings: dict[str, Any] = {}
         self.world_size = world_size
         self.has_applied_program = False
-        self._choice = choice
+        self._policy = policy
         self._messages = messages
         #: Copies of the parameter groups and the schedulers' state dicts, by the object's key.
         self._program_groups: dict[str, list[dict[str, Any]]] = {}
@@ -83,13 +83,13 @@ class Hyperparameters:
             is_restart: Whether an earlier generation of this run has saved the state, so the program is unchanged.
 
         Raises:
-            StateError: The hyperparameters differ and the user hasn't chosen, or the choice can't be carried out.
+            StateError: The hyperparameters differ and the policy is "error", or the policy can't be carried out.
         """
         for key, groups in self._saved_groups.items():
             _set_rates(traversal.stateful[key], groups)
 
         changes = find_changes(saved=saved.settings, program=self.settings)
-        if self._choice == "program":
+        if self._policy == "program":
             self._apply_program(traversal, changes, position=saved.position)
             if changes:
                 self._messages.warn(f"the program's hyperparameters apply from now on: {summarize(changes.values())}")
@@ -98,10 +98,10 @@ class Hyperparameters:
         saved_world_size = saved.settings_world_size or saved.world_size
         is_edited = saved_world_size == self.world_size and not is_restart
         has_other_optimizer = any(class_key(key) in changes for key in _optimizers(traversal))
-        advice = _NEW_TRAINING_ADVICE if has_other_optimizer else 'pass hyperparameters="program"'
+        advice = _NEW_TRAINING_ADVICE if has_other_optimizer else 'pass hyperparameter_policy="program"'
         is_complete = saved.position.completed_total is not None
         warning = check_changes(
-            changes, choice=self._choice, is_edited=is_edited, advice=advice, is_complete=is_complete
+            changes, policy=self._policy, is_edited=is_edited, advice=advice, is_complete=is_complete
         )
         if warning is not None:
             self._messages.warn(warning)
@@ -245,5 +245,5 @@ def _set_items(target: dict[str, Any], source: dict[str, Any], *, names: Iterabl
 
 def _cannot_apply_error(reason: str) -> StateError:
     return StateError(
-        f'hyperparameters="program" is impossible, because {reason}. To keep the weights, {_NEW_TRAINING_ADVICE}'
+        f'hyperparameter_policy="program" is impossible, because {reason}. To keep the weights, {_NEW_TRAINING_ADVICE}'
     )

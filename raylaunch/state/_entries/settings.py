@@ -85,13 +85,13 @@ def find_changes(*, saved: Mapping[str, Any], program: Mapping[str, Any]) -> dic
 
 
 def check_changes(
-    changes: Mapping[str, str], *, choice: str | None, is_edited: bool, advice: str, is_complete: bool = False
+    changes: Mapping[str, str], *, policy: str, is_edited: bool, advice: str, is_complete: bool = False
 ) -> str | None:
     """Check that the saved values may override the program's values, and return a warning for the user, if any.
 
     Args:
         changes: The result of `find_changes`.
-        choice: The user's argument `hyperparameters`.
+        policy: The user's argument `hyperparameter_policy`.
         is_edited: Whether only an edit of the program explains a change. A new world size, for example, may change a
             rate that the program computes.
         advice: How to train with the program's values.
@@ -101,12 +101,12 @@ def check_changes(
         StateError: The program was edited, and the user hasn't chosen the saved values, or they can't be restored.
     """
     is_restorable = not any(key.endswith(CODE_SUFFIX) for key in changes)
-    if not changes or (choice == "saved" and is_restorable):
+    if not changes or (policy == "saved" and is_restorable):
         return None
     problem = f"the hyperparameters have changed: {summarize(changes.values(), limit=8)}"
     if not is_edited:
         return f"{problem}. The values that the checkpoint contains still apply. For the new values, {advice}"
-    remedy = 'pass hyperparameters="saved"' if is_restorable else "undo the change"
+    remedy = 'pass hyperparameter_policy="saved"' if is_restorable else "undo the change"
     if is_complete:
         raise StateError(
             f"that training is complete, and {problem}. {FRESH_START_ADVICE}. To train the saved model further, raise"

@@ -67,7 +67,7 @@ def test_a_schedule_resumes_and_is_extended_only_on_request(tmp_path, caplog, na
     if name != "lambda":  # Code isn't compared.
         with pytest.raises(StateError, match=r'scheduler.*another path.*"program".*"saved"'):
             train(path, 16, **options)
-    extension = train(path, 16, fails_at=11, hyperparameters="program", **options) + train(path, 16, **options)
+    extension = train(path, 16, fails_at=11, hyperparameter_policy="program", **options) + train(path, 16, **options)
     assert extension == train(tmp_path / "16", 16, **options)[8:]
 
 
@@ -88,8 +88,8 @@ def test_a_changed_rate_is_an_error_until_the_user_chooses(tmp_path, options, co
     run("run", 0.5, fails_at=2)
     with pytest.raises(StateError, match=r"0\.25 .* 0\.5"):
         run("run", 0.25)
-    assert run("run", 0.25, fails_at=4, hyperparameters="saved") == run("old", 0.5)[2:4]
-    assert run("run", 0.25, hyperparameters="program") == run("new", 0.25)[4:]
+    assert run("run", 0.25, fails_at=4, hyperparameter_policy="saved") == run("old", 0.5)[2:4]
+    assert run("run", 0.25, hyperparameter_policy="program") == run("new", 0.25)[4:]
 
 
 @pytest.mark.nightly
@@ -109,22 +109,22 @@ def test_a_choice_that_is_impossible_is_refused(tmp_path):
     def with_two_schedulers(total):
         optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))])
         entries = {"optimizer": optimizer, "schedulers": phases(optimizer, total)}
-        raylaunch.State(entries, path=tmp_path / "two", hyperparameters="program").save()
+        raylaunch.State(entries, path=tmp_path / "two", hyperparameter_policy="program").save()
 
     with_two_schedulers(4)
     with pytest.raises(StateError, match=r"State\.load"):
         with_two_schedulers(8)
 
 
-@pytest.mark.parametrize("choice", [None, "saved", "program"])
-def test_a_resume_does_not_call_the_function_of_a_schedule(tmp_path, caplog, choice):
+@pytest.mark.parametrize("policy", ["error", "saved", "program"])
+def test_a_resume_does_not_call_the_function_of_a_schedule(tmp_path, caplog, policy):
     calls = []
 
     def schedule(optimizer, _total):
         return schedules.LambdaLR(optimizer, lambda step: calls.append(step) or 1 / len(calls))
 
     train(tmp_path, 4, schedule=schedule, fails_at=2)
-    train(tmp_path, 4, schedule=schedule, hyperparameters=choice)
+    train(tmp_path, 4, schedule=schedule, hyperparameter_policy=policy)
     assert calls == [0, 1, 2, 0, 3, 4]
     assert said(caplog) == []
 
@@ -150,7 +150,7 @@ def test_a_scheduler_without_a_state(tmp_path, caplog, saved, is_late):
     assert train(path, 4, fails_at=2, **options) + train(path, 4, **options) == train(tmp_path / "4", 4, **options)
     assert said(caplog) == []
     with pytest.raises(StateError, match=r"State\.load"):
-        train(path, 8, rate=0.2, hyperparameters="program", **options)
+        train(path, 8, rate=0.2, hyperparameter_policy="program", **options)
 
 
 def test_other_saved_values_win_without_a_comparison(tmp_path, caplog):
@@ -171,7 +171,7 @@ def test_a_hand_written_schedule_is_never_extended_at_a_rate_of_zero(tmp_path):
     options = {"schedule": lambda optimizer, total: Decay(optimizer=optimizer, total=total)}
     train(tmp_path, 4, **options)
     with pytest.raises(StateError, match=r"State\.load"):
-        train(tmp_path, 8, hyperparameters="program", **options)
+        train(tmp_path, 8, hyperparameter_policy="program", **options)
 
 
 def test_a_late_object_that_is_missing_or_new_is_an_error(tmp_path):
@@ -228,7 +228,7 @@ def test_a_late_scheduler_does_not_mistake_restored_items_for_the_programs(tmp_p
     assert run(4, eps=0.1) == (4, 0.1)
     with pytest.raises(StateError, match="eps"):
         run(6, eps=0.2)
-    assert run(6, eps=0.2, hyperparameters="program") == (6, 0.2)
+    assert run(6, eps=0.2, hyperparameter_policy="program") == (6, 0.2)
 
 
 def test_accelerates_wrapper_does_not_hide_another_class(tmp_path):
@@ -273,7 +273,7 @@ def test_a_schedule_of_timm_is_extended(tmp_path, monkeypatch, t_in_epochs):
         optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))])
         scheduler = Scheduler(optimizer, total)
         entries = {"optimizer": optimizer, "scheduler": scheduler}
-        with raylaunch.State(entries, path=tmp_path / name, hyperparameters="program") as state:
+        with raylaunch.State(entries, path=tmp_path / name, hyperparameter_policy="program") as state:
             loader = state.loader(range(2), global_batch_size=1)
             for epoch in state.epochs(total):
                 for _ in loader:

@@ -231,7 +231,7 @@ def test_continue_with_the_saved_hyperparameters(tmp_path, caplog):
     attempt(program, tmp_path, fails_at=4)
     with gives_advice(caplog, '"saved"'):
         attempt(functools.partial(program, decay=0.5), tmp_path)
-    advised = functools.partial(program, decay=0.5, hyperparameters="saved")
+    advised = functools.partial(program, decay=0.5, hyperparameter_policy="saved")
     attempt(advised, tmp_path, fails_at=7)
     assert attempt(advised, tmp_path) == attempt(program, tmp_path / "undisturbed")
 

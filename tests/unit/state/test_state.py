@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch import nn
 
 import raylaunch
-from raylaunch import ConfigError, StateError
+from raylaunch import StateError
 from raylaunch._internal.core.protocol.control_page import read_steps
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.rank.progress import StepCounter
@@ -157,14 +157,21 @@ def test_odd_tensors_return_exactly(cluster, tmp_path, agents):
         {"overhead": 1.0},
         {"overhead": "always"},
         {"save_interval_seconds": math.nan},
+        {"hyperparameter_policy": None},
         {"path": "nowhere://a"},
         {"per_rank": {"a": 1}},
         {"skip_frozen": "a"},
     ],
 )
 def test_invalid_arguments_are_refused(options):
-    with pytest.raises(ConfigError):
+    with pytest.raises(raylaunch.StateError):
         raylaunch.State({"a": 0}, **options)
+
+
+@pytest.mark.parametrize("name", ["shuffle", "seed"])
+def test_a_loader_refuses_none_where_the_default_is_auto(name):
+    with raylaunch.State({}) as state, pytest.raises(raylaunch.StateError, match=f"{name}=None: .*'auto'"):
+        state.loader(range(4), global_batch_size=2, **{name: None})
 
 
 @pytest.mark.nightly
@@ -270,7 +277,7 @@ def test_checkpoints_are_plain_and_damaged_ones_are_skipped(cluster, tmp_path):
     assert older.name in error_of(cluster.run("ab", train, "fsdp", 3, **options))
 
 
-def saves_with_durations(path, durations):
+def saves_with_durations(path, durations, interval=100):
     """Let each step advance the clocks by its duration. Return the steps of the snapshots and of the checkpoints."""
     rank = dist.get_rank()
     elapsed = 0.0
@@ -285,7 +292,7 @@ def saves_with_durations(path, durations):
     seal = memory.SnapshotStore.seal
     memory.SnapshotStore.seal = lambda self, step: (snapshots.append(step), seal(self, step))
 
-    with raylaunch.State({"count": torch.zeros(1)}, path=path, save_interval_seconds=100, keep=100) as state:
+    with raylaunch.State({"count": torch.zeros(1)}, path=path, save_interval_seconds=interval, keep=100) as state:
         for step in state.steps(len(durations)):
             elapsed += durations[step]
             state._loop._saver._wait_for_vote()
@@ -305,6 +312,11 @@ def test_save_interval_and_overhead_hold_whatever_the_steps_take(cluster, tmp_pa
     assert len([step for step in snapshots if 71 < step <= 120]) == 0
     assert [step for step in snapshots if step > 120] == [122]
     assert checkpoints == [56, 61, 66, 71, 122, len(durations)], "only a sudden slowdown delays a save by a step"
+
+
+def test_without_a_save_interval_only_the_final_checkpoint_is_written(cluster, tmp_path):
+    _, checkpoints = cluster.run("a", saves_with_durations, tmp_path / "run", [1000.0] * 5, interval=None)[0]
+    assert checkpoints == [5]
 
 
 def timed(overhead: float, snapshots: int):
