@@ -29,7 +29,7 @@ import ray
 from raylaunch._internal.core.driver import executor, nodes, placement
 from raylaunch._internal.core.driver.console_logging import show_messages
 from raylaunch._internal.core.driver.loop import DriverLoop
-from raylaunch._internal.core.driver.runner import execute_run, find_stop_limits
+from raylaunch._internal.core.driver.runner import execute_run
 from raylaunch._internal.core.node.driver_link import DriverLink
 from raylaunch._internal.core.node.rank_requests import HeartbeatForwarder
 from raylaunch._internal.core.pickling.serialization import pack
@@ -318,7 +318,6 @@ def measure(count: int) -> dict[str, float]:
             pickled_call=pack(options),
             workers=ACTORS,
             plugins=PLUGINS,
-            stop_limits=find_stop_limits(options),
         ),
         daemon=True,
     )

@@ -252,7 +252,7 @@ def run(
 
     import_ray()
     from raylaunch._internal.core.driver.console_logging import announce
-    from raylaunch._internal.core.driver.runner import execute_run, find_stop_limits
+    from raylaunch._internal.core.driver.runner import execute_run
     from raylaunch._internal.core.pickling.serialization import pack
     from raylaunch._internal.core.rank import current
 
@@ -267,7 +267,6 @@ def run(
             pickled_call=pickled_call,
             workers=WORKERS_BY_ISOLATION[isolation],
             plugins=PLUGINS,
-            stop_limits=find_stop_limits(options),
             environment=environment,
         )
     except (KeyboardInterrupt, RunStoppedError) as stop:

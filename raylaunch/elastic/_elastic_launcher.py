@@ -75,8 +75,9 @@ class ElasticLauncher(RankInfo):
         tee: The output streams to write to both files and the console, in the same format as `redirects`.
         log_dir: The directory for the output files and the run's journal.
         omp_num_threads: The value of OMP_NUM_THREADS in each rank. The default is the rank's number of reserved CPUs.
-        on_interrupt: Determines how long the ranks may take to save in `between_steps` when the launch is stopped.
-            'stop' allows `Timeouts.stop` seconds, and 'save_then_stop' allows at least `save_timeout` seconds.
+        on_interrupt: Determines how long the ranks may take when the launch is stopped. 'stop' allows `Timeouts.save`
+            seconds for a save in `between_steps`, and `Timeouts.shutdown` seconds otherwise. 'save_then_stop' allows
+            at least `save_timeout` seconds in both cases.
         save_timeout: The time that 'save_then_stop' allows for saving, in seconds.
         eager_mode: If True, call the function in this process, as rank 0 of 1, without Ray. This is for debugging.
         run_options: Further keyword arguments of `raylaunch.run`, such as `timeouts`, `env` or `no_restart_on`. They

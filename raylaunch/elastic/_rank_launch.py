@@ -19,7 +19,7 @@ from raylaunch._internal.core.protocol.rank_command import Logs
 from raylaunch._internal.core.system.own_ray import import_ray
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import refuse_other_accelerators
-from raylaunch._internal.options.run_options import DEFAULT_GRACE_SECONDS, Options, Timeouts, random_id
+from raylaunch._internal.options.run_options import Options, Timeouts, random_id
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.torchrun.rendezvous_options import DEFAULT_MASTER_PORT, run_id_for
 from raylaunch._internal.workers import WORKERS_BY_ISOLATION
@@ -95,7 +95,7 @@ def launch(
         logger.warning("without effect on Ray: %s", "; ".join(ignored_parameters))
 
     import_ray()
-    from raylaunch._internal.core.driver.runner import check_with_ray, execute_run, find_stop_limits
+    from raylaunch._internal.core.driver.runner import check_with_ray, execute_run
     from raylaunch._internal.core.pickling.serialization import pack
     from raylaunch.elastic._gpu_indices import steer_to_gpus
 
@@ -124,7 +124,6 @@ def launch(
             logs=logs,
             workers=workers,
             plugins=PLUGINS,
-            stop_limits=find_stop_limits(options),
         )
     return list(result)
 
@@ -153,8 +152,8 @@ def build_options(params: Params, node_devices: NodeDevices, backend: str | None
     if not isinstance(timeouts, Timeouts):
         raise ConfigError(f"run_options['timeouts']={timeouts!r}: must be a raylaunch.Timeouts")
     if params.on_interrupt == "save_then_stop":
-        stop_timeout = DEFAULT_GRACE_SECONDS if timeouts.stop is None else timeouts.stop
-        timeouts = replace(timeouts, stop=max(stop_timeout, params.save_timeout))
+        # The ranks never get less time than `shutdown`, also if raylaunch can't tell that they are saving.
+        timeouts = replace(timeouts, shutdown=max(timeouts.shutdown, params.save_timeout))
 
     env = options.pop("env", None) or {}
     if params.omp_num_threads is not None and isinstance(env, Mapping):

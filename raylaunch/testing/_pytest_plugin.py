@@ -50,7 +50,7 @@ def _skip_unless_linux() -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Register the marker, and shorten the stops of runs, so that a test that has timed out awaits no checkpoint."""
     patch = pytest.MonkeyPatch()
-    patch.setattr(run_options, "default_stop_seconds", 0.0)
+    patch.setattr(run_options, "stop_awaits_save", False)
     config.add_cleanup(patch.undo)
     config.addinivalue_line(
         "markers",

@@ -13,7 +13,7 @@ import os
 import signal
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from torch.distributed.elastic import metrics
 from torch.distributed.elastic.multiprocessing.api import SignalException
@@ -27,7 +27,7 @@ from raylaunch._internal.core.system.own_ray import import_ray
 from raylaunch._internal.failures.endings import Failure
 from raylaunch._internal.failures.errors import ConfigError, PlacementTimeoutError, RunFailedError
 from raylaunch._internal.options.checks import refuse_other_accelerators, require_linux
-from raylaunch._internal.options.run_options import Options, Timeouts, random_id
+from raylaunch._internal.options.run_options import DEFAULT_SAVE_SECONDS, Options, Timeouts, random_id
 from raylaunch._internal.torchrun.entry import Entrypoint, command_from_entrypoint, with_identity
 from raylaunch._internal.torchrun.event_records import ElasticEventRecorder
 from raylaunch._internal.torchrun.execution import launch
@@ -61,8 +61,6 @@ logger = logging.getLogger("raylaunch")
 #: In torch 2.13, `LaunchConfig` adds this item to `rdzv_configs` by default. It is ignored, because it isn't a choice
 #: of the user.
 _DEFAULT_RDZV_TIMEOUT = ("timeout", 900)
-#: In torch 2.13, `LaunchConfig` replaces a `shutdown_timeout` of None by this number of seconds.
-_DEFAULT_SHUTDOWN_TIMEOUT = 30
 #: torch's failure records require a rank. This value is used for a worker that failed before it was assigned a rank.
 _NO_RANK = -1
 
@@ -90,6 +88,7 @@ class LaunchConfig(torch_api.LaunchConfig):
             each rank.
         preload: Further modules that may be imported in advance, in addition to torch and the other known libraries.
         unreachable_timeout: How many seconds to wait for a node that is cut off. See `Timeouts.unreachable`.
+        save_timeout: How many seconds a stop or a planned change waits for a checkpoint. See `Timeouts.save`.
     """
 
     signals_to_handle: str = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
@@ -106,13 +105,8 @@ class LaunchConfig(torch_api.LaunchConfig):
     runtime_env: Mapping[str, Any] | None = None
     spares: int | str = "auto"
     preload: Sequence[str] | None = None
-    unreachable_timeout: float | None = None
-
-    def __post_init__(self) -> None:
-        # torch 2.13 replaces None by its default, which must not limit a save as the user's own value does.
-        is_default = self.shutdown_timeout is None
-        super().__post_init__()  # type: ignore[no-untyped-call]
-        self._default_shutdown_timeout = self.shutdown_timeout if is_default else None
+    unreachable_timeout: float | Literal["auto"] = "auto"
+    save_timeout: float = DEFAULT_SAVE_SECONDS
 
 
 #: These fields exist in both `LaunchConfig` and `Options`, but `plan_from_config` must convert their values.
@@ -324,13 +318,13 @@ def _log_settings(config: torch_api.LaunchConfig) -> Logs:
 
 
 def _timeouts(config: torch_api.LaunchConfig) -> Timeouts:
-    shutdown_timeout = _field_value(config, "shutdown_timeout")
-    # torch's own class doesn't record whether the user has set the field. In doubt, the save gets the longer time.
-    is_default = shutdown_timeout == getattr(config, "_default_shutdown_timeout", _DEFAULT_SHUTDOWN_TIMEOUT)
-    stop_timeout = shutdown_seconds(None if is_default else shutdown_timeout, os.environ)
     rdzv_configs = dict(item for item in config.rdzv_configs.items() if item != _DEFAULT_RDZV_TIMEOUT)
-    unreachable_timeout = _field_value(config, "unreachable_timeout")
-    return Timeouts(stop=stop_timeout, unreachable=unreachable_timeout, **parse_timeouts(rdzv_configs, "rdzv_configs "))
+    return Timeouts(
+        save=_field_value(config, "save_timeout"),
+        shutdown=shutdown_seconds(_field_value(config, "shutdown_timeout"), os.environ),
+        unreachable=_field_value(config, "unreachable_timeout"),
+        **parse_timeouts(rdzv_configs, "rdzv_configs "),
+    )
 
 
 def child_failed_error(name: str, error: RunFailedError) -> ChildFailedError | None:

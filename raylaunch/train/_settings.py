@@ -54,8 +54,6 @@ _RESERVED_OPTIONS = {
 }
 #: These variables of Ray Train 2.60 set only its polling, its warnings and its own records.
 _HARMLESS_VARIABLE = re.compile("V2_ENABLED|WARN|INTERVAL_S|LOGGING|PRINT_PATCH|METRICS_ENABLED|_STATE_")
-#: Ray Train waits for resources without a limit. This is the longest timeout that `Timeouts` accepts: three years.
-_UNLIMITED_SECONDS = 1e8
 
 
 def refuse_unsupported(trainer: Any, *, other_arguments: Mapping[str, Any]) -> None:
@@ -143,7 +141,7 @@ def _timeouts(trainer: Any, timeouts: Timeouts) -> Timeouts:
     if not isinstance(timeouts, Timeouts):
         return timeouts  # `raylaunch.run` explains this mistake.
     settings = {
-        "placement": _UNLIMITED_SECONDS,
+        "placement": None,  # Ray Train waits for resources without a limit.
         "collective": trainer.backend_config.timeout_s,
         "min_generation_age": trainer.scaling_config.elastic_resize_monitor_interval_s,
     }

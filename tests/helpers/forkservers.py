@@ -19,7 +19,7 @@ SECONDS = 100.0
 
 def config_for(directory, raylet, preload=(), entry=Entry.PROGRAM, **timeouts):
     return WorkerConfig(
-        spec=replace(make_spec(), timeouts=Timeouts(**{"stop": 5.0, "start": SECONDS, **timeouts})),
+        spec=replace(make_spec(), timeouts=Timeouts(**{"shutdown": 5.0, "start": SECONDS, **timeouts})),
         token="token",
         argv=(),
         inherited=Inheritance(),

@@ -99,7 +99,7 @@ class CommandRun(Run):
         super().__init__(cluster, lambda: command, arguments)
 
     def _run(self, train_fn: Callable[..., Any], arguments: dict[str, Any]) -> Any:
-        from raylaunch._internal.core.driver.runner import execute_run, find_stop_limits
+        from raylaunch._internal.core.driver.runner import execute_run
 
         run_id = arguments.pop("run_id", random_id())
         logs = arguments.pop("logs", Logs())
@@ -111,7 +111,6 @@ class CommandRun(Run):
             logs=logs,
             workers=FORKS,
             plugins=PLUGINS,
-            stop_limits=find_stop_limits(options),
         )
 
 

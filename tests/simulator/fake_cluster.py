@@ -225,7 +225,7 @@ class FakeCluster:
         worker.state = "joining"
         generation.arrived += 1
         if self.clock.rng.random() < 0.5:  # the others wait until the coordinator ends them
-            patience = self.spec.timeouts.rendezvous * self.clock.any(0.6, 1.6)
+            patience = self.spec.timeouts.collective * self.clock.any(0.6, 1.6)
             self.act(worker, patience, self._suffer, GROUP_TIMEOUT, "joining")
         if generation.broken:
             self.act(worker, self.clock.any(0.05, 1.0), self._suffer, CONNECTION_CLOSED, "joining")

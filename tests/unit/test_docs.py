@@ -15,10 +15,9 @@ import pytest
 import raylaunch
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.failures import errors
-from raylaunch._internal.options.run_options import DEFAULT_GRACE_SECONDS, DEFAULT_OUTAGE_SECONDS, OUTAGE_ADVICE
+from raylaunch._internal.options.run_options import OUTAGE_ADVICE
 from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus
 from tests.helpers.documentation import DOCS, ROOT, rows, text_of
-from tests.helpers.specs import make_spec
 
 PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), ROOT / "examples/README.md"])
 
@@ -137,12 +136,10 @@ def test_every_timeout_is_documented_with_its_default() -> None:
     documented = rows(DOCS / "reference/configuration.md", "## `raylaunch.Timeouts`")
     fields = dataclasses.fields(raylaunch.Timeouts)
     assert list(documented) == [field.name for field in fields]
-    resolved = {"placement": make_spec().placement_seconds, "unreachable": DEFAULT_OUTAGE_SECONDS}
-    resolved["stop"] = DEFAULT_GRACE_SECONDS
     for field in fields:
         meaning, default = documented[field.name]
         assert meaning
-        seconds = resolved.get(field.name, field.default)
+        seconds = field.default
         assert default == (f'`"{seconds}"`' if isinstance(seconds, str) else f"`{seconds:g}`"), field.name
 
 
@@ -228,7 +225,8 @@ def test_every_field_of_a_status_is_documented() -> None:
 def test_the_guide_raises_rays_limits_as_raylaunch_does() -> None:
     exported = dict(re.findall(r"^export (RAY_\w+)=(\d+)$", (DOCS / "how-to/clusters.md").read_text(), re.MULTILINE))
     assert own_ray.outage_variables(own_ray.outage_seconds(300)).items() <= exported.items()
-    assert dict(re.findall(r"(RAY_\w+)=(\d+)", OUTAGE_ADVICE)) == own_ray.outage_variables(own_ray.outage_seconds(None))
+    advised = dict(re.findall(r"(RAY_\w+)=(\d+)", OUTAGE_ADVICE))
+    assert advised == own_ray.outage_variables(own_ray.outage_seconds("auto"))
 
 
 def test_no_message_points_to_a_page_that_an_installation_lacks() -> None:

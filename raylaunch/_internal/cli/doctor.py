@@ -57,7 +57,7 @@ NO_ANSWER = f"no answer within {NODE_TIMEOUT:g} s"
 PEERS = 8
 #: The timeouts of a test run.
 HANG_TIMEOUT = 60
-TIMEOUTS = Timeouts(placement=15, start=90, rendezvous=60, hang=HANG_TIMEOUT, stop=1)
+TIMEOUTS = Timeouts(placement=15, start=90, hang=HANG_TIMEOUT, save=1, shutdown=1)
 #: The ranks that measure speeds limit their all-reduces themselves. They are nearly idle while they use a slow link.
 SPEED_TIMEOUTS = dataclasses.replace(TIMEOUTS, hang=None, collective=2 * doctor_speed.ALL_REDUCE_TIMEOUT)
 #: The number of ranks that measure each node of a cluster without GPUs.

@@ -199,17 +199,18 @@ class _Departure:
     def describe(self) -> str:
         limit = f"{self._job.stop_seconds:g} s (--shutdown-timeout)"
         if self._job.save_seconds > self._job.stop_seconds:
-            limit += f", or {self._job.save_seconds:g} s if they save with State or between_steps"
+            limit += f", or {self._job.save_seconds:g} s (--save-timeout) if they save with State or between_steps"
         return f"{socket.gethostname()} leaves the job when its ranks have saved. The ranks have {limit}"
 
     def is_due(self) -> bool:
         """Return whether the ranks have exited, or their time is up. A node without ranks may have Ray's tasks."""
         ranks = self._node.read_ranks()
+        now = time.monotonic()
         if any(rank.can_save for rank in ranks):
-            self._deadline = min(self._latest_deadline, time.monotonic() + self._job.stop_seconds)
+            self._deadline = min(self._latest_deadline, now + self._job.stop_seconds)
         self._has_seen_ranks |= bool(ranks)
         have_ranks_exited = self._has_seen_ranks and not ranks
-        return have_ranks_exited or not self._node.is_alive() or time.monotonic() > self._deadline
+        return have_ranks_exited or not self._node.is_alive() or now > self._deadline
 
 
 def _drain(job: Job, cluster_address: Endpoint, node: RayNode, log: Callable[[str], None]) -> None:

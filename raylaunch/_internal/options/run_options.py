@@ -47,12 +47,11 @@ LONGEST_TIMEOUT = 1e8
 LARGEST_MINIMUM = 100_000
 #: The maximum length of `world_sizes`. The list must fit into an environment variable.
 MAX_LISTED_SIZES = 4096
-#: The defaults of `timeouts.stop` in seconds: the grace period between SIGTERM and SIGKILL, and the time that ranks
-#: get for a requested save.
-DEFAULT_GRACE_SECONDS = 10.0
+#: The default of `timeouts.save` in seconds.
 DEFAULT_SAVE_SECONDS = 600.0
-#: A further limit for the stops of this process's runs if `timeouts.stop` is None. The pytest plugin lowers it.
-default_stop_seconds = math.inf
+#: Whether a stop of this process's runs waits for a save if `timeouts.save` has its default. The pytest plugin
+#: clears it.
+stop_awaits_save = True
 DEFAULT_MAX_RESTARTS = 3
 #: `RunSpec.spares` has this value if the user passed `spares="auto"`.
 AUTO_SPARES = -1
@@ -82,6 +81,13 @@ LEASE_RETRY_SECONDS = 10.0
 MAX_RETRANSMISSION_SECONDS = 120.0
 #: A silent worker is first reported after this many seconds, or after half of `timeouts.unresponsive` if that is less.
 SILENT_WORKER_SECONDS = 30.0
+#: The values other than numbers that fields of `Timeouts` accept, and how an error describes those values.
+_SPECIAL_TIMEOUTS = {"placement": ("auto", None), "unreachable": ("auto",), "hang": ("auto", None)}
+_TIMEOUT_ADVICE = {
+    "placement": ', or "auto", or None for no limit',
+    "unreachable": ', or "auto". The wait always has a limit, because Ray itself gives up a silent node',
+    "hang": ', or "auto", or None to disable hang detection',
+}
 #: The syntax of a run id.
 RUN_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
@@ -131,45 +137,49 @@ class Timeouts:
             raylaunch.run(train, num_workers=8, timeouts=timeouts)
 
     Raises:
-        ConfigError: A value isn't a number between 0 and 1e8. Only `placement`, `last_call`, `stop` and
-            `min_generation_age` may be 0.
+        ConfigError: A value isn't a number between 0 and 1e8. Only `placement`, `last_call`, `save`, `shutdown` and
+            `min_generation_age` may be 0. Only `placement` and `hang` may be None.
     """
 
     #: How long to wait for the resources of the minimum number of workers. With 0, the run fails unless the resources
-    #: are free. With None, the limit depends on the cluster. If the cluster is large enough but busy with other jobs,
-    #: the run waits indefinitely. In other cases, the run waits for 600 s, except that a new run gives up sooner if the
-    #: cluster is too small and can't grow.
-    placement: float | None = None
+    #: are free. With None, there is no limit.
+    #:
+    #: With "auto", the limit depends on the cluster. If the cluster is large enough but busy with other jobs, the run
+    #: waits indefinitely. In other cases, the run waits for 600 s, except that a new run gives up sooner if the cluster
+    #: is too small and can't grow.
+    placement: float | Literal["auto"] | None = "auto"
     #: How long a worker may take to start its process and import its modules, once its resources are reserved. The same
-    #: timeout applies again to loading the training function.
+    #: timeout applies again to loading the training function, and to joining the process group. Later waits in that
+    #: group are limited by `collective`.
     start: float = 300.0
-    #: How long the ranks may take to join the process group. Later waits in that group are limited by `collective`.
-    rendezvous: float = 300.0
     #: How long to wait for additional workers once the minimum number is ready. torchrun waits 30 s. Unless the
     #: value is 0, a run also waits during its first 10 s for workers that are already starting.
     last_call: float = 1.0
-    #: How long the ranks may take to exit after the run is stopped, or after raylaunch sends them SIGTERM. Ranks that
-    #: remain are then killed with SIGKILL. With None, the limit is 10 s, but a stop or a planned change allows up to
-    #: 600 s if the program can save a checkpoint on request, for example with a `State` that has a `path`.
+    #: How long a stop or a planned change waits for a checkpoint, if the program can save on request, for example with
+    #: a `State` that has a `path`. The ranks never get less time than `shutdown`.
     #:
     #: In a Ray job, a stopped run allows at least the time in Ray's environment variable RAY_JOB_STOP_WAIT_TIME_S.
     #: `ray job stop` kills the job after that time regardless of this timeout, so increase the variable if saving takes
     #: longer.
-    stop: float | None = None
+    save: float = DEFAULT_SAVE_SECONDS
+    #: How long the ranks may take to exit after raylaunch sends them SIGTERM, or after a stop for which no save is
+    #: expected. Ranks that remain are then killed with SIGKILL. A program that saves in its own signal handler must
+    #: finish within this time.
+    shutdown: float = 10.0
     #: How long the run waits for a node that can't be reached over the network. The node's ranks then exit, and one
     #: second later the run treats the node as lost.
     #:
-    #: With None, the timeout is 50 s, or 9 s for an elastic run, which can continue without the node. With
+    #: With "auto", the timeout is 50 s, or 9 s for an elastic run, which can continue without the node. With
     #: `max_restarts=0`, a lost node ends the run, so the default is instead 300 s on a cluster that raylaunch has
-    #: started, and 50 s on other clusters.
-    unreachable: float | None = None
+    #: started, and 50 s on other clusters. The wait always has a limit, because Ray itself gives up a silent node.
+    unreachable: float | Literal["auto"] = "auto"
     #: A worker is considered failed if it sends no heartbeat for this long, although its node answers.
     unresponsive: float = 300.0
     #: A generation is considered hung, and fails, if all of its ranks are idle for this long. With "auto", raylaunch
     #: warns once the ranks have been idle for five times the longest pause between two steps, but for at least 60 s. It
     #: kills the ranks only if the hang is certain (for example, the ranks are in mismatched collectives), or when
     #: torch's own timeout has expired. None disables hang detection.
-    hang: float | str | None = "auto"
+    hang: float | Literal["auto"] | None = "auto"
     #: How long a rank's non-daemon threads and `atexit` handlers may run after the training function has returned.
     exit: float = 3600.0
     #: How long a generation must have run before it may be replaced by a larger generation.
@@ -182,12 +192,9 @@ class Timeouts:
         for timeout_field in fields(self):
             name = timeout_field.name
             value = getattr(self, name)
-            if value is None and name in ("placement", "stop", "unreachable", "hang"):
-                continue
-            if value == "auto" and name == "hang":
-                continue
-            _check_timeout(name, value)
-            object.__setattr__(self, name, float(value))
+            if value not in _SPECIAL_TIMEOUTS.get(name, ()):
+                _check_timeout(name, value)
+                object.__setattr__(self, name, float(value))
 
 
 Timeouts.__init__ = with_argument_hints(Timeouts.__init__)  # type: ignore[method-assign]
@@ -195,10 +202,8 @@ Timeouts.__init__ = with_argument_hints(Timeouts.__init__)  # type: ignore[metho
 
 @dataclass(frozen=True, kw_only=True)
 class StopLimits:
-    """How long ranks may take to save and exit, in seconds. The entry point of a run resolves `timeouts.stop` once."""
+    """How long ranks may take to save and exit, in seconds, given the timeouts and the driver's surroundings."""
 
-    #: The time between SIGTERM and SIGKILL.
-    grace_seconds: float
     #: How long a stop waits for ranks that won't save. In a Ray job, that is never less than Ray would wait.
     exit_seconds: float
     #: How long a requested save may take.
@@ -209,25 +214,14 @@ class StopLimits:
     job_seconds: int | None
 
     @classmethod
-    def resolve(
-        cls,
-        timeouts: Timeouts | None,
-        *,
-        default_grace_seconds: float = DEFAULT_GRACE_SECONDS,
-        default_save_seconds: float = DEFAULT_SAVE_SECONDS,
-        default_stop_seconds: float = math.inf,
-        job_seconds: int | None = None,
-    ) -> StopLimits:
-        """Return the limits for `timeouts.stop`. If the user has set that timeout, it replaces all defaults."""
-        timeout = None if timeouts is None else timeouts.stop
-        grace_seconds = default_grace_seconds if timeout is None else timeout
-        exit_seconds = max(grace_seconds, job_seconds or 0)
-        save_seconds = max(default_save_seconds, exit_seconds) if timeout is None else exit_seconds
+    def resolve(cls, timeouts: Timeouts, *, job_seconds: int | None = None, awaits_save: bool = True) -> StopLimits:
+        """Return the limits for `timeouts.save` and `timeouts.shutdown`."""
+        exit_seconds = max(timeouts.shutdown, job_seconds or 0)
+        save_seconds = max(timeouts.save, exit_seconds)
         return cls(
-            grace_seconds=grace_seconds,
             exit_seconds=exit_seconds,
             save_seconds=save_seconds,
-            longest_stop_seconds=max(exit_seconds, min(save_seconds, default_stop_seconds)),
+            longest_stop_seconds=save_seconds if awaits_save else exit_seconds,
             job_seconds=job_seconds,
         )
 
@@ -249,14 +243,14 @@ def longest_silence(outage_seconds: float) -> float:
 
 def _check_timeout(name: str, value: Any) -> None:
     argument = f"timeouts.{name}={value!r}"
-    alternatives = ', or "auto" or None' if name == "hang" else ""
+    alternatives = _TIMEOUT_ADVICE.get(name, "")
 
     is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
     is_in_range = is_number and abs(value) <= LONGEST_TIMEOUT
     if not is_in_range:
         raise ConfigError(f"{argument}: must be a finite number of seconds, at most 1e8{alternatives}")
 
-    may_be_zero = name in ("placement", "last_call", "stop", "min_generation_age")
+    may_be_zero = name in ("placement", "last_call", "save", "shutdown", "min_generation_age")
     if may_be_zero and value < 0:
         raise ConfigError(f"{argument}: must be at least 0")
     if not may_be_zero and value <= 0:
@@ -624,13 +618,13 @@ class RunSpec(SharedOptions):
 
     @property
     def placement_seconds(self) -> float:
-        """The timeout for resources, where one applies, which is `timeouts.placement` or its default."""
-        return 600.0 if self.timeouts.placement is None else self.timeouts.placement
+        """The number in `timeouts.placement`, or else the limit that "auto" usually means."""
+        return self.timeouts.placement if isinstance(self.timeouts.placement, float) else 600.0
 
     @property
     def unreachable_seconds(self) -> float:
         """The value of `timeouts.unreachable`, or its default. All other limits for outages derive from this value."""
-        if self.timeouts.unreachable is not None:
+        if self.timeouts.unreachable != "auto":
             return self.timeouts.unreachable
         if self.max_restarts == 0:  # Giving up a node ends the run, so the run waits as long as Ray allows.
             return LONG_OUTAGE_SECONDS if self.has_own_ray else DEFAULT_OUTAGE_SECONDS
@@ -726,7 +720,7 @@ class Options(SharedOptions):
             spares=AUTO_SPARES if self.spares == "auto" else self.spares,
             timeouts=self.timeouts or Timeouts(),
         )
-        return RunSpec(**plain(values), stop_limits=StopLimits.resolve(self.timeouts))
+        return RunSpec(**plain(values), stop_limits=StopLimits.resolve(values["timeouts"]))
 
     def threads_per_worker(self) -> int:
         """Return the default of OMP_NUM_THREADS, which is the number of CPUs that a worker reserves."""

@@ -28,9 +28,9 @@ from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.failures.signals import signal_name
 from raylaunch._internal.job_cluster import slurm
 from raylaunch._internal.options.checks import OTHER_ACCELERATORS
-from raylaunch._internal.options.run_options import Options, StopLimits
+from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.plugins import PLUGINS
-from raylaunch._internal.torchrun.plan import DEFAULT_SHUTDOWN_SECONDS, Plan, Size, most_gpus, size_for
+from raylaunch._internal.torchrun.plan import Plan, Size, most_gpus, size_for
 from raylaunch._internal.workers import FORKS
 from raylaunch._result import RunResult
 
@@ -201,7 +201,6 @@ def forkserver_config(plan: Plan) -> WorkerConfig | None:
         options.spec(plan.run_id or "early"),
         plugins=PLUGINS,
         resources_per_worker={"GPU": float(use_gpu)},
-        stop_limits=StopLimits.resolve(options.timeouts, default_grace_seconds=DEFAULT_SHUTDOWN_SECONDS),
     )
     config = WorkerConfig(
         spec=spec,
@@ -244,7 +243,7 @@ def cli_connection(plan: Plan) -> Iterator[None]:
 
 def run_command(plan: Plan, options: Options, run_id: str) -> RunResult:
     """Run the plan's script, module or executable on every rank, and wait for the result."""
-    from raylaunch._internal.core.driver.runner import execute_run, find_stop_limits
+    from raylaunch._internal.core.driver.runner import execute_run
 
     command = plan.command
     if "working_dir" in (options.runtime_env or {}):  # The ranks run in Ray's copy of that directory.
@@ -256,14 +255,13 @@ def run_command(plan: Plan, options: Options, run_id: str) -> RunResult:
         logs=plan.logs,
         workers=FORKS,
         plugins=PLUGINS,
-        stop_limits=find_stop_limits(options, default_grace_seconds=DEFAULT_SHUTDOWN_SECONDS),
     )
 
 
 def run_function(
     plan: Plan, function: Callable[..., Any], args: Sequence[Any], options: Options, run_id: str
 ) -> RunResult:
-    from raylaunch._internal.core.driver.runner import execute_run, find_stop_limits
+    from raylaunch._internal.core.driver.runner import execute_run
     from raylaunch._internal.core.pickling.serialization import pack
 
     options = replace(options, train_fn=function, args=tuple(args))
@@ -275,5 +273,4 @@ def run_function(
         plugins=PLUGINS,
         command=plan.command,
         logs=plan.logs,
-        stop_limits=find_stop_limits(options, default_grace_seconds=DEFAULT_SHUTDOWN_SECONDS),
     )

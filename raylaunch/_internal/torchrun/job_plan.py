@@ -25,15 +25,13 @@ from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster import slurm
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
 from raylaunch._internal.job_cluster.job import Endpoint, Job
-from raylaunch._internal.options.run_options import DEFAULT_SAVE_SECONDS, Timeouts
-from raylaunch._internal.torchrun import rendezvous_options
+from raylaunch._internal.options.run_options import Timeouts
+from raylaunch._internal.torchrun import rendezvous_options, values
 from raylaunch._internal.torchrun.options import DEFAULT_STOP_SIGNALS, DefaultNumber, DefaultText
 from raylaunch._internal.torchrun.plan import (
-    DEFAULT_SHUTDOWN_SECONDS,
     Plan,
     parse_bounds,
     parse_signals,
-    parse_unreachable_timeout,
     shutdown_seconds,
 )
 
@@ -186,7 +184,9 @@ def _job(
     """Return the job for the options that `raylaunch run` and `raylaunch cluster` have in common."""
     conf = rendezvous_options.parse_conf(args.rdzv_conf)
     join_seconds = rendezvous_options.parse_timeouts(conf, "--rdzv-conf ").get("placement")
-    stop_timeout = shutdown_seconds(args.shutdown_timeout, environ)
+    stop_seconds = shutdown_seconds(args.shutdown_timeout, environ)
+    save_seconds = values.parse_seconds("--save-timeout", args.save_timeout)
+    unreachable = values.parse_seconds_or_auto("--unreachable-timeout", args.unreachable_timeout)
     job = Job(
         endpoint=None,
         may_lead=True,
@@ -198,9 +198,9 @@ def _job(
         max_nodes=1,
         expected_nodes=None,
         join_seconds=JOIN_SECONDS,
-        stop_seconds=DEFAULT_SHUTDOWN_SECONDS if stop_timeout is None else stop_timeout,
-        save_seconds=DEFAULT_SAVE_SECONDS if stop_timeout is None else stop_timeout,
-        outage_seconds=own_ray.outage_seconds(parse_unreachable_timeout(args.unreachable_timeout)),
+        stop_seconds=stop_seconds,
+        save_seconds=max(save_seconds, stop_seconds),
+        outage_seconds=own_ray.outage_seconds(unreachable),
         stop_signals=parse_signals(DEFAULT_STOP_SIGNALS),
         local_address=args.local_addr,
     )
@@ -298,7 +298,7 @@ def plan_for_head(plan: Plan, job: Job) -> Plan:
     plan = replace(plan, command=replace(plan.command, is_per_node=True))
     master_port = job.endpoint.port if job.endpoint and job.has_store_at_endpoint else plan.command.master_port
     timeouts = plan.options.timeouts or Timeouts()
-    if job.has_all_nodes and timeouts.placement is None:
+    if job.has_all_nodes and timeouts.placement == "auto":
         # An elastic run gives up silent nodes within seconds. If too few remain, it must still outlast the outage.
         is_elastic = plan.bounds[0] < plan.bounds[1]
         timeouts = replace(timeouts, placement=job.outage_seconds if is_elastic else SLURM_PLACEMENT_SECONDS)

@@ -137,7 +137,7 @@ WORKERS = (
     Option(
         ("--shutdown-timeout",),
         help="seconds between SIGTERM and SIGKILL when workers are stopped (default: TORCH_ELASTIC_SHUTDOWN_TIMEOUT,"
-        " or 30, but a stop waits up to 600 for State or between_steps to save)",
+        " or 30). A save by State or between_steps has --save-timeout instead",
         parse=int,
         metavar="SECONDS",
     ),
@@ -391,9 +391,16 @@ RAY = (
         metavar="SECONDS",
     ),
     Option(
+        ("--save-timeout",),
+        help="seconds that a stop or a planned change waits for State or between_steps to save (default: 600)",
+        default="600",
+        metavar="SECONDS",
+    ),
+    Option(
         ("--unreachable-timeout",),
-        help="seconds to wait for a node that is cut off (default: 50, or 9 for an elastic run. Without restarts: 300,"
-        " or 50 on an existing Ray cluster)",
+        help="seconds to wait for a node that is cut off. The default, 'auto', means 50, or 9 for an elastic run."
+        " Without restarts, it means 300, or 50 on an existing Ray cluster",
+        default="auto",
         metavar="SECONDS",
     ),
     Option(

@@ -283,8 +283,10 @@ _CLUSTER_OPTIONS = {
     "--rdzv-id": "id of the job. A launcher with another id is refused",
     "--rdzv-conf": "join_timeout=SECONDS limits the wait for other launchers. is_host=1 makes this launcher the head",
     "--rdzv-backend": "c10d, static and ray are accepted",
-    "--shutdown-timeout": "seconds for which a node stays after SIGTERM, so that its ranks can save (default: 30,"
-    " or up to 600 while State or between_steps saves)",
+    "--shutdown-timeout": "seconds for which a node stays after SIGTERM, so that its ranks can exit (default:"
+    " TORCH_ELASTIC_SHUTDOWN_TIMEOUT, or 30)",
+    "--save-timeout": "seconds for which a node stays after SIGTERM while State or between_steps saves (default: 600)."
+    " This also replaces the default of the program's timeouts.save",
     "--unreachable-timeout": "the program's timeouts.unreachable, if that is above 300. The cluster then waits as long",
 }
 

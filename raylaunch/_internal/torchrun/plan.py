@@ -457,28 +457,21 @@ def _parse_timeouts(args: argparse.Namespace, environ: Mapping[str, str]) -> Tim
     timeouts = rendezvous_options.parse_timeouts(rdzv_conf, "--rdzv-conf ")
     if args.start_timeout is not None:
         timeouts["start"] = values.parse_seconds("--start-timeout", args.start_timeout)
-
-    hang_timeout = args.hang_timeout
-    if hang_timeout != "auto":
-        # On the command line, 0 disables hang detection. `Timeouts` uses None for that.
-        hang_timeout = values.parse_seconds("--hang-timeout", hang_timeout) or None
     return Timeouts(
-        stop=shutdown_seconds(args.shutdown_timeout, environ),
-        hang=hang_timeout,
-        unreachable=parse_unreachable_timeout(args.unreachable_timeout),
+        save=values.parse_seconds("--save-timeout", args.save_timeout),
+        shutdown=shutdown_seconds(args.shutdown_timeout, environ),
+        # On the command line, 0 disables hang detection. `Timeouts` uses None for that.
+        hang=values.parse_seconds_or_auto("--hang-timeout", args.hang_timeout) or None,
+        unreachable=values.parse_seconds_or_auto("--unreachable-timeout", args.unreachable_timeout),
         **timeouts,
     )
 
 
-def parse_unreachable_timeout(text: str | None) -> float | None:
-    return None if text is None else values.parse_seconds("--unreachable-timeout", text)
-
-
-def shutdown_seconds(shutdown_timeout: int | None, environ: Mapping[str, str]) -> float | None:
-    """Return the user's value of `timeouts.stop`, or None. As in torch, the option overrides the environment."""
+def shutdown_seconds(shutdown_timeout: int | None, environ: Mapping[str, str]) -> float:
+    """Return `timeouts.shutdown` for a replacement of torchrun. As in torch, the option overrides the environment."""
     if shutdown_timeout is None:
         name = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
-        return values.parse_seconds(name, environ[name]) if name in environ else None
+        return values.parse_seconds(name, environ[name]) if name in environ else DEFAULT_SHUTDOWN_SECONDS
     return values.parse_seconds("--shutdown-timeout", str(shutdown_timeout))
 
 

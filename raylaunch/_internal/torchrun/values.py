@@ -11,7 +11,7 @@ import math
 import os
 import re
 import shlex
-from typing import Any
+from typing import Any, Literal
 
 from raylaunch._internal.core.protocol.rank_command import PerLocalRank, Streams
 from raylaunch._internal.failures.errors import ConfigError
@@ -28,6 +28,10 @@ def parse_seconds(option: str, text: str) -> float:
     if value < 0:
         raise ConfigError(f"{option}={text}: must be non-negative")
     return value
+
+
+def parse_seconds_or_auto(option: str, text: str) -> float | Literal["auto"]:
+    return "auto" if text == "auto" else parse_seconds(option, text)
 
 
 def parse_world_sizes(option: str, text: str | None) -> tuple[int, ...] | None:

@@ -227,7 +227,7 @@ class FunctionRank(WorkerProcess):
                 backend=config.spec.backend,
                 use_gpu=config.use_gpu,
                 virtual_local_rank=config.spec.virtual_local_rank,
-                timeout=config.spec.timeouts.rendezvous,
+                timeout=config.spec.timeouts.start,
                 collective_timeout=config.spec.timeouts.collective,
             )
         except BaseException as error:

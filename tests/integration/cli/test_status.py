@@ -125,7 +125,7 @@ def deaf(folder: str) -> None:
 def test_a_stop_at_once_waits_for_no_rank(two_nodes, start, tmp_path):
     """Until then, the run's id is refused for another run."""
     options = {"args": (str(tmp_path),), "isolation": "process", "backend": None, "preload": None}
-    run = start(deaf, timeouts=Timeouts(stop=600), **options)
+    run = start(deaf, timeouts=Timeouts(shutdown=600), **options)
     run.wait_until((tmp_path / "deaf").exists, "a rank that ignores SIGTERM")
     assert isinstance(start(deaf, run_id=run.id, **options).error(), ConfigError)
     assert f"run {run.id}: stopped" in command(two_nodes, "stop", run.id, "--now")

@@ -119,7 +119,7 @@ except KeyboardInterrupt as interrupt:
     (line_in_jupyter,) = interrupt._render_traceback_()
     say("interrupted")
 wait_for("continue")
-raylaunch.run(train, run_id=run_id, log_dir=log_dir, timeouts=raylaunch.Timeouts(stop=600))
+raylaunch.run(train, run_id=run_id, log_dir=log_dir, timeouts=raylaunch.Timeouts(shutdown=600))
 """
 
 
@@ -160,7 +160,7 @@ def train():
         wait_for("enough")
         say("saved")
 
-timeouts = raylaunch.Timeouts(stop=600)
+timeouts = raylaunch.Timeouts(shutdown=600)
 raylaunch.run(train, spares=0, run_id=run_id, log_dir=log_dir, timeouts=timeouts, backend=None, preload=None)
 """)
     driver.wait_for("up")

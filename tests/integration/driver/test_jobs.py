@@ -122,7 +122,7 @@ def train():
         time.sleep(4)  # This is longer than the 3 s that `ray job stop` waits by default.
         say(f"saved-{context.rank}")
 
-timeouts = raylaunch.Timeouts(stop=600)
+timeouts = raylaunch.Timeouts(shutdown=600)
 raylaunch.run(train, num_workers=2, spares=0, run_id=run_id, log_dir=log_dir, timeouts=timeouts, **options)
 """
 
@@ -159,7 +159,7 @@ def test_job_stop_lets_ranks_save_and_leaves_nothing(cluster, tmp_path):
     assert "SystemExit" in job.log()
 
 
-#: Two ranks need at least one whole step to agree on a stop, which exceeds both Ray's default and `timeouts.stop`.
+#: Two ranks need at least one whole step to agree on a stop, which exceeds both Ray's default and `timeouts.save`.
 SLOW_STEPS = """
 def train():
     with raylaunch.State({"seen": 0}, path=gates / "checkpoints") as state:
@@ -167,7 +167,7 @@ def train():
             say(f"step-{step}-{raylaunch.get_context().rank}")
             time.sleep(3.1)
 
-timeouts = raylaunch.Timeouts(stop=1)
+timeouts = raylaunch.Timeouts(save=1, shutdown=1)
 preload = ["raylaunch.state._state"]
 raylaunch.run(train, num_workers=2, spares=0, isolation="process", preload=preload, timeouts=timeouts)
 """

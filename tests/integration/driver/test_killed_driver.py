@@ -28,7 +28,7 @@ def live():
     say(f"pids-{os.environ['RANK']}", f"{os.getpid()} {program.pid} {fork} {loader._workers[0].pid}")
     wait_for("never")
 
-raylaunch.run(live, num_workers=2, run_id=run_id, log_dir=log_dir, timeouts=raylaunch.Timeouts(stop=600))
+raylaunch.run(live, num_workers=2, run_id=run_id, log_dir=log_dir, timeouts=raylaunch.Timeouts(shutdown=600))
 """
 
 

@@ -85,7 +85,7 @@ def test_a_run_survives_a_lost_bundle_and_grows_when_ray_has_replaced_it(raylaun
         return ray.util.get_current_placement_group().id
 
     def trial():
-        timeouts = raylaunch.Timeouts(last_call=60, stop=1, min_generation_age=0)
+        timeouts = raylaunch.Timeouts(last_call=60, save=1, shutdown=1, min_generation_age=0)
         return list(raylaunch.run(train, num_workers=(1, 2), timeouts=timeouts, log_dir=tmp_path / "runs", **QUICK))
 
     where = PlacementGroupSchedulingStrategy(group, 0, placement_group_capture_child_tasks=True)

@@ -161,7 +161,7 @@ def test_a_starved_dataset_is_reported_and_the_advised_maximum_works(one_node, s
     options = {
         "datasets": {"train": ray.data.range(8, override_num_blocks=1)},
         "resources_per_worker": {"CPU": ray.cluster_resources()["CPU"] / 2},
-        "timeouts": raylaunch.Timeouts(last_call=60, stop=1),
+        "timeouts": raylaunch.Timeouts(last_call=60, save=1, shutdown=1),
         "spares": 0,
     }
     starved = start(rows, num_workers=(1, 2), **options)

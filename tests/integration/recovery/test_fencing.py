@@ -115,7 +115,7 @@ def test_an_agent_that_dies_with_its_reaper_is_one_recovery_and_leaves_nothing(t
         (file,) = eventually(lambda: list(tmp_path.glob(f"daemon-{generation}-*")), "the rank's daemon")
         return int(file.name.rpartition("-")[2])
 
-    options = {"max_restarts": 1, "timeouts": Timeouts(stop=600)}
+    options = {"max_restarts": 1, "timeouts": Timeouts(shutdown=600)}
     run = start(start_a_daemon_and_wait, args=(gate("enough"), tmp_path), **options)
     rank = run.running(spares=1).members[0]
     kill_agent_and_reaper(two_nodes, run, rank.node)

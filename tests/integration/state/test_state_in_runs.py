@@ -53,7 +53,8 @@ FORKS = light_forks("torch._dynamo", __name__, "raylaunch.state._loading", "rayl
 #: Each rank fills a node, and the run grows without delay. A wrong value in the state ends the run.
 ELASTIC = {
     "resources_per_worker": {"CPU": 2},
-    "timeouts": Timeouts(min_generation_age=0, stop=60),  # Under pytest, a stop would wait only 10 s for a save.
+    # Under pytest, a stop would wait only 10 s for a save.
+    "timeouts": Timeouts(min_generation_age=0, save=60, shutdown=60),
     "no_restart_on": (AssertionError,),
     **FORKS,
 }

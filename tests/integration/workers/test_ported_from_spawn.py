@@ -26,7 +26,7 @@ def train():
     return values
 
 before = generators()
-(first,), (second,) = raylaunch.run(train, num_workers=2, timeouts=raylaunch.Timeouts(stop=0))
+(first,), (second,) = raylaunch.run(train, num_workers=2, timeouts=raylaunch.Timeouts(save=0, shutdown=0))
 assert first.dtype == second.dtype == torch.float64
 assert not first.equal(second)
 assert generators() == before

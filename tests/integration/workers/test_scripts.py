@@ -89,7 +89,7 @@ def pids_in(folder: Path, pattern: str) -> list[int]:
 def test_a_command_survives_the_death_of_each_of_its_processes(one_node, start_command, script, tmp_path):
     """The rank dies while the spares are stopped, then the process with the rank's store, then the forkserver."""
     command = RankCommand(Entry.SCRIPT, script(WAITS), (str(tmp_path),))
-    run = start_command(command, num_workers=2, spares=2, timeouts=Timeouts(stop=60.0))
+    run = start_command(command, num_workers=2, spares=2, timeouts=Timeouts(shutdown=60.0))
 
     ranks = ranks_of(run, tmp_path, 1)
     assert [" ".join(rank.cmdline()).strip() for rank in ranks] == ["train.py rank 0 of 2", "train.py rank 1 of 2"]

@@ -169,12 +169,15 @@ def test_parameters_become_a_run_specification():
 
 
 def test_save_then_stop_extends_the_time_for_a_stop():
-    def stop_timeout(**parameters):
-        return build_options(Params(**parameters), NodeDevices("cpu", 1), "gloo").timeouts.stop
+    def stop_seconds(**parameters):
+        limits = build_options(Params(**parameters), NodeDevices("cpu", 1), "gloo").spec("run").stop_limits
+        return limits.exit_seconds, limits.save_seconds
 
-    assert stop_timeout(save_timeout=90) == raylaunch.Timeouts().stop
-    assert stop_timeout(on_interrupt="save_then_stop", save_timeout=90) == 90
-    assert stop_timeout(on_interrupt="save_then_stop", run_options={"timeouts": raylaunch.Timeouts(stop=300)}) == 300
+    assert stop_seconds(save_timeout=90) == (10, 600)
+    assert stop_seconds(on_interrupt="save_then_stop", save_timeout=90) == (90, 600)
+    assert stop_seconds(on_interrupt="save_then_stop", save_timeout=900) == (900, 900)
+    run_options = {"timeouts": raylaunch.Timeouts(shutdown=300)}
+    assert stop_seconds(on_interrupt="save_then_stop", run_options=run_options) == (300, 600)
 
 
 def test_every_option_of_a_run_can_be_given():

@@ -244,7 +244,22 @@ def test_a_run_waits_long_only_if_nodes_can_come_or_return(nnodes, waits_long, m
     monkeypatch.setenv("RAY_ADDRESS", "head:1")
     run_plan = plan(parse([f"--nnodes={nnodes}", "train.py"]), FIRST_TASK, "/")
     timeouts = plan_for_head(run_plan, run_job(f"--nnodes={nnodes}", FIRST_TASK)).options.timeouts
-    assert (timeouts.placement is None or timeouts.placement > 300) == waits_long
+    assert (timeouts.placement == "auto" or timeouts.placement > 300) == waits_long
+
+
+@pytest.mark.parametrize(
+    ("flags", "seconds"),
+    [
+        ("", (30, 600)),
+        ("--shutdown-timeout=30 --save-timeout=600 --unreachable-timeout=auto", (30, 600)),
+        ("--shutdown-timeout=5", (5, 600)),
+        ("--save-timeout=90", (30, 90)),
+        ("--shutdown-timeout=900", (900, 900)),
+    ],
+)
+def test_a_launcher_has_separate_limits_for_exiting_and_for_saving(flags, seconds):
+    job = run_job(f"--nnodes=4 {flags}", FIRST_TASK)
+    assert (job.stop_seconds, job.save_seconds) == seconds
 
 
 def test_elastic_launch_does_not_train_alone(empty_machine):

@@ -82,7 +82,7 @@ def test_a_slow_checkpoint_is_compared_with_the_time_of_a_stop(cluster, tmp_path
         counts(path, 6, during=during)
 
     def advised_limits():
-        return re.findall(r"timeouts.stop=(\d+)", " ".join(cluster.messages))
+        return re.findall(r"timeouts.save=(\d+)", " ".join(cluster.messages))
 
     assert cluster.run("aa", saves_slowly, tmp_path / "warned", "1", 0) == [None, None]
     (limit,) = advised_limits()

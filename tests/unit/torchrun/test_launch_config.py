@@ -70,19 +70,22 @@ def test_a_config_has_torchs_fields_and_defaults():
     assert isinstance(config(), torch_api.LaunchConfig)
 
 
-def test_the_default_config_leaves_time_for_a_save():
-    assert plan_from_config(config(), train, ()).options.timeouts.stop is None
+@pytest.mark.parametrize("fields", [{}, {"shutdown_timeout": 30, "save_timeout": 600, "unreachable_timeout": "auto"}])
+def test_the_default_config_leaves_time_for_a_save(fields):
+    timeouts = plan_from_config(config(**fields), train, ()).options.timeouts
+    assert (timeouts.shutdown, timeouts.save, timeouts.unreachable) == (30, 600, "auto")
 
 
-def test_a_shutdown_timeout_that_the_user_has_chosen_is_kept(monkeypatch):
-    assert plan_from_config(config(shutdown_timeout=30), train, ()).options.timeouts.stop == 30
+def test_a_timeout_that_the_user_has_chosen_is_kept(monkeypatch):
+    timeouts = plan_from_config(config(shutdown_timeout=20, save_timeout=90), train, ()).options.timeouts
+    assert (timeouts.shutdown, timeouts.save) == (20, 90)
 
-    monkeypatch.setenv("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "30")
+    monkeypatch.setenv("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "7")
     theirs = torch_api.LaunchConfig(min_nodes=1, max_nodes=1, nproc_per_node=1)
-    assert plan_from_config(theirs, train, ()).options.timeouts.stop == 30
+    assert plan_from_config(theirs, train, ()).options.timeouts.shutdown == 7
 
     theirs.shutdown_timeout = 45
-    assert plan_from_config(theirs, train, ()).options.timeouts.stop == 45
+    assert plan_from_config(theirs, train, ()).options.timeouts.shutdown == 45
 
 
 def test_torchs_own_config_asks_for_the_same():
@@ -91,8 +94,8 @@ def test_torchs_own_config_asks_for_the_same():
     assert (asked.bounds, asked.size_request.per_node, asked.size_request.use_gpu) == ((2, 4), 8, None)
     assert asked.run_id == "job"
     assert asked.max_restarts == 3  # LaunchConfig's default, not the command's
-    assert asked.options.timeouts.placement is None  # the timeout in rdzv_configs is torch's own
-    assert asked.options.timeouts.stop is None  # torch's default doesn't limit a save
+    assert asked.options.timeouts.placement == "auto"  # the timeout in rdzv_configs is torch's own
+    assert asked.options.timeouts.save == 600  # torch's default doesn't limit a save
     assert asked.options.log_dir is None  # torch makes its own folder where none is named; that one is not used
     assert asked.signals == (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 
@@ -125,7 +128,7 @@ def test_the_fields_mean_what_they_mean_to_torch(tmp_path):
     assert asked.logs.duplicate_stdout_filters == ("a",)
     assert asked.options.log_dir == str(tmp_path)
     assert asked.command == RankCommand(Entry.PROGRAM, "prog", ("x",), cwd=os.getcwd(), role="trainer")
-    assert (asked.options.timeouts.placement, asked.options.timeouts.last_call, asked.options.timeouts.stop) == (
+    assert (asked.options.timeouts.placement, asked.options.timeouts.last_call, asked.options.timeouts.shutdown) == (
         60,
         2,
         3,

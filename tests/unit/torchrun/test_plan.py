@@ -37,7 +37,7 @@ def test_the_defaults_are_torchruns():
     assert asked.bounds == (1, 1)
     assert asked.size_request.per_node == 1
     assert asked.max_restarts == 0
-    assert asked.options.timeouts.stop is None
+    assert asked.options.timeouts.shutdown == 30
     assert asked.run_id is None
     assert asked.options.preload == ()
     assert asked.notes == ()
@@ -213,8 +213,32 @@ def test_rendezvous_times_are_placement_and_last_call():
 
 def test_the_grace_period_has_three_sources():
     variable = {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "7"}
-    assert planned("--shutdown-timeout=3 train.py", **variable).options.timeouts.stop == 3
-    assert planned("train.py", **variable).options.timeouts.stop == 7
+    assert planned("--shutdown-timeout=3 train.py", **variable).options.timeouts.shutdown == 3
+    assert planned("train.py", **variable).options.timeouts.shutdown == 7
+
+
+@pytest.mark.parametrize(
+    "flag",
+    [
+        "--shutdown-timeout=30",
+        "--save-timeout=600",
+        "--start-timeout=300",
+        "--hang-timeout=auto",
+        "--unreachable-timeout=auto",
+        "--rdzv-conf=last_call_timeout=1",
+        "--monitor-interval=0.1",
+        "--exit-barrier-timeout=300",
+        "--max-restarts=0",
+    ],
+)
+def test_writing_out_the_default_of_a_limit_changes_nothing(flag):
+    assert planned(f"{flag} train.py").options.spec("run") == planned("train.py").options.spec("run")
+
+
+@pytest.mark.parametrize(("flag", "seconds"), [("--shutdown-timeout=5", (5, 600)), ("--save-timeout=90", (30, 90))])
+def test_exiting_and_saving_have_separate_limits(flag, seconds):
+    limits = planned(f"{flag} train.py").options.spec("run").stop_limits
+    assert (limits.exit_seconds, limits.save_seconds) == seconds
 
 
 def test_log_options_are_read():

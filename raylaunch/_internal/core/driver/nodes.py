@@ -290,9 +290,7 @@ class Nodes:
 
         if not self._config.calls_function and not immediately:
             self._background.start(self._warn_about_slow_exit(links))
-        await self._shutdowns.finish(
-            AGENT_SHUTDOWN_TIMEOUT + self._config.spec.stop_limits.grace_seconds + KILL_TIMEOUT
-        )
+        await self._shutdowns.finish(AGENT_SHUTDOWN_TIMEOUT + self._config.spec.timeouts.shutdown + KILL_TIMEOUT)
         self._background.cancel()
 
     def note_outage(self, node: str) -> None:
@@ -313,7 +311,7 @@ class Nodes:
 
     async def _warn_about_slow_exit(self, links: list[NodeLink]) -> None:
         await asyncio.sleep(SLOW_EXIT_WARNING_DELAY)
-        remaining_seconds = self._config.spec.stop_limits.grace_seconds - SLOW_EXIT_WARNING_DELAY
+        remaining_seconds = self._config.spec.timeouts.shutdown - SLOW_EXIT_WARNING_DELAY
         nodes = [self.name_of(link.node) for link in links if not link.has_shut_down]
         if remaining_seconds > 0 and nodes:
             logger.warning(
@@ -441,7 +439,7 @@ class Nodes:
         # A replacement agent may still have to start, and to kill the processes of the agent before it.
         needs_more_time = not self._config.calls_function or link.incarnation > 1
         if needs_more_time and not immediately:
-            timeout += self._config.spec.stop_limits.grace_seconds
+            timeout += self._config.spec.timeouts.shutdown
 
         try:
             answer = link.actor.end.remote(KILL_TIMEOUT, at_once=immediately)

@@ -83,11 +83,11 @@ from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.failures.signals import signal_name
 from raylaunch._internal.options import run_options as options_module
 from raylaunch._internal.options.run_options import (
-    DEFAULT_GRACE_SECONDS,
     DEFAULT_SAVE_SECONDS,
     Options,
     RunSpec,
     StopLimits,
+    Timeouts,
     plain,
 )
 from raylaunch._internal.private_apis import ray_private
@@ -114,14 +114,15 @@ _RUN_IN_EACH_RANK = (
 )
 
 
-def find_stop_limits(options: Options, *, default_grace_seconds: float = DEFAULT_GRACE_SECONDS) -> StopLimits:
-    """Return the limits of a run that this process starts. The replacements for torchrun pass torch's grace period."""
+def _find_stop_limits(timeouts: Timeouts) -> StopLimits:
+    """Return the limits of a run that this process starts. A job's cluster and pytest adjust only the default save."""
+    has_default_save = timeouts.save == DEFAULT_SAVE_SECONDS
+    if has_default_save and JOB_SAVE_SECONDS in os.environ:
+        timeouts = replace(timeouts, save=float(os.environ[JOB_SAVE_SECONDS]))
     return StopLimits.resolve(
-        options.timeouts,
-        default_grace_seconds=default_grace_seconds,
-        default_save_seconds=float(os.environ.get(JOB_SAVE_SECONDS, DEFAULT_SAVE_SECONDS)),
-        default_stop_seconds=options_module.default_stop_seconds,
+        timeouts,
         job_seconds=ray_private.job_stop_seconds(),
+        awaits_save=options_module.stop_awaits_save or not has_default_save,
     )
 
 
@@ -131,7 +132,6 @@ def execute_run(
     *,
     workers: WorkerPackage,
     plugins: tuple[str, ...],
-    stop_limits: StopLimits,
     pickled_call: PickledCall | None = None,
     command: RankCommand | None = None,
     logs: Logs | None = None,
@@ -144,7 +144,6 @@ def execute_run(
         run_id: The id of the run.
         workers: The kind of worker.
         plugins: The names of the plugins to load.
-        stop_limits: The result of `find_stop_limits`.
         pickled_call: The function that each rank calls and its arguments, or None if the ranks run `command`.
         command: The script or program that each rank runs. With `Entry.FUNCTION`, the command only configures the
             processes that call the function.
@@ -158,7 +157,7 @@ def execute_run(
         _warn_of_run_in_each_rank(environment.variables)
     connect(options)
 
-    spec = _build_spec(options, run_id, plugins=plugins, stop_limits=stop_limits, command=command)
+    spec = _build_spec(options, run_id, plugins=plugins, command=command)
     placement.check_topology_label(spec)
     for node in placement.unknown_node_names(spec.exclude_nodes):
         logger.warning("exclude_nodes: no node is called %s; one that joins later will not be used", node)
@@ -224,9 +223,7 @@ def execute_run(
             _wait_for_shutdown(loop, stop_timeout, is_interrupted=is_interrupted)
 
 
-def _build_spec(
-    options: Options, run_id: str, *, plugins: tuple[str, ...], stop_limits: StopLimits, command: RankCommand | None
-) -> RunSpec:
+def _build_spec(options: Options, run_id: str, *, plugins: tuple[str, ...], command: RankCommand | None) -> RunSpec:
     """Combine the options with the facts about the front end and the cluster. This needs a connection to Ray."""
     requested_spec = options.spec(run_id)
     is_job_cluster = JOB_DIRECTORY in os.environ
@@ -236,7 +233,7 @@ def _build_spec(
         resources_per_worker=fitting_worker_resources(requested_spec),
         versions=versions(),
         plugins=plugins,
-        stop_limits=stop_limits,
+        stop_limits=_find_stop_limits(options.timeouts or Timeouts()),
         has_own_ray=is_job_cluster or has_private_ray,
         has_long_ray_limits=is_job_cluster or (has_private_ray and is_own_connection()),
         runs_script=command is not None and command.entry is not Entry.FUNCTION,

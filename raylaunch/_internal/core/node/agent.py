@@ -328,7 +328,7 @@ class NodeAgent:
 
         Args:
             seconds: How long to wait for a process to exit after SIGKILL.
-            at_once: Whether to kill scripts immediately. Otherwise they have `timeouts.stop` to exit after SIGTERM.
+            at_once: Whether to kill scripts immediately. Otherwise they have `timeouts.shutdown` to exit after SIGTERM.
 
         Returns:
             The pids of the processes that are still alive.
@@ -408,8 +408,8 @@ class NodeAgent:
     async def _clean_up_earlier_agents(self) -> None:
         """Wait until the processes of earlier incarnations are gone. All callers share one cleanup task."""
         if self._earlier_agents_cleanup is None:
-            # A script may be saving after SIGTERM. Its forkserver outlives the agent for up to `timeouts.stop`.
-            grace_seconds = 0.0 if self._config.calls_function else self._config.spec.stop_limits.grace_seconds
+            # A script may be saving after SIGTERM. Its forkserver outlives the agent for up to `timeouts.shutdown`.
+            grace_seconds = 0.0 if self._config.calls_function else self._config.spec.timeouts.shutdown
             cleanup = asyncio.to_thread(kill_earlier_agents, self._earlier_directories, grace_seconds)
             self._earlier_agents_cleanup = asyncio.get_running_loop().create_task(cleanup)
         await asyncio.shield(self._earlier_agents_cleanup)
@@ -662,7 +662,7 @@ class NodeAgent:
                 worker.close()
             elif not self._config.calls_function:
                 # A script runs in a separate process. Terminate it now, without waiting for the worker to exit.
-                worker.stop(self._config.spec.stop_limits.grace_seconds)
+                worker.stop(self._config.spec.timeouts.shutdown)
         self._background.start(self._kill_processes(workers, collect_errors=collect_errors))
 
     async def _kill_processes(self, workers: list[int], *, collect_errors: bool) -> None:

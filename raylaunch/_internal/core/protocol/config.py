@@ -111,7 +111,7 @@ class WorkerConfig:
 
         The wait must time out before the other ranks give up on forming the process group.
         """
-        return min(self.spec.timeouts.start, self.spec.timeouts.rendezvous / 2)
+        return self.spec.timeouts.start / 2
 
     @property
     def cwd(self) -> str:

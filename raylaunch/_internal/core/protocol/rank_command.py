@@ -34,7 +34,7 @@ class RankCommand:
     """The command line of a rank, and the settings of its process.
 
     Each rank runs in its own Unix session. To stop a rank, the agent sends SIGTERM to the rank's process, and after
-    `timeouts.stop` it sends SIGKILL to all processes in that Unix session.
+    `timeouts.shutdown` it sends SIGKILL to all processes in that Unix session.
     """
 
     entry: Entry

@@ -61,7 +61,7 @@ class StopWarning:
             remedy = f"Set RAY_JOB_STOP_WAIT_TIME_S={advised_seconds} or more in the env_vars of the job's runtime_env"
         else:
             stop = "a stop"
-            remedy = f"Set timeouts.stop={advised_seconds} or more (in `raylaunch run`: --shutdown-timeout)"
+            remedy = f"Set timeouts.save={advised_seconds} or more (in `raylaunch run`: --save-timeout)"
         return (
             f"{stop} may lose the steps since the last checkpoint: it allows {self._limit:g} s, but the ranks need up"
             f" to {plural(steps, 'step')} of {duration(step_seconds)} and a checkpoint ({checkpoint_time}). {remedy}"

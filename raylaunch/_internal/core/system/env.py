@@ -27,7 +27,7 @@ USES_GPU = "RAYLAUNCH_USES_GPU"
 RUNS_SCRIPT = "RAYLAUNCH_RUNS_SCRIPT"
 #: The launcher of a job's cluster sets this variable to its node's directory, for Ray and for the job's program.
 JOB_DIRECTORY = "RAYLAUNCH_JOB_DIRECTORY"
-#: The head of a job's cluster sets this variable for the job's program. It is the default of `StopLimits.save_seconds`.
+#: The head of a job's cluster sets this variable for the job's program. It replaces the default of `timeouts.save`.
 JOB_SAVE_SECONDS = "RAYLAUNCH_JOB_SAVE_SECONDS"
 #: Unless this variable is 0, Ray 2.60 runs the workers of a driver under `uv run` in a temporary copy of its project.
 UV_UPLOAD = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"

@@ -15,7 +15,7 @@ import os
 import sys
 import warnings
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, Literal
 
 from raylaunch._internal.core.system.env import CUDA, HIP, ROCR, device_order, violated_mask
 from raylaunch._internal.core.system.temporary_env import environment
@@ -64,12 +64,13 @@ def temp_root() -> str:
     return os.environ.get("RAY_TMPDIR", root if is_usable else "/tmp")  # noqa: S108 - Ray's default
 
 
-def outage_seconds(unreachable: float | None) -> float:
+def outage_seconds(unreachable: float | Literal["auto"]) -> float:
     """Return how long Ray and a job's launchers wait for a silent host, given the run's `timeouts.unreachable`.
 
     They wait long even if the run goes on without the host sooner, so that the host can return.
     """
-    return longest_silence(max(unreachable or 0.0, LONG_OUTAGE_SECONDS))
+    seconds = 0.0 if unreachable == "auto" else unreachable
+    return longest_silence(max(seconds, LONG_OUTAGE_SECONDS))
 
 
 def outage_variables(seconds: float) -> dict[str, str]:

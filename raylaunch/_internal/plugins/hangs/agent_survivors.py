@@ -1,9 +1,9 @@
 """Kills the ranks of a script that are blocked in a collective after a peer has failed.
 
-After a failure, the surviving ranks of a script receive SIGTERM, and have `timeouts.stop` to save and exit. NCCL often
-doesn't notice that a peer has died, so a survivor waits in C code for a collective that can never complete. If the
-script handles SIGTERM in Python, as every Lightning script does, the handler either never runs, or sets a flag that the
-script never reads. Such a survivor would delay the recovery by the whole grace period.
+After a failure, the surviving ranks of a script receive SIGTERM, and have `timeouts.shutdown` to save and exit. NCCL
+often doesn't notice that a peer has died, so a survivor waits in C code for a collective that can never complete. If
+the script handles SIGTERM in Python, as every Lightning script does, the handler either never runs, or sets a flag that
+the script never reads. Such a survivor would delay the recovery by the whole grace period.
 
 A survivor that is saving must keep its time, even if a collective is incomplete. A survivor is therefore killed only if
 its main thread stands still, and its processes transfer almost no data.

@@ -46,7 +46,7 @@ class Forks(WorkerKind):
         self._emit_exiting = agent.emit_exiting
         self._terminals = NodeTerminals(agent.config, output=agent.output, emit=agent.emit)
         self._sessions = RankSessions(
-            stop_seconds=self._config.spec.stop_limits.grace_seconds, kill_timeout=self._config.slot_seconds
+            stop_seconds=self._config.spec.timeouts.shutdown, kill_timeout=self._config.slot_seconds
         )
         #: The forkserver of the workers, followed by that of a script's ranks if they need another forkserver.
         self._forkservers = start_forkservers(self._config, give_up=lambda: os._exit(1))
@@ -95,7 +95,7 @@ class Forks(WorkerKind):
         return Ending(EndKind.KILLED, message="its node's forkserver has died", traceback=forkserver.output_tail())
 
     def owns(self, process: Process) -> bool:
-        """Return whether a process belongs to a rank's session, whose members have `timeouts.stop` to exit."""
+        """Return whether a process belongs to a rank's session, whose members have `timeouts.shutdown` to exit."""
         return process in self._sessions
 
     def kill_owned_processes(self) -> None:
@@ -104,9 +104,9 @@ class Forks(WorkerKind):
     async def close(self, *, at_once: bool) -> None:
         """Terminate the ranks' sessions, and then the forkservers.
 
-        Unless `at_once` is set, the ranks have `timeouts.stop` seconds to exit after SIGTERM.
+        Unless `at_once` is set, the ranks have `timeouts.shutdown` seconds to exit after SIGTERM.
         """
-        timeout = 0.0 if at_once else self._config.spec.stop_limits.grace_seconds
+        timeout = 0.0 if at_once else self._config.spec.timeouts.shutdown
         with contextlib.suppress(asyncio.TimeoutError):  # the agent kills the remaining processes
             await asyncio.wait_for(self._sessions.terminate_older(), timeout)
 

@@ -202,7 +202,7 @@ class CommandWorker(ForkWorker):
             self._sessions.terminate(self._session, seconds, signal)
 
     def close(self) -> None:
-        """Release the worker. A spare is killed immediately, while a rank has `timeouts.stop` seconds to exit."""
+        """Release the worker. A spare is killed immediately, while a rank has `timeouts.shutdown` seconds to exit."""
         super().close()
         if self._session is None:
             kill_and_wait(self._rank_process, 0.0)
@@ -210,7 +210,7 @@ class CommandWorker(ForkWorker):
         else:
             # Close the connection last. While it is open, the forkserver doesn't reap the rank, so the session id can't
             # be reused.
-            termination = self._sessions.terminate(self._session, self._config.spec.stop_limits.grace_seconds)
+            termination = self._sessions.terminate(self._session, self._config.spec.timeouts.shutdown)
             termination.add_done_callback(lambda _: self._rank_client.close())
             termination.add_done_callback(lambda _: self._terminal.release())
 

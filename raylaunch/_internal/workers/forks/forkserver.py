@@ -240,11 +240,11 @@ class Forkserver:
         """Terminate the rank sessions that the agent has left behind.
 
         Usually the node's reaper process kills them first. But if SIGTERM was sent to all processes of a job, the
-        reaper has died too. The ranks then have `timeouts.stop` seconds to save, unless the raylet exits earlier.
+        reaper has died too. The ranks then have `timeouts.shutdown` seconds to save, unless the raylet exits earlier.
         """
         if not self._forks:
             return
-        sessions = RankSessions(self._config.spec.stop_limits.grace_seconds, kill_timeout=1.0)
+        sessions = RankSessions(self._config.spec.timeouts.shutdown, kill_timeout=1.0)
         for fork in self._forks:
             sessions.add(fork.process, generation=0)
         asyncio.get_running_loop().add_reader(self._raylet, sessions.kill_all)

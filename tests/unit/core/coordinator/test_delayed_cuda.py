@@ -51,7 +51,7 @@ def test_an_elastic_run_starts_elsewhere_and_adds_the_node_later():
 
     scenario.get_ready(2)
     scenario.warm()
-    scenario.wait(START_EXCLUSION_SECONDS + scenario.spec.stop_limits.grace_seconds)
+    scenario.wait(START_EXCLUSION_SECONDS + scenario.spec.timeouts.shutdown)
     assert nodes(scenario) == {"good", "other", "late"}
 
 

@@ -138,7 +138,7 @@ def test_two_nodes_are_drained_at_once():
 
 def test_a_needed_node_ends_after_sigterm():
     """The program can't save on request, and many save after SIGTERM."""
-    scenario = Scenario(2, timeouts={"stop": 7}, max_restarts=0).run("a", "b").warm()
+    scenario = Scenario(2, timeouts={"shutdown": 7}, max_restarts=0).run("a", "b").warm()
     members = scenario.rank(0), scenario.rank(1)
     scenario.send(e.NodeDraining, "b", "spot", 60.0)
     scenario.wait(52)
@@ -243,7 +243,7 @@ def test_a_request_to_save_keeps_no_rank():
 
 
 def test_a_stop_that_interrupts_a_save_is_told():
-    scenario = Scenario(3, timeouts={"stop": 7})
+    scenario = Scenario(3, timeouts={"shutdown": 7})
     scenario.asks = True
     scenario.run("a", "a", "a")
     scenario.send(e.StopRequested, "Ctrl-C")
@@ -251,7 +251,7 @@ def test_a_stop_that_interrupts_a_save_is_told():
     scenario.wait(8)
     assert scenario.finish.outcome is Outcome.STOPPED
     assert "ranks 0, 2 " in scenario.logged()
-    assert "timeouts.stop=7 " in scenario.logged()
+    assert "timeouts.shutdown=7 " in scenario.logged()
 
 
 @pytest.mark.parametrize("asks", [True, False])
@@ -262,7 +262,7 @@ def test_a_stop_that_interrupts_a_save_is_told():
 def test_a_stop_in_a_ray_job_announces_rays_limit_and_never_kills_sooner(
     asks: bool, job_limit: int | None, by_signal: bool, announced: int, killed_after: int
 ):
-    scenario = Scenario(2, timeouts={"stop": 30}, job_stop_seconds=job_limit)
+    scenario = Scenario(2, timeouts={"save": 30, "shutdown": 30}, job_stop_seconds=job_limit)
     scenario.asks = asks
     scenario.run("a", "a")
     scenario.send(e.StopRequested, "stop", source=e.StopSource.SIGNAL if by_signal else e.StopSource.COMMAND)

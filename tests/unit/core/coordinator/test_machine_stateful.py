@@ -35,11 +35,11 @@ NODES = ("a", "b", "c", "d", "e")
 
 TIMEOUTS = st.builds(
     Timeouts,
-    placement=st.sampled_from([None, 0.0, 10.0]),
+    placement=st.sampled_from(["auto", None, 0.0, 10.0]),
     start=st.sampled_from([5.0, 20.0]),
-    rendezvous=st.just(5.0),
     last_call=st.sampled_from([0.0, 1.0]),
-    stop=st.sampled_from([0.0, 2.0, None]),
+    save=st.sampled_from([0.0, 600.0]),
+    shutdown=st.sampled_from([0.0, 2.0, 10.0]),
     unresponsive=st.just(10.0),
     min_generation_age=st.sampled_from([0.0, 3.0]),
 )

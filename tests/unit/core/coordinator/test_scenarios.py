@@ -301,7 +301,7 @@ def test_the_pause_before_renewal_is_not_counted():
 
 
 def test_a_group_that_never_forms_is_given_up():
-    scenario = Scenario(2, timeouts={"start": 10, "rendezvous": 20})
+    scenario = Scenario(2, timeouts={"start": 15})
     scenario.place(1, "a", "b")
     scenario.start()
     scenario.send(e.WorkerJoined, scenario.rank(0), 1)
@@ -706,10 +706,12 @@ def test_a_small_cluster_is_reported_at_once(growth, timeouts, longest):
     assert scenario.logged().count("fewer workers") == warnings, "the log doesn't repeat the error's advice"
 
 
-def test_the_longest_timeout_for_resources_is_not_shown_as_a_countdown():
-    scenario = Scenario(2, timeouts={"placement": 1e8})
-    scenario.send(e.ClusterMeasured, 1, False, e.Growth.MANAGED)
+@pytest.mark.parametrize("growth", e.Growth)
+def test_a_run_without_a_timeout_for_resources_keeps_waiting_and_shows_no_countdown(growth):
+    scenario = Scenario(2, timeouts={"placement": None})
+    scenario.send(e.ClusterMeasured, 1, False, growth)
     scenario.wait(3600)
+    assert scenario.phase is Phase.RENDEZVOUS
     assert any(log.shortage for log in scenario.all(c.Log))
     assert "timeout in" not in scenario.logged()
 
@@ -993,7 +995,7 @@ def test_a_draining_node_is_left_early():
     scenario.join()
     scenario.warm()
     scenario.send(e.NodeDraining, "c", "spot instance reclaimed")
-    scenario.wait(3 + scenario.spec.stop_limits.grace_seconds)
+    scenario.wait(3 + scenario.spec.timeouts.shutdown)
     assert [node for node, *_ in scenario.ranks()] == ["a", "b"]
     scenario.join()
     assert 2 in [group for release in scenario.all(c.ReleaseBundles) for group in release.groups]  # so the node can end
@@ -1012,7 +1014,7 @@ def test_spares_on_a_draining_node_are_not_awaited():
     scenario.send(e.NodeDraining, "b")
     (staying,) = [worker for worker in scenario.due() if scenario.starts[worker].node == "a"]
     scenario.start(staying)
-    scenario.wait(3 + scenario.spec.stop_limits.grace_seconds)
+    scenario.wait(3 + scenario.spec.timeouts.shutdown)
     assert scenario.generation == 2
     assert [node for node, *_ in scenario.ranks()] == ["a"]
 
@@ -1287,14 +1289,14 @@ LIVE = [p for p in Phase if p not in (Phase.NEW, Phase.DONE)]
 def test_a_stop_ends_the_run_in_every_phase(phase: Phase):
     scenario = in_phase(phase)
     scenario.send(e.StopRequested, "Ctrl-C")
-    scenario.wait(scenario.spec.stop_limits.grace_seconds + 1)
+    scenario.wait(scenario.spec.timeouts.shutdown + 1)
     expected = Outcome.FAILED if phase is Phase.SETTLING else Outcome.STOPPED
     assert scenario.finish.outcome is expected
     assert not scenario.send(e.StopRequested, "again").commands
 
 
 def test_a_stop_gives_the_ranks_time():
-    scenario = Scenario(2, timeouts={"stop": 10}).run("a", "b").warm()
+    scenario = Scenario(2, timeouts={"shutdown": 10}).run("a", "b").warm()
     spares = {scenario.spare_of(0), scenario.spare_of(1)}
     scenario.send(e.StopRequested, "ray.cancel")
     assert scenario.phase is Phase.STOPPING
@@ -1308,7 +1310,7 @@ def test_a_stop_gives_the_ranks_time():
 
 
 def test_a_rank_that_ignores_the_stop_is_killed():
-    scenario = Scenario(2, timeouts={"stop": 10}).run("a", "b")
+    scenario = Scenario(2, timeouts={"shutdown": 10}).run("a", "b")
     scenario.send(e.StopRequested, "enough")
     scenario.wait(9)
     assert not scenario.killed()
@@ -1398,9 +1400,7 @@ def test_a_rank_that_joins_during_a_stop_stops():
     late = scenario.rank(1)
     scenario.mark()
     scenario.send(e.WorkerJoined, late, 1, after=2)
-    assert scenario.new(c.StopWorkers) == [
-        c.StopWorkers(workers=(late,), seconds=scenario.spec.stop_limits.grace_seconds - 2)
-    ]
+    assert scenario.new(c.StopWorkers) == [c.StopWorkers(workers=(late,), seconds=scenario.spec.timeouts.shutdown - 2)]
 
 
 def test_a_spare_that_keeps_dying_is_replaced_slowly():

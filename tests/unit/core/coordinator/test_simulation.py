@@ -228,7 +228,7 @@ def test_a_seeds_own_faults_replay_it():
 def test_without_faults_nothing_is_charged():
     for seed in range(30):
         result = simulate(seed, faults=[])
-        assert result.restart_count == 0
+        assert result.restarts == 0
         assert result.outcome in (c.Outcome.SUCCEEDED, c.Outcome.NO_ROOM)
 
 

@@ -42,13 +42,32 @@ def assert_ends_after(scenario: Scenario, seconds: float) -> None:
     assert scenario.finish.outcome is c.Outcome.STOPPED
 
 
-@pytest.mark.parametrize(("timeout", "seconds"), [(None, 600), (10, 10), (900, 900)])
-def test_ranks_that_can_save_get_ten_minutes_or_the_users_timeout(timeout, seconds):
-    scenario = stop(training(timeouts={"stop": timeout}))
+@pytest.mark.parametrize(
+    ("timeouts", "name", "seconds"),
+    [
+        ({}, "save", 600),
+        ({"shutdown": 10}, "save", 600),
+        ({"shutdown": 30}, "save", 600),
+        ({"save": 20}, "save", 20),
+        ({"save": 900}, "save", 900),
+        ({"shutdown": 900}, "shutdown", 900),
+    ],
+)
+def test_ranks_that_can_save_get_ten_minutes_or_the_users_timeout(timeouts, name, seconds):
+    scenario = stop(training(timeouts=timeouts))
     assert "raylaunch stop --now" in scenario.logged()
     assert [notice.seconds for notice in scenario.all(c.Notify)] == [seconds]
     assert_ends_after(scenario, seconds)
-    assert f"timeouts.stop={seconds} " in scenario.logged()
+    assert f"timeouts.{name}={seconds} s (in `raylaunch run`: --{name}-timeout)" in scenario.logged()
+
+
+def test_no_time_to_shut_down_still_leaves_time_to_save():
+    scenario = training(timeouts={"shutdown": 0})
+    scenario.send(e.StepReached, 10, 1, answers_notices=True)
+    scenario.send(e.StopRequested, "Ctrl-C")
+    scenario.wait(1)
+    check_saves(scenario, can_save=True)
+    assert_ends_after(scenario, 599)
 
 
 @pytest.mark.parametrize(
@@ -83,10 +102,11 @@ def test_a_ray_job_promises_no_more_than_rays_limit():
 
 @pytest.mark.parametrize("asks", [True, False])
 def test_ranks_that_cannot_save_get_the_grace_period(asks):
-    scenario = training()
+    scenario = training(timeouts={"save": 900})
     scenario.asks = asks
     scenario.send(e.StopRequested, "Ctrl-C")
     assert_ends_after(scenario, 10)
+    assert "timeouts.shutdown=10 " in scenario.logged()
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ def running(sizes: tuple[int, ...], nodes: str, **options) -> Scenario:
 def settle(scenario: Scenario) -> None:
     """Give a recovery or a planned change the time and the workers that it needs."""
     for _ in range(3):
-        scenario.wait(scenario.spec.stop_limits.grace_seconds)
+        scenario.wait(scenario.spec.timeouts.shutdown)
         scenario.start()
 
 

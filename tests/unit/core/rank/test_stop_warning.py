@@ -45,6 +45,6 @@ def test_only_steps_that_are_usually_too_slow_cause_a_warning(warnings_after, st
 
 def test_the_remedy_outside_a_ray_job(warnings_after):
     (warning,) = warnings_after([11] * 3)
-    assert "timeouts.stop" in warning
-    assert "--shutdown-timeout" in warning
+    assert "timeouts.save" in warning
+    assert "--save-timeout" in warning
     assert "RAY_JOB" not in warning

@@ -108,7 +108,7 @@ class Node:
         self.exit_record.touch()
         self.clients: list[Client] = []
         self.orders = 0
-        self.sessions = RankSessions(self.settings.spec.stop_limits.grace_seconds, 10.0)
+        self.sessions = RankSessions(self.settings.spec.timeouts.shutdown, 10.0)
         self.loop = asyncio.new_event_loop()
         self.thread = threading.Thread(target=self.loop.run_forever, daemon=True)
         self.thread.start()
@@ -198,7 +198,7 @@ def shared(tmp_path_factory):
 @pytest.fixture
 def hasty(tmp_path):
     """A forkserver that gives ranks one second to end."""
-    made = Node(tmp_path, stop=1.0)
+    made = Node(tmp_path, shutdown=1.0)
     yield made
     made.close()
 
@@ -206,7 +206,7 @@ def hasty(tmp_path):
 @pytest.fixture
 def patient(tmp_path):
     """A forkserver that gives ranks more time to end than a test waits."""
-    made = Node(tmp_path, stop=2 * SECONDS)
+    made = Node(tmp_path, shutdown=2 * SECONDS)
     yield made
     made.close()
 
@@ -493,7 +493,7 @@ def test_a_rank_that_ignores_sigterm_is_killed(hasty, how):
 
 
 def test_a_stop_has_a_time_of_its_own(hasty):
-    """Before a node is drained, the ranks have until then to save, and not only `timeouts.stop`."""
+    """Before a node is drained, the ranks have until then to save, and not only `timeouts.shutdown`."""
     client, _, order = hasty.start(CHILDREN, "deaf")
     began = time.monotonic()
     client.stop(1.5)
@@ -842,7 +842,7 @@ def test_an_unreadable_answer_ends_the_worker(node, monkeypatch):
 
 
 def test_a_stopped_forkserver_ends_without_delay(tmp_path):
-    settings = config_for(tmp_path / "directory", os.getpid(), stop=SECONDS)
+    settings = config_for(tmp_path / "directory", os.getpid(), shutdown=SECONDS)
     supervisor = ForkserverSupervisor(ForkserverSettings(settings), os.environ, pytest.fail)
     os.kill(supervisor._forkserver.pid, signal.SIGSTOP)
     eventually(lambda: psutil.Process(supervisor._forkserver.pid).status() == "stopped", "it is stopped")

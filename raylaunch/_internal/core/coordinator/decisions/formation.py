@@ -42,7 +42,7 @@ from raylaunch._internal.core.coordinator.restart_policy import jitter
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Level
 from raylaunch._internal.core.protocol.events import Growth
-from raylaunch._internal.options.run_options import LONGEST_TIMEOUT, describe_resources
+from raylaunch._internal.options.run_options import describe_resources
 from raylaunch._internal.text import plural
 
 #: The lower bound of `timeouts.placement`. Ray places a feasible placement group in about 5 ms.
@@ -316,7 +316,7 @@ def _wait_for_capacity(state: CoordinatorState) -> None:
             return
         renews_late = is_on_abandoned_node or state.placement.others.requests
         fraction = LATE_RENEWAL_FRACTION if renews_late else RENEWAL_FRACTION
-        if rendezvous.is_queued:
+        if math.isinf(timeout):
             renew_after = state.spec.placement_seconds * fraction
         else:
             renew_after = rendezvous.queued_seconds + (timeout - rendezvous.queued_seconds) * fraction
@@ -325,7 +325,7 @@ def _wait_for_capacity(state: CoordinatorState) -> None:
             return
         state.output.wake_at(state.now + renew_after - elapsed)
 
-    if not rendezvous.is_queued:
+    if math.isfinite(timeout):
         state.output.wake_at(state.now + timeout - elapsed)
     is_about_to_fail = timeout - elapsed < BRIEF_WAIT_SECONDS  # The error would repeat the warning.
     # Excluded nodes are readmitted in a moment, which may end the shortage.
@@ -336,7 +336,7 @@ def _wait_for_capacity(state: CoordinatorState) -> None:
 def _is_queued(state: CoordinatorState) -> bool:
     """Return whether the run waits without a limit, because Ray will place it once other jobs have ended."""
     capacity = state.placement.capacity
-    if state.spec.timeouts.placement is not None or capacity is None:
+    if state.spec.timeouts.placement != "auto" or capacity is None:
         return False
     is_request_pending = state.cluster.minimum_pending > 0 and not state.rendezvous.refusal
     return is_request_pending and capacity.enough and not capacity.blocked
@@ -349,7 +349,7 @@ def _has_stuck_bundles(state: CoordinatorState, node: Node) -> bool:
     """
     if not node.bundles:
         return False
-    tolerance = max(TERMINATION_TOLERANCE_SECONDS, state.spec.stop_limits.grace_seconds)
+    tolerance = max(TERMINATION_TOLERANCE_SECONDS, state.spec.timeouts.shutdown)
     return node.terminates_at is None or abs(node.terminates_at - state.now) > tolerance
 
 
@@ -363,7 +363,8 @@ def _placement_timeout(state: CoordinatorState, elapsed: float) -> float:
     """
     timeouts = state.spec.timeouts
     capacity = state.placement.capacity
-    longest_timeout = max(state.spec.placement_seconds, PLACEMENT_FLOOR_SECONDS)
+    placement_seconds = math.inf if timeouts.placement is None else state.spec.placement_seconds
+    longest_timeout = max(placement_seconds, PLACEMENT_FLOOR_SECONDS)
     have_all_failed = state.generation.number == 0 and _have_all_nodes_failed(state)
     if have_all_failed and state.spec.health_check and len(state.cluster.nodes) >= MAX_FAILED_NODES:
         return LOCAL_REGISTRATION_SECONDS  # Ray can still place the replacements on idle nodes.
@@ -372,12 +373,12 @@ def _placement_timeout(state: CoordinatorState, elapsed: float) -> float:
 
     # A run that has been queued for a while has seen a sufficient cluster, whose missing node may come back.
     is_new_run = state.generation.number == 0 and state.rendezvous.queued_seconds < NODE_JOIN_SECONDS
-    may_shorten = have_all_failed or (timeouts.placement is None and is_new_run)
+    may_shorten = have_all_failed or (timeouts.placement == "auto" and is_new_run)
     if may_shorten and capacity is not None and not capacity.enough and capacity.growth is not Growth.MANAGED:
         join_seconds = NODE_JOIN_SECONDS if capacity.growth is Growth.BY_HAND else LOCAL_REGISTRATION_SECONDS
         deadline = capacity.at + join_seconds
         timeout = elapsed + max(0.0, deadline - state.now)
-        return timeout if timeouts.placement is None else min(timeout, longest_timeout)
+        return timeout if timeouts.placement == "auto" else min(timeout, longest_timeout)
     return state.rendezvous.queued_seconds + longest_timeout
 
 
@@ -430,7 +431,7 @@ def _log_waiting(state: CoordinatorState, *, seconds_left: float) -> None:
         message += f"; no answer from {', '.join(silent_nodes[:MAX_LISTED_NODES])}"
     if state.rendezvous.is_queued:
         message += "; the cluster is large enough, but its resources are in use (timeouts.placement can limit the wait)"
-    elif state.spec.placement_seconds < LONGEST_TIMEOUT:
+    elif math.isfinite(seconds_left):
         message += f" (timeout in {seconds_left:.0f} s)"
     _log_if_due(state, reminder, message, shortage=lacks_capacity)
 

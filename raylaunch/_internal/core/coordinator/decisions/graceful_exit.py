@@ -70,11 +70,11 @@ def request_exit(state: CoordinatorState, reason: str, *, signal_first: bool, se
         state: The coordinator's state.
         reason: The reason that the ranks see in the notice.
         signal_first: Whether ranks that ignore the notice receive a signal and a grace period before they are killed.
-        seconds: The time that the ranks have left, if it is known. The grace period defaults to `timeouts.stop`.
+        seconds: The time that the ranks have left, if it is known. The grace period defaults to `timeouts.shutdown`.
     """
     grace_seconds = 0.0
     if signal_first:
-        grace_seconds = seconds or state.spec.stop_limits.grace_seconds
+        grace_seconds = seconds or state.spec.timeouts.shutdown
     state.generation.record_exit_request(reason, grace_seconds=grace_seconds)
     send_notice(state, reason, then_exit=True, seconds=seconds)
 

@@ -675,13 +675,13 @@ def _awaits_replacement(state: CoordinatorState, plan: PlannedChange) -> bool:
 def _save_before_termination(state: CoordinatorState) -> None:
     """Request checkpoints from a generation that has to stay on a draining node.
 
-    The ranks are asked to save immediately, and again when the node has only `timeouts.stop` seconds left. A program
-    that ignores notices receives SIGTERM instead of the second request.
+    The ranks are asked to save immediately, and again when the node has only `timeouts.shutdown` seconds left. A
+    program that ignores notices receives SIGTERM instead of the second request.
 
     In a job's cluster, the second request comes earlier, and asks the ranks to exit. The node's launcher then leaves,
     before a scheduler kills it. A node that vanished with live ranks would look like an outage.
     """
-    final_seconds = state.spec.stop_limits.grace_seconds
+    final_seconds = state.spec.timeouts.shutdown
     if state.spec.has_own_ray:
         final_seconds = max(final_seconds, JOB_EXIT_SECONDS)
     must_exit = state.spec.has_own_ray or state.generation.ignores_notices

@@ -18,6 +18,8 @@ from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Level, Outcome, StopWorkers
 from raylaunch._internal.core.protocol.events import StopRequested, StopSource
 
+#: The agents need a moment to report that their ranks can save. A short `timeouts.shutdown` must not expire before.
+ANSWER_SECONDS = 5.0
 #: The sources that interrupt the driver's wait for the run.
 _INTERRUPTS = frozenset({StopSource.CTRL_C, StopSource.SIGNAL, StopSource.EXCEPTION})
 _QUIT_ADVICE = ". To quit without saving, press Ctrl-C or run `raylaunch stop --now`"
@@ -28,7 +30,11 @@ def stop_requested(state: CoordinatorState, event: StopRequested) -> None:
     stop = state.run.stop
     if stop is None:
         limits = state.spec.stop_limits
-        deadline = Deadline.after(state.now, exit_seconds=limits.exit_seconds, save_seconds=limits.longest_stop_seconds)
+        exit_seconds = limits.exit_seconds
+        latest_step = state.run.progress.steps.latest
+        if latest_step is not None and latest_step.answers_notices:
+            exit_seconds = max(exit_seconds, min(ANSWER_SECONDS, limits.longest_stop_seconds))
+        deadline = Deadline.after(state.now, exit_seconds=exit_seconds, save_seconds=limits.longest_stop_seconds)
         stop = Stop(reason=event.reason, signal=event.signal, deadline=deadline)
         state.run.stop = stop
     stop.kills_at_once |= _insists(event.source, earlier_sources=stop.sources)
@@ -104,7 +110,8 @@ def wait_for_ranks(state: CoordinatorState) -> None:
     if late_ranks := graceful_exit.busy_ranks(state):
         limits = state.spec.stop_limits
         seconds = limits.exit_seconds if state.now < stop.deadline.latest else limits.longest_stop_seconds
-        limit = f"timeouts.stop={seconds:g} s (in `raylaunch run`: --shutdown-timeout)"
+        name = "save" if seconds > limits.exit_seconds else "shutdown"
+        limit = f"timeouts.{name}={seconds:g} s (in `raylaunch run`: --{name}-timeout)"
         if seconds == limits.job_seconds:
             limit = f"RAY_JOB_STOP_WAIT_TIME_S={limits.job_seconds} s"
         state.log(

@@ -65,11 +65,9 @@ def forming(state: CoordinatorState) -> None:
         _enter_running(state)
         return
 
-    # The ranks of a script first wait up to `timeouts.stop` for the previous generation to exit.
+    # The ranks of a script first wait up to `timeouts.shutdown` for the previous generation to exit.
     timeouts = state.spec.timeouts
-    deadline = (
-        state.generation.promoted_at + max(timeouts.start, state.spec.stop_limits.grace_seconds) + timeouts.rendezvous
-    )
+    deadline = state.generation.promoted_at + max(timeouts.start, timeouts.shutdown) + timeouts.start
     if state.now < deadline:
         formation.log_forming(state)
         state.output.wake_at(deadline)
