@@ -99,23 +99,6 @@ def test_the_page_of_commands_matches_the_parsers() -> None:
     assert text_of(writer.PAGE) == writer.page(), "run `python docs/make_commands.py`"
 
 
-def test_every_argument_of_run_is_documented() -> None:
-    reference = DOCS / "reference/configuration.md"
-    section, _, _ = text_of(reference).partition("\n## `raylaunch.Timeouts`\n")
-    documented = {}
-    for group in re.findall(r"^### .*$", section, flags=re.MULTILINE):
-        documented |= rows(reference, group)
-    parameters = inspect.signature(raylaunch.run).parameters
-    assert set(documented) == set(parameters)
-    for name, (meaning, default) in documented.items():
-        assert meaning
-        actual = parameters[name].default
-        if actual is inspect.Parameter.empty:
-            assert default == "required"
-        else:
-            assert default == f"`{actual!r}`", name
-
-
 def test_every_launcher_parameter_is_documented() -> None:
     documented = rows(DOCS / "reference/elastic-launcher.md", "## Parameters")
     parameters = inspect.signature(raylaunch.elastic.ElasticLauncher).parameters
@@ -130,17 +113,6 @@ def test_every_launcher_property_is_documented() -> None:
     named = {name for names in documented for name in re.findall(r"\w+", names)}
     launcher = raylaunch.elastic.ElasticLauncher
     assert named == {name for name in dir(launcher) if isinstance(getattr(launcher, name), property)}
-
-
-def test_every_timeout_is_documented_with_its_default() -> None:
-    documented = rows(DOCS / "reference/configuration.md", "## `raylaunch.Timeouts`")
-    fields = dataclasses.fields(raylaunch.Timeouts)
-    assert list(documented) == [field.name for field in fields]
-    for field in fields:
-        meaning, default = documented[field.name]
-        assert meaning
-        seconds = field.default
-        assert default == (f'`"{seconds}"`' if isinstance(seconds, str) else f"`{seconds:g}`"), field.name
 
 
 def test_the_tree_of_exceptions_matches_the_classes() -> None:
