@@ -91,9 +91,9 @@ class Chaos:
         """Wait for a random moment, inject a fault, and wait until the training has passed its highest step."""
         time.sleep(self.random.uniform(1, 3))
         if self.random.random() < 0.15:  # Otherwise the faults come so quickly that no spare would ever be ready.
-            self.run.running(spares=NODES, seconds=TIMEOUT)
+            self.run.running(spares=NODES, timeout=TIMEOUT)
 
-        status = self.run.running(seconds=TIMEOUT)
+        status = self.running()
         self.generation = status.generation
         self.old_checkpoints = set(self.checkpoints.glob("step-*"))
         allowed_restarts = kind.restarts
@@ -121,7 +121,7 @@ class Chaos:
         progress = self.progress()
         if progress.generation > status.generation and progress.first_step < saved_step:
             self.violate(f"training resumed at step {progress.first_step}, although step {saved_step} was saved")
-        restarts = self.run.running(seconds=TIMEOUT).restart_count - status.restart_count
+        restarts = self.running().restart_count - status.restart_count
         if restarts > allowed_restarts:
             self.violate(f"a round cost {restarts} restarts instead of at most {allowed_restarts}")
         if self.counts.total() >= WARM_UP_FAULTS:
@@ -145,7 +145,7 @@ class Chaos:
     # -- the faults --------------------------------------------------------------------------------------------------
 
     def kill_rank(self) -> None:
-        status = self.run.running(generation=self.generation, seconds=TIMEOUT)
+        status = self.running(self.generation)
         rank = psutil.Process(status.members[self.random.randrange(NODES)].process.pid)
         self.count("rank")
         self.kill(rank)
@@ -161,7 +161,7 @@ class Chaos:
         coordinator = self.find_actor(self.cluster.nodes[0], "CoordinatorActor")
         self.count("coordinator")
         self.kill(coordinator)
-        self.run.running(generation=self.generation, seconds=TIMEOUT)  # Only a restored coordinator can answer.
+        self.run.running(generation=self.generation, timeout=TIMEOUT)  # Only a restored coordinator can answer.
 
     def kill_node(self) -> None:
         node = self.choose_node()
@@ -174,7 +174,7 @@ class Chaos:
     def drain_node(self) -> None:
         node = self.choose_node()
         self.count("drain")
-        self.cluster.drain_node(node, seconds=TIMEOUT)
+        self.cluster.drain_node(node, deadline_seconds=TIMEOUT)
         self.cluster.add_node()
         self.wait_until_ranks_have_left(node)
         self.cluster.kill_node(node)
@@ -256,12 +256,16 @@ class Chaos:
 
     # -- observing ---------------------------------------------------------------------------------------------------
 
+    def running(self, generation: int = 1) -> Any:
+        """Wait until the ranks are running, and return the coordinator's own status, with their pids and nodes."""
+        return self.run.running(generation, timeout=TIMEOUT)._details  # noqa: SLF001
+
     def wait_until(self, condition: Callable[[], Any], what: str) -> Any:
-        return self.run.wait_until(condition, what, seconds=TIMEOUT)
+        return self.run.wait_until(condition, what, timeout=TIMEOUT)
 
     def wait_until_ranks_have_left(self, node: Any) -> None:
         def have_left() -> bool:
-            status = self.run.running(seconds=TIMEOUT)
+            status = self.running()
             self.generation = max(self.generation, status.generation)
             return all(member.node != node.node_id for member in status.members.values())
 
@@ -437,7 +441,7 @@ def main() -> None:
         try:
             inject_faults(chaos, options)
             chaos.files.stop_request.touch()
-            result = chaos.run.result(seconds=TIMEOUT)
+            result = chaos.run.result(timeout=TIMEOUT)
         finally:
             print_counts(chaos.counts)
 

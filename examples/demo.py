@@ -256,7 +256,7 @@ class Training:
     def has_two_spares(self) -> bool:
         """Return whether two ranks are training and each has a spare, which makes the next recovery fast."""
         status = self._cluster.status(self.run)
-        return status.generation == self.generation and len(status.members) == 2 and status.ready_spares == 2
+        return status.generation == self.generation and status.world_size == 2 and status.ready_spares == 2
 
     def wait_for(self, description: str, condition: Callable[[], bool], *, due_at: int) -> None:
         """Wait until the training has reached the step `due_at` and the condition holds."""
@@ -268,7 +268,7 @@ class Training:
         """Wait until a generation later than `after` trains with this world size, and return its first step."""
 
         def has_restarted() -> bool:
-            return self.generation > after and len(self._cluster.status(self.run).members) == world_size
+            return self.generation > after and self._cluster.status(self.run).world_size == world_size
 
         self._wait(f"a restart with a world size of {world_size}", has_restarted)
         return self._first_steps[self.generation]
@@ -291,7 +291,7 @@ class Training:
             self._show_progress()
             return condition()
 
-        self.run.wait_until(poll, description, seconds=TIMEOUT)
+        self.run.wait_until(poll, description, timeout=TIMEOUT)
 
     def _show_progress(self) -> None:
         for report in self.reports[self._reports_shown :]:

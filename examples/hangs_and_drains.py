@@ -79,11 +79,11 @@ def main() -> None:
         narrate("11:00  a rank hangs")
         hung_generation = cluster.status(run).generation
         (directory / "hang").touch()
-        run.running(generation=hung_generation + 1, seconds=TIMEOUT)
+        run.running(generation=hung_generation + 1, timeout=TIMEOUT)
         wait_for_step(cluster, run, directory, world_size=4)
 
         narrate("14:00  the node is drained")
-        cluster.drain_node(added_node, seconds=60)
+        cluster.drain_node(added_node, deadline_seconds=60)
         wait_for_step(cluster, run, directory, world_size=2)
 
         narrate("17:00  another node joins, which is broken")
@@ -107,14 +107,14 @@ def wait_for_step(cluster: LocalCluster, run: BackgroundRun, directory: Path, *,
 
     def is_training() -> bool:
         status = cluster.status(run)
-        if status.phase != "running" or len(status.members) != world_size:
+        if not status.is_running or status.world_size != world_size:
             return False
         step_log = directory / "steps-0"
         lines = step_log.read_text().splitlines() if step_log.exists() else []
         # A rank writes its line before the step has ended, so only the second line proves a finished step.
         return sum(line.startswith(f"{status.generation} ") for line in lines) >= 2
 
-    run.wait_until(is_training, f"step with {world_size} ranks", seconds=TIMEOUT)
+    run.wait_until(is_training, f"step with {world_size} ranks", timeout=TIMEOUT)
 
 
 def narrate(text: str) -> None:

@@ -3,6 +3,7 @@
 - `LocalCluster` (_cluster.py) starts a Ray cluster of several nodes, and can kill, pause or drain parts of it. Its
   helper process (the keeper) cleans up even if the test process is killed.
 - `BackgroundRun` (_background_run.py) is a run that proceeds in a thread while the test causes failures.
+  `RunSummary` is its status at one moment.
 - `check_resume` (_resume.py) checks that a failure doesn't change the result of a training function or script.
 - `_pytest_runs.py` and `_pytest_rank.py` carry assertions, skips and coverage from the ranks of a run to the test.
 
@@ -26,21 +27,17 @@ from typing import TYPE_CHECKING, Any
 from raylaunch._internal.options.checks import require_linux
 
 if TYPE_CHECKING:
-    from raylaunch._internal.core.coordinator.actor import Member, Status
-    from raylaunch._internal.core.protocol.commands import Process
-    from raylaunch.testing._background_run import BackgroundRun
+    from raylaunch.testing._background_run import BackgroundRun, RunSummary
     from raylaunch.testing._cluster import LocalCluster
     from raylaunch.testing._resume import check_resume
 
 _MODULES = {
     "BackgroundRun": "raylaunch.testing._background_run",
     "LocalCluster": "raylaunch.testing._cluster",
-    "Member": "raylaunch._internal.core.coordinator.actor",
-    "Process": "raylaunch._internal.core.protocol.commands",
-    "Status": "raylaunch._internal.core.coordinator.actor",
+    "RunSummary": "raylaunch.testing._background_run",
     "check_resume": "raylaunch.testing._resume",
 }
-__all__ = ["BackgroundRun", "LocalCluster", "Member", "Process", "Status", "check_resume"]
+__all__ = ["BackgroundRun", "LocalCluster", "RunSummary", "check_resume"]
 
 
 # A type checker that saw this function would accept any misspelled name.

@@ -10,6 +10,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
@@ -28,6 +29,25 @@ DEFAULT_TIMEOUT = 180.0
 POLL_INTERVAL = 0.1
 
 
+@dataclass(frozen=True, kw_only=True)
+class RunSummary:
+    """The status of a run at one moment, as `LocalCluster.status` and `BackgroundRun.running` return it.
+
+    Attributes:
+        is_running: Whether the ranks are running. This is False while they start, restart or stop.
+        generation: The number of the current generation. The first generation is 1, and each restart adds 1.
+        world_size: The number of ranks that the generation has at the moment.
+        ready_spares: The number of spare workers that are ready to replace a rank.
+    """
+
+    is_running: bool
+    generation: int
+    world_size: int
+    ready_spares: int
+    #: The coordinator's own record, which also says where each rank runs.
+    _details: Status = field(repr=False, compare=False)
+
+
 class ClusterInterface(Protocol):
     """The part of `LocalCluster` that a background run uses."""
 
@@ -35,7 +55,7 @@ class ClusterInterface(Protocol):
     def log_dir(self) -> str:
         """Ray's log directory."""
 
-    def status(self, run: BackgroundRun) -> Status:
+    def status(self, run: BackgroundRun) -> RunSummary:
         """Return the status of a run."""
 
 
@@ -85,47 +105,46 @@ class BackgroundRun(Generic[Value_co]):
     def _run(self, train_fn: Callable[..., Value_co], arguments: dict[str, Any]) -> RunResult[Value_co]:
         return run(train_fn, **arguments)
 
-    def running(self, generation: int = 1, *, spares: int = 0, seconds: float = DEFAULT_TIMEOUT) -> Status:
-        """Wait until the ranks are running, and return the run's status, as described in `LocalCluster.status`.
+    def running(self, generation: int = 1, *, spares: int = 0, timeout: float = DEFAULT_TIMEOUT) -> RunSummary:
+        """Wait until the ranks are running, and return the run's status at that moment.
 
         Args:
             generation: The earliest generation to accept. The first generation is 1, and each restart adds 1.
             spares: The number of spare workers that must also be ready.
-            seconds: The timeout, in seconds.
+            timeout: How long to wait, in seconds.
 
         Raises:
             AssertionError: The run finished first. If the run failed, its exception is this error's `__cause__`.
             TimeoutError: The timeout expired.
         """
 
-        def status_if_running() -> Status | None:
+        def status_if_running() -> RunSummary | None:
             try:
                 status = self._cluster.status(self)
             except (ConfigError, TimeoutError):  # The coordinator hasn't started yet, or is restarting.
                 return None
-            is_running = status.phase == "running" and status.generation >= generation
-            if is_running and status.ready_spares >= spares:
+            if status.is_running and status.generation >= generation and status.ready_spares >= spares:
                 return status
             return None
 
         description = f"generation {generation} running"
         if spares:
             description += f" with {spares} ready spares"
-        return self.wait_until(status_if_running, description, seconds=seconds)
+        return self.wait_until(status_if_running, description, timeout=timeout)
 
-    def wait_until(self, condition: Callable[[], T | None], what: str, *, seconds: float = DEFAULT_TIMEOUT) -> T:
+    def wait_until(self, condition: Callable[[], T | None], what: str, *, timeout: float = DEFAULT_TIMEOUT) -> T:
         """Wait until `condition` returns a true value, and return that value.
 
         Args:
             condition: A function without arguments, which is called every 0.1 seconds.
             what: A description of the awaited event for error messages, such as "a checkpoint".
-            seconds: The timeout, in seconds.
+            timeout: How long to wait, in seconds.
 
         Raises:
             AssertionError: The run finished first. If the run failed, its exception is this error's `__cause__`.
             TimeoutError: The timeout expired.
         """
-        deadline = time.monotonic() + seconds
+        deadline = time.monotonic() + timeout
         while True:
             # Check this first, so that the condition is evaluated once more after the run has finished.
             was_done = self.done()
@@ -137,40 +156,40 @@ class BackgroundRun(Generic[Value_co]):
                     f"run {self.id} ended before there was {what}: {self._describe()}"
                 ) from self._error
             if time.monotonic() > deadline:
-                raise TimeoutError(f"run {self.id}: no {what} within {seconds:g} s; {self._describe()}")
+                raise TimeoutError(f"run {self.id}: no {what} within {timeout:g} s; {self._describe()}")
             time.sleep(POLL_INTERVAL)
 
     def done(self) -> bool:
         """Return whether the run has finished, successfully or not."""
         return not self._thread.is_alive()
 
-    def result(self, seconds: float = DEFAULT_TIMEOUT) -> RunResult[Value_co]:
+    def result(self, timeout: float = DEFAULT_TIMEOUT) -> RunResult[Value_co]:
         """Wait for the run to finish, and return its result or raise its exception.
 
         Raises:
-            TimeoutError: The run didn't finish within `seconds`.
+            TimeoutError: The run didn't finish within `timeout` seconds.
         """
-        self._wait(seconds)
+        self._wait(timeout)
         if self._error is not None:
             raise self._error
         assert self._result is not None, "a run that is over has a result or an error"
         return self._result
 
-    def error(self, seconds: float = DEFAULT_TIMEOUT) -> Any:
+    def error(self, timeout: float = DEFAULT_TIMEOUT) -> Any:
         """Wait for the run to fail, and return the exception that it raised.
 
         Raises:
             AssertionError: The run succeeded.
-            TimeoutError: The run didn't finish within `seconds`.
+            TimeoutError: The run didn't finish within `timeout` seconds.
         """
-        self._wait(seconds)
+        self._wait(timeout)
         assert self._error is not None, f"run {self.id} did not fail: {self._describe()}"
         return self._error
 
-    def _wait(self, seconds: float) -> None:
-        self._thread.join(seconds)
+    def _wait(self, timeout: float) -> None:
+        self._thread.join(timeout)
         if not self.done():
-            raise TimeoutError(f"run {self.id} is not over after {seconds:g} s; {self._describe()}")
+            raise TimeoutError(f"run {self.id} is not over after {timeout:g} s; {self._describe()}")
 
     def _describe(self) -> str:
         if self._error is not None:
@@ -179,7 +198,7 @@ class BackgroundRun(Generic[Value_co]):
             return f"it returned {self._result!r}"
 
         try:
-            status = self._cluster.status(self)
+            status = self._cluster.status(self)._details  # noqa: SLF001 - RunSummary belongs to this module
         except Exception as error:  # This error must not hide the error that the caller is reporting.
             return f"its status is unknown ({error}); journal {self.journal}"
         return (

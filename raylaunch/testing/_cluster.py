@@ -50,7 +50,7 @@ from raylaunch._internal.job_cluster.slurm import GPU_DEVICE_FILES
 from raylaunch._internal.options.checks import check_integer
 from raylaunch._internal.options.run_options import integer_from, or_auto
 from raylaunch._internal.private_apis import ray_private
-from raylaunch.testing._background_run import BackgroundRun, T
+from raylaunch.testing._background_run import BackgroundRun, RunSummary, T
 
 logger = logging.getLogger("raylaunch")
 
@@ -158,11 +158,11 @@ class LocalCluster:
     # -- the driver's connection -------------------------------------------------------------------------------------
 
     def connect(self) -> None:
-        """Connect this process to the cluster again, after `disconnect`. A new cluster is already connected."""
+        """Connect this process to the cluster again, after `ray.shutdown`. A new cluster is already connected."""
         self._check_not_shut_down()
         if self._is_connected and ray.is_initialized():
             return
-        self.disconnect()  # Clean up, in case the test has called ray.shutdown() itself.
+        self._disconnect()  # Clean up, in case the test has called ray.shutdown() itself.
         _check_not_connected()
 
         self._previous_ray_address = os.environ.get(RAY_ADDRESS)
@@ -173,7 +173,7 @@ class LocalCluster:
         with sigterm_untouched(), environment(debugger), ray_private.without_uv_upload():
             ray.init(address=self.address, log_to_driver=False)
 
-    def disconnect(self) -> None:
+    def _disconnect(self) -> None:
         """Disconnect from the cluster. This terminates this process's runs, actors and placement groups.
 
         Raises:
@@ -208,11 +208,8 @@ class LocalCluster:
         self._check_connected()
         return BackgroundRun(self, train_fn, arguments)
 
-    def status(self, run: BackgroundRun | str) -> Status:
+    def status(self, run: BackgroundRun | str) -> RunSummary:
         """Return the current status of a run.
-
-        The status has the attributes `phase`, `generation`, `ready_spares`, `restart_count` and `members`. `members`
-        maps each rank to the object that `member` returns.
 
         Args:
             run: The run, or its ID.
@@ -232,29 +229,22 @@ class LocalCluster:
             status: Status = ray.get(coordinator.status.remote(), timeout=STATUS_TIMEOUT)
         except (ray.exceptions.RayActorError, ray.exceptions.GetTimeoutError) as error:
             raise TimeoutError(f"run={run_id!r}: its coordinator does not answer: {error}") from error
-        return status
-
-    def member(self, run: BackgroundRun | str, rank: int) -> Member:
-        """Return where a rank runs, as an object with the attributes `node`, `host` and `process.pid`.
-
-        Raises:
-            ConfigError: The run currently has no such rank.
-        """
-        members = self.status(run).members
-        if not members:
-            raise ConfigError(f"rank={rank!r}: the run has no ranks at the moment; call run.running() to wait for them")
-        if rank not in members:
-            raise ConfigError(f"rank={rank!r}: must be a rank of the run, which has ranks {sorted(members)}")
-        return members[rank]
+        return RunSummary(
+            is_running=status.phase == "running",
+            generation=status.generation,
+            world_size=len(status.members),
+            ready_spares=status.ready_spares,
+            _details=status,
+        )
 
     def kill_worker(self, run: BackgroundRun | str, rank: int) -> None:
-        """Kill a rank's process with SIGKILL."""
-        pid = _rank_pid(self.member(run, rank).process)
+        """Kill a rank's process with SIGKILL. Raise `ConfigError` if the run currently has no such rank."""
+        pid = _rank_pid(self._member(run, rank).process)
         os.kill(pid, signal.SIGKILL)
 
     def pause_worker(self, run: BackgroundRun | str, rank: int) -> int:
         """Pause a rank's process with SIGSTOP, and return its pid. Send SIGCONT to that pid to resume the rank."""
-        pid = _rank_pid(self.member(run, rank).process)
+        pid = _rank_pid(self._member(run, rank).process)
         os.kill(pid, signal.SIGSTOP)
         return pid
 
@@ -333,26 +323,19 @@ class LocalCluster:
         kill_tree(lambda: victim_processes, seconds=0.0)
 
         for node in victims:
-            self.forget_node(node)
+            self._forget_node(node)
 
-    def forget_node(self, node: Any) -> None:
-        """Remove a dead node from `nodes`, and kill its remaining helper processes. `kill_node` does this itself."""
+    def drain_node(self, node: Any, *, deadline_seconds: float = 60.0) -> None:
+        """Tell Ray that a node will be preempted in `deadline_seconds`. The node works until it is killed."""
         self._check_node(node)
-        self.nodes.remove(node)
+        if not deadline_seconds > 0:
+            raise ConfigError(f"{deadline_seconds=}: must be more than 0")
         self._nodes_changed = True
-        self._cluster.remove_node(node, allow_graceful=False)
-
-    def drain_node(self, node: Any, *, seconds: float = 60.0) -> None:
-        """Tell Ray that a node will be preempted in `seconds`. The node keeps working until it is killed."""
-        self._check_node(node)
-        if not seconds > 0:
-            raise ConfigError(f"seconds={seconds!r}: must be more than 0")
-        self._nodes_changed = True
-        ray_private.drain_node(self.address, node.node_id, seconds)
+        ray_private.drain_node(self.address, node.node_id, deadline_seconds)
 
     # -- shutdown ----------------------------------------------------------------------------------------------------
 
-    def as_new(self) -> bool:
+    def _is_reusable(self) -> bool:
         """Return whether another test can reuse the cluster: its nodes are unchanged, and nothing is running on them.
 
         The method waits up to 5 seconds for processes that are still exiting.
@@ -368,7 +351,7 @@ class LocalCluster:
             return
         self._is_shut_down = True
         try:
-            self.disconnect()
+            self._disconnect()
         finally:
             self.nodes.clear()
             try:
@@ -386,6 +369,26 @@ class LocalCluster:
         self.shutdown()
 
     # -- internals ---------------------------------------------------------------------------------------------------
+
+    def _member(self, run: BackgroundRun | str, rank: int) -> Member:
+        """Return where a rank runs.
+
+        Raises:
+            ConfigError: The run currently has no such rank.
+        """
+        members = self.status(run)._details.members
+        if not members:
+            raise ConfigError(f"rank={rank!r}: the run has no ranks at the moment; call run.running() to wait for them")
+        if rank not in members:
+            raise ConfigError(f"rank={rank!r}: must be a rank of the run, which has ranks {sorted(members)}")
+        return members[rank]
+
+    def _forget_node(self, node: Any) -> None:
+        """Remove a dead node from `nodes`, and kill its remaining helper processes."""
+        self._check_node(node)
+        self.nodes.remove(node)
+        self._nodes_changed = True
+        self._cluster.remove_node(node, allow_graceful=False)
 
     def _gpu_variables(self, count: int, *, mask: str | None) -> dict[str, str]:
         """Return the variables that give a new node `count` GPUs. `mask` is the caller's own choice, if any."""
@@ -534,11 +537,11 @@ class ClusterCache:
         if self._cluster is None:
             return
         try:
-            self._cluster.disconnect()
+            self._cluster._disconnect()
         except BaseException:
             self.close()
             raise
-        if not self._cluster.as_new():
+        if not self._cluster._is_reusable():
             self.close()
 
     def close(self) -> None:
@@ -551,13 +554,13 @@ class ClusterCache:
     @staticmethod
     def _try_reconnect(cluster: LocalCluster) -> bool:
         """Reconnect to the previous test's cluster, and return whether the cluster can be reused."""
-        if not cluster.as_new():  # The cluster was shut down or has died since the previous test.
+        if not cluster._is_reusable():  # The cluster was shut down or has died since the previous test.
             return False
         try:
             cluster.connect()
         except (OSError, RuntimeError):  # The cluster is running, but doesn't answer.
             return False
-        return cluster.as_new()
+        return cluster._is_reusable()
 
 
 # -- keeping Ray 2.60 from changing this process's signal handler ------------------------------------------------------

@@ -30,7 +30,7 @@ def cluster(_shared_cluster):
     """The cluster. Tests use it through `nodes`, `start` and `script`."""
     _shared_cluster.connect()
     yield _shared_cluster
-    _shared_cluster.disconnect()  # The next module may have a cluster of its own.
+    _shared_cluster._disconnect()  # The next module may have a cluster of its own.
 
 
 @pytest.fixture(scope="session")
@@ -87,7 +87,7 @@ def start(request, cluster, nodes, tmp_path):
 
     yield start
     if not all(run.done() for run in runs):  # the test has failed, and its ranks may spin forever
-        cluster.disconnect()
+        cluster._disconnect()
         cluster.connect()
     eventually(lambda: all(run.done() for run in runs), "the runs are over")
     nothing_is_left(tmp_path / "runs")

@@ -63,10 +63,10 @@ class AsFunction:
         self.run = Run(cluster, train, arguments)
 
     def wait_until(self, condition: Callable[[], Any], what: str) -> None:
-        self.run.wait_until(condition, what, seconds=PATIENCE_SECONDS)
+        self.run.wait_until(condition, what, timeout=PATIENCE_SECONDS)
 
     def kill(self, rank: int, pid: int) -> None:
-        assert self._cluster.member(self.run, rank).process.pid == pid
+        assert self._cluster._member(self.run, rank).process.pid == pid
         self._cluster.kill_worker(self.run, rank)
 
     def told(self) -> list[dict[str, Any]]:

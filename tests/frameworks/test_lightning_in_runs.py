@@ -83,8 +83,8 @@ def test_kills_and_a_drain_to_one_rank_leave_the_weights_unchanged(changing_node
         resources_per_worker={"CPU": 2},
         timeouts=Timeouts(min_generation_age=0, last_call=60),
     )
-    run.wait_until((tmp_path / "waiting").exists, "the third generation", seconds=PATIENCE_SECONDS)
-    changing_nodes.drain_node(changing_nodes.nodes[1], seconds=600)
+    run.wait_until((tmp_path / "waiting").exists, "the third generation", timeout=PATIENCE_SECONDS)
+    changing_nodes.drain_node(changing_nodes.nodes[1], deadline_seconds=600)
     result = run.result(PATIENCE_SECONDS)
 
     (weights,) = result.values

@@ -49,7 +49,7 @@ def test_the_example_survives_a_killed_rank_and_a_lost_node(changing_nodes, tmp_
 
     try:
         wait_for_steps(4)
-        assert len(changing_nodes.status("lora").members) == 2
+        assert changing_nodes.status("lora").world_size == 2
         changing_nodes.kill_worker("lora", 1)
         wait_for_steps(steps_made() + 5)
         changing_nodes.kill_node(changing_nodes.nodes[1])

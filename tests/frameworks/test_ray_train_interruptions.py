@@ -142,7 +142,7 @@ def test_rays_recipe_saves_before_a_preemption_which_has_its_own_limit(changing_
     future = start_fit(lambda: train_until_preempted(tmp_path), max_preemption_failures=limit)
     wait_for(tmp_path / "training")
     node = changing_nodes.nodes[1]
-    changing_nodes.drain_node(node, seconds=600)
+    changing_nodes.drain_node(node, deadline_seconds=600)
     if limit:
         assert future.result().return_value == 1
     else:
@@ -177,7 +177,7 @@ def test_a_program_that_stops_asking_after_its_save_shrinks_and_grows(changing_n
 
     future = start_fit(train, max_preemption_failures=1)
     wait_for(tmp_path / "training-1")
-    changing_nodes.drain_node(changing_nodes.nodes[1], seconds=600)
+    changing_nodes.drain_node(changing_nodes.nodes[1], deadline_seconds=600)
     wait_for(tmp_path / "training-2")
     changing_nodes.add_node()
     assert future.result().return_value == 2
@@ -225,5 +225,5 @@ def test_a_function_that_returns_during_a_preemption_has_finished(changing_nodes
 
     future = start_fit(train)
     wait_for(tmp_path / "training")
-    changing_nodes.drain_node(changing_nodes.nodes[1], seconds=600)
+    changing_nodes.drain_node(changing_nodes.nodes[1], deadline_seconds=600)
     assert future.result().return_value is True

@@ -36,8 +36,8 @@ def test_a_restarted_rank_finds_its_libraries_but_not_its_own_code(one_node, sta
         run = start(exec, args=(program, {}), **options)
     else:
         run = start_command(RankCommand(Entry.SCRIPT, str(tmp_path / "train.py")), preload=(), **options)
-    run.wait_until((tmp_path / "saved-0.json").exists, "a checkpoint", seconds=PATIENCE_SECONDS)
-    run.wait_until(lambda: warm_spares(Order(str(tmp_path), OURS, ranks=1)), "a warm spare", seconds=PATIENCE_SECONDS)
+    run.wait_until((tmp_path / "saved-0.json").exists, "a checkpoint", timeout=PATIENCE_SECONDS)
+    run.wait_until(lambda: warm_spares(Order(str(tmp_path), OURS, ranks=1)), "a warm spare", timeout=PATIENCE_SECONDS)
 
     one_node.kill_worker(run, rank=0)
     run.running(generation=2)

@@ -25,8 +25,8 @@ def test_a_kill_costs_a_step_and_a_drain_costs_none(changing_nodes, start, tmp_p
         resources_per_worker={"CPU": 2},
         timeouts=Timeouts(last_call=60),  # The first generation needs both nodes, even if one of them starts slowly.
     )
-    run.wait_until(lambda: len(list(tmp_path.glob("waits-*"))) == 2, "two ranks in a step", seconds=PATIENCE_SECONDS)
-    changing_nodes.drain_node(changing_nodes.nodes[1], seconds=600)
+    run.wait_until(lambda: len(list(tmp_path.glob("waits-*"))) == 2, "two ranks in a step", timeout=PATIENCE_SECONDS)
+    changing_nodes.drain_node(changing_nodes.nodes[1], deadline_seconds=600)
     result = run.result(PATIENCE_SECONDS)
 
     assert result.restart_count == 1

@@ -69,6 +69,10 @@ def cli(cluster: Any, *arguments: str) -> subprocess.Popen[str]:
 class Run(BackgroundRun):
     """A run in the background, with access to its journal."""
 
+    def running(self, *args: Any, **options: Any) -> Any:
+        """Wait as `BackgroundRun` does, but return the coordinator's own status, which says where each rank runs."""
+        return super().running(*args, **options)._details
+
     def wait_for_event(self, name: str, count: int = 1) -> dict[str, Any]:
         """Wait until the journal has `count` events of this kind; return the last."""
         return eventually(lambda: len(found := self.events(name)) >= count and found[-1], f"{name} in {self.journal}")

@@ -142,17 +142,17 @@ def test_a_run_leaves_a_drained_node_without_losing_a_step(two_nodes, start, tmp
     first = wait_for_steps(run, tmp_path, ranks=2)
     drained = two_nodes.add_node()
 
-    two_nodes.drain_node(replaced, seconds=600)
+    two_nodes.drain_node(replaced, deadline_seconds=600)
 
     moved = run.running(generation=first.generation + 1)
     assert nodes_of(moved) == {staying.node_id, drained.node_id}
     eventually(lambda: replaced.node_id not in live_node_ids(), "the run releases the node, so that Ray terminates it")
-    two_nodes.forget_node(replaced)
+    two_nodes._forget_node(replaced)
     wait_for_steps(run, tmp_path, ranks=2)
     has_idle_spares = spares_option != "auto"  # By default, a run without restarts has none.
     spares = run.wait_for_spares(2) if has_idle_spares else None
 
-    two_nodes.drain_node(drained, seconds=600)
+    two_nodes.drain_node(drained, deadline_seconds=600)
 
     shrunk = wait_for_steps(run, tmp_path, ranks=1)
     assert nodes_of(shrunk) == {staying.node_id}

@@ -42,7 +42,7 @@ def test_the_driver_keeps_nothing_of_old_generations(one_node, start, monkeypatc
     run = start(train, max_restarts=-1, **light_forks())
     counts = []
     for generation in (10, 35):
-        run.running(generation, seconds=300)
+        run.running(generation, timeout=300)
         gc.collect()
         # asyncio keeps up to 100 cancelled timers.
         modules = [

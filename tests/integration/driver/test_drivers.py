@@ -91,7 +91,7 @@ def test_a_run_ends_when_its_driver_shuts_ray_down(drive):
 
 def is_running(cluster, run_id: str) -> bool:
     try:
-        return cluster.status(run_id).phase == "running"
+        return cluster.status(run_id).is_running
     except ValueError:  # not yet
         return False
 

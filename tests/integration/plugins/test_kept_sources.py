@@ -61,7 +61,7 @@ def test_a_new_node_runs_the_first_version(
 
     module.write_text(OBJECTIVE.format(target=20))
     changing_nodes.add_node(resources={"edits": 1})
-    changing_nodes.drain_node(first_node, seconds=1)
+    changing_nodes.drain_node(first_node, deadline_seconds=1)
     run.result()
 
     assert (tmp_path / "result-2-0").read_text() == ("20" if apply_edits else "1")

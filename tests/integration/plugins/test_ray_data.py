@@ -201,7 +201,7 @@ def test_reading_goes_on_with_fewer_ranks_after_a_drain(changing_nodes, start, t
     datasets = {"train": ray.data.range(16, override_num_blocks=2)}
     run = start(train, datasets=datasets, num_workers=(1, 2), timeouts=timeouts, **options)
     reads(1, 2)
-    cluster.drain_node(cluster.nodes[1], seconds=30)
+    cluster.drain_node(cluster.nodes[1], deadline_seconds=30)
     reads(2, 1)
     (tmp_path / "enough").touch()
     assert run.result().restart_count == 0

@@ -85,7 +85,8 @@ def wait_for_steps(run: BackgroundRun, folder: Path, *, ranks: int, steps: int =
     """Wait until a generation of `ranks` ranks has recorded `steps` steps in `folder`, and return the run's status."""
 
     def status_if_training() -> Status | None:
-        status = run.running()
+        summary = run.running()
+        status = getattr(summary, "_details", summary)  # The harness's `Run` already returns the details.
         made = steps_made(folder, since_generation=status.generation)
         return status if len(status.members) == ranks and len(made) >= steps else None
 

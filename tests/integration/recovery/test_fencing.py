@@ -162,7 +162,7 @@ def test_a_frozen_rank_0_commits_nothing(two_nodes, start, gate, tmp_path):
     assert list(run.result()) == [2]
     # The rank may have been frozen in a commit that was allowed before, so the time of its question counts.
     assert max(map(float, (tmp_path / "1").read_text().split())) < replaced
-    two_nodes.forget_node(frozen)
+    two_nodes._forget_node(frozen)
 
 
 def step_with_children(enough: Path, pids: Path) -> tuple[int, int, int]:
@@ -197,7 +197,7 @@ def test_under_uv_a_killed_raylet_leaves_nothing(two_nodes, start, gate):
     two_nodes.pause_worker(run.id, 0)
     raylet_of(node).kill()
     eventually(lambda: not runs(agent) and not runs(rank), "nothing is left on the node")
-    two_nodes.forget_node(node)
+    two_nodes._forget_node(node)
     with pytest.raises(raylaunch.RunFailedError):
         run.result()
 
@@ -228,7 +228,7 @@ def test_two_killed_raylets_are_one_recovery_and_leave_nothing(changing_nodes, s
     signal_all([raylet_of(node) for node in lost], signal.SIGKILL)
     eventually(lambda: not any(runs(pid) for pid in doomed), "nothing is left on the nodes")
     for node in lost:
-        changing_nodes.forget_node(node)
+        changing_nodes._forget_node(node)
     gate("enough").touch()
     result = run.result()
     assert (result.world_size, result.restart_count) == (1, 1)

@@ -66,7 +66,7 @@ def test_each_failure_while_forming_is_named_and_costs_one_restart(one_node, sta
     options = {"num_workers": 2, "timeouts": Timeouts(start=20)}
     run = start(die_after_joining, args=(Trap(disturb_joining, tmp_path),), **options)
     run.wait_until((tmp_path / "rank 1 hangs").exists, "a hanging rank")
-    stacks = stacks_here({1: one_node.member(run, 1).process})
+    stacks = stacks_here({1: one_node._member(run, 1).process})
 
     result = run.result()
     assert "in hang" in str(stacks), "the stacks show why the rank doesn't join"

@@ -174,7 +174,7 @@ def test_growth_yields_to_other_jobs_and_an_agent_stays_only_while_it_is_useful(
     (agent_pid,) = agent_pids()
     assert agent_pid in early_pids
 
-    changing_nodes.drain_node(node, seconds=600)
+    changing_nodes.drain_node(node, deadline_seconds=600)
     eventually(lambda: not agent_pids(), "the agent leaves the drained node")
     enough.touch()
     result = run.result()

@@ -27,7 +27,7 @@ def test_the_nodes_of_a_rack_have_neighboring_ranks(raylaunch_cluster_factory, g
         spares=0,
         **light_forks(),
     )
-    members = run.running().members
+    members = run.running()._details.members
     gate("enough").touch()
     run.result()
 

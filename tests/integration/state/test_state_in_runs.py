@@ -176,7 +176,7 @@ def replace_all_nodes(cluster, run, folder: Path) -> int:
     used = {member.node for member in run.running().members.values()}
     for node in cluster.nodes:
         if node.node_id in used:
-            cluster.drain_node(node, seconds=600)
+            cluster.drain_node(node, deadline_seconds=600)
     added = cluster.add_node()
     run.wait_until(lambda: {member.node for member in run.running().members.values()} == {added.node_id}, "a move")
     return wait_for_steps(run, folder, ranks=1, steps=3).generation
@@ -214,7 +214,7 @@ def test_without_a_path_the_state_survives_each_change_that_keeps_a_node(changin
     recovered = wait_for_steps(run, tmp_path, ranks=1).generation
     added = changing_nodes.add_node()
     wait_for_steps(run, tmp_path, ranks=2)
-    changing_nodes.drain_node(added, seconds=600)
+    changing_nodes.drain_node(added, deadline_seconds=600)
     wait_for_steps(run, tmp_path, ranks=1)
     assert "steps were lost" not in caplog.text
     moved = replace_all_nodes(changing_nodes, run, tmp_path)

@@ -43,20 +43,22 @@ def test_harm_to_a_missing_target_is_refused(one_node, start, gate):
         one_node.kill_node(head)
     with pytest.raises(ConfigError, match=f"node='first':.*{head.node_id}"):
         one_node.drain_node("first")
-    with pytest.raises(ConfigError, match=r"seconds=0:.*0"):
-        one_node.drain_node(head, seconds=0)
+    with pytest.raises(ConfigError, match=r"deadline_seconds=0:.*0"):
+        one_node.drain_node(head, deadline_seconds=0)
     with pytest.raises(ConfigError, match=r"num_gpus:.*cpus=, gpus="):
         one_node.add_node(num_gpus=1)
     with pytest.raises(ConfigError, match="run='missing':"):
         one_node.kill_worker("missing", 0)
     run = start(wait_for_file, args=(gate("enough"),), **WITHOUT_TORCH)
     run.running()
+    status = one_node.status(run)
+    assert (status.is_running, status.generation, status.world_size) == (True, 1, 1)
     with pytest.raises(ConfigError, match=r"rank=1:.*\[0\]"):
         one_node.pause_worker(run, 1)
     with pytest.raises(TimeoutError, match=r"second generation.*0\.1 s.*'running'"):
-        run.wait_until(lambda: False, "second generation", seconds=0.1)
+        run.wait_until(lambda: False, "second generation", timeout=0.1)
     with pytest.raises(TimeoutError, match=rf"0\.1 s.*{run.journal}"):
-        run.result(0.1)
+        run.result(timeout=0.1)
     assert not run.done()
     gate("enough").touch()
     assert list(run.result()) == [None]
@@ -82,7 +84,7 @@ def test_disconnecting_ends_the_runs_before_the_connection(one_node, start, gate
     """Ray ends a process in which a run still uses Ray during `ray.shutdown()`. Here, that process would be pytest."""
     run = start(wait_for_file, args=(gate("never"),), **WITHOUT_TORCH)
     run.running()
-    one_node.disconnect()
+    one_node._disconnect()
     try:
         assert isinstance(run.error(), ConnectionError)
         gc.collect()  # warns of connections that the driver has left open
@@ -95,13 +97,13 @@ def test_a_test_can_leave_and_rejoin_the_cluster(one_node, monkeypatch):
     monkeypatch.delenv("PYTHONBREAKPOINT", raising=False)
     address = one_node.address
     assert os.environ["RAY_ADDRESS"] == address
-    one_node.disconnect()
+    one_node._disconnect()
     assert os.environ.get("RAY_ADDRESS") != address
     with pytest.raises(ConfigError, match="call its connect"):
         one_node.start_run(os.getpid)
-    assert one_node.as_new()
+    assert one_node._is_reusable()
     one_node.connect()
-    assert one_node.as_new()
+    assert one_node._is_reusable()
     ray.shutdown()  # as the code under test may do
     with pytest.raises(ConfigError, match="call its connect"):
         one_node.start_run(os.getpid)

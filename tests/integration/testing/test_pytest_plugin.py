@@ -184,7 +184,7 @@ def test_1_fails_in_the_middle_of_everything(cluster):
     assert False
 
 def test_2_finds_a_clean_cluster(cluster):
-    assert cluster.as_new()
+    assert cluster._is_reusable()
     assert subprocess.run(["pgrep", "-f", f"{notes}/sleep 1001"]).returncode == 1
     assert not os.path.exists("/proc/" + (notes / "paused").read_text())
     (notes / "second").write_text(cluster.address)

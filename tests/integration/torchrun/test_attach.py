@@ -167,7 +167,7 @@ def test_a_follower_may_be_stopped_and_fails_if_its_launcher_is_killed(one_node,
 
     stopped.signal(signal.SIGTERM)
     assert stopped.exit_code() == 143
-    assert one_node.status("same-b").phase == "running"
+    assert one_node.status("same-b").is_running
     assert runs(rank_pid)
     assert "exit code" not in remaining.stderr
 

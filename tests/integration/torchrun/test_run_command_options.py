@@ -37,7 +37,7 @@ def test_rays_options_and_the_signals_have_their_effect(two_nodes, command, tmp_
     assert (up["flag"], up["shipped"]) == ("on", "by Ray")
     assert Path(up["cwd"]).name.startswith("_ray_pkg_")  # a copy of it, where Ray has put it
     status = eventually(lambda: (now := two_nodes.status("options")).ready_spares == 2 and now, "two spares are ready")
-    assert {member.node for member in status.members.values()} == {node}  # the other node has room, too
+    assert {member.node for member in status._details.members.values()} == {node}  # the other node has room, too
     run.signal(signal.SIGUSR1)
     assert run.exit_code() == 128 + signal.SIGUSR1, run.stderr
     assert (run.out / "asked").exists()
