@@ -14,7 +14,7 @@ from typing import Any
 
 from raylaunch._context import Context, get_context
 from raylaunch._internal.core.system.env import device_order
-from raylaunch._internal.failures.errors import ConfigError
+from raylaunch._internal.failures.errors import RaylaunchError
 from raylaunch._internal.options.checks import is_int
 from raylaunch.elastic._rank_info import RankInfo
 
@@ -40,7 +40,7 @@ def activate_launcher(launcher: RankInfo) -> Iterator[None]:
         _active_launcher = previous_launcher
 
 
-class DevicesTakenError(ConfigError):
+class DevicesTakenError(RaylaunchError):
     """The GPUs requested in `devices` are in use, so Ray has assigned different GPUs. The run isn't restarted."""
 
 

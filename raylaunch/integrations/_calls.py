@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from raylaunch._client import StateAction
-from raylaunch._internal.failures.errors import StateError
+from raylaunch._internal.failures.errors import CheckpointError, NotFiniteError, StateError
 from raylaunch.state._run_link import RunLink
 
 #: The directories that `transformers/` creates in `output_dir`, with the suffix of `call_suffix`.
@@ -82,7 +82,7 @@ def begin_fallback(path: str, *, has_resumed: bool) -> None:
 
 def record_call(path: Any, *, error: BaseException | None, has_trained: bool) -> None:
     """Record the end of a call. A refused call doesn't count, so that a corrected call finds the same directory."""
-    is_refused = isinstance(error, StateError) and not has_trained
+    is_refused = isinstance(error, (StateError, CheckpointError, NotFiniteError)) and not has_trained
     if not is_refused:
         outcomes_by_path[absolute_url(path)].append(error is None)
         RunLink(path).allow_other_calls()  # This call may have ended differently before a restart.

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from raylaunch._internal.failures.errors import CheckpointError, StateError
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _tree
 from raylaunch.state._candidates import CheckpointId
 from raylaunch.state._checkpoints.checksums import UnreadableError
@@ -49,8 +49,6 @@ def load(path: str, entries: dict[str, Any], *, step: int | None) -> SavedState:
         structure = _restore(store, checkpoint, entries)
     except UnreadableError as error:
         raise StateError(f"{location} is damaged: {error}. Pass another step. The saved steps are {steps}") from None
-    except CheckpointError:
-        raise
     except StateError as error:
         raise StateError(f"{location} doesn't fit these entries: {error}") from error
     return summarize_structure(structure, in_memory=False)

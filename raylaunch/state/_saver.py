@@ -254,8 +254,6 @@ class Saver:
                 else:
                     read_on_all_ranks(lambda: fill(restoration.targets), candidate, self._peers)
             self._contents.apply(structure, restoration, is_restart=is_restart and self._is_from_this_run(candidate))
-        except CheckpointError:
-            raise
         except StateError as error:  # An older candidate wouldn't match the program either.
             advice = (
                 f". {FRESH_START_ADVICE}" if self._checkpoint_store and FRESH_START_ADVICE not in str(error) else ""

@@ -18,13 +18,19 @@ from raylaunch._internal.failures.classification import ending_of
 from raylaunch._internal.failures.endings import Ending, EndKind, Failure
 from raylaunch._internal.failures.errors import (
     MESSAGE_LIMIT,
+    CheckpointError,
+    ConfigError,
+    NotFiniteError,
     PlacementTimeoutError,
     RunFailedError,
+    RunInUseError,
     RunPausedError,
     RunStoppedError,
+    StateError,
     _combine_with_cause,
 )
 from raylaunch._internal.failures.tracebacks import TRACEBACK_LIMIT
+from raylaunch._internal.torchrun.failure import exit_code
 from tests.helpers.messages import message_pattern
 
 
@@ -70,6 +76,9 @@ def failed(cause):
         Needy(1, two=2),
         PickyNew(1),
         Slotted("s"),
+        StateError("no"),
+        CheckpointError("no"),
+        NotFiniteError("no"),
         StopAsyncIteration.__base__("plain"),
     ],
     ids=lambda cause: type(cause).__name__,
@@ -85,6 +94,23 @@ def test_the_error_has_the_causes_type(cause):
     assert isinstance(again, RunFailedError)
     assert str(again) == str(error)
     assert again.failures == {2: FAILURE}
+
+
+class UsersConfigError(KeyError, ConfigError):
+    pass
+
+
+@pytest.mark.parametrize(
+    "cause_class",
+    [ConfigError, RunInUseError, UsersConfigError, RunStoppedError, RunPausedError, PlacementTimeoutError],
+)
+def test_a_ranks_error_does_not_change_the_outcome_of_the_run(cause_class):
+    error = failed(cause_class("from the rank, or from a run that the rank has started"))
+    for copy in (error, pickle.loads(pickle.dumps(error))):
+        assert isinstance(copy, RunFailedError)
+        assert not isinstance(copy, (ConfigError, RunStoppedError, PlacementTimeoutError))
+        assert type(copy.__cause__) is cause_class
+        assert exit_code(copy) == 1
 
 
 class Coded(Exception):

@@ -18,13 +18,7 @@ from dataclasses import replace
 
 from raylaunch._internal.failures.causes import SHARED_MEMORY_FULL, Cause
 from raylaunch._internal.failures.endings import Ending, EndKind
-from raylaunch._internal.failures.errors import (
-    CheckpointError,
-    NotFiniteError,
-    RaylaunchError,
-    StateError,
-    UnsharedPathError,
-)
+from raylaunch._internal.failures.errors import CheckpointError, NotFiniteError, RaylaunchError, StateError
 
 #: Phrases with which gloo reports a lost peer (torch 2.13). gloo raises RuntimeErrors that name its source file.
 _GLOO_COLLATERAL = (
@@ -57,9 +51,8 @@ _ECC_ERROR = "uncorrectable ECC error encountered"
 _DEVICE_ERRORS = ("CUDA error: ", "cuDNN error: ")
 #: An ImportError isn't a typo, because one node may lack a package. Pillow raises SyntaxError for a damaged image.
 _TYPOS = (AttributeError, KeyError, NameError, NotImplementedError, TypeError)
-#: The causes of State's errors. A subclass precedes its base class.
+#: The causes of State's errors.
 _STATE_CAUSES = {
-    UnsharedPathError: Cause.WRONG_STATE,
     CheckpointError: Cause.STORAGE_ERROR,
     NotFiniteError: Cause.DIVERGENCE,
     StateError: Cause.WRONG_STATE,

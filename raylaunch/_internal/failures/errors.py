@@ -22,7 +22,10 @@ class RaylaunchError(Exception):
 
 
 class ConfigError(RaylaunchError, ValueError):
-    """An argument is invalid. The message names the argument, its value and the allowed values."""
+    """An argument is invalid. The message names the argument, its value and the allowed values.
+
+    `run` raises this error only before it has started a rank. If a rank raises it, the driver raises `RunFailedError`.
+    """
 
 
 class RunInUseError(ConfigError):
@@ -30,25 +33,20 @@ class RunInUseError(ConfigError):
 
 
 class StateError(RaylaunchError, RuntimeError):
-    """A `State` can't be saved or restored.
+    """A `State` is used incorrectly, or the program's state can't be saved or restored.
 
-    A restart would raise the same error again, so the run fails immediately. Only the subclasses `CheckpointError` and
-    `NotFiniteError` lead to a restart.
+    A restart would raise the same error again, so the run fails immediately.
     """
 
 
-class CheckpointError(StateError):
+class CheckpointError(RaylaunchError, RuntimeError):
     """A checkpoint can't be written or read, or the storage can't be reached.
 
     The problem may be temporary, so the run restarts as it does after other failures.
     """
 
 
-class UnsharedPathError(CheckpointError):
-    """A rank of a new run doesn't see the files that rank 0 has written to State's path. The run fails immediately."""
-
-
-class NotFiniteError(StateError):
+class NotFiniteError(RaylaunchError, RuntimeError):
     """A trained parameter or an optimizer's state contains NaN or infinity, so the state isn't saved.
 
     The run restarts from an earlier, finite state. It fails if the same steps diverge again.
@@ -78,6 +76,9 @@ class RunFailedError(RaylaunchError):
     so that a handler such as `except torch.OutOfMemoryError` works in the driver. The error then also exposes the
     attributes of the original exception, although the attributes listed below take precedence. The original exception
     is available as `__cause__`. A `RunFailedError` can always be pickled.
+
+    The error never takes on a type that would misreport the outcome of this run: `ConfigError`, `RunStoppedError`,
+    `PlacementTimeoutError`, or a subclass of them. A rank's exception of such a type is only the `__cause__`.
 
     `str(error)` contains the rank's traceback, and ends with the program's failing line. The output of an uncaught
     error omits the traceback if the console has just shown it.
@@ -251,12 +252,13 @@ def _combine_with_cause(error: RunFailedError, cause: BaseException | None) -> R
 
 
 def _is_ordinary_exception(error: BaseException) -> bool:
-    """Return whether an exception has no special meaning for Python's control flow.
+    """Return whether an exception has no special meaning for Python's control flow or for the outcome of a run.
 
     A `RunFailedError` must not inherit such a meaning. As a SystemExit it would exit the driver silently, and as a
-    StopIteration it would silently terminate a loop.
+    StopIteration it would silently terminate a loop. As a `ConfigError` it would claim that nothing was started.
     """
-    special_classes: tuple[type[BaseException], ...] = (StopIteration, StopAsyncIteration)
+    outcome_classes = (ConfigError, RunFailedError, RunStoppedError)
+    special_classes: tuple[type[BaseException], ...] = (StopIteration, StopAsyncIteration, *outcome_classes)
     exception_group = getattr(builtins, "ExceptionGroup", None)  # It was added in Python 3.11.
     if exception_group is not None:
         special_classes += (exception_group,)

@@ -17,7 +17,7 @@ from accelerate.utils import broadcast_object_list
 from transformers import TrainerCallback
 
 from raylaunch._context import get_context
-from raylaunch._internal.failures.errors import StateError
+from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.integrations._calls import cleanup_directories
 from raylaunch.integrations._common import check_same_data, missing_attributes, warn_once
 from raylaunch.integrations._data_digest import data_digest, without_changed_parts
@@ -294,7 +294,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             return DrivenState(
                 entries, restored_properties=(), program_settings=settings, before_capture=self._average_sums, **options
             )
-        except StateError:
+        except (StateError, CheckpointError):
             # Trainer keeps its optimizer, so a corrected call would mistake the loaded values for the program's values.
             objects["optimizer"].param_groups[:] = program_groups
             raise

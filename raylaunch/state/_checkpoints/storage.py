@@ -34,7 +34,7 @@ from torch.distributed.checkpoint.metadata import MetadataIndex
 from torch.distributed.checkpoint.planner import WriteItem, WriteItemType
 
 from raylaunch._client import wait_until
-from raylaunch._internal.failures.errors import CheckpointError, StateError, UnsharedPathError
+from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.state._candidates import CheckpointId
 from raylaunch.state._checkpoints.checksums import ChecksumError, CommitMarker, UnreadableError
 from raylaunch.state._checkpoints.directories import COMMIT_MARKER, OWNER_MARKER, DirectoryManager
@@ -151,33 +151,35 @@ class CheckpointStore:
         """Check that all ranks can use the path, and return the committed checkpoints.
 
         Raises:
-            CheckpointError: The path can't be read, the ranks see different directories, or the path has no checkpoint
-                and can't be written. If the store is optional, an empty path only has to be readable.
-            StateError: The path is a checkpoint itself.
+            CheckpointError: The path can't be read, the ranks of a restart see different directories, or the path has
+                no checkpoint and can't be written. If the store is optional, an empty path only has to be readable.
+            StateError: The path is a checkpoint itself, or the ranks of a new run see different directories.
         """
         checkpoints = self.list_checkpoints()
         if not checkpoints and self._is_restart:
             self._reject_vanished_checkpoints()
         self._update_witness(has_checkpoint=bool(checkpoints))
 
+        is_required = bool(checkpoints) or not self.is_optional
         try:
-            self._check_path(checkpoints)
+            # In a later generation, the path has probably worked before, and a new node may still be mounting it.
+            self._check_path(checkpoints, is_fatal=is_required and self._is_new_run)
         except CheckpointError as error:
-            if checkpoints or not self.is_optional:
+            if is_required:
                 raise
             self._messages.warn(f"{error}. Training continues, but all checkpoints will fail until this is fixed")
         return checkpoints
 
-    def _check_path(self, checkpoints: list[CheckpointId]) -> None:
+    def _check_path(self, checkpoints: list[CheckpointId], *, is_fatal: bool) -> None:
         try:
             probe = self._on_rank_0(self._create_probe)
         except CheckpointError as error:
             if not checkpoints:
                 raise
-            self._require_visible(f"{checkpoints[-1].name}/{COMMIT_MARKER}")
+            self._require_visible(f"{checkpoints[-1].name}/{COMMIT_MARKER}", is_fatal=is_fatal)
             self._messages.warn(f"{error}. Checkpoints can be loaded, but new ones will fail until this is fixed")
         else:
-            self._check_probe(probe)
+            self._check_probe(probe, is_fatal=is_fatal)
 
     def list_checkpoints(self) -> list[CheckpointId]:
         """Return the committed checkpoints. Unlike `checkpoints`, this method writes nothing."""
@@ -284,7 +286,7 @@ class CheckpointStore:
         name_to_discard = None
         try:
             if not self._is_path_verified:
-                self._check_probe(self._on_rank_0(self._create_probe))
+                self._check_probe(self._on_rank_0(self._create_probe), is_fatal=False)
             name = self._on_rank_0(lambda: self._directories.new_name(capture.step))
             name_to_discard = name
             self._on_rank_0(lambda: self._directories.create(name))
@@ -382,9 +384,9 @@ class CheckpointStore:
             raise
         return probe
 
-    def _check_probe(self, probe: str) -> None:
+    def _check_probe(self, probe: str, *, is_fatal: bool) -> None:
         try:
-            self._require_visible(probe)
+            self._require_visible(probe, is_fatal=is_fatal)
         finally:
             if self.peers.rank == 0:
                 self._remove_probe(probe)
@@ -394,8 +396,11 @@ class CheckpointStore:
         with contextlib.suppress(Exception):  # A path that doesn't permit deletion is still usable.
             self._files.remove_file(probe)
 
-    def _require_visible(self, file: str) -> None:
-        """Raise `CheckpointError` on all ranks unless all ranks see a file that rank 0 sees."""
+    def _require_visible(self, file: str, *, is_fatal: bool) -> None:
+        """Raise an error on all ranks unless all ranks see a file that rank 0 sees.
+
+        If `is_fatal` is True, a missing file causes a `StateError`. Any other problem causes a `CheckpointError`.
+        """
         storage_problem = None
         path_problem = None
         try:
@@ -409,8 +414,7 @@ class CheckpointStore:
             storage_problem = self._error_message(error)
 
         self.peers.raise_on_all_ranks(CheckpointError, storage_problem)
-        # In a later generation, the path has probably worked before, and a new node may still be mounting it.
-        self.peers.raise_on_all_ranks(UnsharedPathError if self._is_new_run else CheckpointError, path_problem)
+        self.peers.raise_on_all_ranks(StateError if is_fatal else CheckpointError, path_problem)
 
     def _on_rank_0(self, call: Callable[[], T]) -> T:
         """Call a function on rank 0. Return its result on all ranks, or raise `CheckpointError` on all ranks."""
@@ -435,7 +439,7 @@ class CheckpointStore:
 
 
 def _open_files(path: str) -> StorageRoot:
-    failure: StateError
+    failure: StateError | CheckpointError
     try:
         return StorageRoot(path)
     except (ImportError, ValueError, TypeError) as error:  # fsspec names the package that a URL needs.

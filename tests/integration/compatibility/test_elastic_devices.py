@@ -90,7 +90,7 @@ def test_a_rank_with_wrong_gpus_fails_without_a_restart(on_gpus, monkeypatch):
     monkeypatch.setattr(_gpu_indices, "steer_to_gpus", lambda options, *_: contextlib.nullcontext(options))
     with pytest.raises(RunFailedError, match=r"GPU 0,.*in use") as caught:
         on_gpus("cuda:3", max_restarts=5)
-    assert isinstance(caught.value, ConfigError)
+    assert not isinstance(caught.value, ConfigError)
     assert caught.value.root_cause.generation == 1
 
 

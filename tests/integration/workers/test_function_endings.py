@@ -190,3 +190,9 @@ def test_mismatched_collectives_show_their_line_and_are_tried_twice_by_default(a
 def test_a_typo_is_tried_once_unless_the_caller_passes_max_restarts(forks, max_restarts, attempts):
     error = error_of(forks, lambda: {}["typo"], max_restarts=max_restarts, backend=None, preload=None)
     assert error.root_cause.generation == attempts
+
+
+def test_a_run_whose_rank_raises_a_config_error_is_a_failed_run(forks):
+    error = error_of(forks, lambda: raylaunch.get_context().progress(-1), max_restarts=0)
+    assert isinstance(error.__cause__, raylaunch.ConfigError)
+    assert not isinstance(error, raylaunch.ConfigError)

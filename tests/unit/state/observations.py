@@ -14,8 +14,8 @@ def first_step(outcomes) -> int:
     return first
 
 
-def error_of(outcomes) -> str:
-    errors = [str(one) for one in outcomes if isinstance(one, StateError)]
+def error_of(outcomes, error_class: type[Exception] = StateError) -> str:
+    errors = [str(one) for one in outcomes if isinstance(one, error_class)]
     assert errors, outcomes
     return errors[0]
 

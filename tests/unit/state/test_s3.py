@@ -63,7 +63,7 @@ def test_a_file_of_several_parts_returns_exactly(cluster, bucket):
 def test_storage_that_a_rank_cannot_reach_is_an_error_and_no_new_start(cluster, bucket, rank, change, cause):
     def starts():
         os.environ.update(bucket.env | (change if dist.get_rank() == rank else {}))
-        with pytest.raises(raylaunch.StateError) as caught:
+        with pytest.raises(raylaunch.CheckpointError) as caught:
             raylaunch.State({}, path=bucket.path)
         return str(caught.value)
 
@@ -72,7 +72,8 @@ def test_storage_that_a_rank_cannot_reach_is_an_error_and_no_new_start(cluster, 
 
 
 def test_a_missing_bucket_is_an_error_and_is_not_created(cluster, bucket):
-    assert "does not exist" in error_of(cluster.run("a", train_at, bucket, path="s3://misspelt/run"))
+    outcomes = cluster.run("a", train_at, bucket, path="s3://misspelt/run")
+    assert "does not exist" in error_of(outcomes, raylaunch.CheckpointError)
     assert "misspelt" not in bucket.request("GET", "")
 
 
@@ -80,7 +81,7 @@ def test_a_missing_bucket_is_an_error_and_is_not_created(cluster, bucket):
 def test_training_outlives_an_outage_and_a_node_that_is_lost_in_it(cluster, bucket):
     def in_an_outage():
         steps = itertools.count(1)
-        with pytest.raises(raylaunch.StateError, match="ServiceUnavailable"):
+        with pytest.raises(raylaunch.CheckpointError, match="ServiceUnavailable"):
             train_at(bucket, 30, save_interval_seconds=0, during=lambda *_: (next(steps), bucket.outage.touch()))
         return next(steps) - 1
 

@@ -20,7 +20,6 @@ import torch.distributed as dist
 from torch import nn
 
 import raylaunch
-from raylaunch import StateError
 from raylaunch._internal.core.protocol.control_page import read_steps
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.rank.progress import StepCounter
@@ -245,7 +244,7 @@ def test_slow_or_full_storage_stops_no_step_and_fails_only_at_the_end(cluster, t
                 released.set()
 
         storage._ChunkPlanner.resolve_data = resolve_data
-        with pytest.raises(StateError, match="No space"):
+        with pytest.raises(raylaunch.CheckpointError, match="No space"):
             train("ddp", 40, during=during, path=tmp_path / "run", save_interval_seconds=0)
         return len(steps)
 

@@ -279,7 +279,7 @@ def test_ranks_that_see_different_folders_are_an_error(cluster, tmp_path, writab
         storage.VISIBLE_SECONDS = 0.1
         if not writable:
             files.StorageRoot.write = refuse
-        with pytest.raises(CheckpointError) as raised:
+        with pytest.raises(StateError) as raised:
             new_state(tmp_path / f"of-rank-{dist.get_rank()}")
         return ending_of(raised.value)
 
@@ -446,7 +446,7 @@ def test_a_password_is_never_printed_or_stored(server, caplog, password):
     printed = []
     for method in ("connect", "list", "write", "read"):
         server.broken.add(method)
-        with pytest.raises(StateError, match="login with") as caught:
+        with pytest.raises(CheckpointError, match="login with") as caught:
             train(url, 3)
         server.broken.clear()
         error = caught.value

@@ -97,10 +97,11 @@ class CoordinatorLink:
         job's runtime_env.
 
         Raises:
-            ConfigError: The coordinator can't start.
-            ConnectionError: The coordinator remains unavailable, or keeps hanging.
+            ConfigError: The coordinator can't start in the first call.
+            ConnectionError: The coordinator remains unavailable, can't start again, or keeps hanging.
         """
         first_number = self.next_event_number
+        is_first_call = first_number == 1
         self._history += events
         waited_seconds = 0.0
 
@@ -127,7 +128,8 @@ class CoordinatorLink:
                 ending = await blame_other_version(ending_from(error))
                 if ending.kind is EndKind.CANNOT_WORK:
                     reason = self._without_secrets(f"{ending.message}\n{ending.traceback}")
-                    raise ConfigError(
+                    error_class = ConfigError if is_first_call else ConnectionError  # Later, ranks may have started.
+                    raise error_class(
                         "the coordinator, which doesn't use the run's own runtime_env, can't be started on the driver's"
                         f" node: {reason}"
                     ) from None

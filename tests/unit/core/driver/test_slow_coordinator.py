@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 import ray
 
+from raylaunch import ConfigError
 from raylaunch._internal.core.driver import coordinator_link
 from raylaunch._internal.core.driver.coordinator_link import CoordinatorLink
 
@@ -64,6 +65,17 @@ def test_a_coordinator_that_keeps_hanging_ends_the_run(decide, answers_between_h
     answers = [[], *[asyncio.TimeoutError(), *[[]] * answers_between_hangs] * coordinator_link.MAX_HANGS]
     with pytest.raises(ConnectionError, match="coordinator"):
         decide(*answers, start_seconds=600, seconds=coordinator_link.REPLY_TIMEOUT)
+
+
+def test_a_coordinator_that_cannot_start_is_a_config_error_only_before_the_run_has_begun():
+    clock, failed_start = SimpleNamespace(now=0.0), ray.exceptions.RuntimeEnvSetupError("no space left")
+    with pytest.raises(ConfigError, match="coordinator"):
+        asyncio.run(Link(clock, [failed_start]).decide(["first event"]))
+
+    link = Link(clock, [[], failed_start])
+    asyncio.run(link.decide(["first event"]))
+    with pytest.raises(ConnectionError, match="coordinator"):
+        asyncio.run(link.decide(["second event"]))
 
 
 def test_occasional_hangs_never_end_the_run(decide):
