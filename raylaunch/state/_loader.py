@@ -95,10 +95,9 @@ class Loader:
 
         Raises:
             PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
-            StateError: The loader is iterated outside a loop over `State.epochs`, or twice in one epoch; the epoch
-                is too short for one step; the sampler's order isn't repeatable or differs between the ranks; or
-                another loader begins or ends before the first loader.
-            StateError: An entry can't be saved.
+            StateError: The loader is iterated outside a loop over `State.epochs`, or twice in one epoch; the epoch is
+                too short for one step; the sampler's order isn't repeatable or differs between the ranks; or another
+                loader begins or ends before the first loader. Or an entry can't be saved.
         """
         # As a generator, this method does nothing until the first batch is requested. That matters because `tqdm.auto`
         # creates an extra iterator that it never uses.

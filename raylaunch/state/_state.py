@@ -121,11 +121,11 @@ class State:
             means that the program trains the entries without `steps`, `epochs` or `save`, so that nothing is saved.
 
     Raises:
-        StateError: An argument is invalid, the run has several ranks but no process group, or the run's size can
-            change and `per_rank` contains a trained parameter or an optimizer.
-        CheckpointError: `path` is inaccessible, or isn't shared by all ranks.
-        StateError: An entry can't be restored in place, all existing checkpoints are damaged, or the saved state
-            doesn't match the program.
+        StateError: An argument is invalid, the run has several ranks but no process group, or the run's size can change
+            and `per_rank` contains a trained parameter or an optimizer. Or an entry can't be restored in place, `path`
+            isn't shared by all ranks, all existing checkpoints are damaged, or the saved state doesn't match the
+            program.
+        CheckpointError: `path` is inaccessible.
     """
 
     #: The number of States that this process has created. A State without a path identifies its snapshots by its
@@ -311,10 +311,9 @@ class State:
             A summary of the checkpoint, with its step.
 
         Raises:
-            StateError: An argument is invalid.
+            StateError: An argument is invalid. Or `path` has no checkpoint, or none of this step; or the checkpoint is
+                damaged, or doesn't match the entries. The message lists the saved steps or entries.
             CheckpointError: `path` can't be read.
-            StateError: `path` has no checkpoint, or none of this step; or the checkpoint is damaged, or doesn't match
-                the entries. The message lists the saved steps or entries.
         """
         from raylaunch.state._loading import load  # DCP takes a second to import.
 
@@ -387,9 +386,9 @@ class State:
                     state["best_loss"] = min(state["best_loss"], validation_loss)
 
         Raises:
-            StateError: `name` isn't a string or is the reserved name "raylaunch", or the value would replace a
-                restored object such as an optimizer before the loop.
-            StateError: An added entry can't be restored in place, or doesn't match the loaded state.
+            StateError: `name` isn't a string or is the reserved name "raylaunch", or the value would replace a restored
+                object such as an optimizer before the loop. Or an added entry can't be restored in place, or doesn't
+                match the loaded state.
         """
         check_name(name)
         entries = self._dict_for_entry(name)
@@ -631,10 +630,10 @@ class State:
 
         Raises:
             PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
-            StateError: `total` isn't a non-negative integer, or the State is closed or already has a loop.
+            StateError: `total` isn't a non-negative integer, or the State is closed or already has a loop. Or an entry
+                can't be saved, or the saved training run used `epochs`.
             NotFiniteError: A trained tensor contains NaN or infinity.
             CheckpointError: The final checkpoint can't be written.
-            StateError: An entry can't be saved, or the saved training run used `epochs`.
         """
         return self._loop.start("steps", integer("total", total, minimum=0))
 
@@ -662,11 +661,11 @@ class State:
 
         Raises:
             PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
-            StateError: `total` isn't a non-negative integer; the State is closed, already has a loop, has no
-                loader or starts at a `first_step`; or an epoch didn't iterate over the loader.
+            StateError: `total` isn't a non-negative integer; the State is closed, already has a loop, has no loader or
+                starts at a `first_step`; or an epoch didn't iterate over the loader. Or an entry can't be saved, or the
+                saved training run used `steps`.
             NotFiniteError: A trained tensor contains NaN or infinity.
             CheckpointError: The final checkpoint can't be written.
-            StateError: An entry can't be saved, or the saved training run used `steps`.
         """
         return self._loop.start("epochs", integer("total", total, minimum=0))
 
@@ -695,8 +694,7 @@ class State:
         Raises:
             NotFiniteError: A trained tensor contains NaN or infinity.
             CheckpointError: The method was called outside the loop, and the checkpoint can't be written.
-            StateError: Another rank hasn't called this method, or the State is closed.
-            StateError: An entry can't be saved.
+            StateError: Another rank hasn't called this method, or the State is closed. Or an entry can't be saved.
         """
         self._loop.save(timeout)
 
@@ -752,9 +750,8 @@ class State:
         Raises:
             NotFiniteError: A trained tensor contains NaN or infinity.
             CheckpointError: The checkpoint can't be written.
-            StateError: The other ranks haven't exited the loop at the same step, or the process group was
-                destroyed before the state could be saved.
-            StateError: An entry can't be saved.
+            StateError: The other ranks haven't exited the loop at the same step, or the process group was destroyed
+                before the state could be saved. Or an entry can't be saved.
         """
         self._loop.close(timeout)
 

@@ -84,9 +84,9 @@ def train(
     Raises:
         PlannedExit: The rank must exit for a planned change or a stop, and has saved its state. Don't catch this
             exception.
-        StateError: An argument is invalid, the global batch can't be divided evenly among the ranks, or the
-            training couldn't resume, as with DeepSpeed at a changing world size.
-        StateError: The saved state doesn't match the program, or its latest checkpoint is damaged.
+        StateError: An argument is invalid, the global batch can't be divided evenly among the ranks, or the training
+            couldn't resume, as with DeepSpeed at a changing world size. Or the saved state doesn't match the program,
+            or its latest checkpoint is damaged.
         CheckpointError: `path` can't be read.
 
     Example:
