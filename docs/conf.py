@@ -12,6 +12,7 @@ import re
 from typing import Any
 
 from sphinx.application import Sphinx
+from sphinx.pycode import ModuleAnalyzer
 
 from raylaunch._internal.plugins.status.driver_metrics import GAUGES
 from raylaunch._version import __version__
@@ -95,7 +96,24 @@ def mark_up(_app: Sphinx, what: str, _name: str, _object: Any, _options: Any, li
             lines[at:at] = [".. code-block:: python", ""]
 
 
+def copy_source_details(_app: Sphinx) -> None:
+    """Give each public package the `#:` comments, the overloads and the order of the definitions that it exports.
+
+    autodoc looks for these in the source of an object's `__module__`, which names the public package.
+    """
+    for suffix in ("", ".distutils", ".elastic", ".state", ".testing", ".torchrun"):
+        public = ModuleAnalyzer.for_module(f"raylaunch{suffix}")
+        public.analyze()
+        for module in re.findall(r"from (raylaunch\S*\._\S+) import", public.code):
+            private = ModuleAnalyzer.for_module(module)
+            private.analyze()
+            public.attr_docs.update({(owner, name): text for (owner, name), text in private.attr_docs.items() if owner})
+            public.overloads.update(private.overloads)
+            public.tagorder.update(private.tagorder)
+
+
 def setup(app: Sphinx) -> None:
     """Sphinx calls this function."""
+    app.connect("builder-inited", copy_source_details)
     app.connect("source-read", prepare)
     app.connect("autodoc-process-docstring", mark_up, priority=400)  # before napoleon

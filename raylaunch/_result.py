@@ -147,7 +147,7 @@ class RunResult(Sequence[Value_co]):
             pandas.DataFrame(result.history).plot(x="step", y="loss")
 
     Attributes:
-        values: The return values, one for each rank. Any tensors in them are on the CPU.
+        values (tuple): The return values, one for each rank. Any tensors in them are on the CPU.
         run_id: The id of the run.
         world_size: The number of ranks in the last generation.
         generation: The number of the last generation, which is 1 if the process group was never re-formed.

@@ -16,6 +16,7 @@ Example:
             print(loss)
 """
 
+from raylaunch._public import set_public_module
 from raylaunch.distutils._group import (
     CURRENT_DEVICE_STR,
     assign_device_for_local_rank,
@@ -58,3 +59,4 @@ __all__ = [
     "setup_env_local",
     "synchronize",
 ]
+set_public_module(__name__, *(globals()[name] for name in __all__))

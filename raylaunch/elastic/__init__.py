@@ -18,9 +18,11 @@ The class is an alternative to `raylaunch.run`, built on the same core. A *launc
 Importing this package imports neither Ray nor torch.
 """
 
+from raylaunch._public import set_public_module
 from raylaunch.elastic._call import DevicesTakenError
 from raylaunch.elastic._elastic_launcher import ElasticLauncher, get_current_launcher
 from raylaunch.elastic._params import Params
 from raylaunch.elastic._rank_info import split_batch
 
 __all__ = ["DevicesTakenError", "ElasticLauncher", "Params", "get_current_launcher", "split_batch"]
+set_public_module(__name__, *(globals()[name] for name in __all__))

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from torch.utils.data import DataLoader
 
 from raylaunch._internal.failures.errors import StateError
+from raylaunch._public import set_public_module
 from raylaunch.state._loop import TrainingLoop
 
 if TYPE_CHECKING:
@@ -124,3 +125,6 @@ class Loader:
         self._loop.reraise_planned_exit()
         # Unlike a generator, this iterator remains usable after it has raised an exception.
         return map(self._loop.next_batch, itertools.repeat(self._source))
+
+
+set_public_module("raylaunch.state", Loader)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raylaunch._internal.failures.errors import CheckpointError, StateError
+from raylaunch._public import set_public_module
 from raylaunch.state import _tree
 from raylaunch.state._candidates import CheckpointId, SnapshotId, candidates
 from raylaunch.state._checkpoints.checksums import UnreadableError
@@ -166,3 +167,6 @@ def summarize_structure(structure: Structure, *, in_memory: bool) -> SavedState:
         values={key: value for key, value in values if not isinstance(value, (Leaf, _tree.Placeholder))},
         divided_optimizers=structure.divided_optimizers,
     )
+
+
+set_public_module("raylaunch.state", SavedState)

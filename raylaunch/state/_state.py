@@ -20,6 +20,7 @@ from torch import nn
 from raylaunch._client import Client, CostMeter, NodeMemory, ResumableShard, can_resize
 from raylaunch._context import Context, get_context
 from raylaunch._internal.failures.errors import ConfigError, StateError
+from raylaunch._public import set_public_module
 from raylaunch.state._arguments import (
     check_arguments,
     check_entry_names,
@@ -811,3 +812,6 @@ def _open_snapshot_store(
     """Open a State's snapshots, which are identified by its path or, without a path, by its order of creation."""
     name = str(ordinal) if path is None else hashlib.sha256(os.fsencode(absolute_path(path))).hexdigest()[:16]
     return SnapshotStore(memory=memory, name=name, ordinal=ordinal, context=context, peers=peers)
+
+
+set_public_module("raylaunch", State)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from raylaunch._api import run
 from raylaunch._internal.failures.errors import ConfigError
+from raylaunch._public import set_public_module
 from raylaunch._result import RunResult, Value_co
 
 if TYPE_CHECKING:
@@ -205,3 +206,6 @@ class BackgroundRun(Generic[Value_co]):
             f"it is in phase {status.phase!r} of generation {status.generation}, with ranks {sorted(status.members)}"
             f" and {status.ready_spares} ready spares; journal {self.journal}"
         )
+
+
+set_public_module("raylaunch.testing", BackgroundRun, RunSummary)

@@ -50,6 +50,7 @@ from raylaunch._internal.job_cluster.slurm import GPU_DEVICE_FILES
 from raylaunch._internal.options.checks import check_integer
 from raylaunch._internal.options.run_options import integer_from, or_auto
 from raylaunch._internal.private_apis import ray_private
+from raylaunch._public import set_public_module
 from raylaunch.testing._background_run import BackgroundRun, RunSummary, T
 
 logger = logging.getLogger("raylaunch")
@@ -575,3 +576,6 @@ def sigterm_untouched() -> contextlib.AbstractContextManager[None]:
     """
     handler: Any = signal.getsignal(signal.SIGTERM)  # The result is None for a handler that C code has installed.
     return replace_handlers({} if handler is None else {signal.SIGTERM: handler})
+
+
+set_public_module("raylaunch.testing", LocalCluster)

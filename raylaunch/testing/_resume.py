@@ -26,6 +26,7 @@ from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import check_integer
 from raylaunch._internal.options.run_options import integer_from, or_auto
+from raylaunch._public import set_public_module
 from raylaunch.integrations import _calls
 from raylaunch.state import _state as state_module
 from raylaunch.state import _tree
@@ -349,3 +350,6 @@ def _is_close(first: Any, second: Any, *, rtol: float, atol: float) -> bool:
     if are_floats and math.isclose(first, second, rel_tol=rtol, abs_tol=atol):
         return True
     return is_same(first, second)
+
+
+set_public_module("raylaunch.testing", check_resume)

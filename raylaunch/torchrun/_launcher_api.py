@@ -41,6 +41,7 @@ from raylaunch._internal.torchrun.failure import (
 from raylaunch._internal.torchrun.logs_specs import apply_stream_settings, log_dir_of, logs_specs_warnings
 from raylaunch._internal.torchrun.plan import Plan, SizeRequest, parse_signals, provisional_options, shutdown_seconds
 from raylaunch._internal.torchrun.rendezvous_options import parse_timeouts, run_id_for
+from raylaunch._public import set_public_module
 
 if TYPE_CHECKING:
     from torch.distributed.elastic.agent.server.health_check_server import HealthCheckServer
@@ -390,3 +391,6 @@ def _put_metrics(plan: Plan, *, outcome: str, restarts: int) -> None:
     actual_case = f"{outcome}_{retries}"
     for case in ("success_with_retries", "success_no_retries", "failed_with_retries", "failed_no_retries"):
         metrics.put_metric(f"{prefix}.run_{case}", 1 if case == actual_case else 0)
+
+
+set_public_module("raylaunch.torchrun", LaunchConfig, elastic_launch, launch_agent)

@@ -17,6 +17,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from raylaunch import _client as client
 from raylaunch._api import run
 from raylaunch._internal.failures.errors import ConfigError, PlacementTimeoutError, RunFailedError, _format_run_error
+from raylaunch._public import set_public_module
 from raylaunch.train import _ray_train_private, _settings
 from raylaunch.train._controller import FINAL_ERRORS, Controller, portable
 from raylaunch.train._session import Program, fetch, train_on_rank
@@ -181,3 +182,6 @@ def _as_ray_error(error: RunFailedError, controller: Any) -> Any:
     failures = fetch(controller.fail.remote(root_cause.generation, {root_cause.rank: portable(exception)}))
     message = _format_run_error(error, with_traceback=True, quotes_exception=not root_cause.ending.traceback)
     return WorkerGroupError(message, {**failures, root_cause.rank: exception})
+
+
+set_public_module("raylaunch.train", TorchTrainer)

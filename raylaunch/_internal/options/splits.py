@@ -9,7 +9,7 @@ from typing import Any
 
 @dataclass(frozen=True, kw_only=True)
 class CustomSplit:
-    """A value for the `datasets` of `raylaunch.run`, with which a library divides a dataset in its own way.
+    """A value for the `datasets` of `raylaunch.run`, with which `raylaunch.train` divides a dataset in its own way.
 
     Example:
         Let each rank read the whole dataset::

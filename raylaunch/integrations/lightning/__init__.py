@@ -18,6 +18,8 @@ Read the modules in this order:
 - _support.py lists the Lightning internals that the integration uses, and detects unsupported programs.
 """
 
+from raylaunch._public import set_public_module
 from raylaunch.integrations.lightning._callback import Snapshots
 
 __all__ = ["Snapshots"]
+set_public_module(__name__, *(globals()[name] for name in __all__))

@@ -210,7 +210,7 @@ def _class_for_both_packages() -> type[Snapshots]:
         return Snapshots, ("unpickled",), vars(callback)
 
     bases = (Snapshots, sys.modules["pytorch_lightning"].Callback)
-    return type("Snapshots", bases, {"__reduce__": reduce, "__module__": __name__})
+    return type("Snapshots", bases, {"__reduce__": reduce, "__module__": Snapshots.__module__})
 
 
 def _is_tuning(trainer: Any) -> bool:

@@ -16,6 +16,8 @@ Read the modules in this order:
 - _support.py lists the internals of Transformers, Accelerate and TRL in use, and detects unsupported programs.
 """
 
+from raylaunch._public import set_public_module
 from raylaunch.integrations.transformers._api import train
 
 __all__ = ["train"]
+set_public_module(__name__, *(globals()[name] for name in __all__))

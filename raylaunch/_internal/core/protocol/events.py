@@ -372,7 +372,7 @@ class StepReached(Event):
 
 
 class StateAction(str, enum.Enum):
-    """The ways in which a program uses a `raylaunch.State`, or another library that saves checkpoints."""
+    """The ways in which a program uses a `raylaunch.State`."""
 
     OPENED = "opened"  #: it has looked for a saved state
     BEGAN = "began"  #: it has entered the loop

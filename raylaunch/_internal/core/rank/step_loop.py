@@ -143,7 +143,7 @@ class StepLoop:
     def __init__(self, page: ControlPage) -> None:
         self.page = page
         self.stop_warning = StopWarning()
-        #: Whether a stop writes a checkpoint. Only a library can tell that it doesn't, as for a State without a path.
+        #: Whether a stop writes a checkpoint. A State without a path doesn't.
         self.has_storage = True
         self._reducer = MaxReducer()
         self._last_handled_notice = 0
@@ -253,7 +253,7 @@ class StepLoop:
         """Call `save` if any rank has received a new notice, and return whether training should continue.
 
         This is a collective operation. Every rank must call it with the same `step`, and not from a child process.
-        `carried` is None unless a library carries the votes. See `Client.between_steps`.
+        `carried` is None unless State carries the votes. See `Client.between_steps`.
         """
         if self._has_exited_loop:
             return False
