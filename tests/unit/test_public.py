@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import ast
+import difflib
 import enum
 import importlib
 import inspect
@@ -12,8 +12,10 @@ import pickle
 import re
 import subprocess
 import sys
+import typing
 from pathlib import Path
 
+import cloudpickle
 import pytest
 
 import raylaunch
@@ -22,58 +24,58 @@ from raylaunch._internal.core.coordinator import journal
 from raylaunch._internal.core.coordinator.machine import Coordinator
 from raylaunch._internal.core.protocol.events import BundlesPlaced, RunRequested, Tick
 from raylaunch._internal.failures.causes import Cause
+from tests import public_api
 from tests.helpers.messages import message_pattern
 from tests.helpers.specs import make_spec
 
 PACKAGE = Path(raylaunch.__file__).parent
 REFERENCE = Path(__file__).parents[2] / "docs" / "reference" / "api.rst"
+#: The public modules that can be imported without a training framework.
+IMPORTABLE = [f"raylaunch{suffix}" for suffix in ("", ".distutils", ".elastic", ".state", ".testing", ".torchrun")]
 
 
-def test_the_exported_names_exist() -> None:
-    """Some of them are imported only when they are used."""
-    assert [name for name in raylaunch.__all__ if not hasattr(raylaunch, name)] == []
-    assert not hasattr(raylaunch, "Elastic")
+def test_the_public_signatures_are_unchanged() -> None:
+    listed = public_api.LISTING.read_text(encoding="utf-8").splitlines()
+    changes = list(difflib.unified_diff(listed, public_api.list_signatures().splitlines(), lineterm=""))
+    if changes:
+        advice = "If this change is intended, run `python -m tests.public_api`, and commit tests/public_api.txt."
+        pytest.fail("\n".join(["The public API has changed.", *changes[2:], advice]), pytrace=False)
 
 
-def public_modules() -> dict[str, Path]:
-    """Return the source file of each module whose name has no part with a leading underscore."""
-    paths = {}
-    for path in PACKAGE.rglob("*.py"):
-        name = ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__")
-        if "._" not in name:
-            paths[name] = path
-    return paths
+def test_each_name_has_one_public_module() -> None:
+    names = [name for module in public_api.public_modules() for name in public_api.exported_names(module)]
+    assert len(names) == len(set(names)) <= 70
+    assert not hasattr(raylaunch, "ElasticLauncher")
+    assert not hasattr(importlib.import_module("raylaunch.state"), "State")
 
 
-def public_names(path: Path) -> dict[str, bool]:
-    """Return the names that a module defines or exports, and for each name whether autodoc finds a description.
-
-    The source is parsed, because some modules can't be imported without a training library.
-    """
-    source = path.read_text(encoding="utf-8")
-    lines = source.splitlines()
-    is_described = {}
-    for node in ast.parse(source).body:
-        match node:
-            case ast.FunctionDef(name=name) | ast.ClassDef(name=name):
-                is_described[name] = ast.get_docstring(node) is not None
-            case ast.Assign(targets=[ast.Name("__all__")], value=value):
-                for name in ast.literal_eval(value):
-                    is_described.setdefault(name, not name.isupper())  # autodoc omits an imported constant.
-            case ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name)):
-                is_described[name] = lines[node.lineno - 2].startswith("#:")
-    return {name: value for name, value in is_described.items() if not name.startswith("_")}
-
-
-@pytest.mark.parametrize("module", sorted(public_modules()))
-def test_each_name_without_an_underscore_is_in_the_reference(module: str) -> None:
+@pytest.mark.parametrize("module", public_api.public_modules())
+def test_each_public_name_is_in_the_reference(module: str) -> None:
     reference = REFERENCE.read_text(encoding="utf-8")
     assert f"``{module}``" in reference
 
     listed_names = set(re.findall(r"^\.\. (?:auto|py:)\w+:: (?:\w+\.)*(\w+)", reference, flags=re.MULTILINE))
     lists_all_members = f".. automodule:: {module}\n   :members:" in reference
-    for name, is_described in public_names(public_modules()[module]).items():
-        assert name in listed_names or (lists_all_members and is_described), name
+    for name in set(public_api.exported_names(module)) - {"__version__"}:
+        assert name in listed_names or (lists_all_members and not name.isupper()), name  # autodoc omits constants.
+    defined_names = {public_api.defined_name(node) or "_" for node in public_api.statements(module)}
+    assert {name for name in defined_names if not name.startswith("_")} == set()
+
+
+@pytest.mark.parametrize("module", IMPORTABLE)
+def test_an_exported_object_names_its_public_module(module: str) -> None:
+    for name in public_api.exported_names(module):
+        value = getattr(importlib.import_module(module), name)
+        if not callable(value):
+            continue
+        origin, _ = public_api.find(module, name)
+        assert value.__module__ == (origin if origin.startswith("torch.") else module)
+        assert pickle.loads(pickle.dumps(value)) is value
+        assert cloudpickle.loads(cloudpickle.dumps(value)) is value
+        assert len(cloudpickle.dumps(value)) < 200, f"{name} is pickled by value"
+        # Only type checkers import the type of one private field of these two classes.
+        if inspect.isclass(value) and origin.startswith("raylaunch.") and name not in ("Context", "RunSummary"):
+            typing.get_type_hints(value)
 
 
 def received_types(value: object) -> set[str]:
@@ -94,8 +96,7 @@ def received_types(value: object) -> set[str]:
 
 def test_users_can_import_the_types_that_they_receive() -> None:
     exported = {}
-    for suffix in ("", ".distutils", ".elastic", ".state", ".testing", ".torchrun"):
-        module = importlib.import_module(f"raylaunch{suffix}")
+    for module in map(importlib.import_module, IMPORTABLE):
         exported |= {name: getattr(module, name) for name in module.__all__}
     source = "".join(path.read_text(encoding="utf-8") for path in PACKAGE.rglob("*.py"))
     own_classes = set(re.findall(r"^class (\w+)", source, flags=re.MULTILINE))
