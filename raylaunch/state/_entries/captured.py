@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from raylaunch.state import _tree
-from raylaunch.state._format import Definitions, Leaf
+from raylaunch.state._format import Definitions, Leaf, SmallTensor
 from raylaunch.state._tensors import Chunk
 
 #: State restores non-tensor values from the pickled structure. For users of `dcp.load`, a checkpoint also stores each
@@ -88,4 +88,6 @@ class CapturedState:
                 else:
                     is_listed = rank == 0 and not has_gaps
                 if is_listed:
-                    yield key, tuple(map(str, path)) if has_gaps else path, value
+                    # A reader may lack raylaunch, and `torch.load` refuses unknown classes by default.
+                    plain_value = value.values if isinstance(value, SmallTensor) else value
+                    yield key, tuple(map(str, path)) if has_gaps else path, plain_value

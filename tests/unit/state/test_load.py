@@ -15,6 +15,7 @@ from torch.distributed.fsdp import fully_shard
 
 import raylaunch
 from raylaunch import StateError
+from raylaunch.state._format import SmallTensor
 from tests.helpers.recipes import recipe
 from tests.helpers.trainings import train
 from tests.unit.state.entries import adapted_model, descend, tied_model, train_stages, whole
@@ -149,6 +150,18 @@ def test_torch_converts_a_checkpoint_to_nested_state_dicts(tmp_path):
     assert whole(converted["model"]) == whole(model.state_dict())
     assert converted["optimizer"]["param_groups"][0]["lr"] == 0.5
     assert converted["a.b"] == [1, 2]
+
+
+def test_a_converted_checkpoint_of_lightning_has_no_class_of_raylaunch(tmp_path):
+    class Extras:
+        def state_dict(self):
+            return {"score": SmallTensor(torch.tensor(0.5))}
+
+        def load_state_dict(self, state):
+            pass
+
+    raylaunch.State({"extras": Extras()}, path=tmp_path).save()
+    assert convert(tmp_path)["extras"] == {"score": [0.5]}
 
 
 def test_a_path_without_a_checkpoint_is_an_error_and_is_not_created(tmp_path):
