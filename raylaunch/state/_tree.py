@@ -272,13 +272,18 @@ def _attribute_or_placeholder(owner: Any, name: str) -> Any:
     return Placeholder() if owner is Placeholder else getattr(owner, name)
 
 
+class CheckpointUnpickler(pickle.Unpickler):
+    """Unpickles a part of a checkpoint. Early checkpoints refer to `_format.py` by another name."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        return super().find_class(Structure.__module__ if module == "raylaunch.state.format" else module, name)
+
+
 def _unpickle(data: bytes, *, find: Callable[[str, str], Any]) -> Structure:
     """Unpickle a structure, calling `find` wherever the pickle refers to `find_definition`."""
 
-    class StructureUnpickler(pickle.Unpickler):
+    class StructureUnpickler(CheckpointUnpickler):
         def find_class(self, module: str, name: str) -> Any:
-            if module == "raylaunch.state.format":  # Early checkpoints have this name of `_format.py`.
-                module = Structure.__module__
             try:
                 definition = super().find_class(module, name)
             except ImportError:

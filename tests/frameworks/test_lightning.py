@@ -627,3 +627,15 @@ def test_checkpoints_leave_room_for_the_program(trainings, tmp_path, monkeypatch
     assert "too little space" in caplog.text
     assert files(tmp_path / "full") == files(tmp_path / "plain")
     assert list(tmp_path.rglob("*.distcp")) == []
+
+
+def test_progress_from_an_early_checkpoint_is_read():
+    """An added parameter group with a tensor as its rate is pickled with the earlier name of `_format.py`."""
+    import torch
+
+    from raylaunch.integrations.lightning._resume import FitProgress
+    from raylaunch.state._format import SmallTensor
+
+    fields = dict.fromkeys(FitProgress.__dataclass_fields__) | {"structure": {"lr": SmallTensor(torch.tensor(0.5))}}
+    data = pickle.dumps(fields, protocol=2).replace(b"raylaunch.state._format", b"raylaunch.state.format")
+    assert FitProgress.unpickle(data).structure["lr"].values == [0.5]

@@ -12,7 +12,7 @@ Snapshots are taken at step boundaries (see _fit.py), usually in the middle of a
 
 from __future__ import annotations
 
-import pickle
+import io
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Any
@@ -22,6 +22,7 @@ from raylaunch.integrations._metrics import find_metrics, load_metrics
 from raylaunch.integrations.lightning import _contents, _data, _support
 from raylaunch.integrations.lightning._resizing import WorldSizeAdapter
 from raylaunch.state._entries.generators import set_generator_states
+from raylaunch.state._tree import CheckpointUnpickler
 
 
 @dataclass(kw_only=True)
@@ -60,7 +61,7 @@ class FitProgress:
     @staticmethod
     def unpickle(value: bytes) -> FitProgress:
         """Unpickle saved progress. As with any checkpoint, the data must come from a trusted path."""
-        saved = pickle.loads(value)  # noqa: S301
+        saved = CheckpointUnpickler(io.BytesIO(value)).load()
         # Only the fields are saved, so that this class can move.
         return FitProgress(**saved)
 
