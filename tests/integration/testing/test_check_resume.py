@@ -46,8 +46,8 @@ def main():
 if __name__ == "__main__":
     sys.exit(main())
 """
-#: The script has no optimizer, so it doesn't need `torch._dynamo`, which the default would import.
-PRELOAD = ("raylaunch.state._state",)
+#: The script has no optimizer, so it doesn't need `torch._dynamo`, which a forkserver would import.
+PRELOAD = ("tests.helpers.without_dynamo", "raylaunch.state._state")
 
 
 @pytest.fixture

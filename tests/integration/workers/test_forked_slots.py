@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.harness import actor_pids, eventually
+from tests.helpers.harness import actor_pids, eventually, light_forks
 
 pytestmark = pytest.mark.nightly
 
@@ -31,9 +31,8 @@ def slow(tmp_path):
     (tmp_path / "lib").mkdir()
     (tmp_path / "lib" / "slow_to_import.py").write_text(SLOW)
     return {
-        "isolation": "process",
+        **light_forks("slow_to_import"),
         "backend": None,
-        "preload": ("slow_to_import",),
         "env": {"FOLDER": str(tmp_path), "PYTHONPATH": str(tmp_path / "lib")},
     }
 

@@ -16,6 +16,8 @@ import ray
 import torch
 import torch.distributed as dist
 
+from tests.helpers.harness import light_forks
+
 pytestmark = pytest.mark.nightly
 
 
@@ -78,7 +80,7 @@ def test_torch_compiles_after_a_fork(one_node, start):
 def test_a_worker_starts_without_a_fork_if_forks_die(one_node, start, tmp_path, monkeypatch):
     (tmp_path / "dies_in_forks.py").write_text("import os; os.register_at_fork(after_in_child=lambda: os._exit(1))")
     monkeypatch.syspath_prepend(tmp_path)
-    run = start(lambda: "trained", isolation="process", preload=("dies_in_forks",), backend=None)
+    run = start(lambda: "trained", backend=None, **light_forks("dies_in_forks"))
     assert list(run.result()) == ["trained"]
 
 
