@@ -126,6 +126,7 @@ def test_the_tree_of_exceptions_matches_the_classes() -> None:
         ancestors.append(name)
 
     exceptions = [cls for _, cls in inspect.getmembers(errors, inspect.isclass) if issubclass(cls, BaseException)]
+    exceptions.remove(errors.InternalError)  # This class is private.
     assert documented_bases == {cls.__name__: [base.__name__ for base in cls.__bases__] for cls in exceptions}
     assert set(documented_bases) <= set(raylaunch.__all__)
 
