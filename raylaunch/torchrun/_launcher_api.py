@@ -27,7 +27,14 @@ from raylaunch._internal.core.system.own_ray import import_ray
 from raylaunch._internal.failures.endings import Failure
 from raylaunch._internal.failures.errors import ConfigError, PlacementTimeoutError, RunFailedError
 from raylaunch._internal.options.checks import refuse_other_accelerators, require_linux
-from raylaunch._internal.options.run_options import DEFAULT_SAVE_SECONDS, Options, Timeouts, random_id
+from raylaunch._internal.options.run_options import (
+    DEFAULT_SAVE_SECONDS,
+    Options,
+    Timeouts,
+    check_boolean,
+    or_auto,
+    random_id,
+)
 from raylaunch._internal.torchrun.entry import Entrypoint, command_from_entrypoint, with_identity
 from raylaunch._internal.torchrun.event_records import ElasticEventRecorder
 from raylaunch._internal.torchrun.execution import launch
@@ -80,14 +87,15 @@ class LaunchConfig(torch_api.LaunchConfig):
             config = LaunchConfig(min_nodes=2, max_nodes=4, nproc_per_node=8, use_gpu=True)
 
     Attributes:
-        use_gpu: Whether to reserve a GPU for each worker. With None, GPUs are used if the cluster has any.
+        use_gpu: Whether to reserve a GPU for each worker. With "auto", GPUs are used if the cluster has any.
         resources_per_worker: The Ray resources to reserve for each worker. The default is one CPU, plus one GPU if GPUs
             are used.
         label_selector: The Ray labels that a node must have to be used.
         runtime_env: The Ray runtime environment, which provides code and packages to the workers.
         spares: The number of processes to start in advance on each node, for fast restarts. "auto" starts one spare for
-            each rank.
+            each rank, unless `max_restarts` is 0.
         preload: Further modules that may be imported in advance, in addition to torch and the other known libraries.
+            With None, nothing is imported in advance.
         unreachable_timeout: How many seconds to wait for a node that is cut off. See `Timeouts.unreachable`.
         save_timeout: How many seconds a stop or a planned change waits for a checkpoint. See `Timeouts.save`.
     """
@@ -100,18 +108,18 @@ class LaunchConfig(torch_api.LaunchConfig):
     # This field has no effect, because a run always waits for all of its ranks.
     exit_barrier_timeout: float | None = None
 
-    use_gpu: bool | None = None
+    use_gpu: bool | Literal["auto"] = "auto"
     resources_per_worker: Mapping[str, float] | None = None
     label_selector: Mapping[str, str] | None = None
     runtime_env: Mapping[str, Any] | None = None
-    spares: int | str = "auto"
-    preload: Sequence[str] | None = None
+    spares: int | Literal["auto"] = "auto"
+    preload: Sequence[str] | None = ()
     unreachable_timeout: float | Literal["auto"] = "auto"
     save_timeout: float = DEFAULT_SAVE_SECONDS
 
 
 #: These fields exist in both `LaunchConfig` and `Options`, but `plan_from_config` must convert their values.
-_CONVERTED_FIELDS = ("use_gpu", "resources_per_worker", "preload")
+_CONVERTED_FIELDS = ("use_gpu", "resources_per_worker")
 #: The remaining fields that exist in both classes. Their values are copied unchanged.
 _FORWARDED_FIELDS = tuple(
     field.name
@@ -261,7 +269,6 @@ def plan_from_config(config: torch_api.LaunchConfig, entrypoint: Entrypoint, arg
         bounds,
         size_request,
         timeouts=_timeouts(config),
-        preload=_field_value(config, "preload") or (),
         numa_binding=None if config.numa_options is None else config.numa_options.affinity_mode.value,
         log_dir=log_dir_of(config.logs_specs),
         **forwarded_options,
@@ -301,10 +308,11 @@ def _size_request(config: torch_api.LaunchConfig) -> SizeRequest:
 
     resources = dict(_field_value(config, "resources_per_worker") or {})
     use_gpu = _field_value(config, "use_gpu")
+    or_auto(check_boolean)("use_gpu", use_gpu)
     if use_gpu is False and resources.get("GPU"):
         raise ConfigError(f"resources_per_worker={resources!r}: can't reserve GPUs together with use_gpu=False")
-    if use_gpu is None and "GPU" in resources:
-        use_gpu = resources["GPU"] > 0
+    if use_gpu == "auto":
+        use_gpu = resources["GPU"] > 0 if "GPU" in resources else None
     return SizeRequest(per_node=per_node, use_gpu=use_gpu, resources=resources, min_nodes=min_nodes)
 
 

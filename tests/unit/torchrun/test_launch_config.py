@@ -139,11 +139,12 @@ def test_the_fields_mean_what_they_mean_to_torch(tmp_path):
     assert (asked.options.spares, asked.max_restarts) == (0, 1)
 
 
-def test_rays_fields_reach_the_run():
+@pytest.mark.parametrize("preload", [("json",), None])
+def test_rays_fields_reach_the_run(preload):
     given = {
         "label_selector": {"zone": "a"},
         "runtime_env": {"env_vars": {"A": "1"}},
-        "preload": ("json",),
+        "preload": preload,
     }
     options = plan_from_config(config(**given), train, ()).options_for(Size(4, use_gpu=False))
     assert {name: getattr(options, name) for name in given} == given
