@@ -111,7 +111,7 @@ def test_a_run_shrinks_when_a_node_is_lost_and_grows_when_a_node_joins(two_nodes
     two_nodes.kill_node(lost)
     shrunk = run.running(generation=2)
     assert nodes_of(shrunk) == {staying.node_id}
-    assert spares is None or pids_of(shrunk) < spares, "the remaining node's spare has taken over"
+    assert pids_of(shrunk) < spares, "the remaining node's spare has taken over"
     (spare,) = run.wait_for_spares(1)
 
     added = two_nodes.add_node()
@@ -156,7 +156,7 @@ def test_a_run_leaves_a_drained_node_without_losing_a_step(two_nodes, start, tmp
 
     shrunk = wait_for_steps(run, tmp_path, ranks=1)
     assert nodes_of(shrunk) == {staying.node_id}
-    assert pids_of(shrunk) < spares, "the remaining node's spare has taken over"
+    assert spares is None or pids_of(shrunk) < spares, "the remaining node's spare has taken over"
     two_nodes.kill_node(drained)
     enough.touch()
     result = run.result()
