@@ -35,7 +35,7 @@ def test_a_restarted_rank_finds_its_libraries_but_not_its_own_code(one_node, sta
     if kind == "actor":
         run = start(exec, args=(program, {}), **options)
     else:
-        run = start_command(RankCommand(Entry.SCRIPT, str(tmp_path / "train.py")), preload=(), **options)
+        run = start_command(RankCommand(Entry.SCRIPT, str(tmp_path / "train.py")), **options)
     run.wait_until((tmp_path / "saved-0.json").exists, "a checkpoint", timeout=PATIENCE_SECONDS)
     run.wait_until(lambda: warm_spares(Order(str(tmp_path), OURS, ranks=1)), "a warm spare", timeout=PATIENCE_SECONDS)
 
