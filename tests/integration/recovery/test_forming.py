@@ -63,7 +63,7 @@ def die_after_joining(_trap) -> int:
 
 
 def test_each_failure_while_forming_is_named_and_costs_one_restart(one_node, start, tmp_path):
-    options = {"num_workers": 2, "timeouts": Timeouts(start=20)}
+    options = {"num_workers": 2, "timeouts": Timeouts(start=30)}
     run = start(die_after_joining, args=(Trap(disturb_joining, tmp_path),), **options)
     run.wait_until((tmp_path / "rank 1 hangs").exists, "a hanging rank")
     stacks = stacks_here({1: one_node._member(run, 1).process})

@@ -40,7 +40,7 @@ def gives_advice(caplog, keyword):
     errors = []
     try:
         yield
-    except StateError as error:
+    except (StateError, raylaunch.NotFiniteError) as error:
         errors.append(str(error))
     assert keyword in " ".join([*errors, *said(caplog)])
     caplog.clear()

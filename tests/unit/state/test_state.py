@@ -220,7 +220,7 @@ def test_memory_and_descriptors_stay_flat(cluster):
 
 def test_a_replaced_generation_commits_no_checkpoint(cluster, tmp_path):
     cluster.fenced = True
-    assert "replaced" in error_of(cluster.run("a", train, "ddp", 2, path=tmp_path / "run"))
+    assert "replaced" in error_of(cluster.run("a", train, "ddp", 2, path=tmp_path / "run"), raylaunch.CheckpointError)
     assert steps_in(tmp_path / "run") == []
 
 

@@ -41,7 +41,7 @@ def slow_stop(scenario: Scenario) -> None:
     scenario.wait(700)
 
 
-@pytest.mark.parametrize(("name", "waits"), [("placement", no_room), ("start", slow_start), ("stop", slow_stop)])
+@pytest.mark.parametrize(("name", "waits"), [("placement", no_room), ("start", slow_start), ("shutdown", slow_stop)])
 def test_an_expired_timeout_can_be_raised_on_the_command_line(name, waits):
     waits(scenario := Scenario(1, max_restarts=0, runs_script=True))
     assert scenario.phase is Phase.DONE
