@@ -15,11 +15,18 @@ from tests.helpers.harness import LONGEST, eventually
 DRIVER = """
 import itertools, pathlib, sys, time, raylaunch
 
+def is_finished(folder):
+    import torch.distributed as dist
+
+    answer = [(folder / "finish").exists()]
+    dist.broadcast_object_list(answer)  # A rank that left the loop alone would leave the others in a collective.
+    return answer[0]
+
 def train(folder):
     context = raylaunch.get_context()
     (folder / f"generation-{context.generation}-size-{context.world_size}").touch()
     steps = itertools.count()
-    while not (folder / "finish").exists() and context.between_steps(next(steps)):
+    while not is_finished(folder) and context.between_steps(next(steps)):
         time.sleep(0.2)
 
 sizes = int(sys.argv[1]), int(sys.argv[2])

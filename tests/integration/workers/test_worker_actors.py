@@ -22,7 +22,7 @@ import raylaunch
 from raylaunch._internal.core.driver.nodes import Nodes
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system.paths import log_root
-from tests.helpers.harness import eventually, runs
+from tests.helpers.harness import LONGEST, eventually, runs
 
 pytestmark = pytest.mark.nightly
 
@@ -206,12 +206,11 @@ def test_an_agent_that_cannot_report_is_killed(gpu_node):
 
     async def main() -> None:
         lost = asyncio.Event()
-        nodes = Nodes(
-            WorkerConfig(**dict.fromkeys(WorkerConfig.__dataclass_fields__)), print, lambda *_: lost.set(), None
-        )
+        config = WorkerConfig(**dict.fromkeys(WorkerConfig.__dataclass_fields__) | {"ray_options": {}})
+        nodes = Nodes(config, print, lambda *_: lost.set(), None)
         nodes._start_agent = lambda *_: agent
         nodes.send("node", (), {})
-        await lost.wait()
+        await asyncio.wait_for(lost.wait(), LONGEST)
 
     asyncio.run(main())
     eventually(lambda: not runs(pid), "the agent has ended")
