@@ -67,7 +67,9 @@ class Hosts:
     def ray_processes(self, host: int) -> list[str]:
         """Return the command lines of the processes of Ray, raylaunch and Python on a host."""
         lines = self.run(host, ["sh", "-c", r'for p in /proc/[0-9]*; do tr "\0" " " <$p/cmdline; echo; done 2>&-'])
-        return [line for line in lines.splitlines() if re.search(r"ray|python|\.py", line)]
+        # The host's first process is the script `hosts`, whose path matches in a clone with the usual name.
+        other_lines = [line for line in lines.splitlines() if str(HOSTS) not in line]
+        return [line for line in other_lines if re.search(r"ray|python|\.py", line)]
 
     def start_ray(
         self, host: int, *options: str, cpus: int = 2, head: int = 1, user: Sequence[str] = (), **environment: str
