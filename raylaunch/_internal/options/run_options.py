@@ -197,7 +197,8 @@ class Timeouts:
                 object.__setattr__(self, name, float(value))
 
 
-Timeouts.__init__ = with_argument_hints(Timeouts.__init__)  # type: ignore[method-assign]
+_STOP_ADVICE = {"stop": "pass save for the time to write a checkpoint, or shutdown for the time before SIGKILL"}
+Timeouts.__init__ = with_argument_hints(Timeouts.__init__, _STOP_ADVICE)  # type: ignore[method-assign]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -51,7 +51,10 @@ REPLACEMENT_WAIT_SECONDS = 0.3
 #: the ranks of an ended generation on its own.
 COMPARISON_SECONDS = LONGEST_WINDOW - 1.0
 #: The warning and `raylaunch status` give this advice for an excluded node that stays reserved.
-REPLACEMENT_ADVICE = "To replace such a node, terminate its machine or Pod, unless Ray's head or the driver runs there"
+REPLACEMENT_ADVICE = (
+    "If the fault is the node's and not the program's, terminate its machine or Pod to get another node, unless Ray's"
+    " head or the driver runs there"
+)
 
 
 def begin_comparison(state: CoordinatorState, incident: Incident, failure: Failure) -> float:
