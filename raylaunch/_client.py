@@ -1,4 +1,4 @@
-"""What State, the integrations and the trainer for Ray Train's programs need from the launcher, besides the `Context`.
+"""The services of the launcher for State, the integrations and `raylaunch.train`, besides the `Context`.
 
 These packages import the launcher's machinery only through this module, so that the boundary is visible in one place
 (ADR 37).
