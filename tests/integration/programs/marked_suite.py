@@ -1,9 +1,11 @@
 """A user's tests, which test_ranks_marker.py runs. Each name begins with the expected outcome."""
 
+import contextlib
 import logging
 import os
 import random
 import signal
+import socket
 import time
 import unittest
 import warnings
@@ -79,7 +81,13 @@ def test_passes_with_context_and_state(tmp_path):
 
 @pytest.mark.ranks(2, backend=None)
 def test_passes_with_its_own_group():
-    dist.init_process_group("gloo")
+    with contextlib.ExitStack() as other_programs:
+        # The store listens on all addresses, so no program may get its port on any address.
+        for family, address in [(socket.AF_INET, "127.0.0.2"), (socket.AF_INET6, "::1")]:
+            with contextlib.suppress(OSError):
+                other_program = other_programs.enter_context(socket.socket(family))
+                other_program.bind((address, int(os.environ["MASTER_PORT"])))
+        dist.init_process_group("gloo")
     assert gather(dist.get_rank()) == [0, 1]
 
 
