@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from raylaunch._client import check_integer
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._messages import MISTAKES
+from raylaunch.state._peers import GROUP_TIMEOUT
 from raylaunch.state._tree import belongs_to
 
 #: The `DataLoader` arguments that would invalidate the saved position in the data, each with advice for the user.
@@ -154,3 +155,8 @@ def is_auto(value: Any) -> bool:
 def integer(name: str, value: Any, minimum: int) -> int:
     """Return the argument `name` as an int. Raise `StateError` unless it is an integer of at least `minimum`."""
     return check_integer(name, value, minimum=minimum, error_type=StateError)
+
+
+def peer_timeout(timeout: float | None) -> float:
+    """Return the seconds that a rank waits for its peers. gloo needs a finite number, also for "no limit"."""
+    return GROUP_TIMEOUT if timeout is None else min(timeout, GROUP_TIMEOUT)

@@ -32,6 +32,7 @@ from raylaunch.state._arguments import (
     check_shard_arguments,
     integer,
     is_auto,
+    peer_timeout,
 )
 from raylaunch.state._checkpoints.urls import absolute_path
 from raylaunch.state._data.batches import BatchSource
@@ -670,7 +671,7 @@ class State:
         """
         return self._loop.start("epochs", integer("total", total, minimum=0))
 
-    def save(self, timeout: float = PEER_TIMEOUT) -> None:
+    def save(self, timeout: float | None = PEER_TIMEOUT) -> None:
         """Write a checkpoint, regardless of `save_interval_seconds`. All ranks must call this method at the same step.
 
         Outside the loop, the method blocks until the checkpoint is complete. After a `break`, it also marks the loop as
@@ -691,15 +692,16 @@ class State:
 
         Args:
             timeout: How long a call outside the loop waits for the other ranks to call this method, in seconds.
+                With None, only the timeout of State's collectives applies, which is one day.
 
         Raises:
             NotFiniteError: A trained tensor contains NaN or infinity.
             CheckpointError: The method was called outside the loop, and the checkpoint can't be written.
             StateError: Another rank hasn't called this method, or the State is closed. Or an entry can't be saved.
         """
-        self._loop.save(timeout)
+        self._loop.save(peer_timeout(timeout))
 
-    def pause(self, timeout: float = PEER_TIMEOUT) -> None:
+    def pause(self, timeout: float | None = PEER_TIMEOUT) -> None:
         """Write a checkpoint and exit, so that the next run continues. All ranks must call this at the same step.
 
         Inside the loop, the method returns immediately, and takes effect at the end of the step, as `save` does. The
@@ -718,6 +720,7 @@ class State:
 
         Args:
             timeout: How long a call outside the loop waits for the other ranks to call this method, in seconds.
+                With None, only the timeout of State's collectives applies, which is one day.
 
         Raises:
             PlannedExit: The checkpoint has been written.
@@ -726,9 +729,9 @@ class State:
             StateError: The State has no path or is closed, an exception has ended the loop, the program has left
                 the loop over the loader, or another rank hasn't called this method.
         """
-        self._loop.pause(timeout)
+        self._loop.pause(peer_timeout(timeout))
 
-    def close(self, timeout: float = PEER_TIMEOUT) -> None:
+    def close(self, timeout: float | None = PEER_TIMEOUT) -> None:
         """Write the final checkpoint, mark the loop as complete, and release the State's threads and process groups.
 
         A `with` block calls this method automatically. Without a `with` block, call it on all ranks after a `break`. A
@@ -746,7 +749,8 @@ class State:
                 state.close()
 
         Args:
-            timeout: How long to wait for the other ranks after a `break`, in seconds.
+            timeout: How long to wait for the other ranks after a `break`, in seconds. With None, only the timeout of
+                State's collectives applies, which is one day.
 
         Raises:
             NotFiniteError: A trained tensor contains NaN or infinity.
@@ -754,7 +758,7 @@ class State:
             StateError: The other ranks haven't exited the loop at the same step, or the process group was destroyed
                 before the state could be saved. Or an entry can't be saved.
         """
-        self._loop.close(timeout)
+        self._loop.close(peer_timeout(timeout))
 
     def _create_contents(self, entries: Mapping[str, Any], **options: Any) -> StateContents:
         """Create the contents. `DrivenState` overrides this method to adjust them before anything is loaded."""

@@ -274,6 +274,20 @@ def test_a_rank_that_breaks_alone_gets_an_error(cluster, tmp_path, other_rank):
     assert list(tmp_path.glob("run/step-*")) == []
 
 
+@pytest.mark.parametrize("timeout", [None, float("inf")])
+def test_a_save_without_a_time_limit_writes_its_checkpoint(cluster, tmp_path, timeout):
+    def train():
+        state = raylaunch.State({"weight": torch.ones(1)}, path=tmp_path / "run")
+        state.save(timeout=timeout)
+        for _ in state.steps(5):
+            torch.optim.SGD([torch.zeros(1)]).step()
+            break
+        state.close(timeout=timeout)
+        return raylaunch.State.peek(tmp_path / "run").step
+
+    assert cluster.run("aa", train, agents=False) == [1, 1]
+
+
 def test_close_destroys_the_groups_of_the_state(cluster, tmp_path):
     def groups_after_close():
         with raylaunch.State({}, path=tmp_path / "run") as state:
