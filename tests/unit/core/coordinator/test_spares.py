@@ -152,10 +152,9 @@ def test_a_spare_that_cannot_start_does_not_block_the_others():
     assert bundles.count(bad_bundle) < 10, "the failing slot keeps its backoff"
 
 
-@pytest.mark.parametrize("change", ["growth", "drain"])
-@pytest.mark.parametrize("max_restarts", [0, 3])
-def test_a_planned_change_starts_all_spares_at_once(change, max_restarts):
-    scenario = Scenario((2, 4), cpus=2, max_restarts=max_restarts, timeouts={"min_generation_age": 0})
+def preparing(change, *, cpus, max_restarts):
+    """Return a run on the nodes a and b that has just learned of a planned change, "growth" or "drain"."""
+    scenario = Scenario((2, 4), cpus=cpus, max_restarts=max_restarts, timeouts={"min_generation_age": 0})
     scenario.place(1, "a", "a")
     scenario.place(2, "b")
     scenario.start()
@@ -166,6 +165,13 @@ def test_a_planned_change_starts_all_spares_at_once(change, max_restarts):
         scenario.start()
     else:
         scenario.send(e.NodeDraining, "b")
+    return scenario
+
+
+@pytest.mark.parametrize("change", ["growth", "drain"])
+@pytest.mark.parametrize("max_restarts", [0, 3])
+def test_a_planned_change_starts_all_spares_at_once(change, max_restarts):
+    scenario = preparing(change, cpus=2, max_restarts=max_restarts)
     assert [scenario.starts[spare].node for spare in scenario.due()].count("a") == 2
     assert "keep training" in scenario.logged()
     scenario.start()
@@ -205,17 +211,7 @@ def test_by_default_a_run_that_cannot_restart_risks_no_memory_for_spares(spares,
 @pytest.mark.parametrize("change", ["growth", "drain"])
 @pytest.mark.parametrize("first_sign", [OUT_OF_MEMORY, SIGKILL, CLOSED], ids=["Ray", "kernel", "peer"])
 def test_the_spares_of_a_planned_change_do_not_end_a_run_that_cannot_restart(change, first_sign):
-    scenario = Scenario((2, 4), cpus=8, max_restarts=0, timeouts={"min_generation_age": 0})
-    scenario.place(1, "a", "a")
-    scenario.place(2, "b")
-    scenario.start()
-    scenario.wait(3)
-    scenario.join()
-    if change == "growth":
-        scenario.place(3, "c")
-        scenario.start()
-    else:
-        scenario.send(e.NodeDraining, "b")
+    scenario = preparing(change, cpus=8, max_restarts=0)
 
     scenario.lose(scenario.rank(0), first_sign)
 
