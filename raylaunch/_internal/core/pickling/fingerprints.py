@@ -54,23 +54,23 @@ def fingerprint(value: Any, parts: dict[int, tuple[Any, str]] | None = None) -> 
     return parts[id(value)][1]
 
 
-def find_mutable_parts(values: Iterable[Any]) -> set[int]:
-    """Return the ids of the mutable objects among `values` and their parts, without entering definitions."""
+def find_mutable_parts(values: Iterable[Any]) -> dict[int, Any]:
+    """Return the mutable objects among `values` and their parts, by id and without entering definitions."""
     # By Python's convention, only an immutable object has a hash of its value. A tensor's own hash is its id.
     tensor_class = getattr(sys.modules.get("torch"), "Tensor", object)
     identity_hashes = (None, object.__hash__, tensor_class.__hash__)
     visited_ids = {id(None)}
-    mutable_ids: set[int] = set()
+    mutable_parts: dict[int, Any] = {}
     while values:
         parts = {id(part): part for part in values if id(part) not in visited_ids and not is_definition(part)}
         visited_ids.update(parts)
-        mutable_ids.update(key for key, part in parts.items() if type(part).__hash__ in identity_hashes)
+        mutable_parts |= {key: part for key, part in parts.items() if type(part).__hash__ in identity_hashes}
         # Tuples and bound methods are immutable, but lead to other objects.
         containers = [
-            part for key, part in parts.items() if key in mutable_ids or type(part) is tuple or callable(part)
+            part for key, part in parts.items() if key in mutable_parts or type(part) is tuple or callable(part)
         ]
         values = gc.get_referents(*containers)
-    return mutable_ids
+    return mutable_parts
 
 
 def is_definition(value: Any) -> bool:
@@ -98,5 +98,7 @@ def _contents_of(value: Any) -> Iterable[Any]:
         return [value.__wrapped__]
     reduce = copyreg.dispatch_table.get(cls, methodcaller("__reduce_ex__", pickle.HIGHEST_PROTOCOL))
     reduce_tuple = reduce_storage(value) or reduce(value)
+    if isinstance(reduce_tuple, str):  # The object is pickled by this name, as `torch.float16` is.
+        return [reduce_tuple]
     # The fourth and fifth items are iterators over the items of a list and of a dictionary.
     return *reduce_tuple[:3], *(list(items or ()) for items in reduce_tuple[3:5])

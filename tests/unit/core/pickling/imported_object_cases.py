@@ -18,6 +18,7 @@ from os import environ
 from pathlib import Path
 
 import cloudpickle
+import torch
 
 from raylaunch._internal.core.pickling import serialization
 from raylaunch._internal.core.pickling.fingerprints import fingerprint
@@ -32,12 +33,16 @@ cfg = types.SimpleNamespace(width=4, pretrained="imagenet.pt")
 REGISTRY = {}
 UNSET = object()
 arguments = None
+RATE = 0.1
 
 def width(settings=cfg):
     return settings.width
 
 def make_train():
     return lambda: cfg.width
+
+def make_rate():
+    return lambda: RATE
 
 def is_unset(value=UNSET):
     return value is UNSET
@@ -241,6 +246,8 @@ def case_each_kind_of_change_is_noticed():
         lambda: objects[3].update(mode=kinds.Mode.SLOW),
         lambda: objects[3].update(schedule=kinds.scale(2)),
         lambda: objects[3].update(flag=True),
+        lambda: objects[3].update(dtype=torch.float32),
+        lambda: objects[3].update(dtype=torch.float16),
         lambda: objects[4].put(1000, 1),
         lambda: objects[5].bias.data.zero_(),
         lambda: objects[5].eval(),
@@ -276,6 +283,12 @@ def case_a_function_from_a_factory_uses_its_modules_objects():
     assert in_rank(config.make_train(), warns_about=["cfg"]) == 4
 
 
+def case_a_number_that_a_function_from_a_factory_reads_is_compared():
+    assert in_rank(config.make_rate()) == 0.1
+    config.RATE = 0.5
+    assert in_rank(config.make_rate(), warns_about=["RATE"]) == 0.1
+
+
 loader = {"settings": cfg}
 paths = objects[6][0], objects[6][2], objects[3]["mode"]
 
@@ -284,6 +297,16 @@ def case_an_object_stays_a_copy_if_another_copy_uses_it():
     def train():
         cfg.width = 64
         return loader["settings"].width
+
+    assert in_rank(train, warns_about=["cfg"]) == 64
+
+
+def case_an_object_stays_a_copy_if_a_variable_of_a_closure_uses_it():
+    own_loader = {"settings": cfg}
+
+    def train():
+        cfg.width = 64
+        return own_loader["settings"].width
 
     assert in_rank(train, warns_about=["cfg"]) == 64
 
@@ -302,6 +325,15 @@ def case_an_optimizer_keeps_the_parameters_of_an_imported_model():
     assert in_rank(take_a_step) == (-1, -1)
     optimizer.param_groups[0]["lr"] = 2
     assert in_rank(take_a_step, warns_about=["net", "optimizer"]) == (-2, 0)
+
+
+def case_an_optimizer_in_the_arguments_trains_an_imported_model():
+    def train(drivers_optimizer):
+        net.bias.sum().backward()
+        drivers_optimizer.step()
+        return net.bias.item()
+
+    assert in_rank(train, torch.optim.SGD(net.parameters(), lr=1), warns_about=["net"]) == -1
 
 
 def load_sample():
@@ -358,7 +390,7 @@ def case_a_module_that_starts_the_run_on_import_is_not_imported():
 
 
 def case_a_function_inside_the_caller_keeps_the_drivers_variables():
-    assert entry_point.main(lambda function: in_rank(function, warns_about=["RATE"])) == (2, 1)
+    assert entry_point.main(lambda function: in_rank(function, warns_about=["RATE", "RATE"])) == (2, 1)
 
 
 def case_a_module_that_is_registered_to_be_pickled_by_value():
