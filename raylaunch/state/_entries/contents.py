@@ -156,7 +156,7 @@ class StateContents:
         self._inventory: InitialInventory | None = None
         self._skipped = SkippedParameters(describer=self.describer, peers=peers)
         self.stages = Stages(pipeline_stage, peers)
-        self._divided = DividedOptimizers(stage=self.stages.first_rank, peers=peers)
+        self._divided = DividedOptimizers(stage=self.stages.first_rank, peers=peers, is_exact=check_replicas)
         self._loaded: _LoadedState | None = None
         #: The entries that the program has provided or read. Assigning to any other entry adds a late entry.
         self.known_names = {name for name, value in (self.entries | self.per_rank).items() if value is not None}

@@ -35,15 +35,17 @@ class DividedOptimizers:
 
     The keys and shapes of the state are always compared. Its values are compared only until training has changed them
     for the first time. That saves time, and leaves a later difference to the check of the replicas, which reports it.
+    Without `is_exact`, the replicas may differ by rounding, so the ranks only compare which tensors are all zeros.
 
     Attributes:
         keys: The keys of the divided optimizers, or of the objects that wrap them. All ranks have the same keys.
     """
 
-    def __init__(self, *, stage: int | None, peers: PeerGroup) -> None:
+    def __init__(self, *, stage: int | None, peers: PeerGroup, is_exact: bool) -> None:
         self.keys: set[str] = set()
         self._stage = stage
         self._peers = peers
+        self._is_exact = is_exact
         self._last_checksums: dict[str, _Checksums] = {}
         self._updated_keys: set[str] = set()
 
@@ -84,8 +86,9 @@ class DividedOptimizers:
             for index, parameter in enumerate(parameters)
             if type(parameter) in PLAIN_TYPES and parameter.layout is torch.strided
         }
+        values = digest_all(state) if self._is_exact else {name: bool(tensor.any()) for name, tensor in state.items()}
         checksums = _Checksums(
-            shapes=shapes, state=_checksum(digest_all(state)), parameters=_checksum(digest_all(plain_parameters))
+            shapes=shapes, state=_checksum(values), parameters=_checksum(digest_all(plain_parameters))
         )
         # A step needn't include an update, for example if a scaler has skipped the update.
         if has_stepped and checksums != self._last_checksums.get(key):

@@ -109,13 +109,15 @@ def test_a_buffer_in_a_parameter_group_may_be_uninitialized_and_keeps_its_views(
 
 def train_with_adam(total, mistake, **options):
     model = make_model()
-    optimizer = torch.optim.Adam(model.parameters())
+    optimizer = torch.optim.Adam(model.parameters(), lr=0 if mistake == "rounding in a warm-up" else 1e-3)
     with raylaunch.State({"model": model, "optimizer": optimizer}, overhead="every_step", **options) as state:
         for step in state.steps(total):
             shift = dist.get_rank() if mistake == "unsynchronized" else 0
             model(torch.arange(4.0) - shift).square().sum().backward()
             if (mistake, dist.get_rank()) == ("unused layer", 1):
                 model[0].weight.grad = None
+            if (mistake, dist.get_rank()) == ("rounding in a warm-up", 1):
+                model[0].weight.grad *= 1 + 2e-7
             optimizer.step()
             optimizer.zero_grad()
             if (mistake, step, dist.get_rank()) == ("damaged", 4, 1):
@@ -131,7 +133,7 @@ def test_replicas_that_differ_by_mistake_are_still_refused(cluster, tmp_path, mi
     assert steps_in(tmp_path / "run") == []
 
 
-@pytest.mark.nightly
-def test_accepted_differences_of_the_replicas_do_not_prevent_a_resize(cluster):
-    assert cluster.run("aa", train_with_adam, 2, "unsynchronized", check_replicas=False) == [2, 2]
-    assert cluster.run("a", train_with_adam, 3, "unsynchronized", check_replicas=False) == [3]
+@pytest.mark.parametrize("cause", ["rounding in a warm-up", nightly("unsynchronized", "unsynchronized")])
+def test_accepted_differences_of_the_replicas_do_not_prevent_a_resize(cluster, cause):
+    assert cluster.run("aa", train_with_adam, 2, cause, check_replicas=False) == [2, 2]
+    assert cluster.run("a", train_with_adam, 3, cause, check_replicas=False) == [3]
