@@ -495,8 +495,8 @@ class State:
                 differ from the value of the saved training run. It isn't allowed with a `batch_sampler`.
             shuffle: Whether to reshuffle the samples for each epoch. "auto" shuffles unless there is a sampler.
             sampler: Yields the indices of an epoch, like a `WeightedRandomSampler`. It may be infinite.
-            batch_sampler: Yields the indices of each global batch. If a batch has fewer samples than there are ranks,
-                samples are repeated so that each rank receives one.
+            batch_sampler: Yields the indices of each global batch. If a global batch has too few samples for the
+                `Loader.batches_per_step` batches of all ranks, samples are repeated so that no batch is empty.
             seed: The seed for shuffling, sampling and augmentation. It must be the same on all ranks. With "auto", a
                 new training run uses rank 0's `torch.initial_seed()`, and a resumed training run uses the saved seed.
             group: The data-parallel process group, or None for the default process group. With tensor parallelism, pass

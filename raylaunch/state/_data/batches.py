@@ -106,8 +106,9 @@ class BatchSource:
         if order.sampler != "batch_sampler" and order.global_batch_size < world_size * batches_per_step:
             messages.warn(
                 f"each step repeats {world_size * batches_per_step - order.global_batch_size} of its samples, because"
-                f" all {world_size} ranks need the same number of batches. To avoid that, choose a micro_batch_size"
-                " above 1, or only world_sizes that divide global_batch_size"
+                f" each of the {world_size} ranks needs {batches_per_step} batches, at least as many as from the first"
+                " loader. To avoid that, choose a larger micro_batch_size or global_batch_size, or only world_sizes"
+                " that divide global_batch_size"
             )
         # Each iterator draws a seed for its workers. A separate generator keeps that draw from affecting the training.
         self._generator = torch.Generator(torch.get_default_device())

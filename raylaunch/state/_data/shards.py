@@ -63,6 +63,8 @@ class ShardSource:
         self._batches: Generator[tuple[torch.Tensor, Any]] | None = None
         #: The number of batches that this process has taken in the current epoch.
         self._taken_count = 0
+        #: The number of batches in the current step, which may have begun in an earlier epoch.
+        self._step_batch_count = 0
         self._has_failed = False
         #: The batches that have been read for the current step, but that the program hasn't taken yet.
         self._ready: deque[tuple[torch.Tensor, Any]] = deque()
@@ -112,6 +114,7 @@ class ShardSource:
         self._step_ids.append(ids)
         begins_global_batch = self._taken_count % self.batches_per_step == 0
         self._taken_count += 1
+        self._step_batch_count += 1
         self.position = replace(
             self.position,
             items=self.position.items + (self.order.global_batch_size if begins_global_batch else 0),
@@ -126,6 +129,13 @@ class ShardSource:
 
     def finish_step(self) -> LoaderPosition:
         """Return the position at which a resume continues. `store_ids` completes that position before a save."""
+        if self._step_batch_count % self.batches_per_step:
+            self._messages.warn_once(
+                "a step has ended in the middle of a global batch, so the size of a step depends on the world size. In"
+                " each step, take loader.batches_per_step batches from each loader",
+                topic="incomplete global batch",
+            )
+        self._step_batch_count = 0
         self._new_ids += self._step_ids
         self._step_ids = []
         return self.position
