@@ -100,7 +100,7 @@ class Scenario:
                 self.starts[command.worker] = command
             elif isinstance(command, c.WakeAt):
                 self.wake = command.at
-        self.witness.observe(fact, decision)
+        self.witness.observe(fact, decision, has_plan=self.coordinator.generation.plan is not None)
         check(self.coordinator, self.witness.overdue_nodes)
         if not self.asks and any(isinstance(x, c.Notify) for x in decision.commands):
             return self.send(e.NoticeIgnored, self.generation)

@@ -57,7 +57,7 @@ class SharingRun:
     def handle(self, event: e.Event) -> None:
         event.at = self.fake.clock.now
         decision = self.coordinator.handle(event)
-        self._witness.observe(event, decision)
+        self._witness.observe(event, decision, has_plan=self.coordinator.generation.plan is not None)
         if not decision.is_empty():
             check(self.coordinator)
         for command in decision.commands:

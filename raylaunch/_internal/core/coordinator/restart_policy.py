@@ -12,7 +12,8 @@ a bug. Only without both does it treat an early typo differently from other exce
 
 `decisions/failures.py` charges each incident once. Four kinds of failure aren't charged:
 
-- A failure while a planned change is being prepared, because a free restart was due anyway.
+- A failure while a planned change is being prepared, because a free restart was due anyway. If the next generation
+  fails in the same way, that failure is charged. Otherwise, an error that prevents the change could return forever.
 - A failure on a draining node, because the node's loss was announced.
 - A grown generation that fails before its first step. The run returns to the size that has worked.
 - A spare that fails, because no training is interrupted. `decisions/startup_failures.py` limits the spare's retries.
@@ -120,6 +121,8 @@ class RestartPolicy:
         self._highest_event: StepReached | None = None
         #: The value of `total` when each recent generation began. Three are kept, because steps may be reported late.
         self._total_at_start: dict[int, int] = {}
+        #: The last generation whose failure wasn't charged because of a planned change.
+        self.excused_generation: int | None = None
         self.errors = ErrorHistory()
 
     @property

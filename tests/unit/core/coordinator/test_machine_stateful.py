@@ -110,7 +110,7 @@ class AnyOrder(RuleBasedStateMachine):
                 self.workers[command.worker] = (command.group, command.bundle)
             elif isinstance(command, c.WakeAt):
                 self.wake = command.at
-        self.witness.observe(fact, decision)
+        self.witness.observe(fact, decision, has_plan=self.coordinator.generation.plan is not None)
         self.broken = False
         return decision
 

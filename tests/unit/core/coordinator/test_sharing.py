@@ -47,6 +47,27 @@ def test_a_run_gives_back_after_a_minute_and_grows_again():
     assert pending(scenario)
 
 
+@pytest.mark.parametrize("max_restarts", [0, 2])
+def test_an_error_that_returns_during_each_planned_change_uses_up_the_restarts(max_restarts):
+    scenario = training((1, 2), "ab", asks=True, max_restarts=max_restarts)
+    request(scenario, "b")
+    for _ in range(2 * (max_restarts + 1)):
+        scenario.send(e.FirstStep, scenario.generation)
+        scenario.send(e.StepReached, 5, scenario.generation, answers_notices=True)
+        while scenario.coordinator.generation.plan is None:
+            assert scenario.phase is Phase.RUNNING
+            scenario.wait(1)
+        scenario.fail(0)
+        scenario.fail(1)
+        while scenario.phase in (Phase.RENDEZVOUS, Phase.SETTLING):
+            if scenario.due():
+                scenario.start()
+            scenario.wait(1)
+        if scenario.phase is Phase.FORMING:
+            scenario.join()
+    assert scenario.finish.outcome is c.Outcome.FAILED
+
+
 @pytest.mark.parametrize("options", [{"asks": False}, {"grow": False}, {"timeouts": {"min_generation_age": 3600}}])
 def test_runs_that_keep_their_size(options):
     scenario = elastic("ab", **options)

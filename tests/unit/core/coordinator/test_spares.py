@@ -179,6 +179,15 @@ def test_a_planned_change_starts_all_spares_at_once(change, max_restarts):
     assert scenario.phase is not Phase.RUNNING or scenario.coordinator.generation.exit_request
 
 
+def test_a_run_that_cannot_restart_keeps_no_spares_of_a_dropped_plan():
+    scenario = preparing("growth", cpus=8, max_restarts=0)
+    spares = set(scenario.due())
+    scenario.send(e.NodeLost, "c")
+    assert scenario.phase is Phase.RUNNING
+    assert spares
+    assert spares <= scenario.killed()
+
+
 @pytest.mark.parametrize("killer", ["Ray", "kernel"])
 @pytest.mark.parametrize("victim", ["rank", "spare"])
 def test_after_a_kill_for_lack_of_memory_no_spare_waits_beside_a_rank(killer, victim):

@@ -57,9 +57,11 @@ def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float 
     state.run.incidents.record_failure_time(incident, _failure_time(state, ago))
     incident.record_members(state.members(), failed_worker=worker, now=state.now)
     incident.add(worker.id, failure, state.now)
-    if state.generation.plan is not None:
+    was_predecessor_excused = state.run.restarts.excused_generation == state.generation.number - 1
+    if state.generation.plan is not None and not was_predecessor_excused:
         # A free restart was due anyway. The spares that start for it may even have exhausted a node's memory.
         incident.charged = True
+        state.run.restarts.excused_generation = state.generation.number
 
     _require_health_check(state, worker, ending)
     graceful_exit.log_interrupted_save(state)
@@ -167,7 +169,8 @@ def _apply_verdict(state: CoordinatorState, incident: Incident, failure: Failure
     """Carry out what the restart policy decides about a rank's failure. Return whether the run continues."""
     restarts = state.run.restarts
     # An exception may be a mere consequence of a killed rank, or of a drain.
-    is_charged = incident.root_cause().failure == failure and failure.node_id not in state.cluster.draining_nodes
+    is_excused = failure.node_id in state.cluster.draining_nodes or failure.generation == restarts.excused_generation
+    is_charged = incident.root_cause().failure == failure and not is_excused
     has_returned = restarts.errors.record(failure, next_generation=state.generation.number + 1, is_charged=is_charged)
     verdict = restart_policy.decide(
         failure.ending._cause,

@@ -359,6 +359,7 @@ def advance_planned_change(state: CoordinatorState) -> None:
         plan.reason = sharing_reason or _growth_reason(state)
         _request_exit_when_ready(state, plan, is_drain=False)
     else:  # The reason for the change no longer applies.
+        spares.dismiss_after_plan(state)
         _continue_unchanged(state)
 
 

@@ -40,11 +40,24 @@ CHECK_SECONDS = 0.5
 
 def request(state: CoordinatorState) -> None:
     """Request spares for the live generation. `prepare_gradually` decides when to prepare them."""
+    if state.spec.spares and not _are_too_risky(state):
+        state.generation.schedule_spares(state.now)
+
+
+def dismiss_after_plan(state: CoordinatorState) -> None:
+    """Kill the spares that have only been started for a planned change, which won't take place."""
+    if _are_too_risky(state):
+        _kill_beside_ranks(state)
+
+
+def _are_too_risky(state: CoordinatorState) -> bool:
     # Without restarts, a single kill for lack of memory would end the run. A planned change prepares its own spares,
     # and a failure during that time doesn't count.
-    are_too_risky = state.spec.max_restarts == 0 and state.spec.spares == AUTO_SPARES
-    if state.spec.spares and not are_too_risky:
-        state.generation.schedule_spares(state.now)
+    return state.spec.max_restarts == 0 and state.spec.spares == AUTO_SPARES
+
+
+def _kill_beside_ranks(state: CoordinatorState) -> None:
+    state.kill([slot.spare for slot in state.cluster.slots() if slot.spare and slot.member])
 
 
 def give_up(state: CoordinatorState) -> None:
@@ -55,7 +68,7 @@ def give_up(state: CoordinatorState) -> None:
     if state.spec.spares and not state.run.lacks_memory:
         state.run.lacks_memory = True
         state.log("the run continues without spares, so that they can't make a node run out of memory", Level.WARNING)
-        state.kill([slot.spare for slot in state.cluster.slots() if slot.spare and slot.member])
+        _kill_beside_ranks(state)
 
 
 def prepare_gradually(state: CoordinatorState) -> None:
