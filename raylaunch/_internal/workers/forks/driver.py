@@ -20,10 +20,10 @@ from raylaunch._internal.workers.forks.terminals.driver import forward_terminal,
 
 def _fresh_interpreter_reason(options: Options, command: RankCommand) -> str | None:
     """Return the reason why each rank needs a new interpreter, or None if a plain fork will do."""
-    if command.entry is not Entry.FUNCTION:
-        return "--no-preload is set, or coverage is measured" if command.fresh_interpreter else None
     if options.preload is None:
         return "preload is None"
+    if command.entry is not Entry.FUNCTION:
+        return "--no-preload is set, or coverage is measured" if command.fresh_interpreter else None
     for runtime_env in (options.runtime_env or {}, ray.get_runtime_context().runtime_env):
         if "nsight" in runtime_env or "_nsight" in runtime_env:  # Nsight follows a child only after an exec
             return "runtime_env has nsight"

@@ -26,3 +26,7 @@ def test_the_reason_against_forks_is_told(monkeypatch, preload, own, job, why):
     reason = _fresh_interpreter_reason(Options(preload=preload, runtime_env=own), RankCommand(Entry.FUNCTION, ""))
     assert why in (reason or "")
     assert bool(why) == bool(reason)
+
+
+def test_a_launch_config_can_turn_off_the_early_imports_of_a_script():
+    assert _fresh_interpreter_reason(Options(preload=None), RankCommand(Entry.SCRIPT, "train.py"))
