@@ -772,7 +772,10 @@ class Options(SharedOptions):
                 " 'STRICT_SPREAD' for groups of that many workers; leave out one of the two options"
             )
         if not self.world_sizes and any(number % self.workers_per_node for number in self._requested_bounds()):
-            raise ConfigError(f"num_workers={self.num_workers!r}: must be given in multiples of {per_node_argument}")
+            meaning = ", which means one worker" if self.num_workers == "auto" else ""
+            raise ConfigError(
+                f"num_workers={self.num_workers!r}{meaning}: must be given in multiples of {per_node_argument}"
+            )
 
     def _check_gpus(self) -> None:
         """Check that the number of GPUs per worker agrees with `use_gpu`, the backend and `workers_per_node`."""
