@@ -9,6 +9,7 @@ follower, and report success. The signature therefore requires the user's secret
 
 from __future__ import annotations
 
+import functools
 import json
 import socket
 import time
@@ -80,15 +81,17 @@ class Board:
         self.address = Endpoint.parse(invitation.cluster_address)
         self._secret = secret
         self._purpose = f"record {invitation.job_nonce}"
-        self._store = self._retry(ray_private.ClusterStore, invitation.cluster_address, _NAMESPACE)
+        self._open_store = functools.partial(ray_private.ClusterStore, invitation.cluster_address, _NAMESPACE)
+        #: None while the head's host can't be reached.
+        self._store: ray_private.ClusterStore | None = self._retry(self._open_store)
         self._own_key = _FOLLOWER_PREFIX + uuid.uuid4().hex.encode()
 
     def write_job(self, record: JobRecord) -> None:
         data = auth_token.sign(json.dumps(asdict(record)).encode(), self._secret, purpose=self._purpose)
-        self._retry(self._store.put, _JOB_KEY, data)
+        self._retry(lambda: self._connect().put(_JOB_KEY, data))
 
     def read_job(self) -> JobRecord:
-        signed_data = self._retry(self._store.get, _JOB_KEY) or b""
+        signed_data = self._retry(lambda: self._connect().get(_JOB_KEY)) or b""
         data = auth_token.verify(signed_data, self._secret, purpose=self._purpose)
         if data is None:
             raise ConnectionError(f"the program at {self.address} isn't the job's head")
@@ -98,25 +101,39 @@ class Board:
         record = FollowerRecord(
             host=socket.gethostname(), is_ready=is_ready, has_failed=has_failed, node_rank=node_rank
         )
-        self._retry(self._store.put, self._own_key, json.dumps(asdict(record)).encode())
+        self._retry(lambda: self._connect().put(self._own_key, json.dumps(asdict(record)).encode()))
 
     def remove_follower(self) -> None:
-        self._store.delete(self._own_key)
+        self._connect().delete(self._own_key)
 
     def read_followers(self) -> list[FollowerRecord]:
-        return [FollowerRecord(**json.loads(data)) for data in self._retry(self._store.values, _FOLLOWER_PREFIX)]
+        entries = self._retry(lambda: self._connect().values(_FOLLOWER_PREFIX))
+        return [FollowerRecord(**json.loads(data)) for data in entries]
 
     def has_drivers(self) -> bool:
         """Return whether any program, such as `raylaunch stop`, is still connected to the cluster."""
-        return self._store.has_drivers()
+        return self._connect().has_drivers()
 
-    def _retry(self, request: Callable[..., _Result], *args: object) -> _Result:
+    def _connect(self) -> ray_private.ClusterStore:
+        """Return the store, and connect again if the head has been unreachable."""
+        if self._store is None:
+            if not is_listening(self.address):  # Ray 2.60 would try for 13 s, and print warnings.
+                raise ConnectionError(f"Ray's head at {self.address} can't be reached")
+            self._store = self._open_store()
+        return self._store
+
+    def _retry(self, request: Callable[[], _Result]) -> _Result:
         deadline = time.monotonic() + STALL_TIMEOUT
         while True:
             try:
-                return request(*args)
+                return request()
             except ConnectionError:
-                if time.monotonic() > deadline or not is_listening(self.address):
+                accepts_connections = is_listening(self.address)
+                if accepts_connections is None:
+                    # After a long cut, TCP takes up to two minutes to retransmit on the old connection. The job may
+                    # end meanwhile, and the head wouldn't wait that long for this follower to read the exit code.
+                    self._store = None
+                if time.monotonic() > deadline or not accepts_connections:
                     raise
                 time.sleep(0.1)
 
