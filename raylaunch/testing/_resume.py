@@ -118,9 +118,12 @@ def check_resume(
     Example:
         ::
 
+            from raylaunch.testing import check_resume
+
+
             def test_training_resumes():
-                raylaunch.testing.check_resume(train, args=(small_config,), kill_at=7)
-                raylaunch.testing.check_resume("train.py", args=["--epochs", "2"])
+                check_resume(train, args=(small_config,), kill_at=7)
+                check_resume("train.py", args=["--epochs", "2"])
     """
     if not callable(train_fn):
         args = _command_line(train_fn, args=args, kwargs=kwargs)

@@ -144,7 +144,10 @@ def _add_logs(commands: Any) -> None:
     logs.add_argument("--rank", metavar="RANKS", help="ranks and ranges of ranks, such as 3,8-15")
     logs.add_argument("--generation", metavar="N", type=int, help="the generation's number; default: the newest")
     logs.add_argument(
-        "--tail", metavar="N", type=int, help="show the last N lines; default: 100, or 10 for each of several ranks"
+        "--tail",
+        metavar="N",
+        type=int,
+        help="show the last N lines of each stream; default: 100, or 10 for each of several ranks",
     )
     logs.add_argument("--grep", metavar="REGEX", default="", help="only show lines that match this regular expression")
     logs.add_argument("-f", "--follow", action="store_true", help="show new output until the run ends")

@@ -128,7 +128,7 @@ def _finish(state: CoordinatorState, reason: str) -> None:
     saved = steps.saved()
     if saved is not None and steps.latest is not None and saved.steps_since_checkpoint:
         state.log(
-            f"step {steps.latest.step} wasn't saved to storage, so a run with the same path continues from"
+            f"step {steps.latest.step} wasn't saved to storage, so the next run continues from"
             f" {graceful_exit.describe_checkpoint(saved.checkpoint_step)}",
             Level.WARNING,
         )
