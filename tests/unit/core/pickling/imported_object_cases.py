@@ -122,6 +122,7 @@ def counted(function):
 import os, types
 RANK = int(os.environ.get("RANK", 0))
 place = types.SimpleNamespace(rank=RANK)
+is_main = lambda: RANK == 0
 """,
     "by_value.py": "TABLE = {}\nSCALE = 1\ndef look():\n    return TABLE, SCALE",
     "entry_point.py": """
@@ -172,7 +173,7 @@ from config import cfg as renamed
 from decorators import with_rank
 from kinds import guarded, objects
 from only_here import CALLS, counted
-from shards import RANK, place
+from shards import RANK, is_main, place
 from weights import net, optimizer
 
 (PROJECT / "only_here.py").unlink()
@@ -232,6 +233,10 @@ def case_an_argument_has_the_drivers_values_and_changes_no_module():
 def case_a_module_keeps_the_rank_that_it_has_read():
     found = in_rank(lambda: (RANK, place.rank, shards.RANK, shards.place.rank), warns_about=["RANK", "place"])
     assert found == (0, 0, 3, 3)
+
+
+def case_a_helper_reads_the_rank_of_its_module_without_a_warning():
+    assert in_rank(lambda: [is_main()]) == [False]
 
 
 def case_unchanged_objects_are_the_ranks_own():
@@ -390,7 +395,7 @@ def case_a_module_that_starts_the_run_on_import_is_not_imported():
 
 
 def case_a_function_inside_the_caller_keeps_the_drivers_variables():
-    assert entry_point.main(lambda function: in_rank(function, warns_about=["RATE", "RATE"])) == (2, 1)
+    assert entry_point.main(lambda function: in_rank(function, warns_about=["RATE"])) == (2, 1)
 
 
 def case_a_module_that_is_registered_to_be_pickled_by_value():
