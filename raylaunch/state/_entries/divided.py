@@ -21,12 +21,18 @@ from raylaunch.state._entries.capture import EntryTraversal
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._tensors import PLAIN_TYPES, digest_all, is_sharded
 
+#: If the replicas may differ by rounding, about this many elements of each tensor are compared.
+_SAMPLE_LENGTH = 16
+#: A larger relative difference of two samples can't be due to rounding, even in bfloat16.
+_TOLERANCE = 0.05
+
 
 class _Checksums(NamedTuple):
     """Describes an optimizer on one rank. The last two fields are None once values are no longer compared."""
 
     shapes: int
-    state: int | None = None
+    #: A checksum of the optimizer's state, or a sample of each tensor in the order of their names.
+    state: int | list[list[complex]] | None = None
     parameters: int | None = None
 
 
@@ -35,7 +41,7 @@ class DividedOptimizers:
 
     The keys and shapes of the state are always compared. Its values are compared only until training has changed them
     for the first time. That saves time, and leaves a later difference to the check of the replicas, which reports it.
-    Without `is_exact`, the replicas may differ by rounding, so the ranks only compare which tensors are all zeros.
+    Without `is_exact`, the replicas may differ by rounding, so the ranks compare samples with a tolerance.
 
     Attributes:
         keys: The keys of the divided optimizers, or of the objects that wrap them. All ranks have the same keys.
@@ -68,7 +74,7 @@ class DividedOptimizers:
                 for key, copy in rank_checksums.items():
                     first = first_copies.setdefault((stage, key), copy)
                     # If the parameters differ too, the cause is rounding, or a model that isn't synchronized.
-                    has_own_values = copy.state != first.state and copy.parameters == first.parameters
+                    has_own_values = _differs(copy.state, first.state) and copy.parameters == first.parameters
                     if copy.shapes != first.shapes or has_own_values:
                         self.keys.add(key)
         return {tensor_key for key in self.keys for tensor_key in states.get(key, ())}
@@ -86,10 +92,8 @@ class DividedOptimizers:
             for index, parameter in enumerate(parameters)
             if type(parameter) in PLAIN_TYPES and parameter.layout is torch.strided
         }
-        values = digest_all(state) if self._is_exact else {name: bool(tensor.any()) for name, tensor in state.items()}
-        checksums = _Checksums(
-            shapes=shapes, state=_checksum(values), parameters=_checksum(digest_all(plain_parameters))
-        )
+        values = _checksum(digest_all(state)) if self._is_exact else [_sample(state[name]) for name in sorted(state)]
+        checksums = _Checksums(shapes=shapes, state=values, parameters=_checksum(digest_all(plain_parameters)))
         # A step needn't include an update, for example if a scaler has skipped the update.
         if has_stepped and checksums != self._last_checksums.get(key):
             self._updated_keys.add(key)
@@ -107,6 +111,22 @@ def _state_tensors(traversal: EntryTraversal, key: str, optimizers: list[Any]) -
         for name, tensor in traversal.tensors.items()
         if name.startswith(f"{key}.") and not is_sharded(tensor) and (id(tensor) in state_ids or not is_wrapper)
     }
+
+
+def _sample(tensor: torch.Tensor) -> list[complex]:
+    stride = max(1, tensor.numel() // _SAMPLE_LENGTH)
+    return tensor.flatten()[::stride].tolist()
+
+
+def _differs(first: Any, second: Any) -> bool:
+    """Return whether two values of `_Checksums.state` differ. Samples must differ by more than rounding."""
+    if not isinstance(first, list) or not isinstance(second, list):
+        return bool(first != second)
+    for first_sample, second_sample in zip(first, second, strict=False):
+        pairs = list(zip(first_sample, second_sample, strict=False))
+        if sum(abs(one - other) for one, other in pairs) > _TOLERANCE * sum(abs(one) for one, _ in pairs):
+            return True
+    return False
 
 
 def _checksum(values: Mapping[str, Any]) -> int:

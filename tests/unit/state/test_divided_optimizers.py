@@ -79,11 +79,12 @@ def test_a_divided_optimizer_resumes_exactly_and_refuses_another_size(cluster, t
     assert cluster.run(ranks, train, 6, **options) == [(4, weights) for _, weights in expected]
 
 
-def test_the_outdated_copies_after_a_growth_from_one_rank_are_harmless(cluster, tmp_path, caplog):
+@pytest.mark.parametrize("check_replicas", [True, nightly("unchecked", False)])
+def test_the_outdated_copies_after_a_growth_from_one_rank_are_harmless(cluster, tmp_path, caplog, check_replicas):
     path = tmp_path / "run"
     ((_, expected),) = cluster.run("a", train, 6, agents=False)
     cluster.run("a", train, 2, path=path)
-    cluster.run("ab", train, 4, path=path)
+    cluster.run("ab", train, 4, path=path, check_replicas=check_replicas)
     assert "2 ranks" in error_of(cluster.run("a", train, 6, path=path))
     assert cluster.run("ab", train, 6, path=path) == [(4, expected)] * 2
 
