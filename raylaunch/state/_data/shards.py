@@ -124,7 +124,9 @@ class ShardSource:
 
     def take_endless_batch(self) -> Any:
         while not self._read_ahead(1):
+            count = self._step_batch_count
             self.move_to_epoch(self.position.epoch + 1)
+            self._step_batch_count = count  # The step continues in the new epoch.
         return self.take_batch()
 
     def finish_step(self) -> LoaderPosition:
@@ -151,6 +153,7 @@ class ShardSource:
         # The old position is still saved if the program abandons this step. The call also finds repeated ids.
         self.store_ids()
         self._step_ids = []
+        self._step_batch_count = 0
         self._taken_count = 0
         self._trained_ids = BitMap64()
         self.position = replace(

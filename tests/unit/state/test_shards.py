@@ -122,6 +122,15 @@ def test_a_step_that_takes_only_a_part_of_the_global_batch_gets_a_warning(caplog
     assert ("batches_per_step" in caplog.text) == warns
 
 
+def test_a_batch_that_a_break_abandons_causes_no_warning(caplog):
+    source = new_source(ListShard(range(30)), global_batch_size=12, batches_per_step=2)
+    next(source.batch_indices(0))
+    source.take_batch()
+    source.move_to_epoch(1)
+    source.finish_step()
+    assert not caplog.text
+
+
 class OvertakingShard(ListShard):
     """A shard whose short batch is collated sooner than two full batches, as with `prefetch_batches=3`."""
 
