@@ -12,8 +12,8 @@ a bug. Only without both does it treat an early typo differently from other exce
 
 `decisions/failures.py` charges each incident once. Four kinds of failure aren't charged:
 
-- A failure while a planned change is being prepared, because a free restart was due anyway. If the next generation
-  fails in the same way, that failure is charged. Otherwise, an error that prevents the change could return forever.
+- A failure while a planned change is being prepared, because a free restart was due anyway. Only one such failure
+  is free until the next progress, because an error that prevents the change could otherwise return forever.
 - A failure on a draining node, because the node's loss was announced.
 - A grown generation that fails before its first step. The run returns to the size that has worked.
 - A spare that fails, because no training is interrupted. `decisions/startup_failures.py` limits the spare's retries.
@@ -123,6 +123,8 @@ class RestartPolicy:
         self._total_at_start: dict[int, int] = {}
         #: The last generation whose failure wasn't charged because of a planned change.
         self.excused_generation: int | None = None
+        #: The value of `progress_at` at that failure.
+        self._progress_at_excuse: float | None = None
         self.errors = ErrorHistory()
 
     @property
@@ -157,6 +159,14 @@ class RestartPolicy:
         self.running_seconds += now - formed_at
         if self._highest_event is None and now >= formed_at + PROGRESS_SECONDS:
             self._record_progress(now)
+
+    def excuse(self, generation: int) -> bool:
+        """Record a failure during a planned change, and return whether its restart is free."""
+        if self._progress_at_excuse == self.progress_at:
+            return False
+        self._progress_at_excuse = self.progress_at
+        self.excused_generation = generation
+        return True
 
     def refusal(self) -> str | None:
         """Return why a failure would end the run now, or None if a restart would follow. This changes nothing."""

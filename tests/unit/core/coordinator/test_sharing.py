@@ -51,7 +51,7 @@ def test_a_run_gives_back_after_a_minute_and_grows_again():
 def test_an_error_that_returns_during_each_planned_change_uses_up_the_restarts(max_restarts):
     scenario = training((1, 2), "ab", asks=True, max_restarts=max_restarts)
     request(scenario, "b")
-    for _ in range(2 * (max_restarts + 1)):
+    for _ in range(max_restarts + 2):
         scenario.send(e.FirstStep, scenario.generation)
         scenario.send(e.StepReached, 5, scenario.generation, answers_notices=True)
         while scenario.coordinator.generation.plan is None:

@@ -217,6 +217,25 @@ def test_by_default_a_run_that_cannot_restart_risks_no_memory_for_spares(spares,
     assert len(Scenario((2, 4), cpus=8, max_restarts=0, spares=spares).run("a", "a").due()) == count
 
 
+def test_the_spares_of_a_growth_do_not_end_a_run_that_has_trained_since_a_drain():
+    scenario = preparing("drain", cpus=8, max_restarts=0)
+    scenario.send(e.NodeLost, "b")
+    scenario.start()
+    scenario.wait(20)
+    scenario.join()
+    scenario.send(e.StepReached, 1, scenario.generation)
+    scenario.wait(7200)
+    scenario.send(e.StepReached, 5000, scenario.generation)
+    scenario.place(max(scenario.witness.groups), "c")
+    scenario.start()
+    assert scenario.coordinator.generation.plan is not None
+
+    scenario.lose(scenario.rank(0), OUT_OF_MEMORY)
+    scenario.start()
+    scenario.wait(20)
+    assert scenario.generation == 3
+
+
 @pytest.mark.parametrize("change", ["growth", "drain"])
 @pytest.mark.parametrize("first_sign", [OUT_OF_MEMORY, SIGKILL, CLOSED], ids=["Ray", "kernel", "peer"])
 def test_the_spares_of_a_planned_change_do_not_end_a_run_that_cannot_restart(change, first_sign):

@@ -57,11 +57,9 @@ def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float 
     state.run.incidents.record_failure_time(incident, _failure_time(state, ago))
     incident.record_members(state.members(), failed_worker=worker, now=state.now)
     incident.add(worker.id, failure, state.now)
-    was_predecessor_excused = state.run.restarts.excused_generation == state.generation.number - 1
-    if state.generation.plan is not None and not was_predecessor_excused:
+    if state.generation.plan is not None and state.run.restarts.excuse(state.generation.number):
         # A free restart was due anyway. The spares that start for it may even have exhausted a node's memory.
         incident.charged = True
-        state.run.restarts.excused_generation = state.generation.number
 
     _require_health_check(state, worker, ending)
     graceful_exit.log_interrupted_save(state)

@@ -52,7 +52,7 @@ def dismiss_after_plan(state: CoordinatorState) -> None:
 
 def _are_too_risky(state: CoordinatorState) -> bool:
     # Without restarts, a single kill for lack of memory would end the run. A planned change prepares its own spares,
-    # and a failure during that time doesn't count.
+    # and the first failure during that time doesn't count.
     return state.spec.max_restarts == 0 and state.spec.spares == AUTO_SPARES
 
 
