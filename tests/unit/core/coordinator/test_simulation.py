@@ -208,6 +208,10 @@ def test_no_further_schedule_breaks_the_coordinator():
         (1798936100047305, draw(1798936100047305).faults),
         # the ranks of a job left a needed node at once, and the run shrank although the replacements were starting
         (1798982058002426, draw(1798982058002426).faults),
+        # the witness expected no reaction to a late report that Ray had killed a spare for lack of memory
+        (1799099371035560, draw(1799099371035560).faults),
+        # the witness forgot the replacements on readmitted nodes when the minimum group was requested anew
+        (1799099371052338, draw(1799099371052338).faults),
     ],
 )
 def test_schedules_that_once_broke_it(seed: int, faults: tuple[Fault, ...]):
