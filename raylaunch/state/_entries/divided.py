@@ -124,7 +124,9 @@ def _differs(first: Any, second: Any) -> bool:
         return bool(first != second)
     for first_sample, second_sample in zip(first, second, strict=False):
         pairs = list(zip(first_sample, second_sample, strict=False))
-        if sum(abs(one - other) for one, other in pairs) > _TOLERANCE * sum(abs(one) for one, _ in pairs):
+        distance = sum(abs(first_value - second_value) for first_value, second_value in pairs)
+        magnitude = sum(abs(first_value) for first_value, _ in pairs)
+        if distance > _TOLERANCE * magnitude:
             return True
     return False
 
