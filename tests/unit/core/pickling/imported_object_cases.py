@@ -85,10 +85,11 @@ guarded = {"lock": threading.Lock(), "file": open(__file__), "rate": 1}
     "zoo.py": "from config import REGISTRY\nclass Small: ...\nREGISTRY['small'] = Small",
     "reports.py": "from config import cfg\nWIDTH = cfg.width",
     "weights.py": """
-import torch
+import logging, torch
 net = torch.nn.Linear(1, 1)
 torch.nn.init.zeros_(net.weight)
 torch.nn.init.zeros_(net.bias)
+net.logger = logging.getLogger("net")
 optimizer = torch.optim.SGD(net.parameters(), lr=1)
 """,
     "decorators.py": """
@@ -333,7 +334,10 @@ def case_an_optimizer_keeps_the_parameters_of_an_imported_model():
 
 
 def case_an_optimizer_in_the_arguments_trains_an_imported_model():
+    logger = net.logger  # The closure shares only this singleton with the model.
+
     def train(drivers_optimizer):
+        logger.debug("step")
         net.bias.sum().backward()
         drivers_optimizer.step()
         return net.bias.item()
