@@ -114,7 +114,8 @@ def _state_tensors(traversal: EntryTraversal, key: str, optimizers: list[Any]) -
 
 
 def _sample(tensor: torch.Tensor) -> list[complex]:
-    stride = max(1, tensor.numel() // _SAMPLE_LENGTH)
+    # Without the added 1, the stride would often be a multiple of a row's length, and select only the first column.
+    stride = tensor.numel() // _SAMPLE_LENGTH + 1
     return tensor.flatten()[::stride].tolist()
 
 
