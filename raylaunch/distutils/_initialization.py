@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import subprocess
 from collections.abc import MutableMapping
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ import torch.distributed as dist
 
 from raylaunch._internal.core.rank.process_group import bind_device
 from raylaunch._internal.failures.errors import ConfigError
+from raylaunch._user_paths import local_path
 from raylaunch.distutils._config import Config, parse_config
 from raylaunch.distutils._group import (
     CURRENT_DEVICE_STR,
@@ -198,19 +200,18 @@ def _resolve_world_size(config: Config, launcher_size: str | None) -> int:
 
 def _first_host(node_list: str) -> str:
     """Return the first host of a Slurm node list, such as `gpu[07-12]`."""
+    command = ["scontrol", "show", "hostnames", node_list]
     try:
-        result = subprocess.run(
-            ["scontrol", "show", "hostnames", node_list], capture_output=True, text=True, check=True
-        )
+        result = subprocess.run(command, capture_output=True, text=True, check=True)
         return result.stdout.split()[0]
     except (OSError, subprocess.CalledProcessError, IndexError) as error:
         details = getattr(error, "stderr", None) or error
-        raise RuntimeError(f"submit=True, but `scontrol show hostnames {node_list}` failed: {details}") from error
+        raise RuntimeError(f"submit=True, but `{shlex.join(command)}` failed: {details}") from error
 
 
 def _shared_file_url(config: Config, *job_identifiers: str) -> str:
     """Return the URL of the rendezvous file. `job_identifiers` make the name unique to one start of the ranks."""
-    directory = os.path.abspath(config.shared_file_dir or "")
+    directory = os.path.abspath(local_path(config.shared_file_dir or ""))
     if not os.path.isdir(directory):
         raise ConfigError(f"config field shared_file_dir={config.shared_file_dir!r}: there is no such directory")
     file_name = "-".join([".distributed-shared-file", str(config.array_job_num), *job_identifiers])

@@ -29,7 +29,7 @@ scratch_directory: str | None = None
 
 
 def absolute_url(path: Any) -> str:
-    return str(path) if "://" in str(path) else os.path.realpath(path)
+    return str(path) if "://" in str(path) else os.path.realpath(os.path.expanduser(path))
 
 
 def redirect_during_check(path: Any) -> Any:

@@ -322,7 +322,7 @@ class State:
         check_path(path or "")
         check_entry_names("entries", entries)
         step = None if step is None else integer("step", step, minimum=0)
-        return load(os.fspath(path), entries, step=step)
+        return load(absolute_path(path), entries, step=step)
 
     @property
     def step(self) -> int:

@@ -18,6 +18,7 @@ from raylaunch._api import run
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._public import set_public_module
 from raylaunch._result import RunResult, Value_co
+from raylaunch._user_paths import local_path
 
 if TYPE_CHECKING:
     from raylaunch._internal.core.coordinator.actor import Status
@@ -87,7 +88,7 @@ class BackgroundRun(Generic[Value_co]):
             arguments["log_dir"] = os.path.join(cluster.log_dir, "raylaunch")
 
         self.id: str = arguments["run_id"]
-        self.journal = Path(str(arguments["log_dir"]), str(self.id), "journal.jsonl")
+        self.journal = Path(local_path(str(arguments["log_dir"])), str(self.id), "journal.jsonl")
         self._cluster = cluster
         self._result: RunResult[Value_co] | None = None
         self._error: BaseException | None = None

@@ -27,6 +27,7 @@ from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import check_integer
 from raylaunch._internal.options.run_options import integer_from, or_auto
 from raylaunch._public import set_public_module
+from raylaunch._user_paths import local_path
 from raylaunch.integrations import _calls
 from raylaunch.state import _state as state_module
 from raylaunch.state import _tree
@@ -192,8 +193,8 @@ def _command_line(script: Any, *, args: Sequence[Any], kwargs: Mapping[str, Any]
     match [str(word) for word in (*words, *args)]:
         case ["-m", module, *arguments]:
             return ["-m", module, *arguments]
-        case [path, *arguments] if os.path.isfile(path):
-            return [os.path.abspath(path), *arguments]
+        case [path, *arguments] if os.path.isfile(local_path(path)):
+            return [os.path.abspath(local_path(path)), *arguments]
     raise ConfigError(
         f'train_fn={script!r}: must be a function, the path of an existing script, or a list such as ["train.py",'
         ' "--epochs=2"]'

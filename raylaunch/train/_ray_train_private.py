@@ -75,8 +75,10 @@ with _explain_api_change():
 @_explain_api_change()
 def create_storage(run_config: Any) -> Any:
     """Create the directory of a run with its marker file, and return Ray Train's `StorageContext` for it."""
+    # pyarrow decodes a file:// URL itself, but refuses "~". With a custom file system, the path isn't a local one.
+    path = run_config.storage_path
     return StorageContext(
-        storage_path=run_config.storage_path,
+        storage_path=os.path.expanduser(path) if run_config.storage_filesystem is None else path,
         experiment_dir_name=run_config.name,
         storage_filesystem=run_config.storage_filesystem,
     )

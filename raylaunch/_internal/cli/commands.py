@@ -22,12 +22,14 @@ from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import RUN_ID
 from raylaunch._internal.text import printable
+from raylaunch._user_paths import local_path
 
 _RUN_HELP = "the id of the run or of its Ray job"
 #: The argument of commands that read a journal.
 _JOURNAL_ARGUMENT: dict[str, Any] = {
     "metavar": "RUN|JOURNAL",
     "nargs": "?",
+    "type": local_path,
     "help": f"{_RUN_HELP}, or the path of a journal; default: the only active run, or the one that ended last",
 }
 
@@ -225,7 +227,7 @@ def _add_report(commands: Any) -> None:
         "Works while the run is active, or after its driver was killed. Exit code: 0, or 2 if there is no such run.",
     )
     report.add_argument("run", **_JOURNAL_ARGUMENT)
-    report.add_argument("-o", "--output", metavar="FILE", help="the file to write; default: RUN.html")
+    report.add_argument("-o", "--output", metavar="FILE", type=local_path, help="the file to write; default: RUN.html")
     report.set_defaults(handler=_report)
 
 

@@ -10,6 +10,7 @@ import dataclasses
 import glob
 import os
 import pwd
+import shlex
 import sys
 import tempfile
 import time
@@ -109,14 +110,14 @@ def _journal_without_status(run: str | None, lookup_error: Exception) -> str:
 
     *earlier_journals, newest_journal = sorted(journals.values(), key=os.path.getmtime)
     if run is not None and earlier_journals:  # Each start of a requeued job has the same --rdzv-id.
-        listing = "".join(f"\n  {path}" for path in earlier_journals[-MAX_LISTED_JOURNALS:])
+        listing = "".join(f"\n  {shlex.quote(path)}" for path in earlier_journals[-MAX_LISTED_JOURNALS:])
         note = f"{run}: showing the latest run of this id. For an earlier run, give its journal:{listing}"
         print(printable(note), file=sys.stderr)  # noqa: T201 - a message, not the command's output
     return newest_journal
 
 
 def _describe_access_error(status: RunStatus, error: OSError, *, problem: str) -> str:
-    location = f"{status.journal} on {status.driver_address}"
+    location = f"{shlex.quote(status.journal)} on {status.driver_address}"
     if os.path.lexists(status.journal):
         return f"run {status.run}: {error}. If you trust the journal, give its path: {location}"
     return f"run {status.run}: its journal {location} can't be read: {problem}"

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import shlex
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -180,7 +181,7 @@ def format_run_ids(runs: Sequence[FoundRun]) -> str:
     """Format the ids of runs. An id that occurs on several clusters is followed by its cluster's address."""
     ids = [candidate.status.run for candidate in runs]
     return ", ".join(
-        f"{name} (with RAY_ADDRESS={candidate.cluster.address})" if ids.count(name) > 1 else name
+        f"{name} (with RAY_ADDRESS={shlex.quote(candidate.cluster.address)})" if ids.count(name) > 1 else name
         for name, candidate in zip(ids, runs, strict=True)
     )
 

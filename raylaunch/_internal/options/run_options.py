@@ -37,6 +37,7 @@ from raylaunch._internal.options.checks import check_integer, is_int
 from raylaunch._internal.options.splits import as_split
 from raylaunch._internal.options.user_env import check_env
 from raylaunch._internal.text import function_name, spelling_hint
+from raylaunch._user_paths import local_path
 
 if TYPE_CHECKING:
     from raylaunch._result import Report
@@ -522,7 +523,7 @@ def _check_directory(name: str, path: Any) -> None:
         raise ConfigError(f"{name}={path!r}: must be a path")
     if "\0" in str(path):
         raise ConfigError(f"{name}={path!r}: the operating system allows no zero byte")
-    if "://" in str(path):  # A URL would be treated as a relative path.
+    if "://" in local_path(str(path)):  # A URL would be treated as a relative path.
         raise ConfigError(f"{name}={path!r}: must be a directory, not a URL; mount the storage on all nodes")
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
+import shlex
 import shutil
 from collections.abc import Sequence
 
@@ -30,4 +31,6 @@ def main(arguments: Sequence[str]) -> int:
 
 def check_program_exists(program: str) -> None:
     if shutil.which(program) is None:
-        raise ConfigError(f"there is no program {program} that can be executed. For a script, use `python {program}`")
+        raise ConfigError(
+            f"there is no program {program} that can be executed. For a script, use `python {shlex.quote(program)}`"
+        )

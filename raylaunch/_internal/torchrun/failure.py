@@ -28,6 +28,7 @@ from raylaunch._internal.failures.errors import (
 )
 from raylaunch._internal.failures.signals import signal_name
 from raylaunch._internal.text import printable
+from raylaunch._user_paths import local_path
 
 #: The exit code for a `RunPausedError`. It is EX_TEMPFAIL of sysexits.h, which asks the caller to try again later.
 PAUSED_EXIT_CODE = 75
@@ -255,7 +256,7 @@ def propagate_error_file(error: RunFailedError) -> None:
     if isinstance(data["message"], dict):
         data["message"]["errorCode"] = process_exit_code(root_cause)
     try:
-        shared_folders.write_text(path, json.dumps(data), named_by_user=True)
+        shared_folders.write_text(local_path(path), json.dumps(data), named_by_user=True)
     except OSError as refusal:
         logger.warning(
             "the error file wasn't written: %s. Set %s to a file in your own directory", refusal, ERROR_FILE_VARIABLE

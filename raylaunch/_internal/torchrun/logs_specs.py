@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from raylaunch._internal.core.protocol.rank_command import Logs, PerLocalRank, Streams
 from raylaunch._internal.failures.errors import ConfigError
+from raylaunch._user_paths import local_path
 
 if TYPE_CHECKING:
     from torch.distributed.elastic.multiprocessing import LogsSpecs, Std
@@ -100,7 +101,7 @@ def log_dir_of(specs: LogsSpecs) -> str | None:
     default_prefix = os.path.join(tempfile.gettempdir(), "torchelastic_")
     if not directory or directory == os.devnull or directory.startswith(default_prefix):
         return None
-    return os.path.abspath(directory)
+    return os.path.abspath(local_path(directory))
 
 
 def _from_torch_std(std: Std | Mapping[int, Std] | PerLocalRank) -> PerLocalRank:

@@ -11,11 +11,13 @@ import math
 import os
 import re
 import shlex
+from pathlib import Path
 from typing import Any, Literal
 
 from raylaunch._internal.core.protocol.rank_command import PerLocalRank, Streams
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import LONGEST_TIMEOUT
+from raylaunch._user_paths import local_path
 
 
 def parse_seconds(option: str, text: str) -> float:
@@ -97,21 +99,33 @@ def parse_runtime_env(text: str | None) -> dict[str, Any] | None:
     option = "--runtime-env"
     if text.lstrip().startswith("{"):
         return _parse_json_object(option, text)
-    if not os.path.isfile(text):
+    path = Path(local_path(text))
+    if not os.path.isfile(path):
         raise ConfigError(f"{option}: must be JSON, which begins with a brace, or the path of an existing file")
-    import yaml  # PyYAML is a dependency of Ray.
-
-    with open(text, encoding="utf-8") as file:
-        try:
-            environment = yaml.safe_load(file)
-        except (yaml.YAMLError, UnicodeDecodeError) as error:
-            # Omit the parser's message, because it quotes the file, which may contain secrets.
-            mark = getattr(error, "problem_mark", None)
-            location = f", from line {mark.line + 1} on" if mark else ""
-            raise ConfigError(f"{option}={text}: is neither JSON nor YAML{location}") from None
+    try:
+        environment = _parse_json_or_yaml(path.read_bytes())
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{option}={text}: {error}") from None
     if not isinstance(environment, dict):
         raise ConfigError(f"{option}={text}: must contain a mapping")
     return environment
+
+
+def _parse_json_or_yaml(data: bytes) -> Any:
+    """Parse a file's contents, or raise `ValueError`. PyYAML alone would refuse JSON that is indented with tabs."""
+    import yaml  # PyYAML is a dependency of Ray.
+
+    try:
+        return json.loads(data)
+    except ValueError as error:
+        json_problem = str(error)
+    try:
+        return yaml.safe_load(data)
+    except yaml.YAMLError as error:
+        # Omit PyYAML's message, because it quotes the file, which may contain secrets.
+        mark = getattr(error, "problem_mark", None)
+        location = f", from line {mark.line + 1} on" if mark else ""
+        raise ValueError(f"is neither JSON ({json_problem}) nor YAML{location}") from None
 
 
 def _parse_json_object(option: str, text: str) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from transformers import TrainerCallback
 
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
+from raylaunch._user_paths import local_path
 from raylaunch.integrations._calls import call_suffix, record_call, redirect_during_check
 from raylaunch.integrations._common import check_state_options
 from raylaunch.integrations.transformers._fallback import train_with_checkpoints
@@ -117,6 +118,8 @@ def train(
         check_replicas=check_replicas,
     )
 
+    if isinstance(resume_from_checkpoint, (str, os.PathLike)):
+        resume_from_checkpoint = local_path(resume_from_checkpoint)
     trainer.args.output_dir = redirect_during_check(trainer.args.output_dir)
     default_path = os.path.join(os.path.abspath(trainer.args.output_dir), _STATE_DIRECTORY)
     suffix = call_suffix(default_path)

@@ -2,11 +2,12 @@
 
 `files.py` and `storage.py` use these functions. fsspec treats `::`, `?` and `#` as special, although they are valid in
 a directory name. This module therefore lets fsspec parse only the protocol and the host, and uses the rest of the URL
-literally.
+literally. Only a `file://` URL has escapes such as `%20`.
 """
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 from pathlib import Path
@@ -15,7 +16,9 @@ from urllib.parse import quote, unquote
 
 import fsspec
 
-_LOCAL_PROTOCOL = re.compile(r"(file|local):(//)?")
+from raylaunch._internal.failures.errors import StateError
+from raylaunch._user_paths import LOCAL_PROTOCOL, local_path
+
 _PROTOCOL = r"(?:\w+::)*[A-Za-z][\w+.-]*://"
 #: Splits a URL. The password may contain "@" or "/", but digits between ":" and "/" are interpreted as a port.
 _URL = re.compile(
@@ -31,22 +34,35 @@ _CHAIN = re.compile(rf"://.*::{_PROTOCOL}")
 _PASSWORDS = [re.compile(rf"://[^/:]*:({password})@", re.DOTALL) for password in (".+", ".+?", "[^/]+")]
 _PLACEHOLDER = "raylaunch-directory"
 HIDDEN = "***"
+#: What State and the fallback for Lightning write directly into their directory.
+_CHECKPOINT_PATTERNS = ("step-*/", "lightning/index.json")
 
 
 def absolute_path(path: str | os.PathLike[str]) -> str:
     """Return the spelling of a directory or URL that identifies a training run in any working directory."""
     url = os.fspath(path)
-    local_protocol = _LOCAL_PROTOCOL.match(url)
+    local_protocol = LOCAL_PROTOCOL.match(url)
     if not local_protocol and _URL.fullmatch(url):
         return url.rstrip("/")
-    directory = Path(os.path.expanduser(url[local_protocol.end() :] if local_protocol else url))
+    directory = Path(local_path(url))
+    if local_protocol:
+        _refuse_ambiguous_url(url, decoded=directory, literal=Path(os.path.expanduser(url[local_protocol.end() :])))
     # Only the file system knows the parent of a symbolic link.
     return str(directory.resolve() if ".." in directory.parts else directory.absolute())
 
 
+def _refuse_ambiguous_url(url: str, *, decoded: Path, literal: Path) -> None:
+    """Raise `StateError` if the URL's undecoded text names a directory with checkpoints, which would be ignored."""
+    if literal != decoded and any(glob.glob(pattern, root_dir=literal) for pattern in _CHECKPOINT_PATTERNS):
+        raise StateError(
+            f"path={url!r} means the directory {str(decoded)!r}, but there are checkpoints in {str(literal)!r}. To"
+            f" use those checkpoints, pass path={str(literal)!r}. Otherwise, pass path={str(decoded)!r}"
+        )
+
+
 def open_file_system(url: str) -> tuple[Any, str]:
     """Return the fsspec file system for a directory or URL, and the directory's path within that file system."""
-    local_protocol = _LOCAL_PROTOCOL.match(url)
+    local_protocol = LOCAL_PROTOCOL.match(url)
     parts = _URL.fullmatch(url)
     if local_protocol or parts is None:
         return fsspec.filesystem("file"), absolute_path(url)

@@ -23,6 +23,7 @@ import json
 import logging
 import os
 import queue
+import shlex
 import socket
 import sys
 import threading
@@ -231,12 +232,13 @@ def short_name(path: str) -> str:
     """Return the shortest argument with which `raylaunch report` finds the journal at `path` without a cluster.
 
     This is the run's id if the journal is in its default location in Ray's session directory, and otherwise the path.
+    The argument is quoted for the shell.
     """
     directory, run_id = os.path.split(os.path.dirname(path))
     is_in_job_cluster = JOB_DIRECTORY in os.environ
     is_searched = is_in_job_cluster or directory.startswith(ray_session_prefix())
     is_default_location = is_searched and directory.endswith("/logs/raylaunch")
-    return run_id if is_default_location else path
+    return shlex.quote(run_id if is_default_location else path)
 
 
 def read_header(path: str) -> Header | None:

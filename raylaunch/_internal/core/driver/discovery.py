@@ -14,6 +14,7 @@ import glob
 import json
 import os
 import re
+import shlex
 import stat
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -184,7 +185,7 @@ def ray_session_directories() -> list[str]:
 
 def kept_journals_directory() -> str:
     """Return the directory with the copies of jobs' session directories, which contain only journals and metrics."""
-    state_home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    state_home = os.path.expanduser(os.environ.get("XDG_STATE_HOME") or "~/.local/state")
     return os.path.join(state_home, "raylaunch")
 
 
@@ -221,7 +222,7 @@ def describe_other_users_clusters() -> str:
     owners = {raylet.address: raylet.uid for raylet in foreign_raylets}
     return ". ".join(
         f"The Ray at {address} belongs to the user with the id {uid}, and is used only if you name it: if you trust"
-        f" that user, set RAY_ADDRESS={address}"
+        f" that user, set RAY_ADDRESS={shlex.quote(address)}"
         for address, uid in sorted(owners.items())
     )
 

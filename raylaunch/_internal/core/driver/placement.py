@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import difflib
 import re
+import shlex
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -121,7 +122,7 @@ def check_topology_label(spec: RunSpec) -> None:
     hint = f"did you mean {suggestions[0]!r}?" if suggestions else f"their labels are {', '.join(names)}."
     raise ConfigError(
         f"topology_label={spec.topology_label!r}: no node of the cluster has this label; {hint} To set it, use"
-        f" `ray start --labels={spec.topology_label}=VALUE`"
+        f" `ray start --labels={shlex.quote(spec.topology_label)}=VALUE`"
     )
 
 
@@ -508,8 +509,8 @@ def describe_shortage(
         lines.append("this program has started its own Ray, whose resources are fixed")
         if address := discovery.cluster_to_join(below=None):
             lines.append(
-                f"to use the cluster that already runs on this machine, set RAY_ADDRESS={address}, and leave out"
-                " --standalone or ray.init's address"
+                f"to use the cluster that already runs on this machine, set RAY_ADDRESS={shlex.quote(address)}, and"
+                " leave out --standalone or ray.init's address"
             )
 
     for group in groups:

@@ -92,6 +92,7 @@ from raylaunch._internal.options.run_options import (
 )
 from raylaunch._internal.private_apis import ray_private
 from raylaunch._result import RunResult
+from raylaunch._user_paths import local_path
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
@@ -391,7 +392,7 @@ def _worker_config(
         driver_user=os.getuid(),
         env=plain(dict(options.env or {})),
         preload=() if spec.preload is None else tuple(dict.fromkeys((*default_preload, *spec.preload))),
-        log_dir="" if options.log_dir is None else os.path.abspath(os.path.expanduser(options.log_dir)),
+        log_dir="" if options.log_dir is None else os.path.abspath(local_path(options.log_dir)),
         logs=logs,
         command=command,
         worker_package=workers.name,

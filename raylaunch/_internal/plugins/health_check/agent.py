@@ -119,7 +119,8 @@ def run_check(
     """
     is_function = isinstance(check, bytes)
     process = subprocess.Popen(
-        [sys.executable, "-c", _RUNNER_PROGRAM] if is_function else check,
+        # No shell runs the command line, so nothing else would expand "~".
+        [sys.executable, "-c", _RUNNER_PROGRAM] if isinstance(check, bytes) else list(map(os.path.expanduser, check)),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
