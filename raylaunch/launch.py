@@ -4,7 +4,7 @@ It differs from `raylaunch run` in two ways. A Python script receives --local-ra
 --use-env is given. A file that isn't a Python script is executed directly.
 
 If the launchers of several nodes form their own cluster, they meet at --master_addr, and --node_rank orders the nodes.
-On an existing cluster, the coordinator orders the nodes. MASTER_ADDR is always the address of rank 0's node.
+On an existing cluster, the coordinator orders the nodes. MASTER_ADDR always leads to rank 0's node.
 """
 
 from __future__ import annotations

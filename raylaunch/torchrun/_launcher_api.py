@@ -257,7 +257,7 @@ def plan_from_config(config: torch_api.LaunchConfig, entrypoint: Entrypoint, arg
     # For a function, the driver chooses the working directory later.
     cwd = "" if callable(entrypoint) else os.getcwd()
     command = command_from_entrypoint(entrypoint, args)
-    command = replace(command, cwd=cwd, role=config.role)
+    command = replace(command, cwd=cwd, role=config.role, master_addr=config.local_addr or "")
     run_id = run_id_for(config.run_id)
     if run_id is not None:
         # A callable without a name, such as a `functools.partial`, may contain arguments of its own.

@@ -113,6 +113,61 @@ def test_a_launcher_ends_with_its_nodes_ray(debian):
     assert launcher.returncode == 1
 
 
+#: Each rank joins a group by a URL, and then by the variables.
+JOINS_TWICE = """
+import os, torch.distributed as dist
+rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+url = f"tcp://{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
+for method in (url, "env://"):
+    store, _, _ = next(dist.rendezvous(method, rank, size))
+    store.add("arrivals", 1)
+print(f"rank {rank} has {os.environ['MASTER_ADDR']};", flush=True)
+"""
+
+
+def master_addresses(hosts: Hosts, *options: str) -> list[str]:
+    """Run two ranks on the cluster of host 1, and return their values of MASTER_ADDR."""
+    script = hosts.shared / "joins_twice.py"
+    script.write_text(JOINS_TWICE)
+    output = hosts.run(1, ["raylaunch", "run", "--address=auto", "--spares=0", *options, str(script)])
+    return re.findall(r"rank \d has (\S+);", output)
+
+
+def test_the_users_master_addr_applies_if_it_leads_all_ranks_to_rank_0(hosts):
+    both = hosts(2)
+    both.run(1, ["sh", "-c", "printf '127.0.0.1 localhost\\n127.0.1.1 h1 private\\n' >/etc/hosts"])
+    for host in (1, 2):
+        both.start_ray(host)
+    assert master_addresses(both, "--nnodes=2", "--master-addr=h1") == ["h1", "h1"]
+    assert master_addresses(both, "--nproc-per-node=2", "--master-addr=localhost") == ["localhost", "localhost"]
+    for address in ("localhost", "private", both.address(2)):
+        assert master_addresses(both, "--nnodes=2", f"--master-addr={address}") == [both.address(1)] * 2
+
+
+@pytest.mark.parametrize(("heads_choice", "expected"), [("h1", "h1"), ("localhost", "10.77.0.1")])
+def test_the_launchers_of_two_nodes_pass_master_addr_on(hosts, tmp_path, heads_choice, expected):
+    both = hosts(2)
+    script = tmp_path / "joins_twice.py"
+    script.write_text(JOINS_TWICE)
+    launchers = []
+    for host, address in ((1, heads_choice), (2, "h1")):
+        both.add_default_route(host)
+        line = ["raylaunch", "run", "--nnodes=2", f"--node-rank={host - 1}", "--spares=0", str(script)]
+        launchers.append(both.start(host, line, PET_MASTER_ADDR=address))
+    outputs = [launcher.communicate(timeout=120)[0] for launcher in launchers]
+    assert re.findall(r"rank \d has (\S+);", outputs[0]) == [expected, expected], outputs
+
+
+def test_on_ipv6_master_addr_fits_into_a_url(hosts):
+    both = hosts(2)
+    both.add_addresses("fd00:")
+    for host in (1, 2):
+        both.run(host, ["sh", "-c", "printf '127.0.0.1 localhost\\nfd00::1 h1\\nfd00::2 h2\\n' >/etc/hosts"])
+        both.start_ray(host)
+    assert master_addresses(both, "--nnodes=2") == ["h1", "h1"]
+    assert master_addresses(both, "--nproc-per-node=2") == ["localhost", "localhost"]
+
+
 def test_ipv6_works_where_gloo_can_take_it(hosts):
     """The interface has an IPv4 address before Ray's, and then it doesn't."""
     both = hosts(2)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import ipaddress
 import re
 import signal
@@ -11,6 +10,7 @@ from dataclasses import dataclass
 
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.rank_command import RankCommand
+from raylaunch._internal.core.system import host_names
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
 
@@ -47,32 +47,18 @@ class Endpoint:
     def is_this_host(self) -> bool:
         # In Kubernetes, a Pod's own name may not resolve until the Pod is ready.
         has_own_name = socket.gethostname() in (self.host, self.host.partition(".")[0])
-        return has_own_name or bool(self._local_addresses())
+        return has_own_name or bool(host_names.is_this_host(self.host))
 
     def local_network_address(self) -> str | None:
         """Return this host's address in the endpoint's network, or None if the endpoint doesn't tell that address.
 
         Debian resolves a host's own name to 127.0.1.1, and users give 0.0.0.0. Other hosts can't use either.
         """
-        for address in self._local_addresses():
+        for address in host_names.own_addresses(host_names.resolve(self.host)):
             parsed = ipaddress.ip_address(address)
             if not parsed.is_loopback and not parsed.is_unspecified:
                 return address
         return None
-
-    def _local_addresses(self) -> list[str]:
-        """Return the endpoint's addresses that belong to this host, IPv4 first. Only these addresses can be bound."""
-        try:
-            candidates = socket.getaddrinfo(self.host, None, type=socket.SOCK_STREAM)
-        except (OSError, UnicodeError):
-            return []
-
-        addresses = []
-        for family, _, _, _, address in sorted(candidates):
-            with contextlib.suppress(OSError), socket.socket(family) as probe:
-                probe.bind(address)
-                addresses.append(str(address[0]))
-        return addresses
 
 
 @dataclass(frozen=True, kw_only=True)

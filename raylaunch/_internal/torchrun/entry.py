@@ -21,6 +21,7 @@ from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.core.system.paths import working_directory
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
+from raylaunch._internal.torchrun.options import DefaultText
 from raylaunch._internal.workers.forks.latest_placeholder import parse_placeholders
 
 Entrypoint = Callable[..., Any] | str | None
@@ -97,6 +98,7 @@ def command_from_args(args: argparse.Namespace, environ: Mapping[str, str], cwd:
         fresh_interpreter=args.no_preload or _measures_coverage(environ),
         client_setup="raylaunch.integrations._resume_trainer:install" if args.resume_trainer else "",
         role=args.role,
+        master_addr=_master_addr(args),
         master_port=_master_port(args),
     )
 
@@ -133,6 +135,18 @@ def refuse_deepspeed(program: str) -> None:
             f" `raylaunch run --nproc-per-node=gpu SCRIPT '--local_rank={LOCAL_RANK_PLACEHOLDER}'`, with options such"
             " as --max-restarts directly after raylaunch's subcommand"
         )
+
+
+def _master_addr(args: argparse.Namespace) -> str:
+    """Return the user's choice for MASTER_ADDR, or "". The order of the options is that of torchrun 2.13."""
+    given_address = "" if isinstance(args.master_addr, DefaultText) else args.master_addr
+    if args.standalone or args.rdzv_backend != "static":
+        address = args.local_addr or given_address
+    elif args.rdzv_endpoint:
+        address = re.sub(r":\d+$", "", args.rdzv_endpoint.strip())
+    else:
+        address = given_address or args.local_addr or ""
+    return str(address).strip("[]")
 
 
 def _master_port(args: argparse.Namespace) -> int:

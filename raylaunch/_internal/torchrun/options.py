@@ -250,7 +250,7 @@ LOGS = (
 )
 
 #: Launchers without a Ray cluster form their own cluster with these options. On an existing cluster, the launcher logs
-#: that it ignores them.
+#: that it ignores them, unless they give MASTER_ADDR.
 MEETING = (
     Option(
         ("--rdzv-endpoint",),
@@ -261,7 +261,8 @@ MEETING = (
     ),
     Option(
         ("--master-addr",),
-        help="with --master-port (default: 29500), another way to give the endpoint",
+        help="with --master-port (default: 29500), another way to give the endpoint. The ranks of a script get this"
+        " address as MASTER_ADDR while rank 0 is on that host",
         default=DefaultText("127.0.0.1"),
         metavar="HOST",
     ),

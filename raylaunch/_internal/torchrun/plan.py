@@ -329,7 +329,8 @@ def _ignored_settings(args: argparse.Namespace, command: RankCommand, *, for_hea
     if for_head:  # The usual line of a job script names a backend, which is not worth a message.
         options = [option for option in WITHOUT_EFFECT if option.name != "--rdzv-backend"]
     else:
-        options = [*WITHOUT_EFFECT, *MEETING]
+        used_addresses = (command.master_addr, f"[{command.master_addr}]")
+        options = [*WITHOUT_EFFECT, *(option for option in MEETING if getattr(args, option.dest) not in used_addresses)]
     names = [option.name for option in options if _differs_from_default(args, option.dest)]
     if args.master_port and not command.master_port and not for_head:  # A job's launchers may have met on that port.
         names.append("--master-port")

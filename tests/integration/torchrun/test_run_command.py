@@ -79,7 +79,7 @@ def test_a_module_in_launch_style_is_sized_by_the_cluster(one_node, command, tmp
     """The node has four CPUs, whatever the launcher's machine has. `--address` overrides RAY_ADDRESS."""
     line = (
         "LOGS --address ADDRESS --nproc_per_node=auto --resources-per-worker CPU=2 --no-preload --numa-binding=node"
-        " --node_rank=0 --master_addr=h --rdzv_endpoint=h:1 --resume-trainer -m package.train x"
+        " --node_rank=0 --master_addr=h --rdzv_endpoint=localhost:1 --resume-trainer -m package.train x"
     )
     run = command(line, SEES, name="package/train.py", module=LAUNCH, RAY_ADDRESS="127.0.0.1:1")
     assert run.exit_code() == 0, run.stderr
@@ -88,6 +88,7 @@ def test_a_module_in_launch_style_is_sized_by_the_cluster(one_node, command, tmp
     assert seen["name"] == "__main__"
     assert not seen["torch"]
     assert (seen["env"]["WORLD_SIZE"], seen["env"]["OMP_NUM_THREADS"]) == ("2", "2")
+    assert seen["env"]["MASTER_ADDR"] == "localhost"
     assert run.stderr.count("--rdzv-endpoint, --master-addr") == 1
     has_numa_nodes = len(list(Path("/sys/devices/system/node").glob("node[0-9]*"))) > 1
     assert has_numa_nodes or "no NUMA binding (node)" in run.stderr

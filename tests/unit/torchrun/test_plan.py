@@ -325,6 +325,33 @@ def test_torchrun_ignores_the_masters_port_then_too(line):
     assert "--master-port" in asked.notes[0]
 
 
+@pytest.mark.parametrize(
+    ("line", "address"),
+    [
+        ("--master-port=1234", ""),
+        ("--master-addr=localhost", "localhost"),
+        ("--master-addr=[fd00::1]", "fd00::1"),
+        ("--standalone --local-addr=127.0.0.1", "127.0.0.1"),
+    ],
+)
+def test_an_address_for_the_ranks_is_not_reported_as_ignored(line, address):
+    asked = planned(f"{line} train.py")
+    assert (asked.command.master_addr, asked.notes) == (address, ())
+
+
+@pytest.mark.parametrize(
+    ("line", "address"),
+    [
+        ("--local-addr=own", "master"),
+        ("--rdzv-endpoint=head:29400", "head"),
+        ("--rdzv-endpoint=[fd00::1]:29400", "fd00::1"),
+        ("--rdzv-backend=c10d --rdzv-endpoint=head:29400 --local-addr=own", "own"),
+    ],
+)
+def test_the_options_for_master_addr_have_torchruns_precedence(line, address):
+    assert planned(f"--nnodes=2 --master-addr=master {line} train.py").command.master_addr == address
+
+
 def test_the_port_on_which_a_jobs_launchers_have_met_causes_no_message():
     args = parse("--nnodes=2 --rdzv-backend=c10d --master-addr=head --master-port=1234 train.py".split())
     assert plan(args, {}, "/home/me", for_head=True).notes == ()

@@ -89,6 +89,10 @@ class Worker:
     node: str = ""
     node_name: str = ""
     host: str = ""
+    #: See the fields of `WorkerStarted` with the same names.
+    hostname: str = ""
+    master_addr: str = ""
+    has_master_addr: bool = False
     process: Process | None = None
     #: When the worker's start times out, as `timeouts.start` requires.
     start_deadline: float = 0.0

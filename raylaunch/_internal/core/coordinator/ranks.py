@@ -247,6 +247,8 @@ def build_promotions(
     """Return one `Promote` command per node, for the spares in the bundles that `RankOrder.order` has returned."""
     spares_by_node = [_ordered_spares(bundles) for bundles in bundles_by_node]
     master = spares_by_node[0][0]
+    users_address = _users_master_addr(master, [spares[0] for spares in spares_by_node])
+    needs_name = not users_address and ":" in master.host
     world_size = sum(len(spares) for spares in spares_by_node)
 
     commands = []
@@ -268,7 +270,8 @@ def build_promotions(
             world_size=world_size,
             local_world_size=len(spares),
             num_nodes=len(bundles_by_node),
-            master_addr=master.host,
+            master_addr=users_address or master.host,
+            master_hostname=master.hostname if needs_name else "",
             master_port=master.port,
             restart_count=restart_count,
             devices=devices,
@@ -289,6 +292,17 @@ def build_promotions(
         )
         first_rank += len(spares)
     return commands
+
+
+def _users_master_addr(master: Worker, one_per_node: list[Worker]) -> str:
+    """Return the user's choice for MASTER_ADDR if that address leads all nodes to the host of rank 0, or else "".
+
+    A loopback address leads each host to itself, and a name may be unknown to some hosts.
+    """
+    is_valid = all(
+        worker.master_addr and worker.has_master_addr == (worker.host == master.host) for worker in one_per_node
+    )
+    return master.master_addr if is_valid else ""
 
 
 def _ordered_spares(bundles: list[Bundle]) -> list[Worker]:

@@ -103,7 +103,7 @@ from raylaunch._internal.core.protocol.inline import from_pieces
 from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReply, CommandBatch, UserMessage
 from raylaunch._internal.core.protocol.rank_command import NODE_COMMAND_FILE
 from raylaunch._internal.core.protocol.worker_calls import describe_exit_timeout
-from raylaunch._internal.core.system import cuda_driver, shared_folders
+from raylaunch._internal.core.system import cuda_driver, host_names, shared_folders
 from raylaunch._internal.core.system.background import Background, forward_errors, restart_thread_after_errors
 from raylaunch._internal.core.system.env import (
     FAKE_GPUS,
@@ -430,6 +430,8 @@ class NodeAgent:
             cpus=usable_cpus(),
             node_rank=requested_node_rank(self._initial_env),
             hostname=socket.gethostname(),
+            master_addr="" if self._config.has_master_addr is None else self._config.command.master_addr,
+            has_master_addr=bool(self._config.has_master_addr),
             sort_name=node_sort_name(self._initial_env, hostname=socket.gethostname()),
         )
         self._emit(event)
@@ -788,6 +790,7 @@ def _make_node_config(config: WorkerConfig, *, token: str) -> WorkerConfig:
         command = replace(
             command,
             cwd=cwd,
+            master_addr=config.command.master_addr,
             master_port=config.command.master_port,
             client_setup=config.command.client_setup,
             visible_gpus=config.command.visible_gpus,
@@ -807,6 +810,7 @@ def _make_node_config(config: WorkerConfig, *, token: str) -> WorkerConfig:
         log_dir=config.log_dir or log_root(),
         directory=make_agent_directory(config.spec.run_id, token),
         host=ray.util.get_node_ip_address(),
+        has_master_addr=host_names.is_this_host(config.command.master_addr),
         raylet=_find_raylet(),
     )
 

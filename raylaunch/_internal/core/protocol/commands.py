@@ -132,6 +132,8 @@ class Assignment:
     #: See `coordinator/state_history.py`.
     state_paths: tuple[str, ...] = ()
     interrupted_path: str = ""
+    #: The name of rank 0's host if `master_addr` is an IPv6 address that the user hasn't chosen. URLs need a name.
+    master_hostname: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)

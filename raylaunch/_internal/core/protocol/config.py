@@ -82,6 +82,8 @@ class WorkerConfig:
     directory: str = ""
     host: str = ""
     raylet: Process = Process(0, 0)  # noqa: RUF009 - it is frozen
+    #: In a node copy, whether `command.master_addr` leads to the node's host. None if it leads nowhere from there.
+    has_master_addr: bool | None = None
     #: The OMP_NUM_THREADS of the node or the runtime_env, if any. Otherwise Ray 2.60 sets a value in each worker.
     node_threads: str | None = None
     #: The node's values of `OTHER_DEVICE_MASKS`. Ray 2.55 empties these masks in an actor that has no such device.

@@ -93,6 +93,10 @@ class WorkerStarted(Event):
     hostname: str = ""
     #: A new run gives ranks to its nodes in the natural order of this text. See `env.node_sort_name`.
     sort_name: str = ""
+    #: The user's choice for MASTER_ADDR, or "" if there is none, or if the node can't resolve that name.
+    master_addr: str = ""
+    #: Whether that address leads to the node's own host.
+    has_master_addr: bool = False
 
 
 @dataclass(kw_only=True)

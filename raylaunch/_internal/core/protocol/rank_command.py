@@ -55,6 +55,8 @@ class RankCommand:
     role: str = "default"
     #: The port of the `TCPStore` on rank 0's node, which listens on all addresses. The value 0 selects a free port.
     master_port: int = 0
+    #: The user's choice for MASTER_ADDR, or "". It applies while it leads all nodes to the host of rank 0.
+    master_addr: str = ""
     #: How many of a node's GPUs the ranks see, even if the run has reserved fewer.
     visible_gpus: int = 0
     #: Whether the ranks use CPUs only because Ray has reported no devices. A node that does have some ends the run.

@@ -39,11 +39,11 @@ class DeviceError(RaylaunchError):
     """CUDA failed or hung during its initialization on this node. Another node may work."""
 
 
-def open_store(host: str, port: int = 0) -> tuple[TCPStore, int]:
+def open_store(host: str, port: int = 0, *, on_all_addresses: bool = False) -> tuple[TCPStore, int]:
     """Start a TCPStore server, and return the store and its port. The server runs as long as the store object exists.
 
-    By default, the server listens on a free port, and only on the address `host`. If the user has chosen a `port`, the
-    server listens on all addresses, as torchrun's store does, because scripts may connect to localhost.
+    By default, the server listens on a free port, and only on the address `host`. With `on_all_addresses`, it listens
+    as torchrun's store does.
 
     If this process becomes rank 0, `init_process_group` reuses this server, because torch shares a `multi_tenant`
     server between stores with the same port. The port thus stays bound, and no other process can take it between its
@@ -51,13 +51,14 @@ def open_store(host: str, port: int = 0) -> tuple[TCPStore, int]:
     """
     import torch.distributed as dist
 
-    family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-    with socket.socket(family, kind) as listener:
-        if port:
-            # Connections from the previous generation may still be lingering on this port.
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            address = ("", port)
-        listener.bind(address)
+    family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    is_dual_stack = on_all_addresses and socket.has_dualstack_ipv6()
+    # `create_server` sets SO_REUSEADDR, because the previous generation's connections may linger on the port.
+    with socket.create_server(
+        ("", port) if on_all_addresses else address,
+        family=socket.AF_INET6 if is_dual_stack else family,
+        dualstack_ipv6=is_dual_stack,
+    ) as listener:
         port = listener.getsockname()[1]
         store = dist.TCPStore(
             host,

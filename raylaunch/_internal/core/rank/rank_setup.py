@@ -25,7 +25,7 @@ from raylaunch._internal.core.rank import output_relay
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.rank.hooks import RankHooks
 from raylaunch._internal.core.rank.progress import count_steps
-from raylaunch._internal.core.system import env, shared_folders
+from raylaunch._internal.core.system import env, host_names, shared_folders
 from raylaunch._internal.core.system.import_hooks import when_imported
 from raylaunch._internal.core.system.paths import RankFiles, can_enter, make_rank_directory
 from raylaunch._internal.private_apis import torch_private
@@ -101,6 +101,12 @@ def set_rank_variables(config: WorkerConfig, rank: RankSettings, *, error_file: 
             agent_store=not config.calls_function,
         )
     )
+    if rank.assignment.master_hostname:
+        os.environ["MASTER_ADDR"] = host_names.name_for_url(
+            rank.assignment.master_addr,
+            hostname=rank.assignment.master_hostname,
+            is_only_node=rank.assignment.num_nodes == 1,
+        )
     os.environ.update(env.tracker_env(os.environ, config.spec.run_id, rank.assignment.rank))
     os.environ.setdefault("GLOO_SOCKET_IFNAME", gloo_interface)
 

@@ -14,5 +14,5 @@ time, so they are cheap to use in any process. They cover five independent topic
 - Forks. `user_forks.py` keeps signal handlers and Ray's objects from harming the processes that a program forks.
 - Thin wrappers. `linux.py` wraps system calls and /proc, `cuda_driver.py` wraps libcuda, `background.py` wraps
   background tasks and threads, `import_hooks.py` observes imports, and `versions.py` reads the libraries' versions.
-  `timer.py` calls a function if a block takes unexpectedly long.
+  `timer.py` calls a function if a block takes unexpectedly long, and `host_names.py` resolves names.
 """

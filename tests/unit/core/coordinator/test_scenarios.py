@@ -71,6 +71,27 @@ def test_every_rank_gets_rank_0s_endpoint():
         assert (told.rank, told.world_size, told.restart_count, told.generation) == (rank, 3, 0, 1)
 
 
+@pytest.mark.parametrize(
+    ("second_host", "leads_to_own_host", "expected"),
+    [
+        ("10.0.0.2", (True, False), "name"),
+        ("10.0.0.1", (True, True), "name"),  # Both nodes are on one host.
+        ("10.0.0.2", (True, True), "10.0.0.1"),  # The name is a loopback address.
+        ("10.0.0.2", (False, True), "10.0.0.1"),
+        ("10.0.0.2", (False, False), "10.0.0.1"),
+        ("10.0.0.2", (True, None), "10.0.0.1"),  # The second node can't resolve the name.
+    ],
+)
+def test_the_users_master_addr_must_lead_all_nodes_to_rank_0(second_host, leads_to_own_host, expected):
+    scenario = Scenario(2)
+    scenario.place(1, "a", "b")
+    for worker, node, host, is_own in zip((1, 2), "ab", ("10.0.0.1", second_host), leads_to_own_host, strict=True):
+        resolution = {} if is_own is None else {"master_addr": "name", "has_master_addr": is_own}
+        scenario.send(e.WorkerStarted, worker, node, host, 1000 + worker, 7, {}, **resolution)
+    scenario.get_ready(1, 2)
+    assert [scenario.assignment(rank).master_addr for rank in (0, 1)] == [expected, expected]
+
+
 def test_ranks_are_contiguous_per_node():
     scenario = Scenario(5)
     scenario.place(1, "b", "a", "b", "a", "b")

@@ -156,6 +156,9 @@ def worker_started(state: CoordinatorState, event: events.WorkerStarted) -> None
     worker.node = event.node
     worker.node_name = state.cluster.name_of(event.node)
     worker.host = event.host
+    worker.hostname = event.hostname
+    worker.master_addr = event.master_addr
+    worker.has_master_addr = event.has_master_addr
     worker.process = Process(pid=event.pid, started=event.pid_started)
     worker.own_devices = event.own_devices
 
