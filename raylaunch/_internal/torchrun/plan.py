@@ -35,6 +35,7 @@ from raylaunch._internal.options.run_options import (
 from raylaunch._internal.torchrun import rendezvous_options, values
 from raylaunch._internal.torchrun.entry import command_from_args, with_identity
 from raylaunch._internal.torchrun.options import MEETING, OPTIONS, WITHOUT_EFFECT, DefaultText
+from raylaunch._user_paths import local_path
 
 #: The default grace period between SIGTERM and SIGKILL, which is the same as in torch 2.13.
 DEFAULT_SHUTDOWN_SECONDS = 30.0
@@ -513,4 +514,4 @@ def _resolve_log_dir(text: str | None, cwd: str, notes: list[str]) -> str | None
         # torchrun writes no log files in this case, but raylaunch reads the console output from those files.
         notes.append(f"--log-dir={text}: the console needs the log files, so they are in Ray's session log directory")
         return None
-    return os.path.join(cwd, text)
+    return os.path.join(cwd, local_path(text))
