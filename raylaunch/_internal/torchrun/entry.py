@@ -23,6 +23,7 @@ from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
 from raylaunch._internal.torchrun.options import DefaultText
 from raylaunch._internal.workers.forks.latest_placeholder import parse_placeholders
+from raylaunch._user_paths import local_path
 
 Entrypoint = Callable[..., Any] | str | None
 
@@ -50,7 +51,7 @@ def command_from_args(args: argparse.Namespace, environ: Mapping[str, str], cwd:
     # `raylaunch run`, it has the --use-env option, so the presence of that attribute identifies the style.
     launch_style = hasattr(args, "use_env")
     pass_local_rank = launch_style and not args.use_env
-    program = args.training_script
+    program = local_path(args.training_script)
     script_args = tuple(args.training_script_args)
 
     parse_placeholders(script_args)  # This raises ConfigError for a malformed {latest:GLOB} placeholder.
@@ -79,7 +80,7 @@ def command_from_args(args: argparse.Namespace, environ: Mapping[str, str], cwd:
     if interpreter and entry in (Entry.SCRIPT, Entry.MODULE):
         module_flag = ("-m",) if entry is Entry.MODULE else ()
         script_args = ("-u", *module_flag, program, *script_args)
-        program = interpreter
+        program = local_path(interpreter)
         entry = Entry.PROGRAM
 
     if args.resume_trainer and entry is Entry.PROGRAM:
@@ -178,7 +179,7 @@ def command_from_entrypoint(entrypoint: Entrypoint, args: Sequence[Any]) -> Rank
     string_args = tuple(str(arg) for arg in args)
     parse_placeholders(string_args)  # This raises ConfigError for a malformed {latest:GLOB} placeholder.
     if entrypoint != sys.executable:
-        return RankCommand(Entry.PROGRAM, entrypoint, string_args)
+        return RankCommand(Entry.PROGRAM, local_path(entrypoint), string_args)
 
     # The entrypoint is the current Python interpreter. Extract the script or module from its arguments, so that the
     # ranks can be forked from a process that has already imported torch.
@@ -188,7 +189,7 @@ def command_from_entrypoint(entrypoint: Entrypoint, args: Sequence[Any]) -> Rank
         return RankCommand(Entry.MODULE, python_args[1], python_args[2:], fresh_interpreter=fresh_interpreter)
     if python_args and not python_args[0].startswith("-"):
         return RankCommand(Entry.SCRIPT, python_args[0], python_args[1:], fresh_interpreter=fresh_interpreter)
-    return RankCommand(Entry.PROGRAM, entrypoint, string_args)
+    return RankCommand(Entry.PROGRAM, local_path(entrypoint), string_args)
 
 
 def with_identity(command: RankCommand, function_args: Sequence[Any] = ()) -> RankCommand:
