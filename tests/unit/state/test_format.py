@@ -2,6 +2,9 @@
 
 To add the checkpoint of format N, run
 `torchrun --nproc-per-node=2 tests/unit/state/test_format.py tests/unit/state/formats/N`.
+
+The checkpoint of format 1 has `Position.order` instead of `loaders`, and lacks the later fields of `Structure`.
+`tests/stored/` has the checkpoints of single releases.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from raylaunch.state import _format as saved_format
 pytestmark = pytest.mark.filterwarnings("ignore:TypedStorage is deprecated", "ignore:torch.distributed is disabled")
 
 FORMATS = Path(__file__).with_name("formats")
+STORED = Path(__file__).parents[2] / "stored"
 
 
 def train(path, total):
@@ -57,6 +61,25 @@ def test_training_continues_from_a_checkpoint_of_the_current_format(tmp_path):
     assert state["steps"] == {0, 1, 2, 3}
     assert state["model"].weight.flatten().tolist() == [start - 3.0625 for start in range(4)]
     assert state["samples"] == torch.randperm(10, generator=torch.Generator().manual_seed(7))[:8:2].tolist()
+
+
+def test_an_accumulating_loop_of_7336ade5_continues_after_its_upgrade_step(tmp_path):
+    """This loop has written the checkpoint after step 4, with `global_batch_size=2, batches_per_step=2`."""
+
+    def train_epochs(path):
+        with raylaunch.State({"samples": []}, path=path) as state:
+            first_step = state.step
+            loader = state.loader(range(12), global_batch_size=4, micro_batch_size=2, seed=7)
+            for _ in state.epochs(2):
+                for _, batch in loader:
+                    state["samples"] += batch.tolist()
+        samples = state["samples"]
+        return first_step, [sorted(samples[start : start + 4]) for start in range(0, len(samples), 4)]
+
+    _, expected_steps = train_epochs(tmp_path / "uninterrupted")
+    assert len(expected_steps) == 6
+    shutil.unpack_archive(STORED / "7336ade5" / "state.zip", tmp_path / "resumed")
+    assert train_epochs(tmp_path / "resumed") == (4, expected_steps)
 
 
 def test_a_checkpoint_names_only_the_module_of_the_format(tmp_path):
