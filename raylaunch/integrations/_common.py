@@ -136,7 +136,7 @@ def announce_abandoned_copy(checkpoint: object, *, path: object, consequence: st
 
 
 def check_same_data(
-    saved_digest: dict[str, str] | str | None,
+    saved_digest: dict[str, str],
     digest: dict[str, str],
     *,
     path: object,
@@ -151,8 +151,6 @@ def check_same_data(
         StateError: The program was restarted, and the saved training run is finished or follows another call. Or
             the training run is finished and `is_temporary`, which means that `--resume-trainer` has saved it.
     """
-    if not isinstance(saved_digest, dict):  # An older checkpoint has only the digest of the split, or None.
-        saved_digest = {"data split": saved_digest} if saved_digest else {}
     part = next((key for key in digest if saved_digest.get(key, digest[key]) != digest[key]), None)
     if part is None:
         return

@@ -198,8 +198,7 @@ class Timeouts:
                 object.__setattr__(self, name, float(value))
 
 
-_STOP_ADVICE = {"stop": "pass save for the time to write a checkpoint, or shutdown for the time before SIGKILL"}
-Timeouts.__init__ = with_argument_hints(Timeouts.__init__, _STOP_ADVICE)  # type: ignore[method-assign]
+Timeouts.__init__ = with_argument_hints(Timeouts.__init__)  # type: ignore[method-assign]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -65,7 +65,6 @@ class Branch:
             with contextlib.suppress(FileNotFoundError, NotADirectoryError):
                 fields = json.loads(Path(directory, _BRANCH_FILE).read_bytes())
         (fields,) = broadcast_object_list([fields])
-        fields.setdefault("cleanup_directories", fields.pop("borrowed_directories", ()))  # the name in older files
         return Branch(**fields)
 
     def write(self, directory: str, *, new_start: TrainerCheckpoint | None) -> None:

@@ -76,7 +76,6 @@ class TrainerProgress:
     @staticmethod
     def unpickle(data: bytes) -> TrainerProgress:
         saved = pickle.loads(data)  # noqa: S301 - State unpickles its checkpoints too
-        saved.setdefault("cleanup_directories", saved.pop("borrowed_directories", ()))  # the name in older checkpoints
         return TrainerProgress(**{**saved, "layout": StepLayout(**saved["layout"])})
 
     @property
