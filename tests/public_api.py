@@ -12,6 +12,8 @@ import functools
 from collections.abc import Iterator
 from pathlib import Path
 
+from tests.upgrade_steps import record_promises
+
 ROOT = Path(__file__).parents[1]
 LISTING = Path(__file__).with_suffix(".txt")
 HEADER = "# The public signatures. After an intended change, run: python -m tests.public_api\n"
@@ -149,4 +151,6 @@ def list_signatures() -> str:
 
 
 if __name__ == "__main__":
-    LISTING.write_text(list_signatures(), encoding="utf-8")
+    listing = list_signatures()
+    LISTING.write_text(listing, encoding="utf-8")
+    record_promises(listing)
