@@ -43,6 +43,7 @@ from raylaunch._internal.core.system.cuda_driver import gpu_uuids
 from raylaunch._internal.core.system.env import CUDA, FAKE_GPUS, NCCL_HOST_ID, NO_GPU_MASKS, device_order
 from raylaunch._internal.core.system.linux import open_files, own_process
 from raylaunch._internal.core.system.paths import log_root
+from raylaunch._internal.core.system.ray_limits import object_store_bytes, save_address_space
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.keeper import Keeper, KeeperSettings
@@ -71,6 +72,8 @@ STATUS_TIMEOUT = 30.0
 DISCONNECT_TIMEOUT = 10.0
 #: How long Ray may take to release the resources of processes that have exited, in seconds.
 RELEASE_TIMEOUT = 5.0
+#: The memory from which the size of a node's object store follows. The store gets 150 MiB, as in Ray's own tests.
+NODE_MEMORY_BYTES = 500 << 20
 #: Every node that this process has started. Ray 2.61 keeps an ended node only in a handler of `atexit`. Since Python
 #: 3.13, the forks of `multiprocessing` clear these handlers, and a fork can crash if it finalizes a node's connection.
 _started_nodes: list[Any] = []
@@ -273,6 +276,7 @@ class LocalCluster:
         cpus = self.cpus if cpus == "auto" else int(cpus)
         gpus = self.gpus if gpus == "auto" else int(gpus)
 
+        options.setdefault("object_store_memory", object_store_bytes(NODE_MEMORY_BYTES))
         given_variables = options.pop("env_vars", None) or {}
         variables = {
             # Within a host, NCCL 2.30 connects ranks through P2P or shared memory instead of the network. On GPUs
@@ -282,7 +286,7 @@ class LocalCluster:
             **given_variables,
         }
         with (
-            own_ray.starting(),
+            own_ray.starting(own_ray.VARIABLES | save_address_space()),
             ray_private.supervise_raylet_start(),
             ray_private.preserve_address_file(),
             sigterm_untouched(),

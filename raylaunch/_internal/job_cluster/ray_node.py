@@ -6,7 +6,6 @@ import contextlib
 import glob
 import os
 import pickle
-import shutil
 import socket
 import sys
 import tempfile
@@ -24,6 +23,7 @@ from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.env import JOB_DIRECTORY, NODE_RANK_REQUEST
 from raylaunch._internal.core.system.linux import own_process, usable_cpus
 from raylaunch._internal.core.system.paths import AGENT_DIRECTORY_PREFIX
+from raylaunch._internal.core.system.ray_limits import object_store_bytes, save_address_space
 from raylaunch._internal.job_cluster import keeper, slurm
 from raylaunch._internal.job_cluster.job import Job, NodeEndedError
 
@@ -31,10 +31,6 @@ from raylaunch._internal.job_cluster.job import Job, NodeEndedError
 START_TIMEOUT = 180.0
 #: How long a raylet may take to sign off, in seconds.
 LEAVE_TIMEOUT = 3.0
-#: The share of the memory that Ray's object store may use, and the bounds of its size. All three are Ray 2.60's own.
-_OBJECT_STORE_SHARE = 0.3
-_MIN_OBJECT_STORE_BYTES = 75 << 20
-_MAX_OBJECT_STORE_BYTES = 200 * 10**9
 #: Runs the `ray` command of this Python, which needn't be on PATH. The working directory is removed from sys.path.
 #: `ray start` has no option to omit the server for Ray Client, but omits it if grpcio seems absent (Ray 2.60, ADR 22).
 _RAY_COMMAND = (
@@ -137,7 +133,7 @@ def ray_node(
         "--max-worker-port=0",
         "--dashboard-agent-listen-port=0",
     )
-    environ = {**own_ray.VARIABLES, **os.environ, JOB_DIRECTORY: directory}
+    environ = {**own_ray.VARIABLES, **save_address_space(), **os.environ, JOB_DIRECTORY: directory}
     environ.pop("RAY_ADDRESS", None)
     if job.node_rank is not None:
         environ[NODE_RANK_REQUEST] = str(job.node_rank)
@@ -197,13 +193,8 @@ def _resource_options(job: Job, log: Callable[[str], None]) -> list[str]:
             " in CUDA_VISIBLE_DEVICES if your Slurm doesn't allocate GPUs"
         )
 
-    if allocation.memory_bytes is not None:
-        store_bytes = min(
-            int(allocation.memory_bytes * _OBJECT_STORE_SHARE),
-            shutil.disk_usage("/dev/shm").free // 2,  # noqa: S108 - the object store lives there
-            _MAX_OBJECT_STORE_BYTES,
-        )
-        store_bytes = max(store_bytes, _MIN_OBJECT_STORE_BYTES)
+    if store_bytes := object_store_bytes(allocation.memory_bytes):
         options.append(f"--object-store-memory={store_bytes}")
-        options.append(f"--memory={max(0, allocation.memory_bytes - store_bytes)}")
+        if allocation.memory_bytes is not None:
+            options.append(f"--memory={max(0, allocation.memory_bytes - store_bytes)}")
     return options

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import operator
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from raylaunch._internal.failures.errors import ConfigError
@@ -19,6 +19,18 @@ def require_linux() -> None:
         raise ConfigError(
             f"raylaunch runs only on Linux, but this system is {sys.platform}: use a Linux machine, a container or WSL"
         )
+
+
+def require_utf8(texts: Iterable[str]) -> None:
+    """Raise `ConfigError` unless all of a driver's arguments and directories are UTF-8, as Ray 2.60 requires."""
+    for text in texts:
+        try:
+            text.encode()
+        except UnicodeEncodeError:
+            raise ConfigError(
+                f"{text!a}: must be UTF-8, because Ray records the command line, the working directory and the"
+                " script's directory. Rename the file or the directory"
+            ) from None
 
 
 def other_accelerator(resources: Mapping[str, float] | None) -> str | None:

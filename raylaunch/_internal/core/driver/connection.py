@@ -15,6 +15,7 @@ import random
 import re
 import signal
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -33,9 +34,11 @@ from raylaunch._internal.core.system import auth_token, own_ray
 from raylaunch._internal.core.system.background import restart_thread_after_errors
 from raylaunch._internal.core.system.linux import usable_cpus
 from raylaunch._internal.core.system.paths import make_as_rays_user
+from raylaunch._internal.core.system.ray_limits import object_store_bytes, save_address_space
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
 from raylaunch._internal.core.system.user_forks import restore_in_forks
 from raylaunch._internal.failures.errors import ConfigError
+from raylaunch._internal.options.checks import require_utf8
 from raylaunch._internal.options.run_options import Options, RunSpec
 from raylaunch._internal.private_apis import ray_private
 
@@ -98,6 +101,7 @@ def connect(
     if ray.is_initialized() and address is None:
         return
 
+    require_utf8([*sys.argv, os.getcwd(), *map(os.path.realpath, sys.argv[:1])])
     setting_name, address = discovery.requested_address(address)
     init_options = {"log_to_driver": log_to_driver, "logging_level": logging.WARNING}
     original_breakpoint = os.environ.get("PYTHONBREAKPOINT")
@@ -358,14 +362,20 @@ def _start_private_ray(spec: RunSpec, init_options: Mapping[str, Any]) -> None:
 
     def start() -> None:
         with (
-            own_ray.starting(own_ray.VARIABLES | outage_variables),
+            own_ray.starting(own_ray.VARIABLES | outage_variables | save_address_space()),
             ray_private.start_ray_in_new_sessions(),
             ray_private.supervise_raylet_start(),
             ray_private.without_uv_upload(),
             # The runtime_env of a Ray job refers to packages that only the job's cluster has.
             environment({discovery.RAY_JOB_CONFIG: None}),
         ):
-            ray.init(address="local", num_cpus=cpus_to_declare(spec), **own_ray.HEAD_OPTIONS, **init_options)
+            ray.init(
+                address="local",
+                num_cpus=cpus_to_declare(spec),
+                object_store_memory=object_store_bytes(),
+                **own_ray.HEAD_OPTIONS,
+                **init_options,
+            )
 
     try:
         with announcing_wait("Ray to start on this machine"):
