@@ -148,7 +148,7 @@ def _has_active_rdma_port() -> bool:
 def _lockable_memory() -> float:
     """Return how many bytes this process may lock. With CAP_IPC_LOCK, which Pods often have, no limit applies."""
     limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
-    _, _, remainder = Path("/proc/self/status").read_text().partition("CapEff:")
+    _, _, remainder = Path("/proc/self/status").read_text(errors="replace").partition("CapEff:")
     capabilities = int(remainder.split()[0], 16)
     return math.inf if limit == resource.RLIM_INFINITY or capabilities & _CAP_IPC_LOCK else limit
 
@@ -164,7 +164,7 @@ def _ask_torch() -> tuple[int | str, str | None]:
     command_line = [sys.executable, "-c", _TORCH_SCRIPT]
     try:
         result = subprocess.run(
-            command_line, env=environ, capture_output=True, text=True, timeout=TORCH_TIMEOUT, check=True
+            command_line, env=environ, capture_output=True, errors="replace", timeout=TORCH_TIMEOUT, check=True
         )
         gpu_count, cuda_version = json.loads(result.stdout.splitlines()[-1])
     except subprocess.CalledProcessError as error:

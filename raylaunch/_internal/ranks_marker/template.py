@@ -170,7 +170,7 @@ def _fork(function: Callable[[], None]) -> int:
 
 def _stop_openmp_threads() -> None:
     """End the threads of GNU OpenMP, for which a fork would wait forever. The next parallel region starts new ones."""
-    mappings = Path("/proc/self/maps").read_text().splitlines()
+    mappings = os.fsdecode(Path("/proc/self/maps").read_bytes()).split("\n")
     for path in {line.split(maxsplit=5)[-1] for line in mappings if "/libgomp" in line}:
         with contextlib.suppress(OSError, AttributeError):  # GCC has added the function in version 9.
             ctypes.CDLL(path).omp_pause_resource_all(_OMP_PAUSE_SOFT)

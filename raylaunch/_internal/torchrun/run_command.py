@@ -16,6 +16,7 @@ from dataclasses import replace
 from raylaunch._internal.core.driver.console_logging import recent_output, show_messages
 from raylaunch._internal.failures.errors import ConfigError, RunFailedError, RunStoppedError
 from raylaunch._internal.job_cluster.launcher import take_part
+from raylaunch._internal.options.checks import require_utf8
 from raylaunch._internal.options.run_options import random_id
 from raylaunch._internal.text import printable
 from raylaunch._internal.torchrun import event_records
@@ -84,7 +85,7 @@ def _run_and_show_errors(arguments: Sequence[str], prog: str, *, launch_style: b
 
     run_plan: Plan | None = None
     try:
-        _check_utf8(arguments)
+        require_utf8([*arguments, checked_working_directory()])
         args = parse(arguments, prog=prog, launch_style=launch_style)
         run_plan = plan(args, os.environ, checked_working_directory(), for_head=for_head)
         if not for_head:
@@ -156,15 +157,6 @@ def _exit_if_threads_hang(code: int) -> None:
         thread.join(max(0.0, deadline - time.monotonic()))
         if thread.is_alive():
             os._exit(code)
-
-
-def _check_utf8(arguments: Sequence[str]) -> None:
-    """Raise `ConfigError` if an argument isn't valid UTF-8, because Ray 2.60 would fail to record the command line."""
-    for argument in arguments:
-        try:
-            argument.encode()
-        except UnicodeEncodeError:
-            raise ConfigError(f"{argument!a}: must be UTF-8, because Ray records the command line") from None
 
 
 def checked_working_directory() -> str:

@@ -131,7 +131,7 @@ class Console:
             if text:
                 for merger in self._mergers.values():
                     merger.end_line()
-                _write_to_stream("stderr", f"{ERASE}{text}\r".encode())
+                _write_to_stream("stderr", f"{ERASE}{text}\r".encode(errors="backslashreplace"))
             else:
                 _write_to_stream("stderr", ERASE.encode())
         self._status_line = text

@@ -118,7 +118,7 @@ class ProcessHandle(contextlib.AbstractContextManager["ProcessHandle"]):
         if not self.alive() or not fields or int(fields[FLAGS]) & _PF_EXITING:
             return True
         with contextlib.suppress(OSError):  # The process has just exited.
-            lines = Path(f"/proc/{self.process.pid}/status").read_text().splitlines()
+            lines = Path(f"/proc/{self.process.pid}/status").read_text(errors="replace").splitlines()
             pending_masks = [int(line.split()[1], 16) for line in lines if line.startswith(("SigPnd", "ShdPnd"))]
             return any(mask & _SIGKILL_BIT for mask in pending_masks)
         return True

@@ -102,7 +102,7 @@ class ExitRecord:
     def record_stderr(self) -> None:
         """Record the file to which stderr currently points, because that file may contain details about a crash."""
         with contextlib.suppress(OSError):
-            self._file.write(f"raylaunch: stderr {os.readlink('/proc/self/fd/2')}\n".encode())
+            self._file.write(b"raylaunch: stderr %s\n" % os.readlink(b"/proc/self/fd/2"))
 
     def serve_exit_requests(self, pending_error: Callable[[], Ending | None]) -> None:
         """Start a thread that serves `request_exit`. `pending_error` returns the error to record, or None."""
@@ -231,7 +231,7 @@ def _read_text(directory: str, process: Process) -> str:
     """Return the text of an exit record, which is empty if the record can't be read."""
     try:
         with exit_record_path(directory, process).open("rb") as file:
-            return file.read(_MAX_READ_BYTES).decode(errors="replace")
+            return os.fsdecode(file.read(_MAX_READ_BYTES))
     except OSError:
         return ""
 

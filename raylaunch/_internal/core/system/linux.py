@@ -364,7 +364,7 @@ def _memory_cgroups(cgroups: str) -> Iterator[tuple[Path, str, str, str]]:
     """
     own_paths = {"/"}
     with contextlib.suppress(OSError, ValueError):
-        for line in Path("/proc/self/cgroup").read_text().splitlines():
+        for line in os.fsdecode(Path("/proc/self/cgroup").read_bytes()).splitlines():
             _, controllers, path = line.split(":", 2)
             if controllers in ("", "memory"):
                 own_paths.update(str(ancestor) for ancestor in (Path(path), *Path(path).parents))

@@ -119,8 +119,8 @@ def read_tail(path: StrPath, *, max_bytes: int, owners: Collection[int] = ()) ->
 
 def write_text(path: StrPath, text: str, *, named_by_user: bool = False) -> None:
     """Create a file, or overwrite a trusted user's file. See `opener`."""
-    with open(path, "w", encoding="utf-8", opener=functools.partial(opener, named_by_user=named_by_user)) as file:
-        file.write(text)
+    with open(path, "wb", opener=functools.partial(opener, named_by_user=named_by_user)) as file:
+        file.write(text.encode(errors="backslashreplace"))  # The text may quote a path that isn't valid UTF-8.
 
 
 @contextlib.contextmanager

@@ -118,6 +118,6 @@ def _explain_silence(pid: int, socket_path: Path) -> Inspection | None:
 
 def _is_traced(pid: int) -> bool:
     try:
-        return re.search(r"TracerPid:\s+[1-9]", Path(f"/proc/{pid}/status").read_text()) is not None
+        return re.search(rb"TracerPid:\s+[1-9]", Path(f"/proc/{pid}/status").read_bytes()) is not None
     except OSError:  # The process has exited.
         return False

@@ -80,6 +80,21 @@ def test_a_start_time_is_read_past_any_name(sleeper):
     assert start_time(os.getpid()) < start_time(named.pid)
 
 
+def test_a_title_that_is_cut_inside_a_letter_does_not_prevent_a_kill():
+    program = "open('/proc/self/comm', 'wb', buffering=0).write('wang-图像分割'.encode()); print(); input()"
+    with subprocess.Popen(
+        [sys.executable, "-u", "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as popen:
+        popen.stdout.readline()
+        try:
+            with ProcessHandle(identity(popen)) as handle:
+                assert not handle.exiting()
+                popen.kill()
+                assert handle.exiting()
+        finally:
+            popen.kill()
+
+
 def test_a_process_that_is_not_there():
     gone = Process(2**22 + 1, 1)  # above the greatest pid there can be
     assert start_time(gone.pid) is None
