@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from raylaunch._internal.core.system.cuda_driver import gpu_uuids
 from raylaunch._internal.core.system.temporary_env import environment
@@ -28,8 +28,8 @@ pytest.register_assert_rewrite(
     "tests.unit.state.counters",
 )
 
-# An example's time depends on what else runs on the machine.
-settings.register_profile("raylaunch", deadline=None)
+# An example's time depends on what else runs on the machine. Hypothesis would fix its seed only if CI is set.
+settings.register_profile("raylaunch", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True)
 settings.load_profile("raylaunch")
 
 # A shell starts background jobs with SIGINT ignored, and their children inherit that. Many tests send Ctrl-C.

@@ -8,9 +8,12 @@ import sys
 import pytest
 
 #: Removes what Windows lacks. The standard library's modules are imported first, because they would look for Windows.
+#: `sysconfig` loads its data at the first use, from a module whose name contains `sys.platform` in most builds.
 IMITATION = """
-import asyncio, ctypes, multiprocessing.connection, os, runpy, shutil, signal, subprocess, sys, tempfile, uuid
+import asyncio, ctypes, multiprocessing.connection, os, runpy, shutil, signal, subprocess, sys, sysconfig, tempfile
+import uuid
 
+sysconfig.get_config_vars()
 sys.platform = "win32"
 sys.modules.update(dict.fromkeys(["fcntl", "grp", "pty", "pwd", "resource", "termios", "tty"]))
 for name in set(signal.Signals.__members__) - {"SIGABRT", "SIGFPE", "SIGILL", "SIGINT", "SIGSEGV", "SIGTERM"}:
@@ -20,12 +23,16 @@ for name in ("fork", "register_at_fork", "sched_getaffinity", "getuid", "geteuid
 """
 #: Removes what macOS lacks. The libraries are imported first, because they would load their extensions for macOS.
 MAC = """
-import os, runpy, select, signal, socket, sys, time
+import os, runpy, select, signal, socket, sys, sysconfig, time
 import psutil, ray, torch.distributed.launcher.api
 
+sysconfig.get_config_vars()
 sys.platform = "darwin"
-del os.sched_getaffinity, os.sched_setaffinity, os.memfd_create, os.pipe2, os.O_PATH, os.O_TMPFILE, os.posix_fallocate
-del signal.SIGRTMIN, signal.SIGRTMAX, signal.pidfd_send_signal, select.epoll, socket.SO_PEERCRED, time.CLOCK_BOOTTIME
+del os.sched_getaffinity, os.sched_setaffinity, os.pipe2, os.O_PATH, os.O_TMPFILE, os.posix_fallocate
+del signal.SIGRTMIN, signal.SIGRTMAX, select.epoll, socket.SO_PEERCRED, time.CLOCK_BOOTTIME
+# conda-forge's Python lacks these functions on Linux too.
+vars(os).pop("memfd_create", None)
+vars(signal).pop("pidfd_send_signal", None)
 """
 
 
