@@ -11,6 +11,7 @@ time, so they are cheap to use in any process. They cover five independent topic
 - Files. `paths.py` defines where a run stores its files on a node. Other users can often write to these locations, so
   the files are opened through `shared_folders.py`.
 - Starting Ray. `own_ray.py` has the settings of a Ray that raylaunch starts, and `auth_token.py` provides its token.
+  `ray_limits.py` fits that Ray into `ulimit`.
 - Forks. `user_forks.py` keeps signal handlers and Ray's objects from harming the processes that a program forks.
 - Thin wrappers. `linux.py` wraps system calls and /proc, `cuda_driver.py` wraps libcuda, `background.py` wraps
   background tasks and threads, `import_hooks.py` observes imports, and `versions.py` reads the libraries' versions.
