@@ -13,6 +13,7 @@ import math
 import os
 import random
 import re
+import shlex
 import signal
 import socket
 import sys
@@ -151,7 +152,8 @@ def connect_launcher(options: Options, *, endpoint: str, max_nodes: int) -> None
             raise ConfigError(
                 f"the nodes are meant to meet at {endpoint}, but no Ray cluster is named, so each node would train"
                 " alone. If the nodes share a cluster, start this program once, with RAY_ADDRESS=auto. Otherwise,"
-                f" start it on each node with `raylaunch cluster --rdzv-endpoint={endpoint} -- python PROGRAM`"
+                f" start it on each node with `raylaunch cluster --rdzv-endpoint={shlex.quote(endpoint)} --"
+                " python PROGRAM`"
             )
 
     # A cluster that is merely found on this host may be a platform's own Ray.
@@ -228,7 +230,8 @@ def check_address(setting_name: str, address: str) -> None:
         kind = "a Ray Client address" if address.startswith("ray://") else "the address of Ray's dashboard"
         raise ConfigError(
             f"{setting_name}={address}: raylaunch can't use {kind}, because it must run on a node of the cluster; use"
-            f" `ray job submit --address {address} --working-dir . -- COMMAND`, or omit {setting_name} on a node"
+            f" `ray job submit --address {shlex.quote(address)} --working-dir . -- COMMAND`, or omit {setting_name} on"
+            " a node"
         )
 
     host, _, port = address.rpartition(":")
@@ -463,8 +466,8 @@ PIN_INTERVAL = 120.0
 def with_string_paths(runtime_env: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return a copy of a runtime_env in which `Path` objects and modules are replaced by their paths as strings."""
     copy = dict(runtime_env or {})
-    if "working_dir" in copy:
-        copy["working_dir"] = _to_string_path(copy["working_dir"])
+    for key in copy.keys() & {"working_dir", "pip", "uv", "conda"}:
+        copy[key] = _to_string_path(copy[key])
     if isinstance(copy.get("py_modules"), list):
         copy["py_modules"] = [_to_string_path(module) for module in copy["py_modules"]]
     return copy
@@ -503,11 +506,12 @@ def upload_runtime_env(runtime_env: Mapping[str, Any] | None) -> Iterator[dict[s
 
 
 def _to_string_path(entry: Any) -> Any:
-    """Return the path of a `Path` or a module. Other values, and packages with several paths, are left unchanged."""
+    """Return a path or a module's path as Ray needs it. Other values and packages with several paths stay as is."""
     if isinstance(entry, ModuleType):
         paths = list(getattr(entry, "__path__", None) or [getattr(entry, "__file__", entry)])
         return paths[0] if len(paths) == 1 else entry
-    return os.fspath(entry) if isinstance(entry, os.PathLike) else entry
+    # Ray 2.60 decodes a file:// URL itself, but doesn't expand "~".
+    return os.path.expanduser(entry) if isinstance(entry, (str, os.PathLike)) else entry
 
 
 def _package_paths(runtime_env: Mapping[str, Any]) -> list[str]:
