@@ -7,7 +7,7 @@ For a standalone run, or a cluster that has shut down, the subcommand reads the 
 from __future__ import annotations
 
 import contextlib
-import mmap
+import io
 import os
 import re
 import time
@@ -36,9 +36,9 @@ from raylaunch._internal.private_apis import ray_private
 #: The default number of lines to show from each file.
 SINGLE_RANK_LINES = 100
 MULTI_RANK_LINES = 10
-#: How many bytes at the end of a file are searched for the first line to show. With --grep this takes about a second.
-MAX_SEARCH_BYTES = 1 << 26
-#: Timeout for a node's answer. Ray may have to start a process there, which may search many files.
+#: A file is searched backward for the first line to show, in blocks of this many bytes.
+SEARCH_BLOCK_BYTES = 1 << 20
+#: Timeout for a node's answer. Ray may have to start a process there.
 NODE_TIMEOUT = 60.0
 #: Poll interval for new output and for the end of the run, in seconds. `tail -f` uses the same interval.
 POLL_INTERVAL = 1.0
@@ -99,7 +99,7 @@ def show_logs(
     `show` is called with whole lines of output, and `log` with messages for the user.
     """
     try:
-        re.compile(selection.pattern.encode())
+        re.compile(os.fsencode(selection.pattern))
     except re.error as error:
         raise ConfigError(f"--grep {selection.pattern}: not a regular expression: {error}") from error
     with RunFinder() as finder:
@@ -163,7 +163,8 @@ def _create_reader(
     reader_arguments = (root, status.run, pattern, status.started - MAX_CLOCK_SKEW)
     if cluster.reads_from_disk:
         return LogReader(*reader_arguments)
-    return _ClusterLogReader(reader_arguments, log)
+    # A search takes as long as the files require. If a node dies meanwhile, Ray ends the wait.
+    return _ClusterLogReader(reader_arguments, log, read_timeout=None if pattern else NODE_TIMEOUT)
 
 
 def _log_outcome(status: RunStatus, generation: int, shown_ranks: Sequence[int], log: Callable[[str], None]) -> None:
@@ -192,8 +193,11 @@ def fetch_log_tails(run: str, generation: int, rank: int, lines: int) -> dict[st
 class _ClusterLogReader:
     """Offers the `open` and `read` methods of `LogReader` for a whole cluster, using an actor on each node."""
 
-    def __init__(self, reader_arguments: tuple[str, str, str, float], log: Callable[[str], None]) -> None:
+    def __init__(
+        self, reader_arguments: tuple[str, str, str, float], log: Callable[[str], None], *, read_timeout: float | None
+    ) -> None:
         self._reader_arguments = reader_arguments
+        self._read_timeout = read_timeout
         self._log = log
         #: Why the logs of some node couldn't be searched, or "".
         self.problem = ""
@@ -237,7 +241,7 @@ class _ClusterLogReader:
         output: Output = []
         for node in sorted(self._first_ranks, key=self._first_ranks.__getitem__):
             try:
-                output += ray.get(self._readers[node].read.remote(ended=ended), timeout=NODE_TIMEOUT)
+                output += ray.get(self._readers[node].read.remote(ended=ended), timeout=self._read_timeout)
             except ray.exceptions.RayError as error:
                 self._log(f"node {node_names(ray.nodes())[node]} sends no more output: {type(error).__name__}")
                 self._drop(node)
@@ -260,7 +264,7 @@ class LogReader:
         self._root = log_root() if is_default_root and ray.is_initialized() and ray_private.in_worker() else root
         self._run = run
         self._since = since
-        self._pattern = re.compile(pattern.encode()) if pattern else None
+        self._pattern = re.compile(os.fsencode(pattern)) if pattern else None
         self._followers = Followers()
 
     def open(self, generation: int, ranks: set[int], lines: int | None, *, prefixed: bool) -> set[int]:
@@ -318,24 +322,29 @@ def strip_overwritten_text(data: bytes) -> bytes:
 
 
 def tail_offset(path: str, lines: int, pattern: re.Pattern[bytes] | None = None) -> int:
-    """Return the offset of the last `lines` matching lines of a file, within its last `MAX_SEARCH_BYTES` bytes."""
+    """Return the offset of the last `lines` matching lines of a file. The search holds one block in memory."""
     try:
         file = open(path, "rb", opener=shared_folders.opener)  # noqa: SIM115 - closed below
     except FileNotFoundError:
         return 0
     with file:
-        size = os.fstat(file.fileno()).st_size
-        if not size:
-            return 0
-        with mmap.mmap(file.fileno(), size, access=mmap.ACCESS_READ) as data:
-            search_start = max(0, size - MAX_SEARCH_BYTES)
-            offset = size
-            end = size - 1 if data[size - 1 :] == b"\n" else size
-            while lines > 0 and end >= search_start:
-                newline = data.rfind(b"\n", search_start, end)
-                begin = newline + 1 if newline >= 0 else search_start
-                if pattern is None or pattern.search(strip_overwritten_text(data[begin:end])):
-                    offset = begin
+        offset = end = os.fstat(file.fileno()).st_size
+        while lines > 0 and end > 0:
+            start = max(0, end - SEARCH_BLOCK_BYTES)
+            block = os.pread(file.fileno(), end - start, start)
+            if len(block) < end - start:  # The file has been truncated meanwhile.
+                return 0
+            pieces = io.BytesIO(block).readlines()
+            # The first line may begin in an earlier block, so the next round reads the line or its first byte again.
+            is_inside_line = start > 0 and len(pieces) == 1
+            if is_inside_line:
+                pieces[0] = pieces[0][1:]
+            elif start > 0:
+                del pieces[0]
+            for piece in reversed(pieces):
+                end -= len(piece)
+                counts = pattern.search(strip_overwritten_text(piece)) if pattern else not is_inside_line
+                if counts and lines > 0:
+                    offset = end
                     lines -= 1
-                end = begin - 1
-            return offset
+        return offset

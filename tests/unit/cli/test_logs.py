@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -66,10 +67,32 @@ def test_a_progress_bar_is_one_line(tmp_path, folder):
     assert shown(tmp_path, 9, "50%")["stderr"] == b""
 
 
-def test_the_search_of_large_files_is_bounded(tmp_path, monkeypatch):
-    monkeypatch.setattr(logs, "MAX_SEARCH_BYTES", 10)
+def test_a_search_reaches_the_beginning_of_a_large_file_with_little_memory(tmp_path, folder):
+    with (folder / "stdout.log").open("wb") as file:
+        file.write(b"found first\n")
+        file.seek(100 << 20)  # The hole reads as one very long line.
+        file.write(b"\nfound last\nend\n")
+    tracemalloc.start()
+    try:
+        assert shown(tmp_path, 100, "found")["stdout"] == b"found first\nfound last\n"
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 10 << 20
+
+
+@pytest.mark.parametrize("block_bytes", range(2, 20))
+def test_lines_are_counted_across_the_blocks_of_the_search(tmp_path, monkeypatch, block_bytes):
+    monkeypatch.setattr(logs, "SEARCH_BLOCK_BYTES", block_bytes)
+    lines = [b"\n", b"found\n", b"a much longer line\n", b"\n", b"found\n", b"12\n", b"end"]
     path = tmp_path / "log"
-    path.write_bytes(b"found\n" + b"1234\n" * 10)
-    assert tail_offset(str(path), 1, re.compile(b"found")) == path.stat().st_size
-    assert tail_offset(str(path), 2) == path.stat().st_size - 10
-    assert tail_offset(str(path), 1000) == path.stat().st_size - 10
+    path.write_bytes(b"".join(lines))
+    for count in range(1, 9):
+        assert path.read_bytes()[tail_offset(str(path), count) :] == b"".join(lines[-count:])
+    if block_bytes > len(b"found\n"):
+        assert tail_offset(str(path), 2, re.compile(b"^found$")) == 1
+
+
+def test_a_pattern_and_a_log_may_have_bytes_that_are_no_text(tmp_path, folder):
+    (folder / "stdout.log").write_bytes(b"caf\xe9\ntea\n")
+    assert shown(tmp_path, 5, "caf\udce9")["stdout"] == b"caf\xe9\n"
