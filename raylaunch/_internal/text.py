@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import json
 import re
 from collections.abc import Sequence
 from typing import Any
@@ -47,6 +48,14 @@ def function_name(fn: Any) -> str:
 def shorten(text: str, limit: int) -> str:
     """Return at most `limit` characters of a text. A shortened text ends with an ellipsis."""
     return text if len(text) <= limit else f"{text[: limit - 3]}..."
+
+
+def shorten_for_json(text: str, max_bytes: int) -> str:
+    """Shorten a text until it takes at most `max_bytes` as JSON, in which one character takes up to 12 bytes."""
+    text = shorten(text, max_bytes)
+    while len(json.dumps(text)) > max_bytes:
+        text = shorten(text, len(text) * 9 // 10)
+    return text
 
 
 def short_id(node: str) -> str:

@@ -7,6 +7,8 @@ never delays the handling of a failure.
 
 from __future__ import annotations
 
+import itertools
+import json
 import logging
 import threading
 from collections.abc import Callable
@@ -25,6 +27,7 @@ from raylaunch._internal.plugins.reports.messages import (
     ReportBatch,
     decode_report,
 )
+from raylaunch._internal.text import shorten_for_json
 from raylaunch._result import Report, RunResult
 
 logger = logging.getLogger("raylaunch")
@@ -34,8 +37,13 @@ logger = logging.getLogger("raylaunch")
 POLL_INTERVAL = 0.05
 #: The status reads only this many reports of each batch, because that work delays the driver's loop.
 MAX_STATUS_REPORTS = 200
-#: The status forgets its earlier metrics if it has more than this many, as when their names contain the step.
-MAX_STATUS_METRICS = 200
+#: The status has only this many metrics, those that were reported last. A program may put the step into their names.
+MAX_STATUS_METRICS = 500
+#: The status shortens a metric's name or value that takes more than this many bytes as JSON.
+MAX_NAME_BYTES = 500
+MAX_VALUE_BYTES = 1000
+#: It also shortens a value with more lists and dicts than this, because readers such as `asdict` are recursive.
+MAX_VALUE_CONTAINERS = 100
 
 
 class ReportQueue:
@@ -91,19 +99,36 @@ class ReportQueue:
 
 
 class LatestMetrics:
-    """The latest value of each metric, for the run's status, and the rank that has reported last."""
+    """The latest value of each metric, in a short form for the run's status, and the rank that has reported last."""
 
     def __init__(self) -> None:
         self.values: dict[str, Any] = {}
         self.rank: int | None = None
 
     def put(self, batch: ReportBatch) -> None:
+        reported: dict[str, Any] = {}
         for line in batch.lines[-MAX_STATUS_REPORTS:]:
             report = decode_report(line, parse_constant=str)  # The status is strict JSON, so NaN must become a string.
             if report is not None:
-                earlier_values = self.values if len(self.values) <= MAX_STATUS_METRICS else {}
-                self.values = {**earlier_values, **report.metrics}
+                reported = _newest_metrics(report.metrics, reported)
                 self.rank = report.rank
+        short_forms = {shorten_for_json(name, MAX_NAME_BYTES): _short_form(value) for name, value in reported.items()}
+        self.values = _newest_metrics(short_forms, self.values)
+
+
+def _newest_metrics(new: dict[str, Any], earlier: dict[str, Any]) -> dict[str, Any]:
+    """Return the new metrics, followed by as many of the other earlier metrics as the status has room for."""
+    remaining = (item for item in earlier.items() if item[0] not in new)
+    return dict(itertools.islice(itertools.chain(new.items(), remaining), MAX_STATUS_METRICS))
+
+
+def _short_form(value: Any) -> Any:
+    """Return a small value unchanged, and the beginning of any other value as a string."""
+    if isinstance(value, str):
+        return shorten_for_json(value, MAX_VALUE_BYTES)
+    text = json.dumps(value)
+    is_small = len(text) <= MAX_VALUE_BYTES and text.count("[") + text.count("{") <= MAX_VALUE_CONTAINERS
+    return value if is_small else shorten_for_json(text, MAX_VALUE_BYTES)
 
 
 def hooks(driver: Driver) -> RunHooks:

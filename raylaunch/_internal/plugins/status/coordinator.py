@@ -18,11 +18,17 @@ from raylaunch._internal.core.coordinator.hooks import CoordinatorHooks
 from raylaunch._internal.core.coordinator.run import Saved
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.plugins.hangs.coordinator import Idleness
+from raylaunch._internal.text import shorten_for_json
 from raylaunch._result import Costs
 
 #: The published JSON uses these values for a missing step and a missing rank.
 NO_STEP = -1
 NO_RANK = -1
+#: The status shortens a message or a place in the code that takes more than this many bytes as JSON.
+MAX_MESSAGE_BYTES = 10_000
+MAX_PLACE_BYTES = 1000
+#: Once there are this many groups of idle ranks, the remaining places are merged.
+MAX_IDLE_GROUPS = 50
 
 
 class Activity(str, enum.Enum):
@@ -136,7 +142,7 @@ class RunStatus:
 
     # The driver fills in the remaining fields.
 
-    #: The latest value of each metric from `Context.report`. NaN and the infinities are converted to strings.
+    #: The latest value of each metric from `Context.report`. Large values, NaN and the infinities become strings.
     metrics: dict[str, Any] = field(default_factory=dict)
     #: The rank that has reported last.
     metrics_rank: int = NO_RANK
@@ -181,7 +187,7 @@ def status_of(state: CoordinatorState, epoch: float) -> RunStatus:
         max_ranks=bounds.max_workers,
         generation=state.generation.number,
         formed=0.0 if state.generation.formed_at is None else state.generation.formed_at + epoch,
-        cause=preceding_failure,
+        cause=shorten_for_json(preceding_failure, MAX_MESSAGE_BYTES),
         failed=_failed_rank(state),
         restart_count=state.run.restarts.total,
         restarts_used=state.run.restarts.used,
@@ -192,10 +198,13 @@ def status_of(state: CoordinatorState, epoch: float) -> RunStatus:
         steps_per_second=steps_per_second,
         costs=state.run.costs(state.now),
         idle=_idle_ranks(state),
-        messages=tuple(StatusMessage(time=at + epoch, text=text) for at, text in state.run.messages),
+        messages=tuple(
+            StatusMessage(time=at + epoch, text=shorten_for_json(text, MAX_MESSAGE_BYTES))
+            for at, text in state.run.messages
+        ),
         nodes=_node_ranks(state),
         started=state.run.requested_at + epoch,
-        hang=state.generation.plugins.get(Idleness).hang,
+        hang=shorten_for_json(state.generation.plugins.get(Idleness).hang, MAX_MESSAGE_BYTES),
         step_is_relative=state.run.progress.steps.is_relative,
         saved=state.run.progress.steps.saved(),
         excluded_reserved_nodes=_excluded_reserved_nodes(state),
@@ -238,7 +247,9 @@ def _idle_ranks(state: CoordinatorState) -> tuple[IdleRanks, ...]:
     for rank, worker_id in state.generation.members.items():
         event = idle_events.get(worker_id)
         if event is not None:
-            key = (event.place, event.waits)
+            key = (shorten_for_json(event.place, MAX_PLACE_BYTES), event.waits)
+            if key not in ranks and len(ranks) >= MAX_IDLE_GROUPS:
+                key = ("other places", event.waits)
             ranks[key].append(rank)
             seconds[key] = max(seconds[key], event.seconds + state.now - event.at)
     return tuple(

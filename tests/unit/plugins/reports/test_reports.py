@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
+import functools
 import json
 import math
 import os
@@ -29,6 +31,7 @@ from raylaunch._internal.plugins.reports.messages import (
     Backlog,
     ReportBatch,
 )
+from tests.helpers.specs import make_status
 
 RETURNED = WorkerReturned(at=0.0, worker=1, generation=2)
 CYCLE: dict = {}
@@ -80,6 +83,32 @@ def test_values_arrive_as_plain_python(context, tmp_path):
     for_status.put(batch)
     assert json.loads(json.dumps(for_status.values, allow_nan=False)).keys() == {"torch", "numpy", "more", "loss"}
     assert for_status.values["loss"] == "NaN"
+
+
+@pytest.mark.parametrize(
+    "metrics_of",
+    [
+        pytest.param(lambda step: {f"samples/{step}": "word " * 100_000}, id="large values"),
+        pytest.param(lambda step: {f"{step}" + "n" * 500_000: 1}, id="long names"),
+        pytest.param(lambda step: {f"{step}/{number}": 0.5 for number in range(20_000)}, id="many names"),
+        pytest.param(lambda step: {f"{step}": {"a": [[0.25] * 100] * 500}}, id="nested values"),
+        pytest.param(lambda _: {"deep": functools.reduce(lambda inner, _: [inner], range(400), 0)}, id="deep value"),
+        pytest.param(
+            lambda step: {f"{step}/{number}" + "\U0001f600" * 100: "\U0001f600" * 100 for number in range(200)},
+            id="escaped text",
+        ),
+    ],
+)
+def test_the_status_gets_a_short_form_and_the_callback_gets_everything(metrics_of):
+    reported = [{"loss": step, **metrics_of(step)} for step in range(4)]
+    batches = [ReportBatch((encode_report(0, 1, None, metrics),), dropped=False) for metrics in reported]
+    for_status = LatestMetrics()
+    for batch in batches:
+        for_status.put(batch)
+    status = dataclasses.asdict(make_status("run", metrics=for_status.values))
+    assert len(json.dumps(status)) < 760_000
+    assert status["metrics"]["loss"] == 3
+    assert [report.metrics for report in delivered(*batches)] == reported
 
 
 def test_keys_arrays_and_paths_get_their_form_in_json(context, tmp_path):

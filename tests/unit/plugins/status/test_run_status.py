@@ -85,3 +85,16 @@ def test_logs_are_those_of_the_failed_rank():
     assert LogSelection(generation=1).resolve(status) == (1, [2])
     assert LogSelection(ranks=[3, 1]).resolve(status) == (2, [1, 3])
     assert LogSelection().resolve(replace(status, failed=None)) == (2, [0])
+
+
+def test_huge_messages_and_many_places_leave_the_status_small(monkeypatch):
+    monkeypatch.setattr("tests.helpers.scenario.check", lambda *_: None)
+    scenario = Scenario(200).run(*[f"node-{number // 8}" for number in range(200)])
+    for rank in range(200):
+        scenario.send(RankIdle, scenario.rank(rank), scenario.generation, 70.0, f"{rank}" + "\u4e2d" * 5000, ())
+    for _ in range(20):
+        scenario.coordinator.run.messages.append((scenario.now, "rank 3 raised " + "\u4e2d" * 1_000_000))
+    status = status_of(scenario.coordinator, EPOCH)
+    assert len(encode(status)) < 200_000
+    assert sorted(rank for group in status.idle for rank in group.ranks) == list(range(200))
+    assert status.messages[-1].text.startswith("rank 3 raised")
