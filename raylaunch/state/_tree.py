@@ -142,6 +142,24 @@ def belongs_to(key: str, names: Iterable[str]) -> bool:
     return any(f"{key}.".startswith(f"{name}.") for name in names)
 
 
+@contextlib.contextmanager
+def refusing_deep_nesting(key: str) -> Iterator[None]:
+    """Raise `StateError` if a block that walks through a value exceeds Python's recursion limit.
+
+    The limit isn't a number of State's own, so that a program can raise it, as it can for `torch.save`.
+    """
+    try:
+        yield
+    except (RecursionError, pickle.PicklingError) as error:
+        if not isinstance(error.__cause__ or error, RecursionError):  # cloudpickle wraps the error.
+            raise
+        raise StateError(
+            f"{key} is nested too deeply, or contains itself. State saves at least 100 levels of nesting. Store the"
+            " value in a flatter form, such as a list of nodes that refer to each other by index, or raise Python's"
+            f" recursion limit of {sys.getrecursionlimit()} with sys.setrecursionlimit"
+        ) from None
+
+
 def leaves(entries: Mapping[str, Any]) -> list[Leaf]:
     return [value for _, value in flatten(entries) if isinstance(value, Leaf)]
 
@@ -211,8 +229,8 @@ def is_importable(definition: Any) -> bool:
     return False
 
 
-def dumps(structure: Structure, known: Definitions) -> bytes:
-    """Pickle a structure. `known` contains the non-importable definitions that the initial entries used."""
+def dumps(structure: Any, known: Definitions) -> bytes:
+    """Pickle a structure or a node. `known` contains the non-importable definitions that the initial entries used."""
 
     class StructurePickler(cloudpickle.Pickler):  # type: ignore[misc]
         def reducer_override(self, value: Any) -> Any:

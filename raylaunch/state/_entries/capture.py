@@ -170,12 +170,11 @@ class EntryTraversal:
         # tensors are stored under the module's keys and are recognized as parameters or buffers.
         seen_ids: set[int] = set()
         for name, value in entries.items():
-            self._visit_modules(name, value, seen_ids)
+            with _tree.refusing_deep_nesting(name):
+                self._visit_modules(name, value, seen_ids)
 
-        self.entries = {name: self._visit(name, value, VisitScope()) for name, value in entries.items()}
-        self._visit_state_dicts()
-        self.per_rank = {name: self._visit(name, value, VisitScope(per_rank=True)) for name, value in per_rank.items()}
-        self._visit_state_dicts()
+        self.entries = self._visit_group(entries, VisitScope())
+        self.per_rank = self._visit_group(per_rank, VisitScope(per_rank=True))
 
         # Each rank computes its own share of this list, but the ranks may have added their tensors in any order.
         self.replicated.sort(key=lambda chunk: chunk.leaf.key)
@@ -191,6 +190,15 @@ class EntryTraversal:
                 f"the object {min(missing_keys)} has been removed from the State, but a new process would have it"
                 " again. Leave the object in the State, and record in another entry that it is no longer used"
             )
+
+    def _visit_group(self, entries: Mapping[str, Any], scope: VisitScope) -> dict[str, Any]:
+        """Return the trees of the shared entries, or those of the per-rank entries."""
+        nodes = {}
+        for name, value in entries.items():
+            with _tree.refusing_deep_nesting(name):
+                nodes[name] = self._visit(name, value, scope)
+        self._visit_state_dicts()
+        return nodes
 
     def _visit_modules(self, key: str, value: Any, seen_ids: set[int]) -> None:
         """Visit only the modules in a value, searching nested containers for them."""
@@ -335,7 +343,8 @@ class EntryTraversal:
             for parameter in objects.wrapped_parameters(value):
                 self._wrapped_parameters[memory_key(parameter)] = parameter
             self._wrapped_parameters.pop(None, None)
-            node.state = self._visit(node.key, state, scope)
+            with _tree.refusing_deep_nesting(node.key):
+                node.state = self._visit(node.key, state, scope)
             self._visiting.remove(id(value))
 
     def _state_dict(self, key: str, value: Any) -> Any:

@@ -211,6 +211,7 @@ class StateContents:
         claimed_key = earlier.claimed_key(initial)
         if claimed_key is not None:
             raise StateError(f"an earlier entry refers to {claimed_key}. Pass both entries to the constructor of State")
+        _require_savable({name: (initial.entries | initial.per_rank)[name]}, initial.definitions)
         self._register(initial, names=[name])
 
         if is_saved:
@@ -392,6 +393,7 @@ class StateContents:
         if self.has_stepped:
             self.parameter_changes.update(traversal)
         else:
+            _require_no_cycle(traversal.entries | traversal.per_rank)
             chunks = [*traversal.replicated, *traversal.rank_local]
             self._initially_infinite_keys = {chunk.leaf.key for chunk in chunks if first_non_finite([chunk])}
 
@@ -415,8 +417,8 @@ class StateContents:
         try:
             pickled_structure = _tree.dumps(structure, self._inventory.definitions)
         except Exception as error:  # A pickler may raise anything.
-            name = _unpicklable_name(structure, self._inventory.definitions)
-            raise StateError(f"{name} can't be pickled: {error}. Leave that value out of the state dict") from error
+            _require_savable(structure.entries | structure.per_rank, self._inventory.definitions)
+            raise StateError(f"an entry can't be pickled: {error}. Leave that value out of the state dict") from error
 
         return CapturedState(
             step=step,
@@ -668,13 +670,26 @@ def _select(structure: Structure, *, names: Collection[str]) -> Structure:
     return replace(structure, entries=entries, per_rank=per_rank)
 
 
-def _unpicklable_name(structure: Structure, definitions: Definitions) -> str:
-    for name in structure.entries | structure.per_rank:
+def _require_savable(nodes: Mapping[str, Any], definitions: Definitions) -> None:
+    """Raise `StateError` for the first entry that a checkpoint couldn't hold."""
+    _require_no_cycle(nodes)
+    for name, node in nodes.items():
         try:
-            _tree.dumps(_select(structure, names=[name]), definitions)
-        except Exception:  # A pickler may raise anything.
-            return f"the entry {name!r}"
-    return "an entry"
+            with _tree.refusing_deep_nesting(name):
+                _tree.dumps(node, definitions)
+        except StateError:
+            raise
+        except Exception as error:  # A pickler may raise anything.
+            raise StateError(
+                f"the entry {name!r} can't be pickled: {error}. Leave that value out of the state dict"
+            ) from error
+
+
+def _require_no_cycle(nodes: Mapping[str, Any]) -> None:
+    """Refuse objects whose state dicts contain each other. They can be pickled, but a checkpoint can't name them."""
+    for name, node in nodes.items():
+        with _tree.refusing_deep_nesting(name):
+            _tree.leaves({name: node})
 
 
 def _trained_keys(properties: Mapping[Property, str], names: Collection[str]) -> list[str]:
