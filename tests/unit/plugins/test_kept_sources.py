@@ -106,6 +106,8 @@ def test_a_disk_cache_gives_the_next_program_the_edited_result(kept_project, lib
     path = made.folder / f"{file}.py"
     assert made.fork(0, 2, lambda: path.write_text(text.replace("old", "edited")))[0] == "old\n"
     assert made.python(0, 1) == "edited\n"
+    assert made.fork(0, 3)[0] == "old\n"
+    assert made.fork(0, 4, path.unlink)[0] == "old\n"
 
 
 def test_edited_code_still_finds_the_files_around_it(kept_project):
@@ -142,12 +144,19 @@ def test_files_that_edited_code_writes_beside_itself_arrive_in_the_project(kept_
     (made.folder / "last").write_text("0")
     made.fork(0, 1)
     made.fork(0, 2, lambda: edit_all_files(made.folder))
-    edited_text = (made.folder / "train.py").read_text()
-
-    agent.hooks(SimpleNamespace(config=made.config, take_settings=lambda _: None)).close()
     assert (made.folder / "last").read_text() == "2"
     assert (made.folder / "old-2/weights").exists()
-    assert (made.folder / "train.py").read_text() == edited_text
+
+
+def test_a_restart_touches_no_data_beside_an_edited_module(kept_project):
+    made = kept_project({"train": "import app\nprint(app.value.__code__.co_filename == app.__file__)", "app": MODULE})
+    for number in range(100):
+        (made.folder / f"sample-{number}.txt").touch()
+    made.fork(0, 1)
+    store = SourceStore(made.config.directory)
+    files_in_store = set(store.directory.rglob("*"))
+    assert made.fork(0, 2, lambda: edit_all_files(made.folder))[0] == "True\n"
+    assert set(store.directory.rglob("*")) == files_in_store
 
 
 def test_the_lines_of_a_module_are_read_on_demand_and_from_the_copy(kept_project):

@@ -12,11 +12,9 @@ applies edits, there is no store, so nothing is kept.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import json
 import math
 import os
-import shutil
 import threading
 from pathlib import Path
 
@@ -91,39 +89,6 @@ class SourceStore:
             ask_agent(self.agent_directory, f"{SOURCE_KEPT} {json.dumps(path)}", REPLY_SECONDS)
         return read_file(self.copy_path(path))  # Another rank may have been faster.
 
-    def stand_in(self, path: str) -> str:
-        """Return a path with the kept text of an edited file, around which links imitate the file's directories.
-
-        Hydra and python-dotenv search for their files beside a function's code, and in the directories above.
-        """
-        file = Path(working_directory(), os.path.normpath(path))
-        # Each directory has its own tree, so that the way to a stand-in never leads through a link to the user's files.
-        kind = f"kept-{hashlib.sha256(os.fsencode(file.parent)).hexdigest()[:8]}"
-        stand_in = self.copy_path(str(file), kind=kind)
-        if os.path.exists(stand_in):
-            return stand_in
-        with contextlib.suppress(OSError):
-            os.makedirs(os.path.dirname(stand_in), exist_ok=True)
-            for folder in file.parents:
-                _link_entries(folder, into=self.copy_path(str(folder), kind=kind), except_for=file.name)
-            os.link(self.copy_path(path), stand_in)
-        return stand_in if os.path.exists(stand_in) else self.copy_path(path)  # The disk may be full.
-
-    def move_created_files(self) -> None:
-        """Move the files that the program has created around the stand-ins to the directories that it has meant."""
-        for tree in self.directory.glob("kept-*"):
-            for folder, _, names in os.walk(tree):  # The walk doesn't follow the links to the user's directories.
-                for file in (Path(folder, name) for name in names):
-                    original = Path(os.sep, file.relative_to(tree))
-                    # numba's cache holds the kept code, and a stand-in is a hard link to a copy.
-                    is_ours = file.is_symlink() or "__pycache__" in file.parts or file.stat().st_nlink > 1
-                    # With a shared file system, another node may have moved a newer version.
-                    is_outdated = original.exists() and original.stat().st_mtime > file.lstat().st_mtime
-                    if not is_ours and not is_outdated:
-                        with contextlib.suppress(OSError):  # The program couldn't have written there either.
-                            original.parent.mkdir(parents=True, exist_ok=True)
-                            shutil.move(file, original)
-
     def report_edit(self, path: str) -> None:
         """Wait until the agent has named the edited files. The worker's end may otherwise finish the run first."""
         ask_agent(self.agent_directory, f"{SOURCE_EDITED} {json.dumps(path)}", MESSAGE_TIMEOUT)
@@ -149,15 +114,6 @@ class SourceStore:
                 os.unlink(temporary)
             return True
         return False
-
-
-def _link_entries(folder: Path, *, into: str, except_for: str) -> None:
-    """Link to the entries of a directory, but not to its modules and their cache, in which numba stores its code."""
-    with contextlib.suppress(OSError):
-        for name in set(os.listdir(folder)).difference(os.listdir(into)):
-            if name not in (except_for, "__pycache__") and not name.endswith(".py"):
-                with contextlib.suppress(FileExistsError):  # Another rank has been faster.
-                    os.symlink(folder / name, os.path.join(into, name))
 
 
 def _changed_at(path: str) -> float:

@@ -5,8 +5,7 @@
 loader reads the store's copy instead of the file. The module's `__file__` is the same in both cases.
 
 Tracebacks, `inspect`, TorchScript and Triton get a module's text from `linecache`, so `linecache` reads the copy too.
-The disk caches of numba and joblib read the file that a function's code names, so the functions of an edited module
-name a stand-in with the kept text. Their results would otherwise be stored under the edited text.
+The disk caches of numba and joblib open a function's file themselves, so `disk_caches.py` leads them to the copy.
 
 A child that `multiprocessing` spawns imports the program again, so the child installs the same finder.
 """
@@ -21,15 +20,16 @@ import operator
 import os
 import sys
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from pathlib import Path
-from types import CodeType, ModuleType
+from types import ModuleType
 from typing import Any, NoReturn
 
 from raylaunch._internal.core.protocol.source_store import SourceStore, read_file
-from raylaunch._internal.core.system.import_hooks import SpecObserver
+from raylaunch._internal.core.system.import_hooks import SpecObserver, when_imported
 from raylaunch._internal.own_code import is_own_code
+from raylaunch._internal.private_apis import disk_caches
 
 #: A spawned child runs this program before it gets its parent's `sys.path`, which may be the only way to raylaunch.
 _CHILD_PROGRAM = """
@@ -78,6 +78,9 @@ def use(path: str) -> bytes | None:
     linecache.cache.pop(path, None)
     if text == read_file(path):
         return None
+    if not edited_paths:
+        when_imported(disk_caches.JOBLIB_MODULE, lambda: disk_caches.redirect_joblib(_path_of_text))
+        when_imported(disk_caches.NUMBA_MODULE, lambda: disk_caches.redirect_numba(_path_of_text))
     edited_paths.add(path)
     # Before Python 3.13, the default hook reads the files instead of `linecache`. torch later wraps the current hook.
     if sys.excepthook is sys.__excepthook__:
@@ -86,11 +89,10 @@ def use(path: str) -> bytes | None:
     return text
 
 
-def compile_as(path: str, compile_with_filename: Callable[[str], CodeType]) -> CodeType:
-    """Compile the text of a file. If the file has been edited, its functions name a stand-in with the kept text."""
-    filename = _store.stand_in(path) if _store is not None and path in edited_paths else path
-    # The top-level code keeps the file's path, because some modules locate themselves by their frame.
-    return compile_with_filename(filename).replace(co_filename=path)
+def _path_of_text(path: str) -> str:
+    """Return the file with the text that this process has imported from a path."""
+    is_replaced = path in edited_paths and path in _kept_paths  # A reload has read the edited file.
+    return _store.copy_path(path) if _store is not None and is_replaced else path
 
 
 def prepare_run_path(script: str) -> None:
@@ -193,7 +195,6 @@ def _use_kept_text(loader: Any) -> None:
 def _replace_text(loader: SourceFileLoader, text: bytes) -> None:
     """Make the loader of one module read `text`. The loader keeps its class, which libraries inspect (ADR 22)."""
     read_data = loader.get_data
-    compile_text = loader.source_to_code
 
     def get_data(path: str) -> bytes:
         return text if path == loader.path else read_data(path)
@@ -202,10 +203,7 @@ def _replace_text(loader: SourceFileLoader, text: bytes) -> None:
         """Keep the loader from reading or writing the cached bytecode, which belongs to the edited file."""
         raise OSError(f"{path} has been edited")
 
-    def source_to_code(data: bytes, path: str, *args: Any, **options: Any) -> CodeType:
-        return compile_as(path, lambda filename: compile_text(data, filename, *args, **options))
-
-    vars(loader).update(get_data=get_data, path_stats=path_stats, source_to_code=source_to_code)
+    vars(loader).update(get_data=get_data, path_stats=path_stats)
 
 
 def _reduce_key(key: Any) -> tuple[Any, ...]:

@@ -54,5 +54,4 @@ def hooks(agent: AgentServices) -> AgentHooks:
     return AgentHooks(
         commands={ReceiveSources: receive},
         requests={SOURCE_KEPT: forward, SOURCE_EDITED: notice_edit},
-        close=store.move_created_files,
     )

@@ -336,7 +336,7 @@ def _run_script(target: str, main: types.ModuleType) -> None:
     if text is None:
         with io.open_code(path) as file:
             text = file.read()
-    code = kept_sources.compile_as(path, lambda filename: compile(text, filename, "exec", dont_inherit=True))
+    code = compile(text, path, "exec", dont_inherit=True)
     exec(code, vars(main))  # noqa: S102 - runs the user's script
 
 
