@@ -80,10 +80,15 @@ def with_lightning(path, crash_step=None):
         def __init__(self):
             super().__init__()
             self.model = Model(crash_step)
+            self.shift = torch.nn.Parameter(torch.zeros((), dtype=torch.float64))
             self.losses = []
 
+        def on_train_epoch_start(self):
+            if self.current_epoch == 0:  # A tensor in an added group makes the saved progress refer to State's classes.
+                self.trainer.optimizers[0].add_param_group({"params": [self.shift], "lr": torch.tensor(0.125)})
+
         def training_step(self, batch):
-            loss = self.model(**batch)["loss"]
+            loss = self.model(**batch)["loss"] + self.shift * self.model.weight[0]
             self.log("loss", loss)
             return loss
 
@@ -91,7 +96,7 @@ def with_lightning(path, crash_step=None):
             self.losses.append(self.trainer.callback_metrics["loss"].item())
 
         def configure_optimizers(self):
-            optimizer, scheduler = make_optimizer(self)
+            optimizer, scheduler = make_optimizer(self.model)
             return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "interval": "step"}}
 
     torch.manual_seed(7)
