@@ -86,6 +86,11 @@ class Slurm:
         self.run("munged", "--force", *munge_options, host=host)
         self.run("slurmctld" if host == LOGIN else "slurmd", host=host)
 
+    def kill_on_bad_exit(self) -> None:
+        """Make `srun` end a step when any task fails, as some sites do. Each `srun` reads the configuration."""
+        with (self.folder / "slurm.conf").open("a") as file:
+            file.write("KillOnBadExit=1\n")
+
     def stop(self) -> None:
         """End all processes, and remove the cgroups."""
         self.hosts.down()

@@ -39,7 +39,7 @@ def slurm(request, tmp_path):
 def example_with(program: str) -> str:
     """Return the example with another program, and without its GPUs and memory. `submit` overrides its CPUs."""
     script = re.sub(r"#SBATCH --(gpus-per-node|mem)=.*\n", "", EXAMPLE.read_text())
-    return re.sub(r"examples/cluster_job\.py --.*", program, script)
+    return re.sub(r"examples/cluster_job\.py --.*(?= &)", program, script)
 
 
 def wait_for_more_steps(job: Job, progress: Progress) -> None:
@@ -88,8 +88,8 @@ def test_the_example_loses_no_step_however_slurm_ends_it(slurm, command, ending)
     job.wait_for(lambda: progress.saved_step() >= step_before_signal, "the checkpoint after SIGUSR1")
     wait_for_more_steps(job, progress)
 
-    # The example's `--signal=TERM@120` sends this signal, and the job requeues itself.
-    slurm.run("scancel", "--signal=TERM", job.id)
+    # The example's `--signal=B:USR1@120` sends this signal, and the job requeues itself.
+    slurm.run("scancel", "--batch", "--signal=USR1", job.id)
     assert_is_requeued_with_current_step(restarts=1)
     assert set(re.findall(r"Exited with exit code (\d+)", job.output())) == {"143"}, job.output()
 
@@ -104,6 +104,30 @@ def test_the_example_loses_no_step_however_slurm_ends_it(slurm, command, ending)
         assert progress.saved_step() == progress.last_step(), job.output()
         assert_nodes_are_clean(slurm)
     assert not progress.has_repeated_steps()
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("slurm", ["cgroup"], indirect=True)
+def test_the_example_continues_after_a_drain_and_explains_a_signal_to_all_processes(slurm):
+    slurm.kill_on_bad_exit()
+    progress = Progress(slurm.folder / "training")
+    job = slurm.submit(example_with(f"{PROGRAM} {progress.folder} 1 2"))
+    job.wait_for(lambda: any(len(step.hosts) == 2 for step in progress.steps()), "a step on both nodes")
+
+    def terminate(condition: str, host: int) -> None:
+        pids = f"scontrol listpids {job.id}.0 | awk '{condition} {{ print $1 }}'"
+        slurm.run("sh", "-c", f"kill $({pids}); true", host=host)
+
+    # The drained launcher exits with 143, which is a bad exit for Slurm.
+    terminate('$5 == "1"', host=2)
+    job.wait_for(lambda: "Exited with exit code 143" in job.output(), "the exit of the second launcher")
+    target = progress.last_step() + 30
+    job.wait_for(lambda: progress.last_step() >= target, "further steps on the first node")
+    assert not progress.has_repeated_steps()
+
+    # Slurm 22.05 lacks SignalChildrenProcesses=yes, which sends a signal to each process of the step, and thus to Ray.
+    terminate("NR > 1", host=1)
+    job.wait_for(lambda: "SignalChildrenProcesses" in job.output(), "the advice of the first launcher")
 
 
 TORCHRUN_LINE = """#!/bin/bash
@@ -175,6 +199,7 @@ def test_a_job_fails_quickly_if_a_followers_ray_cannot_start(slurm):
 
 
 def test_the_example_continues_after_the_loss_of_either_node(slurm):
+    slurm.kill_on_bad_exit()
     progress = Progress(slurm.folder / "training")
     job = slurm.submit(example_with(f"{PROGRAM} {progress.folder} 1 2"))
     job.wait_for(lambda: any(len(step.hosts) == 2 for step in progress.steps()), "a step on both nodes")

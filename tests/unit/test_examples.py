@@ -163,7 +163,7 @@ def test_the_guides_entry_point_works_however_it_is_submitted(code: int, succeed
 def test_the_slurm_script_starts_an_example(monkeypatch: pytest.MonkeyPatch) -> None:
     """tests/slurm runs the script on a real Slurm, but with another program."""
     script = (EXAMPLES / "slurm.sh").read_text()
-    command = re.findall(r"python -u .*", script)[0]
+    command = re.findall(r"python -u .*(?= &)", script)[0]
     chosen = check_entrypoint(shlex.split(command), monkeypatch)
 
     request = {name: int(number) for name, number in re.findall(r"#SBATCH --([\w-]+)=(\d+)\n", script)}

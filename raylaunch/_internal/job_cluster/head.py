@@ -30,7 +30,7 @@ from raylaunch._internal.core.system.env import JOB_DIRECTORY, JOB_SAVE_SECONDS,
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.board import Board, FollowerRecord, JobRecord, use_job_token
 from raylaunch._internal.job_cluster.handshake import HandshakeServer, Invitation
-from raylaunch._internal.job_cluster.job import Endpoint, Job
+from raylaunch._internal.job_cluster.job import Endpoint, Job, NodeEndedError
 from raylaunch._internal.job_cluster.journal_copy import copying_journals
 from raylaunch._internal.job_cluster.ray_node import RayNode, ray_node
 from raylaunch._internal.job_cluster.waiting import POLL_INTERVAL, StoppedBeforeStart, Wait
@@ -225,7 +225,13 @@ def _run_program(
     code: int = program.returncode
     # The keeper kills the program when the raylet has exited.
     if code == -signal.SIGKILL and not node.is_alive(after=1.0):
-        raise node.failure("has ended during the job")
+        failure = node.failure("has ended during the job")
+        if stop_signal is not None:
+            raise NodeEndedError(
+                f"{failure}. If the stop signal has reached Ray too, as with Slurm's SignalChildrenProcesses=yes, send"
+                " it only to the launcher, as raylaunch's examples/slurm.sh does"
+            )
+        raise failure
     # After SIGTERM, Ray's signal handler exits with the code 15 (Ray 2.60).
     is_ended_by_signal = code < 0 or code == stop_signal == signal.SIGTERM
     return 128 + abs(code) if is_ended_by_signal else code
