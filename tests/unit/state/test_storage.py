@@ -434,7 +434,8 @@ def test_any_character_may_occur_in_a_path(tmp_path, server, protocol):
         train(f"{protocol}{tmp_path}/{name}", 2, 3, keep=1)
         assert resumed_step(f"{protocol}{tmp_path}/{name}") == 3
         file_system = server() if "server" in protocol else LocalFileSystem()
-        assert len(file_system.ls(f"{tmp_path}/{name}")) == 1
+        directory = name.replace("%20", " ") if protocol == "file://" else name
+        assert len(file_system.ls(f"{tmp_path}/{directory}")) == 1
     assert resumed_step(neighbor) == 1
 
 
