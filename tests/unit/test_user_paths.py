@@ -6,6 +6,7 @@ import json
 import re
 import shlex
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ from raylaunch._internal.plugins.health_check.agent import run_check
 from raylaunch._internal.torchrun.cluster_command import check_program_exists
 from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import Plan, plan
+from raylaunch._internal.workers.forks.latest_placeholder import find_matches
 from raylaunch._user_paths import local_path
 from raylaunch.distutils._config import Config
 from raylaunch.distutils._initialization import _shared_file_url
@@ -81,6 +83,18 @@ def test_the_directory_of_a_rendezvous_file(spelling, home):
         submit=False, world_size=1, distributed_backend="gloo", init_method="file", shared_file_dir=spelling
     )
     assert _shared_file_url(config).startswith(f"file://{home}/a b/.")
+
+
+def test_the_pattern_for_the_latest_checkpoint(spelling, home):
+    (home / "a b" / "step-7").touch()
+    matches = find_matches(f"{spelling}/step-*", str(Path.cwd()))
+    assert [match.path for match in matches] == [f"{home}/a b/step-7"]
+
+
+def test_a_function_is_refused_in_a_deleted_working_directory():
+    program = "import os, raylaunch; os.rmdir(os.getcwd()); raylaunch.run(print)"
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert "ConfigError: the working directory no longer exists" in result.stderr
 
 
 def test_the_paths_in_a_runtime_env(home):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+import os
 import sys
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -31,6 +32,14 @@ def require_utf8(texts: Iterable[str]) -> None:
                 f"{text!a}: must be UTF-8, because Ray records the command line, the working directory and the"
                 " script's directory. Rename the file or the directory"
             ) from None
+
+
+def checked_working_directory() -> str:
+    """Return the working directory, or raise `ConfigError` if it has been deleted."""
+    try:
+        return os.getcwd()
+    except FileNotFoundError as error:
+        raise ConfigError("the working directory no longer exists: start the command in another one") from error
 
 
 def other_accelerator(resources: Mapping[str, float] | None) -> str | None:

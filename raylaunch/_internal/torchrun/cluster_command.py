@@ -10,10 +10,11 @@ from collections.abc import Sequence
 
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.launcher import take_part
+from raylaunch._internal.options.checks import checked_working_directory
 from raylaunch._internal.torchrun.failure import exit_code
 from raylaunch._internal.torchrun.job_plan import job_for_cluster
 from raylaunch._internal.torchrun.parser import parse_cluster_command
-from raylaunch._internal.torchrun.run_command import checked_working_directory, print_message
+from raylaunch._internal.torchrun.run_command import print_message
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -16,7 +16,7 @@ from dataclasses import replace
 from raylaunch._internal.core.driver.console_logging import recent_output, show_messages
 from raylaunch._internal.failures.errors import ConfigError, RunFailedError, RunStoppedError
 from raylaunch._internal.job_cluster.launcher import take_part
-from raylaunch._internal.options.checks import require_utf8
+from raylaunch._internal.options.checks import checked_working_directory, require_utf8
 from raylaunch._internal.options.run_options import random_id
 from raylaunch._internal.text import printable
 from raylaunch._internal.torchrun import event_records
@@ -157,11 +157,3 @@ def _exit_if_threads_hang(code: int) -> None:
         thread.join(max(0.0, deadline - time.monotonic()))
         if thread.is_alive():
             os._exit(code)
-
-
-def checked_working_directory() -> str:
-    """Return the working directory, or raise `ConfigError` if it has been deleted."""
-    try:
-        return os.getcwd()
-    except FileNotFoundError as error:
-        raise ConfigError("the working directory no longer exists: start the command in another one") from error

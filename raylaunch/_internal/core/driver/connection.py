@@ -39,7 +39,7 @@ from raylaunch._internal.core.system.ray_limits import object_store_bytes, save_
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
 from raylaunch._internal.core.system.user_forks import restore_in_forks
 from raylaunch._internal.failures.errors import ConfigError
-from raylaunch._internal.options.checks import require_utf8
+from raylaunch._internal.options.checks import checked_working_directory, require_utf8
 from raylaunch._internal.options.run_options import Options, RunSpec
 from raylaunch._internal.private_apis import ray_private
 
@@ -102,7 +102,7 @@ def connect(
     if ray.is_initialized() and address is None:
         return
 
-    require_utf8([*sys.argv, os.getcwd(), *map(os.path.realpath, sys.argv[:1])])
+    require_utf8([*sys.argv, checked_working_directory(), *map(os.path.realpath, sys.argv[:1])])
     setting_name, address = discovery.requested_address(address)
     init_options = {"log_to_driver": log_to_driver, "logging_level": logging.WARNING}
     original_breakpoint = os.environ.get("PYTHONBREAKPOINT")

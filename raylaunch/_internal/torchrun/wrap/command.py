@@ -16,11 +16,11 @@ from pathlib import Path
 from raylaunch._internal.core.node.processes import find_marked, kill_tree, signal_all
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.waiting import POLL_INTERVAL
+from raylaunch._internal.options.checks import checked_working_directory
 from raylaunch._internal.torchrun.cluster_command import check_program_exists
 from raylaunch._internal.torchrun.entry import refuse_deepspeed
 from raylaunch._internal.torchrun.parser import parse, wrap_parser
 from raylaunch._internal.torchrun.plan import plan
-from raylaunch._internal.torchrun.run_command import checked_working_directory
 from raylaunch._internal.torchrun.wrap.environment import (
     DIRECTORY_VARIABLE,
     is_running,

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 
 from raylaunch._internal.core.protocol.events import Match
 from raylaunch._internal.failures.errors import ConfigError
+from raylaunch._user_paths import local_path
 
 #: Matches the start of a placeholder, but not `${latest:`, which is the syntax of OmegaConf and of shells.
 _PLACEHOLDER_START = re.compile(r"(?<!\$)\{latest:")
@@ -77,7 +78,7 @@ def find_matches(pattern: str, cwd: str) -> tuple[Match, ...]:
     The newest match is the path with the highest numbers, such as step counts. Modification times only break ties.
     Raises OSError if the directory can't be read, and blocks for as long as the file system does.
     """
-    pattern = os.path.expanduser(pattern)
+    pattern = local_path(pattern)
     # `glob` ignores errors, so an unreadable directory would look empty, and training would restart from step 0.
     # `os.listdir` does raise errors, so first call it on the directory before the pattern's first wildcard, such as
     # `out` for `out/checkpoint-*`.
