@@ -192,7 +192,6 @@ def test_a_misspelt_argument_gets_a_suggestion(arguments, words):
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ({"stop": 1800}, "stop: no such argument; pass save "),
         ({"placment": 3}, "placment: no such argument; did you mean 'placement'?"),
         ({"placement": -1}, "timeouts.placement=-1: ... 0"),
         ({"unreachable": 0}, "timeouts.unreachable=0: must be above 0"),

@@ -21,7 +21,7 @@ from raylaunch._internal.plugins.health_check.agent import run_check
 from raylaunch._internal.torchrun.cluster_command import check_program_exists
 from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import Plan, plan
-from raylaunch._internal.workers.forks.latest_placeholder import find_matches
+from raylaunch._internal.workers.forks.latest_placeholder import find_matches, parse_placeholders
 from raylaunch._user_paths import local_path
 from raylaunch.distutils._config import Config
 from raylaunch.distutils._initialization import _shared_file_url
@@ -170,3 +170,8 @@ def test_an_advised_command_keeps_the_users_text_in_one_word(refuse, text):
         refuse(text)
     (command,) = re.findall("`(.*?)`", str(raised.value))
     assert text in shell_words(command)
+
+
+def test_a_placeholder_with_a_remote_url_is_refused():
+    with pytest.raises(ConfigError, match="step 0"):
+        parse_placeholders(["--resume={latest:s3://bucket/checkpoint-*}"])

@@ -125,7 +125,8 @@ def _parse_json_or_yaml(data: bytes) -> Any:
         # Omit PyYAML's message, because it quotes the file, which may contain secrets.
         mark = getattr(error, "problem_mark", None)
         location = f", from line {mark.line + 1} on" if mark else ""
-        raise ValueError(f"is neither JSON ({json_problem}) nor YAML{location}") from None
+        advice = ". YAML needs spaces instead of tabs" if b"\t" in data else ""
+        raise ValueError(f"is neither JSON ({json_problem}) nor YAML{location}{advice}") from None
 
 
 def _parse_json_object(option: str, text: str) -> dict[str, Any]:

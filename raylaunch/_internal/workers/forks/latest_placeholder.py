@@ -38,6 +38,11 @@ def parse_placeholders(args: Sequence[str]) -> tuple[str, ...]:
                 f"{arg!r}: malformed placeholder. Write it as in '--resume={{latest:out/checkpoint-*}}': with a pattern"
                 " that has no braces, and in an argument of its own, because the argument is dropped if nothing matches"
             )
+        if "://" in local_path(parts["glob"]):
+            raise ConfigError(
+                f"{arg!r}: a placeholder can't search a URL, so each restart would begin at step 0. Use the path of a"
+                " mounted folder, or let the script find its latest checkpoint"
+            )
         patterns.append(parts["glob"])
     return tuple(patterns)
 
