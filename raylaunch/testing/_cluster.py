@@ -147,6 +147,7 @@ class LocalCluster:
 
         try:
             settings: dict[str, Any] = {"_system_config": FAST_HEALTH_CHECKS} if fast_health_checks else {}
+            settings["temp_dir"] = own_ray.make_temp_dir()
             # Tests need neither Ray's autoscaler nor its log monitor, which would each cost a process.
             self.add_node(no_monitor=True, include_log_monitor=False, **own_ray.HEAD_OPTIONS, **settings)
             self.address = self._cluster.address

@@ -13,6 +13,7 @@ import socket
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 
+from raylaunch._internal.core.system.masking import without_url_passwords
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.workers.forks.latest_placeholder import parse_placeholders
 
@@ -113,4 +114,5 @@ class LaunchIdentity:
 
     def _describe(self) -> str:
         job = "" if self.ray_job is None else f", in the Ray job {self.ray_job}"
-        return f"{shlex.join([self.program, *self.args])} (in {self.cwd} on {self.host}{job})"
+        command = shlex.join(map(without_url_passwords, [self.program, *self.args]))
+        return f"{command} (in {self.cwd} on {self.host}{job})"

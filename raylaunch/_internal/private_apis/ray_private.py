@@ -481,6 +481,19 @@ def start_ray_in_new_sessions() -> contextlib.AbstractContextManager[None]:
     )
 
 
+def on_loopback() -> contextlib.AbstractContextManager[None]:
+    """Return a context manager in which `ray.init` takes the loopback address for this machine, as it does on a Mac.
+
+    Otherwise Ray 2.60 replaces 127.0.0.1 by the network's address, both in a new node and in the address to connect to.
+    """
+    return _patched(
+        feature="keep its own Ray off the network",
+        module="_private.ray_constants",
+        name="ENABLE_RAY_CLUSTER",
+        wrap=lambda _: False,
+    )
+
+
 def supervise_raylet_start() -> contextlib.AbstractContextManager[None]:
     """Return a context manager in which a new node tolerates slow agents, and fails as soon as its raylet has exited.
 

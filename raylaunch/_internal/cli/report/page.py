@@ -25,7 +25,7 @@ from raylaunch._internal.cli.report.timeline import timeline
 from raylaunch._internal.core.coordinator.run import Saved
 from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.core.system import shared_folders
-from raylaunch._internal.core.system.masking import find_secrets, fingerprints, without_secrets
+from raylaunch._internal.core.system.masking import find_secrets, fingerprints, without_secrets, without_url_passwords
 from raylaunch._internal.core.system.paths import MAX_CLOCK_SKEW, rank_folder
 from raylaunch._internal.failures.endings import EndKind
 from raylaunch._internal.options.run_options import Options, SharedOptions
@@ -66,6 +66,8 @@ def page(history: History, *, ask_cluster: bool = False, activity: Activity | No
     templates = jinja2.Environment(
         loader=jinja2.FileSystemLoader(Path(__file__).with_name("templates")),
         autoescape=True,
+        # The journal masks only the workers' errors. Markup, such as Plotly's script, is a subclass of `str`.
+        finalize=lambda value: without_url_passwords(value) if type(value) is str else value,
         undefined=jinja2.StrictUndefined,
         trim_blocks=True,
         lstrip_blocks=True,

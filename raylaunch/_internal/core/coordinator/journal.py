@@ -223,9 +223,9 @@ class JournalEntry:
     decision: dict[str, Any] | None
 
 
-def ray_session_prefix() -> str:
-    """Return the path prefix of Ray's session directories on this machine."""
-    return os.path.join(own_ray.temp_root(), "ray", "session_")
+def ray_session_prefixes() -> tuple[str, ...]:
+    """Return the path prefixes of Ray's session directories on this machine, apart from those of jobs."""
+    return tuple(os.path.join(root, "ray", "session_") for root in (own_ray.temp_root(), own_ray.user_root()))
 
 
 def short_name(path: str) -> str:
@@ -236,7 +236,7 @@ def short_name(path: str) -> str:
     """
     directory, run_id = os.path.split(os.path.dirname(path))
     is_in_job_cluster = JOB_DIRECTORY in os.environ
-    is_searched = is_in_job_cluster or directory.startswith(ray_session_prefix())
+    is_searched = is_in_job_cluster or directory.startswith(ray_session_prefixes())
     is_default_location = is_searched and directory.endswith("/logs/raylaunch")
     return shlex.quote(run_id if is_default_location else path)
 

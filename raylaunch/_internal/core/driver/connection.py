@@ -281,8 +281,13 @@ def check_cluster_access(address: str) -> Iterator[None]:
         _create_ray_log_directories(local_raylets)
     _adopt_credentials(address)
 
+    loopback_hosts = ("127.0.0.1:", "[::1]:", "localhost:")
+    is_on_loopback = address.startswith(loopback_hosts) and any(
+        raylet.address.startswith(loopback_hosts) for raylet in local_raylets
+    )
     try:
-        yield
+        with ray_private.on_loopback() if is_on_loopback else contextlib.nullcontext():
+            yield
     except ConnectionError as error:
         if "InvalidAuthToken" not in str(error.__cause__):
             raise
@@ -368,6 +373,9 @@ def _start_private_ray(spec: RunSpec, init_options: Mapping[str, Any]) -> None:
             own_ray.starting(own_ray.VARIABLES | outage_variables | save_address_space()),
             ray_private.start_ray_in_new_sessions(),
             ray_private.supervise_raylet_start(),
+            ray_private.on_loopback(),
+            # This variable has the same effect in Ray's own processes, and in a rank that connects to Ray.
+            environment({"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}),
             ray_private.without_uv_upload(),
             # The runtime_env of a Ray job refers to packages that only the job's cluster has.
             environment({discovery.RAY_JOB_CONFIG: None}),
@@ -376,6 +384,7 @@ def _start_private_ray(spec: RunSpec, init_options: Mapping[str, Any]) -> None:
                 address="local",
                 num_cpus=cpus_to_declare(spec),
                 object_store_memory=object_store_bytes(),
+                _temp_dir=own_ray.make_temp_dir(),
                 **own_ray.HEAD_OPTIONS,
                 **init_options,
             )
@@ -387,7 +396,8 @@ def _start_private_ray(spec: RunSpec, init_options: Mapping[str, Any]) -> None:
         raise
     except OSError as error:  # Typical causes are permissions, a full disk, or a socket path that is too long.
         raise ConnectionError(
-            f"Ray can't start on this machine: {error}. RAY_TMPDIR selects another directory for its files"
+            f"Ray can't start on this machine: {error}. RAY_TMPDIR selects another directory for its files. Choose one"
+            f" that has mode 700, and a path of at most {own_ray.MAX_TEMP_ROOT_LENGTH} characters"
         ) from error
     _uncounted_start_seconds = time.monotonic() - started_at
     _own_sessions.add(ray.get_runtime_context().get_session_name())

@@ -22,8 +22,8 @@ from pathlib import Path
 
 import psutil
 
-from raylaunch._internal.core.coordinator.journal import ray_session_prefix
-from raylaunch._internal.core.system import shared_folders
+from raylaunch._internal.core.coordinator.journal import ray_session_prefixes
+from raylaunch._internal.core.system import own_ray, shared_folders
 
 NO_CLUSTER = "no Ray cluster of yours runs on this machine"
 #: Ray 2.60 gives the entry point of a submitted job this variable, with the job's metadata and its runtime_env.
@@ -178,7 +178,7 @@ def job_directory_roots() -> list[str]:
 def ray_session_directories() -> list[str]:
     """Return the session directories of all present and past clusters on this host. They may belong to any user."""
     # Ray's session directories are named `session_YYYY-...`. The "2" excludes the link `session_latest`.
-    patterns = [f"{glob.escape(ray_session_prefix())}2*"]
+    patterns = [f"{glob.escape(prefix)}2*" for prefix in ray_session_prefixes()]
     patterns += [f"{glob.escape(root)}/{JOB_DIRECTORY_PREFIX}*/ray/session_2*" for root in job_directory_roots()]
     return [directory for pattern in patterns for directory in glob.glob(pattern)]
 
@@ -191,7 +191,7 @@ def kept_journals_directory() -> str:
 
 def address_file() -> Path:
     """Return the path of the file in which `ray start` leaves the address of its cluster."""
-    return Path(ray_session_prefix()).with_name("ray_current_cluster")
+    return Path(own_ray.temp_root(), "ray", "ray_current_cluster")
 
 
 def last_started_address() -> str:

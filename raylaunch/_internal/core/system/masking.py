@@ -1,4 +1,4 @@
-"""Removes the values of secret variables from texts that users pass on, such as the journal and the HTML report.
+"""Removes secret variables and URLs' passwords from texts that users pass on, such as the journal and the report.
 
 The driver masks a worker's error before the coordinator receives the error. Masking the journal's lines instead would
 miss a value that the coordinator has shortened, and a replay would no longer arrive at the recorded decisions.
@@ -16,7 +16,7 @@ import re
 import zlib
 from collections.abc import Iterable, Mapping
 from typing import Any
-from urllib.parse import quote, quote_plus
+from urllib.parse import quote, quote_plus, unquote
 
 #: Matches HF_TOKEN, PGPASSWORD and AWS_ACCESS_KEY_ID, but neither TOKENIZERS_PARALLELISM nor MAX_TOKENS.
 _SECRET_NAME = re.compile(
@@ -25,6 +25,11 @@ _SECRET_NAME = re.compile(
 )
 #: These variables only say where a secret is stored. An error about a missing file must be able to name the file.
 _LOCATION_NAME = re.compile(r"_(FILE|PATH|DIR)$|^GOOGLE_APPLICATION_CREDENTIALS$", re.IGNORECASE)
+#: Matches the password in `scheme://user:password@host`. It may contain an unescaped `@` or `/`, as in SQLAlchemy's
+#: URLs, but digits before a slash are a port.
+_USER_PASSWORD = re.compile(r'(://[^\s:/\["]*:)([^\s/"]+|(?!\d*/)[^\s@"]{1,256})(?=@)')
+#: Matches a password among a URL's parameters, as in the URLs of JDBC and libpq.
+_PARAMETER_PASSWORD = re.compile(r"""([?&;]password=)([^\s&;"']+)""", re.IGNORECASE)
 #: A shorter value is a setting, as in USE_AUTH_TOKEN=false or PAD_TOKEN=<pad>, and masking it would garble messages.
 MIN_SECRET_LENGTH = 6
 
@@ -33,13 +38,21 @@ Secrets = frozenset[tuple[str, str]]
 
 
 def find_secrets(*environments: Mapping[str, str]) -> Secrets:
-    """Return the variables that are named like secrets."""
+    """Return the variables that are named like secrets, and the passwords of the URLs in any variable."""
     return frozenset(
-        (name, value)
+        (name, secret)
         for environment in environments
         for name, value in environment.items()
-        if _SECRET_NAME.search(name) and not _LOCATION_NAME.search(name) and len(value) >= MIN_SECRET_LENGTH
+        for secret in _secrets_in(name, value)
+        if len(secret) >= MIN_SECRET_LENGTH
     )
+
+
+def _secrets_in(name: str, value: str) -> list[str]:
+    """Return the secret parts of a variable. A library may quote a URL's password on its own, and decoded."""
+    passwords = [password for _, password in _USER_PASSWORD.findall(value) + _PARAMETER_PASSWORD.findall(value)]
+    is_named_like_secret = _SECRET_NAME.search(name) and not _LOCATION_NAME.search(name)
+    return [*passwords, *map(unquote, passwords), value if is_named_like_secret else ""]
 
 
 def fingerprints(secrets: Secrets) -> list[str]:
@@ -56,14 +69,18 @@ def without_secrets(text: str, secrets: Secrets) -> str:
 
 
 def without_values(text: str, values: Iterable[Any]) -> str:
-    """Return `text` with each of the values replaced by `***`, also where a library has escaped the value.
+    """Return `text` with `***` for each URL's password, and for each value, also where a library has escaped it.
 
     Values of up to three characters are kept, because they aren't secrets and occur inside many words.
     """
     spellings = {spelling for value in map(str, values) if len(value.strip()) > 3 for spelling in _spellings(value)}
     for spelling in sorted(spellings, key=len, reverse=True):
         text = text.replace(spelling, "***")
-    return text
+    return without_url_passwords(text)
+
+
+def without_url_passwords(text: str) -> str:
+    return _PARAMETER_PASSWORD.sub(r"\1***", _USER_PASSWORD.sub(r"\1***", text))
 
 
 def _spellings(value: str) -> list[str]:

@@ -18,6 +18,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
 from raylaunch._internal.core.system.env import CUDA, HIP, ROCR, device_order, violated_mask
+from raylaunch._internal.core.system.paths import is_private, make_private
 from raylaunch._internal.core.system.temporary_env import environment
 from raylaunch._internal.options.run_options import LONG_OUTAGE_SECONDS, longest_silence
 
@@ -55,13 +56,30 @@ _EXPECTED_MESSAGES = ("Token authentication is enabled for", "SIGTERM handler is
 
 
 def temp_root() -> str:
-    """Return the directory that contains Ray's directory `ray`.
+    """Return the directory in which a plain `ray start` creates its directory `ray`.
 
-    Ray 2.60 chooses in the same way, but it fails to start if TMPDIR is as long as at many Slurm sites.
+    Ray 2.60 fails to start if TMPDIR is as long as at many Slurm sites, so such a value is ignored.
     """
     root = os.environ.get("TMPDIR", "")
     is_usable = 0 < len(os.fsencode(root)) <= MAX_TEMP_ROOT_LENGTH
     return os.environ.get("RAY_TMPDIR", root if is_usable else "/tmp")  # noqa: S108 - Ray's default
+
+
+def user_root() -> str:
+    """Return this user's own directory in `temp_root`, or in /tmp if TMPDIR leaves no room for the longer path."""
+    name = f"ray-{os.geteuid()}"
+    path = os.path.join(temp_root(), name)
+    is_usable = "RAY_TMPDIR" in os.environ or len(os.fsencode(path)) <= MAX_TEMP_ROOT_LENGTH
+    return path if is_usable else os.path.join("/tmp", name)  # noqa: S108 - `make_private` checks the owner
+
+
+def make_temp_dir() -> str:
+    """Return the `temp_dir` for a new head, in a directory that only this user can enter. Raises OSError.
+
+    Ray 2.60 opens its own directories to all users, so only their parent can protect the logs and spilled objects.
+    """
+    root = temp_root() if is_private(temp_root()) else make_private(user_root())
+    return os.path.abspath(os.path.join(root, "ray"))
 
 
 def outage_seconds(unreachable: float | Literal["auto"]) -> float:
@@ -132,8 +150,6 @@ def starting(variables: Mapping[str, str] = VARIABLES) -> Iterator[None]:
     for name in logger_names:
         logging.getLogger(name).addFilter(is_shown)
     added_variables = {name: value for name, value in variables.items() if name not in os.environ}
-    if "TMPDIR" in os.environ:
-        added_variables["RAY_TMPDIR"] = temp_root()
     try:
         with environment(added_variables), warnings.catch_warnings():
             # Ray 2.60 doesn't close the socket with which it has tried the invalid port.

@@ -71,13 +71,18 @@ def agent_directory_path(name: str, token: str) -> str:
 def make_private(path: str) -> str:
     """Create a directory that only this user can enter, or verify an existing one. Return `path`, or raise OSError."""
     shared_folders.make_folder(path)
-    status = os.lstat(path)
-    # Ignore the set-group-ID bit, which a directory may inherit, for example on a Kubernetes volume with an fsGroup.
-    permissions = status.st_mode & 0o777
-    is_private = status.st_uid == os.geteuid() and permissions == 0o700
-    if not is_private or not stat.S_ISDIR(status.st_mode):
+    if os.path.islink(path) or not is_private(path):
         raise PermissionError(f"{path}: must be a directory that only user {os.geteuid()} can enter; remove it")
     return path
+
+
+def is_private(path: str) -> bool:
+    """Return whether a path leads to a directory that only this user can enter."""
+    if not os.path.isdir(path):
+        return False
+    status = os.stat(path)
+    # Ignore the set-group-ID bit, which a directory may inherit, for example on a Kubernetes volume with an fsGroup.
+    return status.st_uid == os.geteuid() and status.st_mode & 0o777 == shared_folders.PRIVATE
 
 
 def is_safe_from_renaming(directory: str) -> bool:
