@@ -108,8 +108,7 @@ def launch(
         kwargs=kwargs,
         no_restart_on=(*options.no_restart_on, DevicesTakenError),
     )
-    # As with multiprocessing's "spawn", each rank receives its own writable copy of any arrays.
-    pickled_call = pack(options, share_arrays=False)
+    pickled_call = pack(options)
     check_with_ray(options, plugins=PLUGINS)
     _connect(params, options)
 

@@ -66,7 +66,7 @@ def project(tmp_path, monkeypatch):
 
 @pytest.mark.matrix
 @pytest.mark.usefixtures("one_node")
-def test_an_actor_gets_local_folders_shared_arrays_and_references(project, tmp_path):
+def test_an_actor_gets_local_folders_its_own_arrays_and_references(project, tmp_path):
     """Only the run refers to the helpers, to one of them through an object. Ray ends them when it releases them."""
     look, runtime_env = project
     in_closure = np.arange(2**18)
@@ -78,7 +78,7 @@ def test_an_actor_gets_local_folders_shared_arrays_and_references(project, tmp_p
 
     def make_train(helper):
         def train(first, small, tensor, *, nested):
-            small += 1  # small arrays and tensors are writable
+            small += 1
             tensor += 1
             assert nested["again"] is first
             arrays = [describe(array) for array in (first, in_closure, nested["columns"][0])]
@@ -99,8 +99,30 @@ def test_an_actor_gets_local_folders_shared_arrays_and_references(project, tmp_p
     )
     found, arrays, pids = result[0]
     assert found == ("uploaded", {"only_here.py"})
-    assert arrays == [(True, False, total) for total in (1, 2**18 - 2, columns[-2].sum())]
+    assert arrays == [(False, True, total) for total in (1, 2**18 - 2, columns[-2].sum())]
     eventually(lambda: not any(map(runs, pids)), "the helpers have ended")
+
+
+@pytest.mark.usefixtures("one_node")
+@pytest.mark.parametrize("isolation", ["actor", pytest.param("process", marks=pytest.mark.nightly)])
+def test_each_rank_changes_only_its_own_arrays(isolation):
+    in_closure = np.full(2**18, 255.0)
+    script = {"IN_GLOBALS": in_closure.copy()}
+    read_global = eval("lambda: IN_GLOBALS", script)
+    read_only = in_closure.copy()
+    read_only.flags.writeable = False
+
+    def train(*arguments):
+        tensors = [torch.from_numpy(array) for array in (*arguments, in_closure, read_global())]
+        for turn in range(2):
+            if torch.distributed.get_rank() == turn:
+                for tensor in tensors:
+                    tensor.div_(255)
+            torch.distributed.barrier()
+        return {tensor[0].item() for tensor in tensors}
+
+    result = raylaunch.run(train, args=(in_closure.copy(), read_only), num_workers=2, isolation=isolation, spares=0)
+    assert list(result) == [{1.0}, {1.0}]
 
 
 @pytest.mark.matrix

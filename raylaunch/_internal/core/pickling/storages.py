@@ -50,6 +50,12 @@ def reduce_storage(value: Any, *, moves_to_cpu: bool = False) -> Any:
     return None
 
 
+def is_storage_buffer(buffer: pickle.PickleBuffer) -> bool:
+    """Return whether a buffer comes from `reduce_storage`. The receiver only copies such a buffer."""
+    owner = memoryview(buffer).obj
+    return isinstance(owner, memoryview) and isinstance(owner.obj, ctypes.Array)
+
+
 def _load_storage(data: Any, device: str) -> TypedStorage:
     import torch
 

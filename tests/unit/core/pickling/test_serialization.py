@@ -43,15 +43,14 @@ def test_the_script(errors, case):
     assert errors[case] is None, errors[case]
 
 
-@pytest.mark.parametrize(("count", "shared"), [(3, False), (200, True)])
-def test_small_arrays_are_shared_if_they_are_large_together(count, shared):
-    images, tiny = list(np.ones((count, 100_000), np.uint8)), np.ones(9)
-    packed = pack(Options(lambda *both: both, args=(images, tiny)))
-    call, _ = load(io.BytesIO(packed.data), buffers=packed.buffers)
-    got, got_tiny = call()
-    assert [np.shares_memory(*pair) for pair in zip(images, got, strict=True)] == [shared] * count
-    assert np.array_equal(got, images)
-    assert not np.shares_memory(tiny, got_tiny)
+@pytest.mark.parametrize("isolation", ["actor", "process"])
+@pytest.mark.parametrize("order", ["C", "F"])
+@pytest.mark.parametrize(("count", "rows"), [(1, 0), (200, 1000), (1, 2**16)])
+def test_arrays_are_private_and_writable(count, rows, order, isolation):
+    images = [np.ones((rows, 100), np.uint8, order=order) for _ in range(count)]
+    for image, copy in zip(images, as_argument(images, isolation), strict=True):
+        copy += 1
+        assert np.array_equal(copy, image + 1)
 
 
 @pytest.mark.nightly
