@@ -94,12 +94,9 @@ def run(
     allowed world size for which the cluster has capacity.
 
     If `max_restarts` is a number, every exception gets that many restarts. The default, "auto", allows three restarts.
-    However, until a `State` has saved a trained step, the function may train from the beginning each time, so "auto"
-    has two savings for it:
-
-    - A typo, such as a `NameError` or a `KeyError`, ends the run at once during the run's first 30 s.
-    - Any other exception of the program gets one restart without progress. Killed ranks, lost nodes, and errors of a
-      device or of the network between ranks keep all three restarts.
+    However, with "auto", the function's own exception ends the run unless the function can resume: its `State` has
+    saved a trained step, or it passes its steps to `Context.between_steps` or `Context.progress`. A killed, lost or
+    hung worker, a device's error and a lost connection between ranks restart every function.
 
     The process that calls `run` is the *driver*. All ranks get the environment variables that you have set for the
     driver, and the global settings of torch that the driver has changed, such as the default dtype. The ranks also get

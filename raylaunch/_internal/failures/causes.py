@@ -81,7 +81,6 @@ class Cause(str, enum.Enum):
     OUT_OF_MEMORY  = "out_of_memory",  Origin.PROGRAM_OR_NODE, Priority.RESOURCE_LOSS, Remedy.RESTART
     NO_RESTART     = "no_restart_on",  Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.END_RUN
     WRONG_STATE    = "wrong_state",    Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.END_RUN
-    TYPO           = "typo",           Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.RESTART
     DIVERGENCE     = "divergence",     Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.RESTART
     STORAGE_ERROR  = "storage_error",  Origin.PROGRAM,         Priority.RANK_ERROR,    Remedy.RESTART
     DEVICE_ERROR   = "device_error",   Origin.PROGRAM_OR_NODE, Priority.RANK_ERROR,    Remedy.RESTART
@@ -110,6 +109,11 @@ class Cause(str, enum.Enum):
         cause.priority = priority
         cause.remedy = remedy
         return cause
+
+    @classmethod
+    def _missing_(cls, value: object) -> Cause | None:
+        """Read the journals of 0e62da7c, in which some exceptions have the cause "typo"."""
+        return cls.EXCEPTION if value == "typo" else None
 
     @property
     def is_collateral(self) -> bool:

@@ -38,7 +38,7 @@ _LOCAL_FAULTS = {
     "invalid use of NCCL": ("ncclInvalidUsage", "invalid usage (run with"),  # such as two ranks on one GPU
     "invalid argument of NCCL": ("ncclInvalidArgument", "invalid argument (run with"),
     "CUDA error in NCCL": ("ncclUnhandledCudaError", "unhandled cuda error"),
-    "CUDA error": ("CUDA error: ",),
+    "CUDA error": ("CUDA error: ", "CUDA driver error: "),
     "unusable address": ("failed to listen",),
 }
 #: Matches the message of an ncclSystemError or an ncclInternalError.
@@ -47,10 +47,9 @@ _AMBIGUOUS_NCCL_ERROR = re.compile("ncclSystemError|unhandled system error|ncclI
 _PEER_DISCONNECTED = re.compile("Connection (refused|reset|closed)|connection abort|Broken pipe")
 #: CUDA's description of the error 214, which torch, Triton and NCCL quote.
 _ECC_ERROR = "uncorrectable ECC error encountered"
-#: torch 2.13 raises the errors of cuBLAS and cuDNN as plain RuntimeErrors, whose messages begin in these ways.
-_DEVICE_ERRORS = ("CUDA error: ", "cuDNN error: ")
-#: An ImportError isn't a typo, because one node may lack a package. Pillow raises SyntaxError for a damaged image.
-_TYPOS = (AttributeError, KeyError, NameError, NotImplementedError, TypeError)
+#: torch 2.13 raises the errors of cuBLAS, cuDNN, CUDA's driver and gloo as plain RuntimeErrors. This matches their
+#: lines in a traceback, which also shows chained exceptions, and the errors that a DataLoader raises again.
+_DEVICE_ERROR_LINE = re.compile(r"^[\w.]+: (CUDA error: |CUDA driver error: |cuDNN error: |\[.*/gloo/)", re.MULTILINE)
 #: The causes of State's errors.
 _STATE_CAUSES = {
     CheckpointError: Cause.STORAGE_ERROR,
@@ -104,7 +103,7 @@ def ending_of(
         # As in Python itself, `sys.exit("text")` results in exit code 1.
         exit_code = int(code) if isinstance(code, int) else 1
         exit_message = "" if isinstance(code, int) else message
-        cause = collateral_cause(exit_message) if is_collateral(error) else Cause.CRASH
+        cause = collateral_cause(exit_message) if is_collateral(error) else Cause.EXCEPTION
         return Ending(EndKind.EXITED, exit_code=exit_code, message=exit_message, traceback=traceback_text, _cause=cause)
 
     name = type(error).__qualname__
@@ -115,11 +114,13 @@ def ending_of(
         error_type=error_type,
         message=message,
         traceback=traceback_text,
-        _cause=_cause_of_exception(error, message, no_restart_on=no_restart_on),
+        _cause=_cause_of_exception(error, message, traceback_text, no_restart_on=no_restart_on),
     )
 
 
-def _cause_of_exception(error: BaseException, message: str, *, no_restart_on: tuple[type[BaseException], ...]) -> Cause:
+def _cause_of_exception(
+    error: BaseException, message: str, traceback_text: str, *, no_restart_on: tuple[type[BaseException], ...]
+) -> Cause:
     # This check comes first, because gloo's errors are RuntimeErrors, which `no_restart_on` may list. A lost peer may
     # also cause a StateError, by interrupting a collective in `load_state_dict`.
     if is_collateral(error):
@@ -132,11 +133,9 @@ def _cause_of_exception(error: BaseException, message: str, *, no_restart_on: tu
     if state_cause is not None:
         return state_cause
     has_device_type = any(isinstance(exception, _device_error_types()) for exception in _chain(error))
-    if has_device_type or message.startswith(_DEVICE_ERRORS):
+    if has_device_type or _DEVICE_ERROR_LINE.search(traceback_text):
         return Cause.DEVICE_ERROR
-    # Libraries such as OpenCV return None for a file that they can't read.
-    is_typo = isinstance(error, _TYPOS) and "NoneType" not in message
-    return Cause.TYPO if is_typo else Cause.EXCEPTION
+    return Cause.EXCEPTION
 
 
 def cause_of_text(error_type: str, message: str, *, default: Cause) -> Cause:

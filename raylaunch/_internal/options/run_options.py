@@ -577,7 +577,7 @@ class RunSpec(SharedOptions):
     run_id: str
     #: Whether the user has given a health check.
     health_check: bool = False
-    #: Whether the user has left `max_restarts` at its default, which allows fewer restarts after some exceptions.
+    #: Whether the user has left `max_restarts` at its default, so that an exception may end the run at once.
     has_default_restarts: bool = False
     #: Whether the user has given `datasets`.
     has_datasets: bool = False

@@ -173,7 +173,7 @@ def test_a_thread_or_an_exit_handler_that_never_ends_is_killed_with_a_warning(on
 
 
 @pytest.mark.nightly
-def test_mismatched_collectives_show_their_line_and_are_tried_twice_by_default(actors):
+def test_mismatched_collectives_show_their_line_and_are_tried_once_by_default(actors):
     def train():
         import torch
 
@@ -183,12 +183,20 @@ def test_mismatched_collectives_show_their_line_and_are_tried_twice_by_default(a
     assert "op.nbytes" in error.message
     assert __file__ in error.message
     assert "all_reduce(torch.zeros(" in str(error)
-    assert error.root_cause.generation == 2
+    assert error.root_cause.generation == 1
 
 
-@pytest.mark.parametrize(("max_restarts", "attempts"), [("auto", 1), (2, 3)])
-def test_a_typo_is_tried_once_unless_the_caller_passes_max_restarts(forks, max_restarts, attempts):
-    error = error_of(forks, lambda: {}["typo"], max_restarts=max_restarts, backend=None, preload=None)
+@pytest.mark.parametrize(
+    ("max_restarts", "reports_steps", "attempts"),
+    [("auto", False, 1), (2, False, 3), pytest.param("auto", True, 4, marks=pytest.mark.nightly)],
+)
+def test_an_exception_restarts_only_a_function_that_can_resume(forks, max_restarts, reports_steps, attempts):
+    def train():
+        if reports_steps:
+            raylaunch.get_context().progress(0)
+        raise FileNotFoundError("the test set is missing")
+
+    error = error_of(forks, train, max_restarts=max_restarts, backend=None, preload=None)
     assert error.root_cause.generation == attempts
 
 

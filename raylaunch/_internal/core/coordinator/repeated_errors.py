@@ -1,13 +1,9 @@
-"""Remembers the exceptions since a run's last progress, so that `restart_policy.decide` knows whether one has returned.
+"""Remembers the exceptions since a run's last progress, so that the next generation saves, and a NaN can end the run.
 
-An error can return in two ways:
-
-- Any exception of the program has returned if an earlier generation has raised one too, and the run has made no
-  progress in between. The exceptions aren't compared, because their types and lines can't tell a bug from an outage.
-- A *divergence* is a NaN or an infinity that `State` has found. State checks only when it saves, so it finds the same
-  NaN at different steps, which may look like progress. Before it raises the error, State therefore reports the range of
-  steps in which the NaN has arisen. The divergence has returned if two ranges overlap. After the restart, State checks
-  each step of the range, so the second error names the exact step.
+A *divergence* is a NaN or an infinity that `State` has found. State checks only when it saves, so it finds the same NaN
+at different steps, which may look like progress. Before it raises the error, State therefore reports the range of steps
+in which the NaN has arisen. The divergence has returned if two ranges overlap. After the restart, State checks each
+step of the range, so the second error names the exact step.
 
 A generation that follows an exception writes its snapshot as a checkpoint (`Assignment.follows_exception`). After the
 first exception, training may continue during that checkpoint. After a second exception or a divergence, the end of the
@@ -22,9 +18,6 @@ from typing import NamedTuple
 from raylaunch._internal.core.protocol.events import StateUsed
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.endings import EndKind, Failure
-
-#: The exceptions of the program. gloo's abort after mismatched collectives is an exception that nothing can catch.
-PROGRAM_EXCEPTIONS = (Cause.TYPO, Cause.EXCEPTION, Cause.MISMATCH)
 
 
 class _Divergence(NamedTuple):
@@ -43,8 +36,6 @@ class ErrorHistory:
         self._generation_after_exception: int | None = None
         #: The generation that has raised all exceptions since the last progress, unless it has found a divergence.
         self._only_generation: int | None = None
-        #: The first generation since the last progress that one of the `PROGRAM_EXCEPTIONS` has ended.
-        self._restarted_generation: int | None = None
         self._divergence: _Divergence | None = None
         self._divergence_event: StateUsed | None = None
 
@@ -68,13 +59,12 @@ class ErrorHistory:
         if self._divergence_event is None or event.generation >= self._divergence_event.generation:
             self._divergence_event = event
 
-    def record(self, failure: Failure, *, next_generation: int, is_charged: bool) -> bool:
-        """Record a rank's failure, and return whether an earlier error has returned.
+    def record(self, failure: Failure, *, next_generation: int) -> bool:
+        """Record a rank's failure, and return whether an earlier divergence has returned.
 
         Args:
             failure: The failure.
             next_generation: The first generation that is promoted after this event.
-            is_charged: Whether the failure is the reason for a restart that counts against the run's budget.
         """
         cause = failure.ending._cause
         is_exception = failure.ending.kind is EndKind.RAISED or cause is Cause.MISMATCH
@@ -88,12 +78,7 @@ class ErrorHistory:
             self._only_generation = failure.generation if is_first else None
             self._generation_after_exception = next_generation
 
-        if is_divergence:
-            return self._record_divergence(failure.generation, next_generation=next_generation)
-        if cause not in PROGRAM_EXCEPTIONS or not is_charged:
-            return False
-        self._restarted_generation = self._restarted_generation or failure.generation
-        return failure.generation > self._restarted_generation
+        return is_divergence and self._record_divergence(failure.generation, next_generation=next_generation)
 
     def _record_divergence(self, generation: int, *, next_generation: int) -> bool:
         event = self._divergence_event
@@ -112,8 +97,6 @@ class ErrorHistory:
         """Forget the exceptions that preceded a generation, because that generation has reported a new highest step."""
         if self._generation_after_exception is not None and self._generation_after_exception <= generation:
             self._generation_after_exception = None
-        if self._restarted_generation is not None and self._restarted_generation < generation:
-            self._restarted_generation = None
 
     def record_next_loop(self, generation: int) -> None:
         """Forget a divergence that preceded a generation, whose new loop uses the same step numbers again."""

@@ -1,10 +1,9 @@
 """Decides what follows a failure: whether the run continues, on which nodes, and after which delay.
 
-If `max_restarts` is a number, or if a State has saved a trained step, the policy doesn't judge whether an exception is
-a bug. Only without both does it treat an early typo differently from other exceptions (ADR 60). It has three parts:
+The policy doesn't judge whether an exception is a bug (ADR 60). It has three parts:
 
-1. `decide` applies the remedy of the failure's cause, for a rank or for a spare. It also contains the two savings for a
-   run that has neither `max_restarts` nor a saved State, and whose function may therefore train from the beginning.
+1. `decide` applies the remedy of the failure's cause, for a rank or for a spare. Unless `max_restarts` is a number, the
+   program's own exception restarts only a program that can resume.
 2. `RestartPolicy.charge` counts a restart against `max_restarts`. The count is reset whenever the program reports a new
    highest step. The step at which the run begins doesn't count.
 3. `RestartPolicy.backoff` and `RestartPolicy.outage_delay` delay the next generation. A file system or a network that
@@ -25,7 +24,7 @@ import math
 import zlib
 from typing import NamedTuple
 
-from raylaunch._internal.core.coordinator.repeated_errors import PROGRAM_EXCEPTIONS, ErrorHistory
+from raylaunch._internal.core.coordinator.repeated_errors import ErrorHistory
 from raylaunch._internal.core.protocol.events import StepReached
 from raylaunch._internal.failures.causes import Cause, Origin, Remedy
 
@@ -43,10 +42,11 @@ MAX_PATIENCE_SECONDS = 300.0
 #: The share of that time between two starts, for the first, second and every further restart without progress.
 PATIENCE_SHARES = (0.0, 0.25, 1.0)
 
-ADVICE = "for more restarts, pass max_restarts"
-ONLY_RESTART = (
-    f"by default, a function without a saved State gets only one restart after an exception ({ADVICE}, or call"
-    " Context.progress, so that each new highest step renews the restart)"
+#: The exceptions of the program. gloo's abort after mismatched collectives is an exception that nothing can catch.
+PROGRAM_EXCEPTIONS = (Cause.EXCEPTION, Cause.MISMATCH)
+CANNOT_RESUME = (
+    "the function isn't restarted, because it has neither saved a State nor reported a step, so it might train from the"
+    " beginning and overwrite its files (for restarts, pass max_restarts=3)"
 )
 
 
@@ -56,8 +56,6 @@ class Verdict(NamedTuple):
     #: Why the run ends, or "" if the run continues.
     end_reason: str = ""
     excludes_node: bool = False
-    #: Whether the next exception will end the run, unless training makes progress first.
-    is_only_restart: bool = False
 
 
 def decide(
@@ -66,18 +64,16 @@ def decide(
     is_spare: bool,
     is_first_start: bool,
     may_repeat_training: bool = False,
-    running_seconds: float = 0.0,
     has_returned: bool = False,
 ) -> Verdict:
     """Return what follows the failure of a rank or a spare. A restart must also fit into the budget.
 
     Args:
         cause: The cause of the failure.
-        is_spare: Whether the worker had no rank. The last three arguments apply only to ranks.
+        is_spare: Whether the worker had no rank. The last two arguments apply only to ranks.
         is_first_start: Whether the worker belongs to the first generation, or was started for that generation.
-        may_repeat_training: Whether the run has neither the user's `max_restarts` nor a saved State.
-        running_seconds: How long the run's generations have run so far.
-        has_returned: Whether a restart has already failed to repair this error. See `ErrorHistory.record`.
+        may_repeat_training: Whether the run has neither the user's `max_restarts` nor a program that can resume.
+        has_returned: Whether a restart has already failed to repair this divergence. See `ErrorHistory.record`.
     """
     remedy = cause.remedy
     if remedy is Remedy.EXCLUDE_NODE:
@@ -94,12 +90,9 @@ def decide(
         reason = "the NaN or infinity has returned after a restart from finite values, so a restart can't help"
         return Verdict(end_reason=reason)
 
-    if is_spare or cause not in PROGRAM_EXCEPTIONS or not may_repeat_training:
-        return Verdict()
-    if cause is Cause.TYPO and running_seconds < PROGRESS_SECONDS:
-        reason = f"by default, such an error ends a run in its first {PROGRESS_SECONDS:g} s ({ADVICE})"
-        return Verdict(end_reason=reason)
-    return Verdict(end_reason=ONLY_RESTART) if has_returned else Verdict(is_only_restart=True)
+    if may_repeat_training and cause in PROGRAM_EXCEPTIONS:
+        return Verdict(end_reason=CANNOT_RESUME)
+    return Verdict()
 
 
 class RestartPolicy:
@@ -203,19 +196,16 @@ class RestartPolicy:
         max_delay = BACKOFF_SECONDS[failures - 1]
         return max_delay * (0.5 + jitter(seed) / 2)
 
-    def outage_delay(self, cause: Cause, *, generation_seconds: float, is_only_restart: bool) -> float:
+    def outage_delay(self, cause: Cause, *, generation_seconds: float) -> float:
         """Return the delay in seconds that keeps an outage from using up the restarts of a long run.
 
         Args:
             cause: The cause of the failure. A killed rank or a lost node doesn't point to an outage.
             generation_seconds: How long the failed generation has lasted. Its attempt counts as a part of the wait.
-            is_only_restart: See `Verdict`. This single restart has to outlast the whole outage.
         """
         if self.running_seconds < PROGRESS_SECONDS or cause.origin is Origin.NODE or not self.used:
             return 0.0
         patience = min(PATIENCE_FRACTION * self.running_seconds, MAX_PATIENCE_SECONDS)
-        if is_only_restart:
-            return patience
         share = PATIENCE_SHARES[min(self.used, len(PATIENCE_SHARES)) - 1]
         return max(0.0, share * patience - generation_seconds)
 

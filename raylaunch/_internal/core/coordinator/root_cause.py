@@ -102,8 +102,6 @@ class Incident:
     timeout_advice: str
     #: Whether a restart has been counted for the incident, or takes the place of a planned change.
     charged: bool = False
-    #: Whether that restart is the only one that the program's exception gets. See `restart_policy.Verdict`.
-    is_only_restart: bool = False
     #: The generation of the failure that has ended the run regardless of its budget, if there is such a failure.
     fatal_generation: int | None = None
     #: The failures by worker id, in the order of their arrival.

@@ -207,8 +207,8 @@ class Progress:
     steps: StepStatistics = field(default_factory=StepStatistics)
     #: Whether raylaunch has observed a step in any generation.
     makes_steps: bool = False
-    #: Whether a State has ever had a snapshot or a checkpoint that contains training, so that a restart is cheap.
-    has_saved: bool = False
+    #: Whether a State has ever saved a trained step, or a program without State has reported a step.
+    can_resume: bool = False
     #: Whether a rank has ever saved and exited because of a notice.
     exits_on_notice: bool = False
     #: The user is warned if training starts over at step 0. This is the last generation that caused a warning, if any.
@@ -352,8 +352,10 @@ class Run:
         """Record a step from any source, and return whether the program itself has reported progress."""
         # Step 0 of the first loop precedes all training. A later loop, however, begins with trained values.
         first_trained_step = 0 if event.loop else 1
-        if event.saved is not None and max(event.saved.snapshot, event.saved.checkpoint) >= first_trained_step:
-            self.progress.has_saved = True
+        if event.saved is None:
+            self.progress.can_resume |= event.source is StepSource.PROGRAM
+        else:
+            self.progress.can_resume |= max(event.saved.snapshot, event.saved.checkpoint) >= first_trained_step
         steps = self.progress.steps
         is_new = steps.record(event)
         if is_new:

@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from raylaunch._internal.core.coordinator.journal import decode
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import ImportEarly
@@ -72,29 +73,27 @@ SAVED = {"source": e.StepSource.PROGRAM, "saved": e.SaveProgress(snapshot=100)}
 @pytest.mark.parametrize(
     ("error", "seconds", "attempts"),
     [
-        pytest.param(NameError(), 5, 1, id="an early typo"),
-        pytest.param(KeyError("lr"), 5, 1, id="a misspelled key"),
-        pytest.param(TypeError(), 40, 2, id="a later typo"),
-        pytest.param(UNREAD_IMAGE, 5, 2, id="an operation on None"),
-        pytest.param(SyntaxError("broken PNG file"), 5, 2, id="a damaged image"),
-        pytest.param(RuntimeError(), 40, 2, id="torch.save without a directory"),
-        pytest.param(OSError(), 5, 2, id="an outage"),
+        pytest.param(NameError(), 5, 1, id="an early exception"),
+        pytest.param(FileNotFoundError(), 40, 1, id="a late exception"),
+        pytest.param(SystemExit("no test set"), 40, 1, id="sys.exit"),
+        pytest.param(Ending(EndKind.EXITED, exit_code=1), 5, 4, id="a process that dies"),
+        pytest.param(RuntimeError("CUDA driver error: unknown error"), 5, 4, id="an error of the driver"),
+        pytest.param(RuntimeError(f"Caught in a thread.\nRuntimeError: {CUDA_ERROR}"), 5, 4, id="a quoted error"),
+        pytest.param(RuntimeError("[../gloo/transport/tcp/pair.cc:1] No route to host"), 5, 4, id="an error of gloo"),
         pytest.param(CUDA_ERROR, 5, 4, id="an error of the device"),
         pytest.param(CLOSED, 5, 4, id="an error of the network"),
         pytest.param(SIGKILL, 5, 4, id="a kill"),
     ],
 )
-@pytest.mark.parametrize("declared", ["nothing", "max_restarts", "State"])
+@pytest.mark.parametrize("declared", ["nothing", "max_restarts", "State", "progress"])
 def test_how_often_a_function_trains(error, seconds, attempts, declared):
     scenario = start(essential_nodes=("a", "b"), max_restarts=3 if declared == "max_restarts" else "auto")
-    step_fields = SAVED if declared == "State" else {}
+    step_fields = {"State": SAVED, "progress": {"source": e.StepSource.PROGRAM}}.get(declared, {})
     expected = attempts if declared == "nothing" else 4
     assert count_attempts(scenario, error, seconds=seconds, **step_fields) == expected
     assert scenario.phase is Phase.DONE
     assert "excluded" not in scenario.logged()
-    assert ("pass max_restarts" in scenario.logged()) == (expected == 2)
-    assert ("pass max_restarts" in scenario.finish.reason) == (expected <= 2)
-    assert ("Context.progress" in scenario.finish.reason) == (expected == 2)
+    assert ("pass max_restarts" in scenario.finish.reason) == (expected == 1)
 
 
 @pytest.mark.parametrize(
@@ -110,22 +109,16 @@ def test_how_often_a_function_trains(error, seconds, attempts, declared):
     ],
 )
 def test_only_a_state_that_has_saved_training_gets_all_restarts(step, loop, saved, is_saved):
-    def attempts(error):
-        scenario = start(essential_nodes=("a", "b"))
-        scenario.send(e.StepReached, step, scenario.generation, loaded=step, loop=loop, saved=saved)
-        return count_attempts(scenario, error, seconds=5, steps=[0] * 4)
-
-    assert attempts(NameError()) == (4 if is_saved else 1)
-    assert attempts(ValueError()) == (4 if is_saved else 2)
-
-
-def test_progress_renews_the_only_restart():
     scenario = start(essential_nodes=("a", "b"))
-    steps = [100, 200, 300, 400, 500, 500, 500]
-    assert count_attempts(scenario, OSError(), seconds=5, steps=steps, source=e.StepSource.PROGRAM) == 6
+    scenario.send(e.StepReached, step, scenario.generation, loaded=step, loop=loop, saved=saved)
+    assert count_attempts(scenario, ValueError(), seconds=5, steps=[0] * 4) == (4 if is_saved else 1)
 
 
-def test_an_exception_that_follows_from_a_kill_keeps_the_only_restart():
+def test_a_typo_in_an_old_journal_is_an_exception():
+    assert decode(Ending, {"kind": "raised", "_cause": "typo"}) == Ending(EndKind.RAISED)
+
+
+def test_an_exception_that_follows_from_a_kill_does_not_end_the_run():
     scenario = start(essential_nodes=("a", "b"))
     for generation in (1, 2):
         survivor = scenario.rank(0)
@@ -133,7 +126,7 @@ def test_an_exception_that_follows_from_a_kill_keeps_the_only_restart():
         scenario.send(e.WorkerFailed, survivor, generation, ending_of(KeyError("rank 1")))
         scenario.join()
         scenario.warm()
-    assert count_attempts(scenario, ValueError(), seconds=1, steps=[1]) == 4
+    assert count_attempts(scenario, ValueError(), seconds=1, steps=[1]) == 3
 
 
 def test_a_node_that_has_lost_its_mount_is_left():
@@ -160,7 +153,7 @@ def outlasted_seconds(scenario, error, *, trained_seconds, **step_fields):
     ("max_restarts", "step_fields"),
     [
         pytest.param("auto", SAVED, id="State"),
-        pytest.param("auto", {}, id="the only restart"),
+        pytest.param("auto", {"source": e.StepSource.PROGRAM}, id="progress"),
         pytest.param(3, {}, id="a script without steps"),
     ],
 )

@@ -45,10 +45,8 @@ def fail(scenario, ending, *, step):
 @pytest.mark.parametrize(
     ("first", "second", "second_step", "restarts"),
     [
-        pytest.param(BUG, OUTAGE, 10, False, id="any second exception"),
-        pytest.param(BUG, BUG, 11, True, id="progress"),
-        pytest.param(MISMATCH, MISMATCH, 10, False, id="gloo's abort"),
-        pytest.param(MISMATCH, MISMATCH, 11, True, id="gloo's abort after progress"),
+        pytest.param(BUG, OUTAGE, 10, True, id="any second exception"),
+        pytest.param(MISMATCH, MISMATCH, 10, True, id="gloo's abort"),
         pytest.param(CUDA_ERROR, BUG, 10, True, id="after an error of the device"),
         pytest.param(nan(4, 8), nan(6, 20), 30, False, id="the same NaN, found later"),
         pytest.param(*[nan(4, 8, Cause.DEVICE_ERROR)] * 2, 10, True, id="a caught NaN, and another error"),
@@ -57,14 +55,14 @@ def fail(scenario, ending, *, step):
         pytest.param(nan(4, 8), nan(1, 3), 10, True, id="a NaN in the next loop"),
     ],
 )
-def test_only_an_error_that_returns_ends_the_run(first, second, second_step, restarts):
+def test_only_a_nan_that_returns_ends_the_run(first, second, second_step, restarts):
     scenario = start()
     assert fail(scenario, first, step=10)
     assert fail(scenario, second, step=second_step) == restarts
 
 
-@pytest.mark.parametrize("ending", [BUG, nan(4, 8)])
-def test_neither_a_late_step_nor_another_failure_hides_the_repetition(ending):
+def test_neither_a_late_step_nor_another_failure_hides_the_repetition():
+    ending = nan(4, 8)
     scenario = start()
     assert fail(scenario, ending, step=10)
     scenario.send(e.StepReached, 11, scenario.generation - 1)

@@ -45,7 +45,10 @@ def test_what_torch_records_comes_first(told):
     assert not ending._cause.is_collateral
 
 
-@pytest.mark.parametrize(("error", "cause"), [(OSError(), Cause.EXCEPTION), (NameError(), Cause.TYPO)])
+@pytest.mark.parametrize(
+    ("error", "cause"),
+    [(OSError(), Cause.EXCEPTION), (RuntimeError("CUDA driver error: unknown error"), Cause.DEVICE_ERROR)],
+)
 def test_a_script_records_the_cause_of_its_exception(told, tmp_path, error, cause):
     failure_details.write_error_file(error, str(tmp_path / "error.json"), skip_frames=0)
     assert told()._cause is cause

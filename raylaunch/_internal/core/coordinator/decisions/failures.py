@@ -74,7 +74,7 @@ def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float 
     state.run.incidents.begin_recovery(incident)
     incident.logged_description = incident.describe()
     text = incident.logged_description if incident.generation == state.generation.number else failure.describe()
-    state.log(f"generation {state.generation.number} ended: {text}; re-forming{_advice(incident)}", Level.WARNING)
+    state.log(f"generation {state.generation.number} ended: {text}; re-forming", Level.WARNING)
     formation.begin_rendezvous(state)
     if may_be_lost_node(ending):
         state.rendezvous.require_probe(state.now)
@@ -169,26 +169,20 @@ def _apply_verdict(state: CoordinatorState, incident: Incident, failure: Failure
     # An exception may be a mere consequence of a killed rank, or of a drain.
     is_excused = failure.node_id in state.cluster.draining_nodes or failure.generation == restarts.excused_generation
     is_charged = incident.root_cause().failure == failure and not is_excused
-    has_returned = restarts.errors.record(failure, next_generation=state.generation.number + 1, is_charged=is_charged)
+    has_returned = restarts.errors.record(failure, next_generation=state.generation.number + 1)
     verdict = restart_policy.decide(
         failure.ending._cause,
         is_spare=False,
         is_first_start=failure.generation <= 1,
-        may_repeat_training=is_charged and state.spec.has_default_restarts and not state.run.progress.has_saved,
-        running_seconds=restarts.running_seconds,
+        may_repeat_training=is_charged and state.spec.has_default_restarts and not state.run.progress.can_resume,
         has_returned=has_returned,
     )
-    incident.is_only_restart |= verdict.is_only_restart
     if verdict.excludes_node:
         exclusion.exclude(state, state.cluster.node(failure.node_id), reason="can't run a rank")
     if verdict.end_reason:
         incident.fatal_generation = failure.generation
         fail_run(state, verdict.end_reason)
     return not verdict.end_reason
-
-
-def _advice(incident: Incident) -> str:
-    return f"; {restart_policy.ONLY_RESTART}" if incident.is_only_restart else ""
 
 
 def _require_health_check(state: CoordinatorState, worker: Worker, ending: Ending) -> None:
@@ -317,7 +311,7 @@ def settle(state: CoordinatorState, incident: Incident) -> None:
     state.run.incidents.settle(incident)
     text = incident.describe()
     if incident.logged_description and text != incident.logged_description:
-        state.log(f"generation {incident.generation} ended because {text}{_advice(incident)}", Level.WARNING)
+        state.log(f"generation {incident.generation} ended because {text}", Level.WARNING)
 
     # The console hides collateral exceptions. If the incident ends the run, the run's error shows the traceback.
     root_cause = incident.root_cause().failure

@@ -120,7 +120,6 @@ def _choose_backoff(state: CoordinatorState) -> float:
     outage_delay = policy.outage_delay(
         incident.root_cause().failure.ending._cause,
         generation_seconds=state.now - state.generation.promoted_at,
-        is_only_restart=incident.is_only_restart,
     )
     if incident.charged and outage_delay > delay:
         delay = outage_delay
