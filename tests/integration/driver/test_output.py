@@ -51,7 +51,7 @@ def fail() -> None:
 
 
 def test_all_output_reaches_the_console_and_the_files_of_its_generation(one_node, start, capfdbinary):
-    run = start(talk, num_workers=2, max_restarts=1, **light_forks(__name__))
+    run = start(talk, num_workers=2, **light_forks(__name__))
     assert run.result().restart_count == 1
     for generation in (1, 2):
         printed = b"".join(b"%d %d %s\n" % (generation, number, LINE) for number in range(5000))
