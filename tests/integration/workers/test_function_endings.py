@@ -148,10 +148,10 @@ def test_a_debugger_without_a_terminal_is_explained(actors, forks, isolation):
 
 
 @pytest.mark.nightly
-def test_by_default_a_bug_ends_the_run_when_it_returns(forks):
+def test_by_default_a_bug_ends_the_run_at_once(forks):
     with pytest.raises(ZeroDivisionError) as failed:
         forks(lambda: 1 / 0, backend=None)
-    assert failed.value.root_cause.generation == 2
+    assert failed.value.root_cause.generation == 1
 
 
 @pytest.mark.nightly
