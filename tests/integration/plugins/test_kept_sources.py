@@ -68,6 +68,31 @@ def test_a_new_node_runs_the_first_version(
     assert caplog.text.count(str(module)) == (0 if apply_edits else 1)
 
 
+def test_a_new_node_reads_the_first_configuration_and_the_latest_progress(changing_nodes, start, tmp_path):
+    config, progress = tmp_path / "config.yaml", tmp_path / "progress.json"
+    config.write_text("first")
+    progress.write_text("0")
+
+    def train():
+        texts = config.read_text(), progress.read_text()
+        if raylaunch.get_context().generation == 1:
+            progress.write_text("7")
+            (tmp_path / "started").touch()
+            while True:
+                signal.pause()
+        return texts
+
+    first_node = changing_nodes.add_node(resources={"configs": 1})
+    run = start(train, resources_per_worker={"configs": 1}, max_restarts=1, spares=0)
+    eventually((tmp_path / "started").exists, "the first generation's start")
+
+    config.write_text("edited")
+    changing_nodes.add_node(resources={"configs": 1})
+    changing_nodes.drain_node(first_node, deadline_seconds=1)
+
+    assert run.result()[0] == ("first", "7")
+
+
 def test_the_error_of_a_run_names_an_edit(one_node, start, tmp_path):
     """The function edits its module and then fails, as a run does after a user has renamed a configuration key."""
     module = tmp_path / "reader.py"

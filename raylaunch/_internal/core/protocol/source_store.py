@@ -5,6 +5,9 @@ copy is a text that the driver or another node has read. Machines may deliberate
 a received copy is used only if the node's file has changed or vanished since the code was last known to be
 unedited. Each kind of copy has a directory, in which a copy has the absolute path of its file.
 
+The store also has the program's small configuration files. A *released* file or directory is one that the program
+writes or polls. It has a marker, and its copies are ignored.
+
 The agent creates the store (`plugins/kept_sources/`), and the workers read it (`rank/kept_sources.py`). If the run
 applies edits, there is no store, so nothing is kept.
 """
@@ -12,6 +15,8 @@ applies edits, there is no store, so nothing is kept.
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import io
 import json
 import math
 import os
@@ -25,13 +30,15 @@ from raylaunch._internal.core.system.paths import working_directory
 SOURCE_KEPT = "source_kept"
 #: Tells the agent that the file with the given path differs from its copy. The reply follows the message to the user.
 SOURCE_EDITED = "source_edited"
+#: Tells the agent that a worker has released the file or the directory with the given path.
+SOURCE_RELEASED = "source_released"
 #: How long a worker waits for the reply to `SOURCE_KEPT`, in seconds. The wait keeps the socket's queue short.
 REPLY_SECONDS = 0.1
 
 
 def read_file(path: str) -> bytes | None:
     """Return a file's contents, or None if the file can't be read."""
-    with contextlib.suppress(OSError), open(path, "rb", buffering=0) as file:
+    with contextlib.suppress(OSError), io.FileIO(path) as file:  # A worker's `open` may lead to a copy.
         return file.read()
     return None
 
@@ -65,6 +72,8 @@ class SourceStore:
 
     def look_up(self, path: str) -> bytes | None:
         """Return the copy that takes the place of a file, or None if the file itself is the first version."""
+        if self._is_released(path):
+            return None
         text = read_file(self.copy_path(path))
         if text is None and (received := read_file(self.copy_path(path, kind="received"))) is not None:
             return received if self._has_changed(path) else None
@@ -76,6 +85,8 @@ class SourceStore:
         The result is None if the file is missing, or if it has changed between the beginning of the first generation
         and the run's first reading. The program has probably generated such a file, so the file must stay current.
         """
+        if self._is_released(path):
+            return None
         if (text := read_file(self.copy_path(path))) is not None:
             return text
         text = self.look_up(path)
@@ -92,6 +103,26 @@ class SourceStore:
     def report_edit(self, path: str) -> None:
         """Wait until the agent has named the edited files. The worker's end may otherwise finish the run first."""
         ask_agent(self.agent_directory, f"{SOURCE_EDITED} {json.dumps(path)}", MESSAGE_TIMEOUT)
+
+    def release(self, path: str) -> None:
+        """Make all nodes read a configuration file, or those in a directory, as they are from now on."""
+        if self.mark_released(path):
+            ask_agent(self.agent_directory, f"{SOURCE_RELEASED} {json.dumps(path)}", REPLY_SECONDS)
+
+    def mark_released(self, path: str) -> bool:
+        """Release a path on this node. Return whether this call has created the marker."""
+        with contextlib.suppress(OSError):
+            self._marker(path).touch(exist_ok=False)
+            return True
+        return False
+
+    def _is_released(self, path: str) -> bool:
+        if path.endswith(".py"):
+            return False
+        return any(os.path.exists(self._marker(str(each))) for each in (path, *Path(path).parents))
+
+    def _marker(self, path: str) -> Path:
+        return self.directory / f"released-{hashlib.sha256(os.fsencode(path)).hexdigest()}"
 
     def _has_changed(self, path: str) -> bool:
         unedited_at, _ = self._times()

@@ -27,6 +27,7 @@ from types import ModuleType
 from typing import Any, NoReturn
 
 from raylaunch._internal.core.protocol.source_store import SourceStore, read_file
+from raylaunch._internal.core.rank import kept_configs
 from raylaunch._internal.core.system.import_hooks import SpecObserver, when_imported
 from raylaunch._internal.own_code import is_own_code
 from raylaunch._internal.private_apis import disk_caches
@@ -59,6 +60,7 @@ def install(agent_directory: str) -> None:
         _Finder(store)
         _cover_derived_loaders()
         _cover_linecache(store)
+        kept_configs.install(store)
         # A spawned child unpickles its parent's key before it imports anything. Python has no hook for that moment.
         multiprocessing.reduction.register(type(multiprocessing.process.current_process().authkey), _reduce_key)
 

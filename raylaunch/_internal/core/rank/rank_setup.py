@@ -21,10 +21,11 @@ from raylaunch._internal.core.protocol.agent_socket import MESSAGE_TIMEOUT, show
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.control_page import control_page_path
 from raylaunch._internal.core.protocol.worker_calls import RankSettings
-from raylaunch._internal.core.rank import output_relay
+from raylaunch._internal.core.rank import kept_configs, output_relay
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.rank.hooks import RankHooks
-from raylaunch._internal.core.rank.progress import count_steps
+from raylaunch._internal.core.rank.progress import after_each_step, count_steps
+from raylaunch._internal.core.rank.step_loop import step_listeners
 from raylaunch._internal.core.system import env, host_names, shared_folders
 from raylaunch._internal.core.system.import_hooks import when_imported
 from raylaunch._internal.core.system.paths import RankFiles, can_enter, make_rank_directory
@@ -158,6 +159,8 @@ def publish_progress(exit_record: Path, hooks: Sequence[RankHooks]) -> None:
     path = control_page_path(exit_record)
     # Create the StepLoop now, so that it records this process as the rank, and not a child that is forked later.
     step_loop(path)
+    kept_configs.begin_setup()
+    step_listeners.append(kept_configs.end_setup)
     when_imported("torch", lambda: _hook_into_torch(path))
 
 
@@ -165,3 +168,4 @@ def _hook_into_torch(path: Path) -> None:
     torch_private.enable_flight_recorder()
     torch_private.separate_store_keys()
     count_steps(path)
+    after_each_step(kept_configs.end_setup)

@@ -8,8 +8,14 @@ import threading
 from concurrent.futures import Future
 
 from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices
-from raylaunch._internal.core.protocol.source_store import SOURCE_EDITED, SOURCE_KEPT, SourceStore, read_file
-from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources, SourceKept, SourcesEdited
+from raylaunch._internal.core.protocol.source_store import (
+    SOURCE_EDITED,
+    SOURCE_KEPT,
+    SOURCE_RELEASED,
+    SourceStore,
+    read_file,
+)
+from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources, SourceKept, SourceReleased, SourcesEdited
 
 
 def hooks(agent: AgentServices) -> AgentHooks:
@@ -23,6 +29,12 @@ def hooks(agent: AgentServices) -> AgentHooks:
         known_paths.update(command.texts)
         for path, text in command.texts.items():
             store.receive(path, text)
+        for path in command.released_paths:
+            store.mark_released(path)
+
+    def forward_release(path: str) -> bool:
+        agent.emit(SourceReleased(path=path))
+        return True
 
     def forward(path: str) -> bool:
         if path not in known_paths and (text := store.look_up(path)) is not None:
@@ -53,5 +65,5 @@ def hooks(agent: AgentServices) -> AgentHooks:
         receive(settings)
     return AgentHooks(
         commands={ReceiveSources: receive},
-        requests={SOURCE_KEPT: forward, SOURCE_EDITED: notice_edit},
+        requests={SOURCE_KEPT: forward, SOURCE_RELEASED: forward_release, SOURCE_EDITED: notice_edit},
     )

@@ -16,7 +16,7 @@ from raylaunch._internal.core.protocol.messages import UserMessage
 from raylaunch._internal.core.protocol.source_store import read_file
 from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.own_code import is_own_code
-from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources, SourceKept, SourcesEdited
+from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources, SourceKept, SourceReleased, SourcesEdited
 
 #: The maximum number of files that a message names.
 MAX_LISTED_FILES = 10
@@ -54,16 +54,21 @@ def hooks(driver: Driver) -> RunHooks:
     initial_paths = set(texts)
     paths_by_node: dict[str, set[str]] = defaultdict(initial_paths.copy)
     edited_paths: set[str] = set()
+    released_paths: set[str] = set()
 
     def collect(message: SourceKept) -> None:
         texts.setdefault(message.path, message.text)
         paths_by_node[message.node].add(message.path)
 
+    def release(message: SourceReleased) -> None:
+        released_paths.add(message.path)
+
     def distribute(_workers: Sequence[int], nodes: list[str]) -> None:
         sources = settings["kept_sources"]
         now = time.time()
         sources = replace(sources, first_generation_at=min(sources.first_generation_at, now))
-        if _differing_files(texts) == set():
+        sources = replace(sources, released_paths=tuple(released_paths))
+        if _differing_files({path: texts[path] for path in texts.keys() - released_paths}) == set():
             # A node that has booted during the run has new files too, but their differences are no edits.
             sources = replace(sources, unedited_at=now)
         settings["kept_sources"] = sources
@@ -83,7 +88,7 @@ def hooks(driver: Driver) -> RunHooks:
         return f"An edit may have caused this failure: {_describe(paths)}." if paths else ""
 
     return RunHooks(
-        messages={SourceKept: collect, SourcesEdited: show_edits},
+        messages={SourceKept: collect, SourceReleased: release, SourcesEdited: show_edits},
         before_generation=distribute,
         explain_failure=explain_failure,
     )
@@ -108,7 +113,6 @@ def _describe(paths: Collection[str]) -> str:
     if len(paths) > MAX_LISTED_FILES:
         files += f" and {len(paths) - MAX_LISTED_FILES} more files"
     return (
-        f"the run keeps its first version of {files}, despite an edit or a deletion. Edits of other files, such as a"
-        " configuration, may still reach the ranks. To let a restart import the edited modules, start the run with"
-        " apply_edits=True (--apply-edits)"
+        f"the run keeps its first version of {files}, despite an edit or a deletion. To let a restart read the"
+        " edited files, start the run with apply_edits=True (--apply-edits)"
     )

@@ -18,6 +18,13 @@ class SourceKept:
 
 
 @dataclass(frozen=True, kw_only=True)
+class SourceReleased:
+    """The program writes or polls this configuration file, or has moved or deleted this directory."""
+
+    path: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class SourcesEdited:
     """These files differ from the copies that a node's workers use."""
 
@@ -32,3 +39,5 @@ class ReceiveSources(Command):
     #: See `SourceStore.set_times`.
     unedited_at: float
     first_generation_at: float = math.inf
+    #: See `SourceStore.release`.
+    released_paths: tuple[str, ...] = ()

@@ -1,0 +1,116 @@
+"""Makes a restart's set-up read each small configuration file as the run has first read it (ADR 62).
+
+A rank's *set-up* lasts until its first step has finished. The files that it opens for reading go into the node's
+`SourceStore`, and the set-up of a restart opens these copies. The run *releases* a file, and reads it as it is from
+then on, once the program has written the file, or has read a changed text, as it does when it polls the file.
+
+`kept_sources.install` calls `install` in each worker and spawned child, and a rank calls `begin_setup`.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import functools
+import io
+import os
+import pathlib
+import sys
+from typing import Any
+
+from raylaunch._internal.core.protocol.source_store import SourceStore, read_file
+from raylaunch._internal.own_code import is_own_code
+
+SUFFIXES = (".yaml", ".yml", ".json", ".json5", ".jsonc", ".toml", ".ini", ".cfg", ".conf", ".gin")
+#: Larger files, and the files after this number, are probably data. The driver holds all copies in its memory.
+MAX_BYTES = 256 * 1024
+MAX_FILES = 500
+#: The audit events that may change a file or a directory, and how many of their first arguments are such paths.
+_CHANGING_EVENTS = {"open": 1, "os.remove": 1, "os.rename": 2, "shutil.rmtree": 1}
+
+#: The process of the rank. Its children use the copies, but add none.
+_rank_pid: int | None = None
+_has_stepped = False
+
+
+def begin_setup() -> None:
+    global _rank_pid  # noqa: PLW0603 - `open` belongs to the whole process.
+    _rank_pid = os.getpid()
+
+
+def end_setup() -> None:
+    global _has_stepped  # noqa: PLW0603
+    _has_stepped = True
+
+
+def install(store: SourceStore) -> None:
+    """Lead this process's readings of configuration files through the store, and watch its writes."""
+    builtins.open = io.open = _Open(store)  # type: ignore[assignment]
+    if sys.version_info < (3, 11):  # This `pathlib` has its own reference to `io.open`.
+        pathlib._NormalAccessor.open = io.open  # type: ignore[attr-defined]  # noqa: SLF001
+
+    # Unlike a wrapper, an audit hook also sees `os.open`, and the references to `open` that libraries have taken.
+    def release_written(event: str, arguments: tuple[Any, ...]) -> None:
+        if event not in _CHANGING_EVENTS or (event == "open" and not arguments[2] & (os.O_WRONLY | os.O_RDWR)):
+            return
+        if event == "os.remove" and arguments[1] != -1:  # `rmtree` passes names that are relative to a descriptor.
+            return
+        for file in arguments[: _CHANGING_EVENTS[event]]:
+            path = _resolve(store, file, may_be_directory=event in ("os.rename", "shutil.rmtree"))
+            if path is not None:
+                store.release(path)
+
+    sys.addaudithook(release_written)
+
+
+def _resolve(store: SourceStore, file: Any, *, may_be_directory: bool = False) -> str | None:
+    """Return the real path of an existing file that the run may keep, or of a directory that may have such files."""
+    with contextlib.suppress(OSError, TypeError, ValueError):  # The program's own call reports a bad argument.
+        name = os.fsdecode(file)
+        if (name.endswith(SUFFIXES) and os.path.isfile(name)) or (may_be_directory and os.path.isdir(name)):
+            path = os.path.realpath(name)
+            # The hidden folders of the home directory have caches, and credentials that other programs renew.
+            is_excluded = path.startswith((store.agent_directory, os.path.realpath(os.path.expanduser("~")) + "/."))
+            return path if is_own_code(path) and not is_excluded else None
+    return None
+
+
+class _Open:
+    """Replaces `open`. Like the built-in function, and unlike a Python function, it doesn't become a class's method."""
+
+    def __init__(self, store: SourceStore) -> None:
+        self._store = store
+        self._open = builtins.open
+        #: The hash of the text that each file had when this process first opened it.
+        self._first_hashes: dict[str, int] = {}
+        functools.update_wrapper(self, self._open)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return eval, ("open", {})  # The process that unpickles gets its own `open`.
+
+    def __call__(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        is_plain_reading = mode in ("r", "rt", "rb") and "opener" not in kwargs
+        if is_plain_reading and (path := _resolve(self._store, file)) and self._uses_copy(path):
+            # With an opener, the file object keeps the original name, from which libraries resolve includes.
+            kwargs["opener"] = lambda _name, flags: os.open(self._store.copy_path(path), flags)
+        return self._open(file, mode, *args, **kwargs)
+
+    def _uses_copy(self, path: str) -> bool:
+        """Keep or release a file that is about to be read. Return whether its copy takes its place."""
+        store = self._store
+        may_add = os.getpid() == _rank_pid and not _has_stepped and len(self._first_hashes) < MAX_FILES
+        if may_add and os.path.getsize(path) <= MAX_BYTES:
+            store.keep(path)
+        if (kept := store.look_up(path)) is None:
+            return False
+        text = read_file(path)
+        first_hash = self._first_hashes.setdefault(path, hash(text))
+        if text == kept:
+            return False
+        # A spawned child repeats the program's imports, so it is like a restart.
+        is_restart = _rank_pid is None or os.environ.get("RAYLAUNCH_GENERATION", "1") != "1"
+        if _has_stepped or not is_restart or first_hash != hash(text):
+            store.release(path)
+            return False
+        store.report_edit(path)
+        return store.keep(path) is not None

@@ -1,0 +1,63 @@
+"""A run keeps the configuration files of its set-up. These tests use a real forkserver and a real store, but no Ray."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from raylaunch._internal.core.protocol.source_store import SourceStore
+
+PROGRAM = """
+import json, os, pathlib, pickle, shutil, subprocess
+import raylaunch
+
+file = pathlib.Path(__file__).with_name("settings") / "config.json"
+with open(file) as opened:
+    print(json.load(opened), file.read_text(), opened.name == str(file), pickle.loads(pickle.dumps(open)) is open)
+
+def edit_from_outside():
+    subprocess.run(["sh", "-c", f"printf 2 > {file}"], check=True)
+
+def write_new_folder():
+    os.mkdir(f"{file.parent}.new")
+    pathlib.Path(f"{file.parent}.new", file.name).write_text("2")
+    return f"{file.parent}.new"
+
+def step():
+    raylaunch.get_context().progress(0)
+    raylaunch.get_context().progress(1)
+
+if os.environ["RAYLAUNCH_GENERATION"] == "1":
+    ACTION
+"""
+
+
+@pytest.mark.parametrize(
+    ("action", "expected"),
+    [
+        pytest.param("step(); edit_from_outside()", 1, id="edit"),
+        pytest.param("step(); file.read_text(); edit_from_outside()", 1, id="second reading and edit"),
+        pytest.param(
+            "os.chdir(file.parent); shutil.rmtree(write_new_folder()); edit_from_outside()", 1, id="deleted namesake"
+        ),
+        pytest.param("step(); edit_from_outside(); file.read_text()", 2, id="poll in training"),
+        pytest.param("edit_from_outside(); file.read_text()", 2, id="poll in set-up"),
+        pytest.param("step(); file.write_text('2')", 2, id="write"),
+        pytest.param("os.write(os.open(file, os.O_WRONLY), b'2')", 2, id="descriptor"),
+        pytest.param("os.replace(f'{write_new_folder()}/config.json', file)", 2, id="rename"),
+        pytest.param("file.unlink(); file.write_text('2')", 2, id="delete and write"),
+        pytest.param("shutil.rmtree(file.parent); os.rename(write_new_folder(), file.parent)", 2, id="new folder"),
+    ],
+)
+def test_a_restart_ignores_an_edit_but_reads_what_the_program_writes_or_polls(project, action, expected):
+    made = project({"train": PROGRAM.replace("ACTION", action)})
+    made.agent.close()  # This socket never replies, and a rank waits for the reply when it reports an edit.
+    (made.folder / "settings").mkdir()
+    (made.folder / "settings" / "config.json").write_text("1")
+    store = SourceStore(made.config.directory)
+    store.directory.mkdir()
+    store.set_times(unedited_at=time.time(), first_generation_at=time.time())
+
+    assert made.fork(0, 1)[0].strip() == "1 1 True True"
+    assert made.fork(0, 2)[0].strip() == f"{expected} {expected} True True"
