@@ -175,8 +175,8 @@ def run(
             program uses, such as Transformers. Your project's own modules are imported when a worker starts. Installed
             packages are imported by spares, in the order in which the program imports them. None turns all early
             imports off, as `--no-preload` does.
-        apply_edits: Whether a restart uses the program's Python files as they are by then. By default, the run keeps
-            each of these files as it has first read the file, so that you can edit the code while the run trains.
+        apply_edits: Whether a restart uses the program's Python and configuration files as they are by then. By
+            default, the run keeps each file as it has first read it, so that you can edit them while the run trains.
         virtual_local_rank: If true, each worker sees only its own GPU, as device 0, and its LOCAL_RANK is 0.
         numa_binding: Binds all threads of each rank, and its child processes, to the CPUs near its GPU. The values are
             as in torchrun's `--numa-binding`: "node" for the GPU's NUMA node, "socket" for that node's socket,

@@ -417,8 +417,8 @@ RAY = (
     ),
     Option(
         ("--apply-edits",),
-        help="let a restart use the program's Python files as they are by then. By default, the run keeps each of these"
-        " files as it has first read the file",
+        help="let a restart use the program's code and configuration as they are by then. By default, the run keeps"
+        " each of these files as it has first read the file",
         default=False,
         parse=None,
         passed_on=True,
