@@ -31,13 +31,21 @@ def gpu_node(clusters):
     clusters.close()
 
 
-def test_each_gpu_gets_a_virtual_local_rank_and_the_launchers_mask_is_ignored(gpu_node, command):
+def test_each_gpu_gets_a_virtual_local_rank_and_no_mask_applies_to_fake_gpus(gpu_node, command):
     run = command("LOGS --nproc-per-node=gpu --virtual-local-rank train.py", SEES, CUDA_VISIBLE_DEVICES="6,7")
     assert run.exit_code() == 0, run.stderr
     envs = [said(run, f"sees-{rank}")["env"] for rank in (0, 1)]
     seen = [(env["WORLD_SIZE"], env["LOCAL_RANK"], env["CUDA_VISIBLE_DEVICES"]) for env in envs]
     assert seen == [("2", "0", "GPU-f1"), ("2", "0", "GPU-0a")]
-    assert run.stderr.count("CUDA_VISIBLE_DEVICES=6,7") == 1
+
+
+def test_gpus_that_the_drivers_mask_excludes_are_refused(gpu_node, monkeypatch, tmp_path):
+    monkeypatch.setattr("raylaunch._internal.plugins.gpu_mask_warning.driver._has_fake_gpus", lambda node: False)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "6,7")
+    started = tmp_path / "started"
+    with pytest.raises(raylaunch.ConfigError, match="CUDA_VISIBLE_DEVICES=6,7"):
+        raylaunch.run(started.touch, num_workers=2, use_gpu=True, backend=None, preload=None, spares=0)
+    assert not started.exists()
 
 
 def test_forked_functions_see_their_gpus(gpu_node, start):

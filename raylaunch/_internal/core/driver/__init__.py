@@ -26,6 +26,7 @@ The remaining modules can be read in any order:
     caller.py             supports runs that are started by a Ray task or actor, such as a Tune trial
     console.py            shows the output of the ranks
     console_logging.py    shows raylaunch's own messages
+    script_mistakes.py    refuses a value from the driver's context, and further copies of a program
     signals.py            debounces SIGINT and SIGTERM, and handles SIGUSR1; runner.py stops the run
     hooks.py              defines the interface between the driver and the plugins
 

@@ -207,11 +207,6 @@ def _check_without_cluster(*, min_nodes: int) -> None:
         raise ConnectionError(discovery.with_other_users_clusters(message))
     if advice := discovery.describe_other_users_clusters():
         logger.warning("%s: starting one for this program. %s", discovery.NO_CLUSTER, advice)
-    if os.environ.get("SLURM_STEP_NUM_NODES", "1") != "1":
-        logger.warning(
-            "srun has started this program on several nodes, and each copy trains alone on its own node. For one"
-            " training on all nodes, use `srun raylaunch cluster -- python PROGRAM`"
-        )
 
 
 @_preserving_random_state()

@@ -53,6 +53,7 @@ from raylaunch._internal.core.driver.discovery import raylets
 from raylaunch._internal.core.driver.environment import inheritances, priority_variables, runtime_env_variables
 from raylaunch._internal.core.driver.hooks import check_plugin_options, driver_functions
 from raylaunch._internal.core.driver.loop import DriverLoop
+from raylaunch._internal.core.driver.script_mistakes import refuse_drivers_context, refuse_further_copy
 from raylaunch._internal.core.driver.signals import (
     debounce_stop_signals,
     handle_preemption_signal,
@@ -62,14 +63,13 @@ from raylaunch._internal.core.driver.signals import (
 )
 from raylaunch._internal.core.pickling.pickled_call import PickledCall
 from raylaunch._internal.core.plugin_loader import WorkerPackage
-from raylaunch._internal.core.protocol.agent_socket import show_message
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.events import StopSource
 from raylaunch._internal.core.protocol.rank_command import Entry, Logs, RankCommand
-from raylaunch._internal.core.rank import current, seeds, spawn_settings, torch_settings
+from raylaunch._internal.core.rank import seeds, spawn_settings, torch_settings
 from raylaunch._internal.core.rank.log_settings import current_log_settings
 from raylaunch._internal.core.system import shared_folders
-from raylaunch._internal.core.system.env import JOB_DIRECTORY, JOB_SAVE_SECONDS, RUNS_SCRIPT
+from raylaunch._internal.core.system.env import JOB_DIRECTORY, JOB_SAVE_SECONDS
 from raylaunch._internal.core.system.inheritance import DriverEnvironment, is_upload
 from raylaunch._internal.core.system.masking import find_secrets, without_values
 from raylaunch._internal.core.system.paths import (
@@ -108,11 +108,6 @@ KILL_TIMEOUT = 5.0
 LAST_OUTPUT_SECONDS = 10.0
 #: How often the thread that waits for the result checks whether it was cancelled, in seconds.
 POLL_INTERVAL = 0.2
-_RUN_IN_EACH_RANK = (
-    "each rank runs the whole program, so each rank that reaches raylaunch.run (or another launcher, such as"
-    " TorchTrainer.fit) starts a run of its own. To train once, start the program with `python` instead of"
-    " `raylaunch run`"
-)
 
 
 def _find_stop_limits(timeouts: Timeouts) -> StopLimits:
@@ -155,7 +150,8 @@ def execute_run(
     check_with_ray(options, plugins=plugins)
     warn_of_misspelt_keys(options.runtime_env or {})
     if pickled_call is not None:
-        _warn_of_run_in_each_rank(environment.variables)
+        refuse_further_copy(environment.variables)
+        refuse_drivers_context(pickled_call.variable_names, environment.variables)
     connect(options)
 
     spec = _build_spec(options, run_id, plugins=plugins, command=command)
@@ -241,24 +237,10 @@ def _build_spec(options: Options, run_id: str, *, plugins: tuple[str, ...], comm
     )
 
 
-def warn_of_top_level_context() -> None:
-    """Warn if the script has read its rank in the driver. The pickler can refuse a `Context`, but not a number."""
-    if lines := sorted(set(current.driver_calls.values())):
-        logger.warning(
-            "get_context() was called in the driver, which is rank 0 of 1 on the CPU (%s). This is harmless if the call"
-            " only served the driver, as for logging. But if train_fn uses a value from that call, all ranks get the"
-            " driver's value, so compute the value inside train_fn",
-            " and ".join(lines),
-        )
-        current.driver_calls.clear()
-
-
 def _request_run(loop: DriverLoop, pickled_call: PickledCall | None) -> None:
     if not ray.is_initialized():  # `ray.put` would initialize Ray again (Ray 2.60).
         raise ConnectionError("ray.shutdown() was called while the run was starting")
 
-    if pickled_call is not None:
-        warn_of_top_level_context()
     for hooks in loop.hooks:
         hooks.before_run()
     # The definitions stay in the driver, where the return values may refer to them.
@@ -445,17 +427,6 @@ def check_with_ray(options: Options, *, plugins: tuple[str, ...]) -> None:
         if variables and isinstance(variables, dict):
             runtime_env["env_vars"] = {name: type(value) for name, value in variables.items()}
         raise ConfigError(f"runtime_env={runtime_env!r}: Ray refuses it: {message}") from None
-
-
-def _warn_of_run_in_each_rank(environ: Mapping[str, str]) -> None:
-    """If this driver is itself a rank of `raylaunch run`, tell the user, on the console of that command."""
-    is_task = ray.is_initialized() and ray_private.in_worker()  # `in_worker` alone would initialize Ray (Ray 2.60).
-    # A Ray instance that a rank has started passes the rank's variables on to its tasks and Tune trials.
-    is_scripts_rank = RUNS_SCRIPT in environ and not is_task
-    # Rank 0 may be the only rank that starts a run, on purpose. Otherwise, the other ranks send the message.
-    is_first_of_several = environ.get("RANK") == "0" and environ.get("WORLD_SIZE") != "1"
-    if is_scripts_rank and not is_first_of_several:
-        show_message(environ.get("RAYLAUNCH_AGENT", ""), _RUN_IN_EACH_RANK, topic=_RUN_IN_EACH_RANK)
 
 
 def warn_of_misspelt_keys(runtime_env: Mapping[str, Any]) -> None:

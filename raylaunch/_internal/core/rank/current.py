@@ -24,37 +24,34 @@ build_context: Callable[[], None]
 #: The plugin's `DatasetShards`, in an actor whose run has datasets. It holds Ray's references, which must not be
 #: pickled along with the context.
 shards: Any = None
-#: The main script's calls that have obtained a context outside a rank. Each key has the functions that were running,
-#: and its value is the script's file and lines.
-driver_calls: dict[tuple[CodeType, ...], str] = {}
+#: The main script's calls that have obtained a context outside a rank. Each is a stack that begins with the innermost
+#: frame. A frame has its code, its line, and whether it belongs to the script.
+driver_calls: set[tuple[tuple[CodeType, int, bool], ...]] = set()
 #: A call through these packages is raylaunch's own, or belongs to a task or a test rather than to the main script.
 _OTHER_CALLERS = frozenset({"raylaunch", "ray", "_pytest"})
 
 
 def note_driver_call(frame: FrameType | None) -> None:
     """Remember a call of `get_context` outside a rank, if the main script has made it, directly or through helpers."""
-    functions: list[CodeType] = []
-    lines: list[str] = []
+    stack: list[tuple[CodeType, int, bool]] = []
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
-        if module == "__main__":
-            lines.append(f"{frame.f_code.co_filename}:{frame.f_lineno}")
+        stack.append((frame.f_code, frame.f_lineno, module == "__main__"))
         is_top_level = frame.f_code.co_name == "<module>"
         if is_top_level and module == "__main__":
-            driver_calls[tuple(functions)] = ", called from ".join(lines)
+            driver_calls.add(tuple(stack))
         # The top level of any other module runs again in each rank.
         if is_top_level or module.partition(".")[0] in _OTHER_CALLERS:
             return
-        functions.append(frame.f_code)
         frame = frame.f_back
 
 
 def forget_calls_within(train_fn: Callable[..., Any]) -> None:
     """Forget the calls from a trial of `train_fn` in the driver, because each rank makes these calls again."""
     function = train_fn.func if isinstance(train_fn, functools.partial) else train_fn
-    for functions in list(driver_calls):
-        if getattr(function, "__code__", None) in functions:
-            driver_calls.pop(functions, None)
+    for stack in list(driver_calls):
+        if any(code is getattr(function, "__code__", None) for code, _, _ in stack):
+            driver_calls.discard(stack)
 
 
 @functools.cache

@@ -3,44 +3,79 @@
 import pytest
 
 import raylaunch
-from raylaunch._internal.core.driver.runner import warn_of_top_level_context
+from raylaunch._internal.core.driver import runner
 from raylaunch._internal.core.rank import current
 
 DEFINITIONS = """
-import raylaunch
+import os, raylaunch
+from raylaunch import get_context, run
 
 def get_rank():
-    return raylaunch.get_context().rank
+    rank = get_context().rank
+    return rank
 
-def is_first():
-    return get_rank() == 0
-
-def train():
-    return is_first()
+def load():
+    if get_rank() == 0:
+        print("loading")
+    return [1, 2]
 """
+USE = "\nrun(lambda: value, num_workers=1)"
+
+
+class AcceptedError(Exception):
+    """The run has passed the checks, and would connect to Ray."""
+
+
+@pytest.fixture
+def execute(monkeypatch, tmp_path):
+    def connect(options):
+        raise AcceptedError
+
+    def execute(text):
+        path = tmp_path / "train.py"
+        path.write_text(DEFINITIONS + text)
+        exec(compile(path.read_text(), str(path), "exec"), {"__name__": "__main__"})
+
+    monkeypatch.setattr(raylaunch._context, "_context", None)
+    monkeypatch.setattr(current, "driver_calls", set())
+    monkeypatch.setattr(runner, "connect", connect)
+    monkeypatch.setenv("RAYLAUNCH_ALLOW", "")
+    return execute
 
 
 @pytest.mark.parametrize(
-    ("line", "is_warned"),
+    "text",
     [
-        pytest.param("RANK = raylaunch.get_context().rank", True, id="at the top"),
-        pytest.param("IS_FIRST = is_first(); train()", True, id="through helpers"),
-        pytest.param("class Config: rank = get_rank()", True, id="in the body of a class"),
-        pytest.param("train()", False, id="in a function that the driver tries"),
-        pytest.param("raylaunch.elastic.get_current_launcher()", False, id="in raylaunch"),
-        pytest.param("exec('get_rank()', {**globals(), '__name__': 'tools'})", False, id="in another module"),
+        "value = get_context().rank" + USE,
+        "context = get_context()\nrank = context.rank\nvalue = rank == 0" + USE,
+        "value = (\n    42\n    + get_rank()\n)" + USE,
+        "value = {}\nvalue['rank'] = get_rank()" + USE,
+        "class value:\n    rank = get_rank()" + USE,
+        "class Trainer:\n    def __init__(self):\n        self.rank = get_rank()\nvalue = Trainer()" + USE,
+        "def setup():\n    global value\n    value = get_rank()\nsetup()" + USE,
+        "def train(rank=get_rank()): pass\nrun(train, num_workers=1)",
+        "def main():\n    rank = get_rank()\n    run(print, args=(rank,), num_workers=1)\nmain()",
+        "def main():\n    rank = get_rank()\n    def train(): return rank\n    run(train, num_workers=1)\nmain()",
     ],
 )
-def test_the_warning_names_the_line(line, is_warned, caplog, monkeypatch):
-    monkeypatch.setattr(raylaunch._context, "_context", None)
-    # An eager call doesn't make the process a rank.
-    raylaunch.elastic.ElasticLauncher("cpu", eager_mode=True)(lambda: None)
-    monkeypatch.setattr(current, "driver_calls", {})
-    script = {"__name__": "__main__"}
-    exec(DEFINITIONS, script)
-    exec(compile(line, "train.py", "exec"), script)
-    current.forget_calls_within(script["train"])
-    warn_of_top_level_context()
-    assert ("train.py:1" in caplog.text) == is_warned
-    if line.startswith("IS_FIRST"):
-        assert "<string>:8" in caplog.text, "the top level may be just a call of main()"
+def test_a_value_from_the_drivers_context_is_refused(execute, text):
+    with pytest.raises(raylaunch.ConfigError, match=r"get_context.*train\.py:\d+"):
+        execute(text)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "rank = get_rank()\nvalue = 1" + USE,
+        "value = load()" + USE,
+        "if get_rank() == 0:\n    value = 1" + USE,
+        "value = get_rank()\nvalue = 1" + USE,
+        "rank = 5\nrun(lambda: rank + get_rank(), num_workers=1) if not get_rank() else None",
+        "rank = get_rank()\ndef train():\n    rank = get_rank()\n    return rank\nrun(train, num_workers=1)",
+        "def train(*_): return get_rank()\ntrial = train()\nrun(train, args=(trial,), num_workers=1)",
+        "value = get_rank()\nos.environ['RAYLAUNCH_ALLOW'] = 'context'" + USE,
+    ],
+)
+def test_a_context_that_serves_only_the_driver_is_accepted(execute, text):
+    with pytest.raises(AcceptedError):
+        execute(text)

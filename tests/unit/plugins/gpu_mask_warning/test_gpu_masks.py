@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+import contextlib
+import socket
+
 import pytest
 
+from raylaunch import ConfigError
 from raylaunch._internal.core.protocol.events import WorkerStarted
 from raylaunch._internal.core.system.env import CUDA, HIP, ROCR, rocm_conflict
 from raylaunch._internal.plugins.gpu_mask_warning.driver import MaskChecker
 
 
 @pytest.mark.parametrize(
-    ("environ", "node", "node_mask", "warnings"),
+    ("environ", "node", "node_mask", "conflicts"),
     [
         pytest.param({CUDA: "6,7"}, "head", (), 1, id="ignored"),
         pytest.param({HIP: "6,7"}, "head", (), 1, id="ROCm"),
-        pytest.param({CUDA: "6,7"}, "other", (), 1, id="on another node"),
+        pytest.param({CUDA: "6,7"}, "other", (), 1, id="another node of this machine"),
+        pytest.param({CUDA: "6,7"}, "remote", (), 0, id="the driver is on a login node"),
+        pytest.param({CUDA: "-1"}, "head", (), 0, id="the driver hides all GPUs"),
+        pytest.param({CUDA: "0, 1"}, "head", (), 0, id="a space"),
         pytest.param({CUDA: "1,7"}, "head", ("0", "1", "7"), 1, id="narrower than the node's"),
         pytest.param({CUDA: "1,0"}, "head", ("1", "0"), 0, id="honored"),
         pytest.param({CUDA: "6,7"}, "other", ("0", "1"), 0, id="each node has its own"),
@@ -26,7 +33,10 @@ from raylaunch._internal.plugins.gpu_mask_warning.driver import MaskChecker
         pytest.param({}, "head", (), 0, id="no mask"),
     ],
 )
-def test_an_ignored_mask_of_the_driver_is_reported_once(monkeypatch, environ, node, node_mask, warnings):
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_excluded_gpus_are_refused_until_the_training_begins(
+    monkeypatch, *, environ, node, node_mask, conflicts, has_begun
+):
     logged = []
     monkeypatch.setattr(
         "raylaunch._internal.plugins.gpu_mask_warning.driver.logger.warning", lambda *message: logged.append(message)
@@ -35,6 +45,8 @@ def test_an_ignored_mask_of_the_driver_is_reported_once(monkeypatch, environ, no
         "raylaunch._internal.plugins.gpu_mask_warning.driver.gpu_uuids", lambda: {"0": "GPU-a1", "1": "GPU-b2"}
     )
     checker = MaskChecker(environ, "head")
+    if has_begun:
+        checker.before_generation([], [])
     for worker in (1, 2):
         checker.check(
             WorkerStarted(
@@ -42,6 +54,7 @@ def test_an_ignored_mask_of_the_driver_is_reported_once(monkeypatch, environ, no
                 worker=worker,
                 node=node,
                 host="host",
+                hostname="gpu07" if node == "remote" else socket.gethostname(),
                 pid=71,
                 pid_started=7,
                 versions={},
@@ -50,7 +63,10 @@ def test_an_ignored_mask_of_the_driver_is_reported_once(monkeypatch, environ, no
                 device_order=node_mask,
             )
         )
-    assert len(logged) == warnings
+    is_refused = conflicts and not has_begun
+    with pytest.raises(ConfigError, match="VISIBLE_DEVICES=") if is_refused else contextlib.nullcontext():
+        checker.before_generation([1, 2], [node, node])
+    assert len(logged) == (conflicts if has_begun else 0)
 
 
 @pytest.mark.parametrize(

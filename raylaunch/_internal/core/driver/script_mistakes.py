@@ -1,0 +1,128 @@
+"""Refuses two mistakes of a script, either of which would train wrongly without an error. `runner.py` calls this.
+
+The script may send the driver's rank or device to all ranks, or a launcher may have started the script several times.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import linecache
+from collections.abc import Collection, Iterator, Mapping
+from types import CodeType
+
+import ray
+
+from raylaunch._internal.core.rank import current
+from raylaunch._internal.core.system.env import JOB_DIRECTORY, RUNS_SCRIPT
+from raylaunch._internal.failures.errors import ConfigError
+from raylaunch._internal.private_apis import ray_private
+
+#: The variable in which a user lists the refusals that don't apply to the program.
+ALLOW = "RAYLAUNCH_ALLOW"
+_SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
+
+
+def refuse_further_copy(environ: Mapping[str, str]) -> None:
+    """Raise `ConfigError` in each copy of a program but the first, which may be the only one that starts a run."""
+    is_task = ray.is_initialized() and ray_private.in_worker()  # `in_worker` alone would initialize Ray (Ray 2.60).
+    # Tasks and Tune trials inherit the variables of whatever has started Ray. A function's rank isn't a copy either.
+    is_functions_rank = "RAYLAUNCH_AGENT" in environ and RUNS_SCRIPT not in environ
+    if is_task or is_functions_rank or "copies" in environ.get(ALLOW, ""):
+        return
+
+    if "TORCHELASTIC_RUN_ID" in environ:
+        index = environ.get("RANK", "0")
+        launcher = "`raylaunch run`" if RUNS_SCRIPT in environ else "torchrun"
+        command = "python PROGRAM"
+    # If srun has started a cluster, the program runs only once, on any of the nodes.
+    elif "SLURM_STEP_NUM_TASKS" in environ and not environ.keys() & {JOB_DIRECTORY, "RAY_RAYLET_PID"}:
+        index = environ.get("SLURM_PROCID", "0")
+        launcher = "srun"
+        command = "srun --ntasks-per-node=1 raylaunch cluster -- python PROGRAM"
+    else:
+        return
+    if index != "0":
+        raise ConfigError(
+            f"{launcher} has started several copies of this program, and this is copy {index}. Each copy would start a"
+            f" run of its own, and write to the same files. To train once, use `{command}`. If the runs are meant to be"
+            f' separate, as in a sweep, set os.environ["{ALLOW}"] = "copies" before the run'
+        )
+
+
+def refuse_drivers_context(sent_names: Collection[str], environ: Mapping[str, str]) -> None:
+    """Raise `ConfigError` if a variable that the ranks receive was computed from the driver's `get_context()`.
+
+    The pickler can refuse a `Context`, but not a number, so this function follows the assignments in the source.
+
+    Args:
+        sent_names: The names of the global and enclosing variables that were pickled with the function.
+        environ: The driver's environment.
+    """
+    if not current.driver_calls or "context" in environ.get(ALLOW, ""):
+        return
+    running_lines = {caller.frame.f_code: caller.lineno for caller in inspect.stack(context=0)}
+
+    for calls in list(current.driver_calls):
+        for code, line, is_script in calls:
+            names, is_returned = _follow_value(code, line)
+            is_class_body = code.co_name != "<module>" and not code.co_flags & inspect.CO_OPTIMIZED
+            # If this code is waiting for the run, its current statement names the run's arguments.
+            statements = [node for node in _statements(code) if _spans(node, running_lines.get(code, 0))]
+            passed_names = {name for node in statements[-1:] for name in _names(getattr(node, "value", None))}
+            shared_names = set(sent_names).difference(code.co_varnames)
+            if is_script and not is_class_body and (used_names := names & (passed_names | shared_names)):
+                raise ConfigError(
+                    f"train_fn gets the variable {min(used_names)!r}, which comes from a call of get_context() in the"
+                    f" driver ({code.co_filename}:{line}). The driver is rank 0 of 1 on the CPU, and all ranks would"
+                    " use its value. Call get_context() and compute the value inside train_fn. If all ranks should get"
+                    f' the driver\'s value, set os.environ["{ALLOW}"] = "context" before the run'
+                )
+            if not is_returned and not (is_class_body and names):
+                break
+
+
+def _follow_value(code: CodeType, line: int) -> tuple[set[str], bool]:
+    """Return the variables that `code` computes from the call in a line, and whether its caller gets such a value."""
+    names: set[str] = set()
+    is_returned = code.co_name in ("<lambda>", "<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
+    for node in _statements(code):
+        is_derived = _spans(node, line) or bool(names & _names(getattr(node, "value", None)))
+        if isinstance(node, (ast.Assign, ast.AnnAssign, ast.AugAssign)):
+            targets = node.targets if isinstance(node, ast.Assign) else [node.target]
+            if is_derived:
+                names.update(*map(_names, targets))
+            elif isinstance(node, ast.Assign) and node.col_offset == 0:  # The script has replaced the value.
+                names -= {target.id for target in targets if isinstance(target, ast.Name)}
+        elif is_derived and isinstance(node, _SCOPES):  # The call is in a default value or in the body of a class.
+            names.add(node.name)
+        is_returned |= is_derived and isinstance(node, ast.Return)
+    return names, is_returned or "self" in names
+
+
+def _statements(code: CodeType) -> list[ast.stmt]:
+    """Return the statements of a module or function in order, without those of nested definitions."""
+    try:
+        scope: ast.AST = ast.parse("".join(linecache.getlines(code.co_filename)))
+    except SyntaxError:  # The file is being edited.
+        return []
+    if code.co_name != "<module>":
+        definitions = [node for node in ast.walk(scope) if isinstance(node, _SCOPES) and node.name == code.co_name]
+        later_definitions = [node for node in definitions if node.lineno >= code.co_firstlineno]
+        scope = min(later_definitions, key=lambda node: node.lineno, default=ast.Pass())
+    return [node for node in _descendants(scope) if isinstance(node, ast.stmt)]
+
+
+def _descendants(parent: ast.AST) -> Iterator[ast.AST]:
+    for node in ast.iter_child_nodes(parent):
+        yield node
+        if not isinstance(node, _SCOPES):
+            yield from _descendants(node)
+
+
+def _spans(node: ast.stmt, line: int) -> bool:
+    return node.lineno <= line <= (node.end_lineno or node.lineno)
+
+
+def _names(expression: ast.AST | None) -> set[str]:
+    return {node.id for node in ast.walk(expression or ast.Pass()) if isinstance(node, ast.Name)}
