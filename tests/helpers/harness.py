@@ -164,7 +164,8 @@ def leftovers(log_dir: Path) -> list[str]:
 
 def run_folders(name: str) -> list[Path]:
     """Return the folders of a run on the nodes of this machine."""
-    return list(Path(os.environ["RAY_TMPDIR"]).glob(f"raylaunch-{name}-*"))
+    root = Path(os.environ["RAY_TMPDIR"])
+    return [*root.glob(f"raylaunch-{name}-*"), *root.glob(f"ray-*/raylaunch-{name}-*")]
 
 
 def nothing_is_left(log_dir: Path, seconds: float = 10.0, *, pids: Sequence[int] = (), port: int | None = None) -> None:

@@ -144,7 +144,7 @@ def test_a_launchers_cluster_is_used_only_on_request_and_the_launcher_ends_witho
     own_cluster = ray_processes(run)
     assert cluster_to_join(below=os.environ["RAY_TMPDIR"]) == ""
     eventually(lambda: states() == {"a": "training"}, "the status is found")
-    drivers = Path(os.environ["RAY_TMPDIR"]).glob("ray/session_latest/logs/python-core-driver-*")
+    drivers = Path(os.environ["RAY_TMPDIR"]).glob("ray-*/ray/session_latest/logs/python-core-driver-*")
     assert [log.stem.rpartition("_")[2] for log in drivers] == [str(run.process.pid)]
 
     # The token of a standalone cluster must not keep the process from connecting to a cluster without tokens.

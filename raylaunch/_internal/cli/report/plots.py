@@ -12,6 +12,7 @@ import textwrap
 from collections.abc import Sequence
 from typing import Any
 
+from raylaunch._internal.core.system.masking import without_url_passwords
 from raylaunch._internal.text import shorten
 
 Json = dict[str, Any]
@@ -82,5 +83,5 @@ def tooltip(text: str) -> str:
     Plotly 7.3 interprets tags such as `<a href>` in all texts, but doesn't decode `&quot;`.
     Never put text from the run into a `hovertemplate`, where Plotly also expands `%{...}`.
     """
-    lines = textwrap.wrap(shorten(text, TOOLTIP_LENGTH), width=TOOLTIP_WIDTH)
+    lines = textwrap.wrap(shorten(without_url_passwords(text), TOOLTIP_LENGTH), width=TOOLTIP_WIDTH)
     return "<br>".join(html.escape(line, quote=False) for line in lines)

@@ -369,7 +369,7 @@ def _start_private_ray(spec: RunSpec, init_options: Mapping[str, Any]) -> None:
             ray_private.start_ray_in_new_sessions(),
             ray_private.supervise_raylet_start(),
             ray_private.on_loopback(),
-            # This variable has the same effect in Ray's own processes, and in a rank that connects to Ray.
+            # This variable has the same effect in Ray's own processes.
             environment({"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}),
             ray_private.without_uv_upload(),
             # The runtime_env of a Ray job refers to packages that only the job's cluster has.

@@ -332,3 +332,17 @@ def test_a_jobs_journal_is_found_after_its_node_was_wiped(path, empty_machine, c
 )
 def test_durations_are_short(seconds: float, text: str):
     assert duration(seconds) == text
+
+
+def test_a_urls_password_in_a_journal_does_not_reach_the_report(path, tmp_path):
+    lines = [json.loads(line) for line in Path(path).read_text().splitlines()]
+    for line in lines:
+        if line.get("event") == "WorkerFailed":
+            line["ending"]["message"] = line["ending"]["traceback"] = "OSError: db://me:hunter2@host"
+        if line.get("reason"):
+            line["reason"] += " db://me:hunter2@host"
+    journal = tmp_path / "journal.jsonl"
+    journal.write_text("".join(f"{json.dumps(line)}\n" for line in lines))
+    text = page(History(str(journal)))
+    assert "db://me:***@host" in text
+    assert "hunter2" not in text

@@ -55,3 +55,32 @@ def test_a_secret_in_a_request_is_masked():
     value = "pass é/+word"
     text = f"{quote(value)} {urlencode({'key': value})} {value.encode()}"
     assert without_secrets(text, find_secrets({"PASSWORD": value})) == "*** key=*** b'***'"
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "postgresql+psycopg://me:{}@db:5432/runs",
+        "redis://:{}@cache",
+        "https://me@example.org:{}@[::1]/simple",
+        "--data=ftp://me:{}@host/a@b",
+        "jdbc:mysql://db/runs?user=me&password={}&ssl=true",
+    ],
+)
+@pytest.mark.parametrize("password", ["pw", "p@ss:w", "p%40ss", "a/b+c=", "123456"])
+def test_a_urls_password_is_masked_without_a_variable(url, password):
+    assert without_secrets(f"no '{url.format(password)}'", frozenset()) == f"no '{url.format('***')}'"
+
+
+def test_a_urls_password_is_masked_on_its_own_whatever_the_variables_name():
+    secrets = find_secrets({"WAREHOUSE": "postgres://me:hunter%402@db/runs"})
+    assert without_secrets("db refuses hunter@2 and hunter%402", secrets) == "db refuses *** and ***"
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["http://host:8080/@me", "ssh://git@host:22/a", "s3://bucket/a:b@c", "http://[::1]:80/a@b", "tcp://h:1 me@host"],
+)
+def test_a_url_without_a_password_is_kept(text):
+    assert not find_secrets({"URL": text})
+    assert without_secrets(text, frozenset()) == text
