@@ -197,6 +197,7 @@ def test_an_exception_restarts_only_a_function_that_can_resume(forks, max_restar
         raise FileNotFoundError("the test set is missing")
 
     error = error_of(forks, train, max_restarts=max_restarts, backend=None, preload=None)
+    assert isinstance(error, FileNotFoundError), error
     assert error.root_cause.generation == attempts
 
 

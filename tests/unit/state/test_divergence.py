@@ -50,7 +50,7 @@ def test_a_nan_in_one_shard_is_undone_or_leaves_a_finite_checkpoint(cluster, tmp
         assert "model.0.weight has NaN or infinity after 4 steps" in str(error)
         history.record_suspect_steps(cluster.events[-1])
         failure = Failure(ending_of(error), generation=generation)
-        has_returned.append(history.record(failure, next_generation=generation + 1, is_charged=True))
+        has_returned.append(history.record(failure, next_generation=generation + 1))
         cluster.follows_exception = history.has_unresolved_exception
     assert has_returned == [False, True]
     assert history.last_suspect_step == 3
