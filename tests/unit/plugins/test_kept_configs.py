@@ -51,13 +51,13 @@ if os.environ["RAYLAUNCH_GENERATION"] == "1":
     ],
 )
 def test_a_restart_ignores_an_edit_but_reads_what_the_program_writes_or_polls(project, action, expected):
-    made = project({"train": PROGRAM.replace("ACTION", action)})
-    made.agent.close()  # This socket never replies, and a rank waits for the reply when it reports an edit.
-    (made.folder / "settings").mkdir()
-    (made.folder / "settings" / "config.json").write_text("1")
-    store = SourceStore(made.config.directory)
+    program = project({"train": PROGRAM.replace("ACTION", action)})
+    program.agent.close()  # This socket never replies, and a rank waits for the reply when it reports an edit.
+    (program.folder / "settings").mkdir()
+    (program.folder / "settings" / "config.json").write_text("1")
+    store = SourceStore(program.config.directory)
     store.directory.mkdir()
     store.set_times(unedited_at=time.time(), first_generation_at=time.time())
 
-    assert made.fork(0, 1)[0].strip() == "1 1 True True"
-    assert made.fork(0, 2)[0].strip() == f"{expected} {expected} True True"
+    assert program.fork(0, 1)[0].strip() == "1 1 True True"
+    assert program.fork(0, 2)[0].strip() == f"{expected} {expected} True True"

@@ -1,4 +1,4 @@
-"""The files in an agent's directory that hold the run's first version of each of the program's Python files (ADR 62).
+"""The files in an agent's directory that hold the first versions of the program's files (ADR 62).
 
 The store has two kinds of copy. An *own* copy is the text that the node's ranks use, and never changes. A *received*
 copy is a text that the driver or another node has read. Machines may deliberately have different files at one path, so

@@ -45,7 +45,7 @@ def end_setup() -> None:
 
 def install(store: SourceStore) -> None:
     """Lead this process's readings of configuration files through the store, and watch its writes."""
-    builtins.open = io.open = _Open(store)  # type: ignore[assignment]
+    builtins.open = io.open = _Open(store)
     if sys.version_info < (3, 11):  # This `pathlib` has its own reference to `io.open`.
         pathlib._NormalAccessor.open = io.open  # type: ignore[attr-defined]  # noqa: SLF001
 
