@@ -35,8 +35,10 @@ from raylaunch._internal.core.coordinator.decisions.handlers import version_mism
 from raylaunch._internal.core.driver.connection import connect, disconnecting
 from raylaunch._internal.core.driver.discovery import describe_other_users_clusters
 from raylaunch._internal.core.driver.placement import node_names
+from raylaunch._internal.core.driver.script_mistakes import ALLOW
 from raylaunch._internal.core.system import cuda_driver
 from raylaunch._internal.core.system.paths import ray_session_directory
+from raylaunch._internal.core.system.temporary_env import environment
 from raylaunch._internal.core.system.timer import calling_if_slow
 from raylaunch._internal.core.system.versions import versions
 from raylaunch._internal.failures.causes import SHARED_MEMORY_REMEDY
@@ -384,7 +386,8 @@ def _test_run(activity: str, *, probes: Mapping[str, Any]) -> Iterator[str]:
     run_id = f"doctor-{uuid.uuid4().hex[:8]}"
     output = io.StringIO()
     try:
-        with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
+        # srun may have started one doctor on each node.
+        with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output), environment({ALLOW: "copies"}):
             yield run_id
     except (RunFailedError, RunStoppedError, ConfigError) as error:
         details, _, _ = str(error).partition("\njournal: ")  # The journal is removed below.
