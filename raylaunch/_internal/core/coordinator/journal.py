@@ -224,7 +224,7 @@ class JournalEntry:
 
 
 def ray_session_prefixes() -> tuple[str, ...]:
-    """Return the path prefixes of Ray's session directories on this machine, apart from those of jobs."""
+    """Return the path prefixes of Ray's session directories on this machine. Jobs have other prefixes."""
     return tuple(os.path.join(root, "ray", "session_") for root in (own_ray.temp_root(), own_ray.user_root()))
 
 

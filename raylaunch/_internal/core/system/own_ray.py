@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
 from raylaunch._internal.core.system.env import CUDA, HIP, ROCR, device_order, violated_mask
-from raylaunch._internal.core.system.paths import is_private, make_private
+from raylaunch._internal.core.system.shared_folders import is_private, make_private
 from raylaunch._internal.core.system.temporary_env import environment
 from raylaunch._internal.options.run_options import LONG_OUTAGE_SECONDS, longest_silence
 

@@ -39,7 +39,7 @@ def make_agent_directory(name: str, token: str) -> str:
     Only the user who runs Ray can enter the directory. Other users can't create it first, because its name is derived
     from the secret `token`.
     """
-    return make_private(agent_directory_path(name, token))
+    return shared_folders.make_private(agent_directory_path(name, token))
 
 
 def import_record_path(agent_directory: str, rank: int | str, generation: int | str) -> Path:
@@ -66,23 +66,6 @@ def agent_directory_path(name: str, token: str) -> str:
     # The node id is included because several Ray nodes can share a host.
     digest = hashlib.sha256(f"{token}-{context.get_node_id()}".encode()).hexdigest()[:16]
     return os.path.join(parent, f"{AGENT_DIRECTORY_PREFIX}{name}-{digest}")
-
-
-def make_private(path: str) -> str:
-    """Create a directory that only this user can enter, or verify an existing one. Return `path`, or raise OSError."""
-    shared_folders.make_folder(path)
-    if os.path.islink(path) or not is_private(path):
-        raise PermissionError(f"{path}: must be a directory that only user {os.geteuid()} can enter; remove it")
-    return path
-
-
-def is_private(path: str) -> bool:
-    """Return whether a path leads to a directory that only this user can enter."""
-    if not os.path.isdir(path):
-        return False
-    status = os.stat(path)
-    # Ignore the set-group-ID bit, which a directory may inherit, for example on a Kubernetes volume with an fsGroup.
-    return status.st_uid == os.geteuid() and status.st_mode & 0o777 == shared_folders.PRIVATE
 
 
 def is_safe_from_renaming(directory: str) -> bool:

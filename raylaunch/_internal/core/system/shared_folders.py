@@ -150,6 +150,23 @@ def make_folder(path: StrPath, mode: int = PRIVATE) -> None:
         pass
 
 
+def make_private(path: str) -> str:
+    """Create a directory that only this user can enter, or verify an existing one. Return `path`, or raise OSError."""
+    make_folder(path)
+    if os.path.islink(path) or not is_private(path):
+        raise PermissionError(f"{path}: must be a directory that only user {os.geteuid()} can enter; remove it")
+    return path
+
+
+def is_private(path: str) -> bool:
+    """Return whether a path leads to a directory that only this user can enter."""
+    if not os.path.isdir(path):
+        return False
+    status = os.stat(path)
+    # Ignore the set-group-ID bit, which a directory may inherit, for example on a Kubernetes volume with an fsGroup.
+    return status.st_uid == os.geteuid() and status.st_mode & 0o777 == PRIVATE
+
+
 def make_log_folder(path: StrPath) -> None:
     """Create the directory for a run's journal and logs, or check the existing directory.
 

@@ -8,10 +8,10 @@ import pytest
 
 from raylaunch._internal.core.system.paths import (
     is_safe_from_renaming,
-    make_private,
     make_rank_directory,
     remove_old_logs,
 )
+from raylaunch._internal.core.system.shared_folders import make_private
 
 
 def test_a_private_folder_is_this_users_alone(tmp_path):
