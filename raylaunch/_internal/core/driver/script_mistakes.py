@@ -24,11 +24,12 @@ _SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 
 
 def refuse_further_copy(environ: Mapping[str, str]) -> None:
-    """Raise `ConfigError` in each copy of a program but the first, which may be the only one that starts a run."""
+    """Raise `ConfigError` in a program's further copies. The first copy passes, because it may start the only run."""
     is_task = ray.is_initialized() and ray_private.in_worker()  # `in_worker` alone would initialize Ray (Ray 2.60).
     # Tasks and Tune trials inherit the variables of whatever has started Ray. A function's rank isn't a copy either.
     is_functions_rank = "RAYLAUNCH_AGENT" in environ and RUNS_SCRIPT not in environ
-    if is_task or is_functions_rank or "copies" in environ.get(ALLOW, ""):
+    is_marked_test = environ.get("TORCHELASTIC_RUN_ID") == "pytest"  # See `ranks_marker/rank.py`.
+    if is_task or is_functions_rank or is_marked_test or "copies" in environ.get(ALLOW, ""):
         return
 
     if "TORCHELASTIC_RUN_ID" in environ:
@@ -101,7 +102,7 @@ def _follow_value(code: CodeType, line: int) -> tuple[set[str], bool]:
 
 
 def _statements(code: CodeType) -> list[ast.stmt]:
-    """Return the statements of a module or function in order, without those of nested definitions."""
+    """Return the statements of a module or function in order. A nested definition counts as one statement."""
     try:
         scope: ast.AST = ast.parse("".join(linecache.getlines(code.co_filename)))
     except SyntaxError:  # The file is being edited.

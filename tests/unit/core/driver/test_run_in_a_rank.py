@@ -33,8 +33,8 @@ def test_only_a_rank_of_the_command_is_refused(monkeypatch, tmp_path, *, entry, 
     environ = {} if entry is None else config_for(tmp_path, os.getpid(), entry=entry).worker_env()
     for name in environ.keys() - os.environ.keys():
         monkeypatch.setenv(name, environ[name])
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "pytest" if entry is None else "job")
     if entry is not None:
-        monkeypatch.setenv("TORCHELASTIC_RUN_ID", "job")
         monkeypatch.setenv("RAYLAUNCH_AGENT", str(tmp_path))
     monkeypatch.setenv("RANK", str(rank))
     monkeypatch.setenv("WORLD_SIZE", str(world_size))
