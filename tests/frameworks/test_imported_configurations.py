@@ -25,7 +25,7 @@ def width():
 """
 PROGRAM = """
 import io, warnings
-import config, loguru
+import config, loguru, pytest
 from config import cfg, settings, tree
 from loguru import logger
 from raylaunch._internal.core.pickling import pickled_call, serialization
@@ -46,7 +46,7 @@ def has_own_objects():
     return cfg is config.cfg and settings is config.settings and tree is config.tree and logger is loguru.logger
 
 def read_values():
-    return settings.pretrained, tree.pretrained, cfg.MODEL.WIDTH, config.width()
+    return settings.pretrained, tree.pretrained, cfg.MODEL.WIDTH
 
 def follow_the_advice(values):
     from config import cfg
@@ -61,12 +61,14 @@ if __name__ == "__main__":
     settings.pretrained = tree.pretrained = None
     cfg.merge_from_list(["MODEL.WIDTH", 8])
     cfg.freeze()
-    assert in_rank(read_values) == ((None, None, 8, 4), 3)
+    assert in_rank(read_values) == ((None, None, 8), 0)
+    with pytest.raises(pickled_call.PayloadError, match="'cfg'"):
+        in_rank(config.width)
     assert in_rank(follow_the_advice, cfg) == (8, 0)
 """
 
 
-def test_only_changed_objects_are_copied_with_a_warning_whose_advice_works(tmp_path):
+def test_changed_objects_are_copied_or_refused_with_advice_that_works(tmp_path):
     (tmp_path / "config.py").write_text(CONFIG)
     (tmp_path / "main.py").write_text(PROGRAM)
     subprocess.run([sys.executable, "main.py"], cwd=tmp_path, check=True)

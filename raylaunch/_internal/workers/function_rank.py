@@ -78,6 +78,7 @@ from raylaunch._internal.core.system.user_forks import restore_in_forks
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.classification import ending_of, is_collateral
 from raylaunch._internal.failures.endings import Ending, EndKind
+from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.failures.exception_pickling import pickle_exception
 from raylaunch._internal.workers.early_imports.rank import EarlyImports
 from raylaunch._internal.workers.early_imports.rank_effects import treat_as_frameworks
@@ -463,6 +464,9 @@ def ending_from_setup_error(error: BaseException) -> Ending:
     ending = ending_of(error)
     if not isinstance(error, (PayloadError, JoinSetupError, DeviceError)):
         return ending
+
+    if isinstance(error.__cause__, ConfigError) and isinstance(error, PayloadError):
+        return Ending(EndKind.CANNOT_WORK, message=str(error), _cause=Cause.WRONG_SETUP)
 
     # A broken GPU affects only this node. The other errors would recur after a restart.
     cause = Cause.UNHEALTHY_NODE if isinstance(error, DeviceError) else Cause.UNFIT_NODE

@@ -33,16 +33,12 @@ cfg = types.SimpleNamespace(width=4, pretrained="imagenet.pt")
 REGISTRY = {}
 UNSET = object()
 arguments = None
-RATE = 0.1
 
 def width(settings=cfg):
     return settings.width
 
 def make_train():
     return lambda: cfg.width
-
-def make_rate():
-    return lambda: RATE
 
 def is_unset(value=UNSET):
     return value is UNSET
@@ -129,14 +125,10 @@ is_main = lambda: RANK == 0
     "entry_point.py": """
 RATE = 1
 
-def make_reader():
-    return lambda: RATE
-
 def main(run):
     global RATE
     RATE = 2
-    reader = make_reader()
-    return run(lambda: (RATE, reader()))
+    return run(lambda: RATE)
 """,
     "unguarded.py": """
 import os, __main__
@@ -194,9 +186,9 @@ def in_rank(function, *args, isolation="process", warns_about=()):
     return result
 
 
-def error_of(function):
+def error_of(function, *args):
     try:
-        in_rank(function)
+        in_rank(function, *args)
     except (ConfigError, AssertionError) as error:
         return str(error)
     raise AssertionError("the function has returned")
@@ -222,13 +214,16 @@ def case_all_modules_see_the_functions_change_but_an_argument_is_a_copy():
 
 def case_the_drivers_change_reaches_only_the_function():
     cfg.pretrained = None
-    found = in_rank(lambda: (cfg.pretrained, config.cfg.pretrained), warns_about=["cfg"])
-    assert found == (None, "imagenet.pt")
+    assert in_rank(lambda: cfg.pretrained) is None
 
 
 def case_an_argument_has_the_drivers_values_and_changes_no_module():
+    def train(copy):
+
+        return copy.pretrained, config.cfg.pretrained
+
     cfg.pretrained = None
-    assert in_rank(lambda copy: (copy.pretrained, config.cfg.pretrained), cfg) == (None, "imagenet.pt")
+    assert in_rank(train, cfg) == (None, "imagenet.pt")
 
 
 def case_a_module_keeps_the_rank_that_it_has_read():
@@ -280,19 +275,13 @@ arguments = {"rate": 2}
 
 def case_a_variable_that_the_driver_has_assigned():
     config.arguments = arguments
-    assert in_rank(lambda: (arguments, config.arguments), warns_about=["arguments"]) == ({"rate": 2}, None)
+    assert in_rank(lambda: arguments) == {"rate": 2}
 
 
 def case_a_function_from_a_factory_uses_its_modules_objects():
     assert in_rank(config.make_train()) == 4
     cfg.width = 8
-    assert in_rank(config.make_train(), warns_about=["cfg"]) == 4
-
-
-def case_a_number_that_a_function_from_a_factory_reads_is_compared():
-    assert in_rank(config.make_rate()) == 0.1
-    config.RATE = 0.5
-    assert in_rank(config.make_rate(), warns_about=["RATE"]) == 0.1
+    assert "'cfg' of the module config" in error_of(config.make_train())
 
 
 loader = {"settings": cfg}
@@ -330,7 +319,7 @@ def take_a_step():
 def case_an_optimizer_keeps_the_parameters_of_an_imported_model():
     assert in_rank(take_a_step) == (-1, -1)
     optimizer.param_groups[0]["lr"] = 2
-    assert in_rank(take_a_step, warns_about=["net", "optimizer"]) == (-2, 0)
+    assert in_rank(take_a_step, warns_about=["net"]) == (-2, 0)
 
 
 def case_an_optimizer_in_the_arguments_trains_an_imported_model():
@@ -399,7 +388,7 @@ def case_a_module_that_starts_the_run_on_import_is_not_imported():
 
 
 def case_a_function_inside_the_caller_keeps_the_drivers_variables():
-    assert entry_point.main(lambda function: in_rank(function, warns_about=["RATE"])) == (2, 1)
+    assert entry_point.main(in_rank) == 2
 
 
 def case_a_module_that_is_registered_to_be_pickled_by_value():

@@ -1,0 +1,194 @@
+"""Refuses a call whose modules would miss a change that the driver has made to a global variable (ADR 54).
+
+A rank imports the modules afresh, so its `cfg` has the defaults. The driver reads the script's source for the variables
+that the script may change, and follows the call to the code that reads them. Each rank then compares those variables
+with its own, before the function starts.
+
+The *script* is the user's code on the driver's stack, together with the user's functions that this code calls.
+"""
+
+from __future__ import annotations
+
+import functools
+import gc
+import inspect
+import linecache
+import logging
+import os
+import sys
+import traceback
+from types import FunctionType, ModuleType
+from typing import Any
+
+from raylaunch._internal.core.pickling.fingerprints import CONSTANT_TYPES, fingerprint, is_definition
+from raylaunch._internal.core.pickling.imported_objects import ImportedObjectsMixin, import_module, key_of
+from raylaunch._internal.core.pickling.variable_uses import (
+    ASSIGN,
+    CALL,
+    IMPORT,
+    READ,
+    TOP_LEVEL,
+    UPDATE,
+    Use,
+    find_uses,
+)
+from raylaunch._internal.failures.errors import ConfigError
+from raylaunch._internal.own_code import PYTHON, is_own_code, library_of
+
+#: The modules and variables that the script may change. If the ranks' modules would miss a change, the value is the
+#: place of that change, with the fingerprint of the driver's variable.
+Changes = dict[tuple[str, str], tuple[str, str] | None]
+_LEAVES = CONSTANT_TYPES - {tuple}
+
+
+def find_changes(call: Any, pickler: ImportedObjectsMixin) -> Changes:
+    """Return the variables of modules that the driver's script may change."""
+    suspects = [(use, *variable) for use in _script_uses() for variable in _changed_variables(use, pickler)]
+    libraries = {None, *(_library_of_module(module) for _, module, _ in suspects)}
+    read, handled = _follow(call, pickler, libraries) if suspects else (set(), set())
+    changes: Changes = {(module, name): None for _, module, name in suspects}
+    for use, module, name in suspects:
+        value = pickler.modules[module].get(name)
+        key = key_of(name, value)
+        if key in read and not handled & {key, (key, use.path, use.action)}:
+            changes[module, name] = changes[module, name] or (use.place, _fingerprint(value))
+    return changes
+
+
+def refuse_missed_changes(changes: Changes) -> None:
+    """Raise `ConfigError` in a rank whose modules lack a change. A run that has begun to train is never refused."""
+    is_first_generation = int(os.environ.get("RAYLAUNCH_GENERATION", "1")) <= 1
+    for (module, name), change in changes.items():
+        own_module = import_module(module, has_fallback=True) if change and is_first_generation else None
+        if change and own_module and _fingerprint(vars(own_module).get(name)) != change[1]:
+            raise ConfigError(
+                f"{name!r} of the module {module} has other values in the driver, which may have changed it at"
+                f" {change[0]}. A rank imports the module afresh, so its modules would train without that change. Move"
+                " the change into the function, and pass its values in `args`, or launch the script with `raylaunch"
+                f" run`. If the rank's own values are right, add this line to the function: `from {module} import"
+                f" {name} as _`"
+            )
+
+
+def _script_uses() -> list[Use]:
+    uses: list[Use] = []
+    for frame in (frame for frame, _ in traceback.walk_stack(None) if is_own_code(frame.f_code.co_filename)):
+        line = TOP_LEVEL if frame.f_code.co_name == "<module>" else frame.f_code.co_firstlineno
+        # A notebook's earlier cells exist only in `linecache`.
+        is_cell = line == TOP_LEVEL and "__file__" not in frame.f_globals
+        cells = [file for file in list(linecache.cache) if is_cell and is_own_code(file) and not os.path.isfile(file)]
+        for file in dict.fromkeys([*cells, frame.f_code.co_filename]):
+            uses += find_uses(file, line, frame.f_globals, frame.f_locals)
+
+    followed = set()
+    for use in (use for use in uses if use.action == CALL):  # The list grows meanwhile.
+        path = use.path or (["__init__"] if issubclass(type(use.value), type) else [])
+        callee = functools.reduce(lambda owner, name: inspect.getattr_static(owner, name, None), path, use.value)
+        callee = callee.__func__ if type(callee) in (classmethod, staticmethod) else callee
+        if type(callee) is FunctionType and is_own_code(callee.__code__.co_filename) and callee not in followed:
+            followed.add(callee)
+            uses += find_uses(callee.__code__.co_filename, callee.__code__.co_firstlineno, callee.__globals__, {})
+    return uses
+
+
+def _changed_variables(use: Use, pickler: ImportedObjectsMixin) -> list[tuple[str, str]]:
+    """Return the module and the name of each variable that an expression may change."""
+    cls = type(use.value)
+    is_written = use.action in (ASSIGN, UPDATE)
+    if issubclass(cls, ModuleType) and use.action == UPDATE:
+        variables = [(use.value.__name__, name) for name in vars(use.value) if not name.startswith("__")]
+    elif issubclass(cls, type) and is_written:
+        variables = [(use.value.__module__, use.value.__name__)]
+    elif is_written and not use.path and pickler.modules.get(use.scope.get("__name__", "")) is use.scope:
+        variables = [(use.scope["__name__"], use.name)]
+    else:
+        return _changed_object(use, pickler)
+    return [
+        (module, name) for module, name in variables if module in pickler.modules and not _library_of_module(module)
+    ]
+
+
+def _changed_object(use: Use, pickler: ImportedObjectsMixin) -> list[tuple[str, str]]:
+    """Return the variable of an object that is written to, whose method is called, or that is passed on."""
+    cls: Any = type(use.value)
+    is_written = use.action == UPDATE or (use.action == ASSIGN and bool(use.path))
+    is_handed_over = use.action not in (READ, IMPORT, ASSIGN) and bool(use.path) == (use.action == CALL)
+    # A path or a device can't change, and each process sets up its own loggers.
+    is_mutable = bool(cls.__dictoffset__) or cls.__hash__ in (None, object.__hash__)
+    is_data = is_mutable and not is_definition(use.value) and not issubclass(cls, logging.Logger)
+    holder = pickler.holders.get(id(use.value)) if is_data and (is_written or is_handed_over) else None
+    library = holder and _library_of_module(holder[0])
+    # A library's object counts if the script has imported it by its name. An object that can't be pickled, such as a
+    # console, describes its process.
+    is_watched = not library or (library != PYTHON and not use.is_attribute)
+    return [holder] if holder and is_watched and (is_written or pickler.is_picklable(use.value)) else []
+
+
+def _follow(call: Any, pickler: ImportedObjectsMixin, libraries: set[str | None]) -> tuple[set[Any], set[Any]]:
+    """Follow the call's objects, and the code of `libraries`, in which None stands for the user's code.
+
+    Returns the keys of the variables that a rank would take from its modules. The second set has the changes that the
+    rank repeats, and the keys of the variables that the function takes care of.
+    """
+    read: set[Any] = set()
+    handled: set[Any] = set()
+    visited: dict[tuple[int, str], Any] = {}
+    # An object is a part of the call itself, or of a copied global variable, or it comes from a rank's module.
+    pending: list[tuple[Any, str]] = [(call, "call")]
+    for value, origin in ((value, origin) for value, origin in pending if (id(value), origin) not in visited):
+        visited[id(value), origin] = value
+        read.update([id(value)] if origin == "module" or is_definition(value) else [])
+        if not is_definition(value):
+            pending += [(part, origin) for part in gc.get_referents(value) if type(part) not in _LEAVES]
+        elif type(value) is not FunctionType:
+            module = value.__module__ if issubclass(type(value), type) else vars(value).get("__name__", "")
+            is_copy = module not in pickler.modules
+            attributes = (
+                vars(value) if module == "__main__" or (not is_copy and _library_of_module(module) in libraries) else {}
+            )
+            read.update(key_of(name, item) for name, item in attributes.items() if not is_copy)
+            parts = [*attributes.values(), *(value.__bases__ if issubclass(type(value), type) else ())]
+            pending += [(part, origin if is_copy else "module") for part in parts if type(part) is not ModuleType]
+        else:
+            is_copy = pickler.has_copied_globals(value)
+            file, line = value.__code__.co_filename, value.__code__.co_firstlineno
+            uses = list(find_uses(file, line, value.__globals__)) if library_of(file) in libraries else []
+            own_uses = [
+                use for use in uses if use.action != IMPORT and (not is_copy or use.is_attribute or use.is_imported)
+            ]
+            read.update(_key(use) for use in own_uses)
+            handled.update((_key(use), use.path, use.action) for use in own_uses)
+            handled.update(_taken_over(uses) if is_copy or origin == "call" else ())
+            # A module matters as a whole only if it is passed on. The closure leads to a decorated function.
+            used = [use for use in uses if type(use.value) is not ModuleType or use.action not in (READ, IMPORT)]
+            pending += [
+                (use.value, "copy" if is_copy and not (use.is_attribute or use.is_imported) else "module")
+                for use in used
+                if use.action != IMPORT
+            ]
+            pending += [
+                ((value.__closure__, vars(value)), origin),
+                (value.__defaults__, origin if is_copy else "module"),
+            ]
+    return read, handled
+
+
+def _taken_over(uses: list[Use]) -> set[Any]:
+    """Return the keys of the variables that a function imports itself, and then either changes or doesn't use."""
+    imported = [use for use in uses if use.is_imported]
+    unused = {_key(use) for use in imported} - {_key(use) for use in imported if use.action != IMPORT}
+    return unused | {_key(use) for use in imported if use.action in (ASSIGN, UPDATE, CALL)}
+
+
+def _key(use: Use) -> Any:
+    return key_of(use.name, use.value)
+
+
+def _library_of_module(name: str) -> str | None:
+    return library_of(str(vars(sys.modules[name]).get("__file__") or "<frozen >"))
+
+
+def _fingerprint(value: Any) -> str:
+    """Return a fingerprint that, for a class, covers the attributes too."""
+    attributes = vars(value) if issubclass(type(value), type) else {}
+    return fingerprint([value, {name: item for name, item in attributes.items() if not name.startswith("_")}])
