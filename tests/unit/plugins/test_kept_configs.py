@@ -28,6 +28,10 @@ def step():
     raylaunch.get_context().progress(0)
     raylaunch.get_context().progress(1)
 
+def begin_loop():
+    from raylaunch._internal.core.rank import kept_configs
+    kept_configs.finish_writes(is_in_loop=True)
+
 if os.environ["RAYLAUNCH_GENERATION"] == "1":
     ACTION
 """
@@ -44,6 +48,8 @@ if os.environ["RAYLAUNCH_GENERATION"] == "1":
         pytest.param("step(); edit_from_outside(); file.read_text()", 2, id="poll in training"),
         pytest.param("edit_from_outside(); file.read_text()", 2, id="poll in set-up"),
         pytest.param("step(); file.write_text('2')", 2, id="write"),
+        pytest.param("begin_loop(); file.write_text('2'); step()", 2, id="write in a finished step"),
+        pytest.param("begin_loop(); step(); file.write_text('2')", 1, id="write in a step that is repeated"),
         pytest.param("os.write(os.open(file, os.O_WRONLY), b'2')", 2, id="descriptor"),
         pytest.param("os.replace(f'{write_new_folder()}/config.json', file)", 2, id="rename"),
         pytest.param("file.unlink(); file.write_text('2')", 2, id="delete and write"),

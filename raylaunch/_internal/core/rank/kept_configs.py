@@ -16,6 +16,7 @@ import io
 import os
 import pathlib
 import sys
+from collections.abc import Callable
 from typing import Any
 
 from raylaunch._internal.core.protocol.source_store import SourceStore, read_file
@@ -31,6 +32,9 @@ _CHANGING_EVENTS = {"open": 1, "os.remove": 1, "os.rename": 2, "shutil.rmtree": 
 #: The process of the rank. Its children use the copies, but add none.
 _rank_pid: int | None = None
 _has_stepped = False
+#: The releases of the files that the current step has written, or None outside State's loop. A restart repeats a step
+#: that hasn't finished, so the restart must see these files as that step has found them.
+_unfinished_writes: list[Callable[[], None]] | None = None
 
 
 def begin_setup() -> None:
@@ -41,6 +45,15 @@ def begin_setup() -> None:
 def end_setup() -> None:
     global _has_stepped  # noqa: PLW0603
     _has_stepped = True
+
+
+def finish_writes(*, is_in_loop: bool | None = None) -> None:
+    """Release the files that a finished step has written. State passes `is_in_loop` when its loop begins or ends."""
+    global _unfinished_writes  # noqa: PLW0603
+    while _unfinished_writes:
+        _unfinished_writes.pop()()
+    if is_in_loop is not None:
+        _unfinished_writes = [] if is_in_loop else None
 
 
 def install(store: SourceStore) -> None:
@@ -57,7 +70,9 @@ def install(store: SourceStore) -> None:
             return
         for file in arguments[: _CHANGING_EVENTS[event]]:
             path = _resolve(store, file, may_be_directory=event in ("os.rename", "shutil.rmtree"))
-            if path is not None:
+            if path is not None and _unfinished_writes is not None and os.getpid() == _rank_pid:
+                _unfinished_writes.append(functools.partial(store.release, path))
+            elif path is not None:
                 store.release(path)
 
     sys.addaudithook(release_written)

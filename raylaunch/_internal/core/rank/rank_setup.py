@@ -160,7 +160,7 @@ def publish_progress(exit_record: Path, hooks: Sequence[RankHooks]) -> None:
     # Create the StepLoop now, so that it records this process as the rank, and not a child that is forked later.
     step_loop(path)
     kept_configs.begin_setup()
-    step_listeners.append(kept_configs.end_setup)
+    step_listeners.extend([kept_configs.end_setup, kept_configs.finish_writes])
     when_imported("torch", lambda: _hook_into_torch(path))
 
 
