@@ -75,6 +75,9 @@ if TYPE_CHECKING:
 PEER_TIMEOUT = 120.0
 #: A loop without a path warns after this time, in seconds. A shorter training has too little to lose.
 PATH_WARNING_SECONDS = 60.0
+#: A refusal within this many steps saves nothing. The mistake has spoiled these steps, and the corrected program would
+#: continue from them.
+FIRST_STEPS = 5
 ONLY_IN_MEMORY_MESSAGE = (
     "the state is kept only in memory. It is lost when the run ends, or when a drain or a failure removes all nodes"
     " that hold some part of it"
@@ -398,6 +401,7 @@ class TrainingLoop:
         if can_resize():
             self._contents.reject_training_in_per_rank()  # The constructor hasn't seen the late entries.
         self.save_after_exception()
+        self._refuse_mistakes()
 
         self._run_link.begin_loop(has_resumed=self.position.loop != NO_LOOP)
         # Restore the generators here instead of in the constructor of `State`, because the program may draw random
@@ -485,11 +489,14 @@ class TrainingLoop:
         self._require_open()
         try:
             self._contents.loaders.seed(self.position.step)
-            self._saver.save_if_due(self.position.step, self.position, is_requested=self._has_deferred_save)
+            self._saver.save_if_due(
+                self.position.step, self.position, is_requested=self._has_deferred_save, refuse=self._refuse_mistakes
+            )
             if self._has_deferred_save:
                 self._has_deferred_save = False
                 if not self._saver.is_requested_on_all_ranks():
                     self._refuse_lone_call(self._describe_save(), problem="another rank hasn't done so")
+                self._refuse_mistakes()
                 if self._peers.is_true_on_any_rank(self._is_pausing):
                     self._save_and_exit()
                 self._save_between_steps(with_snapshot=not self._saver.has_storage)
@@ -500,6 +507,18 @@ class TrainingLoop:
         if not self._saver.between_steps(self.position.step, self._planned_steps, save=self._save_between_steps):
             self._has_planned_exit = True
             raise PlannedExit
+
+    def _refuse_mistakes(self) -> None:
+        """Save what is sound and raise `StateError`, if any rank has noticed a mistake. This is a collective."""
+        refusals = self._peers.gather_texts(self._messages.refusal)
+        if not refusals:
+            return
+        has_trained = self.position.step > self._resumed_step + FIRST_STEPS
+        if self._saver.has_storage and (has_trained or self._saver.has_loaded_unwritten_steps):
+            self._save_outside_loop(must_succeed=False)
+        self._saver.wait_briefly()
+        self._phase = LoopPhase.FAILED
+        raise StateError(refusals[0])
 
     def _save_between_steps(self, *, with_snapshot: bool = True) -> None:
         """Save the state immediately. A storage outage causes only a warning, so that it doesn't fail the rank."""
@@ -570,6 +589,7 @@ class TrainingLoop:
 
     def _complete(self) -> None:
         """Mark the loop as complete, and write the final checkpoint."""
+        self._refuse_mistakes()
         if self.position.completed_total is None:
             self.position = replace(self.position, completed_total=self._total)
         self._context.progress(self.position.step)
@@ -672,6 +692,7 @@ class TrainingLoop:
             self._cancel_unsaved_warning()
         else:
             self._require_same_step(self._describe_save(), timeout)
+            self._refuse_mistakes()
             if self._is_pausing:
                 self._save_and_exit()
             self._save_outside_loop(must_succeed=True)

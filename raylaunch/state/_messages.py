@@ -12,6 +12,7 @@ import threading
 from collections.abc import Collection, Iterator
 
 from raylaunch._client import Client
+from raylaunch._internal.failures.errors import StateError
 
 #: The warnings about common mistakes, by their names in the argument `ignore_warnings` of State.
 MISTAKES = ("loop", "optimizer", "scheduler", "gradients", "epoch_start", "missing_rows")
@@ -38,6 +39,8 @@ class Messages:
         self._client = client
         #: The topics on which `warn_once` and `warn_about_mistake` show no more messages.
         self.closed_topics: set[str] = set()
+        #: The message of the first mistake that this rank has passed to `refuse_mistake`.
+        self.refusal: str | None = None
 
     def warn(self, text: str) -> None:
         self._send(text, topic=None)
@@ -45,6 +48,21 @@ class Messages:
     def warn_once_per_run(self, text: str, *, topic: str) -> None:
         """Show a message, unless this generation or an earlier one has shown a message on this topic."""
         self._send(text, topic=topic)
+
+    def refuse_mistake(self, name: str, text: str, *, harmless_if: str) -> None:
+        """Record one of the `MISTAKES` that costs the result, unless the program accepts it.
+
+        This method returns, so a single rank or a hook may call it. The loop raises `StateError` on all ranks: when it
+        begins, at most two boundaries later, or when it saves or ends. Where all ranks have noticed the mistake and
+        nothing needs saving, `raise_refusal` raises the error at once.
+        """
+        if name not in self.ignored and self.refusal is None:
+            self.refusal = f'{text}. If {harmless_if}, pass ignore_warnings=["{name}"] to State'
+
+    def raise_refusal(self) -> None:
+        """Raise `StateError` on this rank if it has recorded a mistake."""
+        if self.refusal is not None:
+            raise StateError(self.refusal)
 
     def warn_about_mistake(self, name: str, text: str, *, harmless_if: str, subject: str = "") -> None:
         """Warn about one of the `MISTAKES`, once per run for each subject."""

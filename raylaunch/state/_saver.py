@@ -289,12 +289,15 @@ class Saver:
 
     # -- methods that the training loop calls ------------------------------------------------------------------------
 
-    def save_if_due(self, step: int, position: Any, *, is_requested: bool) -> None:
+    def save_if_due(self, step: int, position: Any, *, is_requested: bool, refuse: Callable[[], None]) -> None:
         """Take a snapshot and begin a checkpoint, if they are due at this step.
 
-        `is_requested` tells the other ranks whether the program has asked this rank to save at this step.
+        `is_requested` tells the other ranks whether the program has asked this rank to save at this step. If any rank
+        has reported a mistake, all ranks call `refuse`.
         """
         poll = self._schedule.finish_poll()
+        if poll.has_mistake:
+            refuse()
         if step - 1 in self._suspect_steps and not self._contents.is_driven:
             self._require_finite(step, position)
         checkpoint_is_due = (
@@ -333,6 +336,7 @@ class Saver:
             is_writing=_is_running(self._pending_checkpoint),
             is_mirroring=_is_running(self._pending_vote),
             is_requested=is_requested,
+            has_mistake=self._messages.refusal is not None,
         )
 
     def between_steps(self, step: int, total: int | None, *, save: Callable[[], None]) -> bool:

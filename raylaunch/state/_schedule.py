@@ -37,6 +37,8 @@ class Poll(NamedTuple):
     is_mirroring: bool = False
     #: Whether the program has called neither `State.save` nor `State.pause` in the previous step.
     lacks_request: bool = False
+    #: Whether `Messages.refuse_mistake` has recorded a mistake.
+    has_mistake: bool = False
 
 
 class Schedule:
@@ -61,7 +63,13 @@ class Schedule:
         self._recent_steps: deque[float] = deque(maxlen=RECENT_STEPS)
 
     def start_poll(
-        self, step: int, *, is_writing: bool = False, is_mirroring: bool = False, is_requested: bool = False
+        self,
+        step: int,
+        *,
+        is_writing: bool = False,
+        is_mirroring: bool = False,
+        is_requested: bool = False,
+        has_mistake: bool = False,
     ) -> None:
         """Ask the ranks what will be due after the next step. `is_writing` is true until a checkpoint is written."""
         self._step_started_at = time.monotonic()
@@ -74,6 +82,7 @@ class Schedule:
             is_writing=is_writing,
             is_mirroring=is_mirroring,
             lacks_request=not is_requested,
+            has_mistake=has_mistake,
         )
         # A single rank needn't wait for the next step to act on a notice.
         vote = self._client.cast_vote(step) if self._peers.size > 1 else ()
