@@ -214,9 +214,12 @@ class Client:
 
         begins_loop = action in (StateAction.BEGAN, StateAction.FELL_BACK)
         if is_delivered and begins_loop and os.path.isabs(path):  # A URL doesn't depend on a node.
-            wait_until(
-                lambda: not _ask(self.node_directory, agent_socket.CHECK_PATH, path), agent_socket.MESSAGE_TIMEOUT
-            )
+            self.is_unshared(path)  # The driver shows the warning.
+
+    def is_unshared(self, path: str) -> bool:
+        """Have the driver look for a file in this node's directory `path`, and return whether it has seen none."""
+        wait_until(lambda: not _ask(self.node_directory, agent_socket.CHECK_PATH, path), agent_socket.MESSAGE_TIMEOUT)
+        return _ask(self.node_directory, agent_socket.IS_PATH_UNSHARED, path)
 
 
 class NodeMemory:

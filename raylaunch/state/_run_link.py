@@ -11,6 +11,7 @@ The coordinator fails a run whose program ends without having opened an interrup
 from __future__ import annotations
 
 import os
+import socket
 from typing import NoReturn
 
 from raylaunch._client import Client, StateAction
@@ -59,6 +60,24 @@ class RunLink:
     def announce(self, action: StateAction, **details: int | str) -> None:
         """Announce an action on this State's path. See `Client.announce`."""
         self._client.announce(action, self._path, number=self._number, **details)
+
+
+def refuse_relative_path_on_own_disk(path: str | os.PathLike[str] | None) -> None:
+    """Raise `StateError` on the ranks of rank 0's node if a new run's relative path isn't shared with the driver.
+
+    An absolute path only causes a warning, because the driver's node may lack a mount that all workers have.
+    """
+    context = get_context()
+    if path is None or is_restart() or context.rank >= context.local_world_size:
+        return
+    directory = absolute_path(path)
+    is_relative = os.path.isabs(directory) and "://" not in str(path) and not os.path.isabs(os.path.expanduser(path))
+    if is_relative and Client().is_unshared(directory):
+        raise StateError(
+            f"the relative path {os.fspath(path)!r} means {directory} on {socket.gethostname()}, where the driver can't"
+            " see it, so the checkpoints would be lost with that node. Pass a URL or an absolute path on shared"
+            " storage. If that directory does outlast the node, pass its absolute path"
+        )
 
 
 def is_first_generation() -> bool:

@@ -45,7 +45,7 @@ from raylaunch.state._loop import PEER_TIMEOUT, TrainingLoop
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_long_wait
 from raylaunch.state._pacing import SAVE_INTERVAL_SECONDS
 from raylaunch.state._peers import PeerGroup, require_descriptors
-from raylaunch.state._run_link import RunLink, is_restart
+from raylaunch.state._run_link import RunLink, is_restart, refuse_relative_path_on_own_disk
 from raylaunch.state._saver import Saver
 from raylaunch.state._snapshots.memory import SnapshotStore
 from raylaunch.state._sources import SavedState, peek
@@ -172,6 +172,7 @@ class State:
         context = get_context()
         peers = _create_peer_group(context, call="State()")
         client = Client()
+        refuse_relative_path_on_own_disk(path)
         run_link = RunLink(path, number=State._count + 1)
         run_link.open()
         ordinal = State._count

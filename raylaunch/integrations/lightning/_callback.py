@@ -29,6 +29,7 @@ from raylaunch.integrations._common import SETTINGS_KEY, check_state_options, wa
 from raylaunch.integrations.lightning import _support
 from raylaunch.integrations.lightning._fit import CHECKPOINT_KEY, FitHandler
 from raylaunch.state._checkpoints.urls import absolute_path
+from raylaunch.state._run_link import refuse_relative_path_on_own_disk
 
 
 class Snapshots(Callback):  # type: ignore[misc]
@@ -128,6 +129,7 @@ class Snapshots(Callback):  # type: ignore[misc]
         for callback in _support.find_callbacks(trainer, "ModelCheckpoint"):
             callback.dirpath = redirect_during_check(callback.dirpath)
 
+        refuse_relative_path_on_own_disk(redirect_during_check(self._path))
         self._absolute_path = absolute_path(redirect_during_check(self._path))
         suffix = call_suffix(self._absolute_path)
         path = f"{self._absolute_path}/fit{suffix}" if suffix else self._absolute_path

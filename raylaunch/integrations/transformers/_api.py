@@ -21,6 +21,7 @@ from raylaunch.integrations.transformers._old_releases import adapt_old_trainer
 from raylaunch.integrations.transformers._resume import train_with_state
 from raylaunch.integrations.transformers._support import UnsupportedTrainerError, override_attributes
 from raylaunch.state._checkpoints.urls import absolute_path
+from raylaunch.state._run_link import refuse_relative_path_on_own_disk
 
 #: The subdirectory of `output_dir` for `path="auto"`. The leading underscore keeps `push_to_hub` from uploading it.
 _STATE_DIRECTORY = "_raylaunch"
@@ -121,6 +122,7 @@ def train(
     if isinstance(resume_from_checkpoint, (str, os.PathLike)):
         resume_from_checkpoint = local_path(resume_from_checkpoint)
     trainer.args.output_dir = redirect_during_check(trainer.args.output_dir)
+    refuse_relative_path_on_own_disk(trainer.args.output_dir if path == "auto" else path)
     default_path = os.path.join(os.path.abspath(trainer.args.output_dir), _STATE_DIRECTORY)
     suffix = call_suffix(default_path)
     # The calls in `output_dir` are counted even with another `path`, because the fallback saves in `output_dir`.

@@ -271,11 +271,10 @@ class StateContents:
         traversal = self._traverse()
         if self._loaded is None:
             for key in traversal.partly_saved_optimizers():
-                self._messages.warn_about_mistake(
+                self._messages.refuse_mistake(
                     "optimizer",
                     f"{key} trains a parameter that is in no entry, and won't be restored. Add it to State",
                     harmless_if="the program restores that parameter itself",
-                    subject=key,
                 )
         self._loaded = None
         self.parameter_changes.begin_loop(traversal)

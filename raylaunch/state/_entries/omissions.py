@@ -1,10 +1,11 @@
-"""Warns about optimizers and schedulers that the training uses, but that no entry contains.
+"""Refuses optimizers and schedulers that the training uses, but that no entry contains.
 
 Such an object would begin again after each resume. The training loop reports each optimizer that steps. torch has no
 hook for schedulers, so this module looks for them among Python's objects when it checks their optimizer.
 
-An optimizer that lives within one step, such as the inner optimizer of meta-learning, has nothing to save. An optimizer
-outside the entries is therefore reported only when a second step uses it.
+An optimizer has nothing to save if it has no state, or if that state lives within one step, as in the inner loop of
+meta-learning. An optimizer outside the entries is therefore refused only when it carries state into a second step, or
+when a scheduler changes its learning rate.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class OmissionCheck:
 
     Args:
         entries: The live dicts of the entries.
-        messages: Shows the warnings.
+        messages: Records the refusal.
         finds_schedulers: Whether to search for schedulers, which can take a few tenths of a second.
     """
 
@@ -39,13 +40,15 @@ class OmissionCheck:
         self.has_updated_entries = False
         self._entries = entries
         self._messages = messages
-        self._finds_schedulers = finds_schedulers and "scheduler" not in messages.ignored
+        self._finds_schedulers = finds_schedulers
         self._checked_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._first_steps: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
-        self._warned_subjects: set[str] = set()
+        #: One parameter's state of each unsaved optimizer. Resetting an optimizer replaces this dict.
+        self._first_states: weakref.WeakKeyDictionary[Optimizer, Any] = weakref.WeakKeyDictionary()
+        self._searched_classes: set[type] = set()
         self._saved_ids: set[int] | None = None
         #: The result of this step's search. A program may have an optimizer for each parameter.
-        self._schedulers: list[LRScheduler] | None = None
+        self._schedulers: list[weakref.ref[LRScheduler]] | None = None
         self._step = 0
 
     def finish_step(self) -> None:
@@ -55,7 +58,7 @@ class OmissionCheck:
         self.has_updated_entries = False
 
     def after_optimizer_step(self, optimizer: Optimizer) -> None:
-        """Warn if the optimizer or one of its schedulers isn't saved."""
+        """Record a refusal if the optimizer or one of its schedulers isn't saved."""
         self.optimizer_has_stepped = True
         if not self.is_enabled:
             self.has_updated_entries = True
@@ -68,36 +71,50 @@ class OmissionCheck:
         is_saved = id(optimizer) in self._saved_ids
         updates_entries = is_optimizer_of_entries(optimizer, self._saved_ids)
         self.has_updated_entries |= updates_entries
+        if not is_saved and not is_due:
+            self._first_states[optimizer] = next(iter(_states_of(optimizer)), None)
         if is_checked or not (is_saved or is_due):
             return
 
         self._checked_optimizers.add(optimizer)
-        owner = "of saved parameters" if updates_entries else "of unsaved parameters"
-        subject = f"{type(optimizer).__name__} {owner}"
+        first_state = self._first_states.pop(optimizer, None)
         if not is_saved:
-            if subject in self._warned_subjects:  # The program may create a new optimizer in every epoch.
+            carries_state = any(first_state is None or state is first_state for state in _states_of(optimizer))
+            # A scheduler adds "initial_lr", and many schedulers compute the next rate from the optimizer's rate.
+            has_scheduler = any("initial_lr" in group for group in getattr(optimizer, "param_groups", ()))
+            if carries_state or has_scheduler:
+                self._refuse("optimizer", optimizer, harmless_if="the program restores it, or it may begin again")
+            if type(optimizer) in self._searched_classes:  # The program may create a new optimizer in every epoch.
                 return
-            self._warned_subjects.add(subject)
-            self._warn("optimizer", subject, harmless_if="it carries no state from step to step, like plain SGD")
-        if self._finds_schedulers:
+            self._searched_classes.add(type(optimizer))
+        if self._finds_schedulers and "scheduler" not in self._messages.ignored:
             self._check_schedulers(optimizer, self._saved_ids)
 
     def _check_schedulers(self, optimizer: Optimizer, saved_ids: set[int]) -> None:
         if self._schedulers is None:
             # Unlike `isinstance`, this test doesn't wake lazy modules and proxies.
-            self._schedulers = [value for value in gc.get_objects() if issubclass(type(value), LRScheduler)]
-        for value in self._schedulers:
-            if vars(value).get("optimizer") is optimizer and id(value) not in saved_ids:
-                self._warn("scheduler", type(value).__name__, harmless_if="it is unused, or is set from state.step")
+            self._schedulers = [weakref.ref(item) for item in gc.get_objects() if issubclass(type(item), LRScheduler)]
+        for reference in self._schedulers:
+            if getattr(reference(), "optimizer", None) is optimizer and id(reference()) not in saved_ids:
+                gc.collect()  # A scheduler that the program has dropped may remain in a reference cycle.
+                if reference() is not None:
+                    self._refuse("scheduler", reference(), harmless_if="it is unused, or is set from state.step")
 
-    def _warn(self, name: str, subject: str, *, harmless_if: str) -> None:
-        self._messages.warn_about_mistake(
+    def _refuse(self, name: str, value: object, *, harmless_if: str) -> None:
+        self._messages.refuse_mistake(
             name,
-            f"the {name} {subject} is in no entry, and would begin again after a resume. Add it before the loop, as in"
-            f' state["{name}"] = {name}',
+            f"the {name} {type(value).__name__} is in no entry, and would begin again after a resume. Add it before the"
+            f' loop, as in state["{name}"] = {name}',
             harmless_if=harmless_if,
-            subject=subject,
         )
+
+
+def _states_of(optimizer: Optimizer) -> list[Any]:
+    """Return the states of the optimizer's parameters, except those that are empty or contain only None."""
+    states = getattr(optimizer, "state", {}).values()
+    return [
+        state for state in states if not isinstance(state, dict) or any(item is not None for item in state.values())
+    ]
 
 
 def is_optimizer_of_entries(optimizer: Optimizer, saved_ids: set[int]) -> bool:

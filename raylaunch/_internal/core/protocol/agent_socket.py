@@ -28,6 +28,8 @@ SHOW_MESSAGE = "message"
 STATE_USED = "state_used"
 #: Asks the agent to check, once, that the driver sees a directory. The reply is whether the check is still in progress.
 CHECK_PATH = "check_path"
+#: Asks whether that check has shown that the driver doesn't see the directory.
+IS_PATH_UNSHARED = "is_path_unshared"
 #: Asks the agent to keep a snapshot's memfd open. The arguments are the snapshot's name and the memfd's path.
 KEEP_SNAPSHOT = "keep_snapshot"
 #: Asks the agent to close the memfds of the named snapshots.

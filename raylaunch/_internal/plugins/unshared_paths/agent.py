@@ -12,7 +12,7 @@ from collections import defaultdict
 from pathlib import Path
 
 from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices
-from raylaunch._internal.core.protocol.agent_socket import CHECK_PATH, MESSAGE_TIMEOUT
+from raylaunch._internal.core.protocol.agent_socket import CHECK_PATH, IS_PATH_UNSHARED, MESSAGE_TIMEOUT
 from raylaunch._internal.plugins.unshared_paths.messages import ProbeCreated, ProbeResult, UnsharedPath
 
 #: How long the driver may take to reply, in seconds. Rank 0 waits a little longer for the whole check.
@@ -23,6 +23,7 @@ def hooks(agent: AgentServices) -> AgentHooks:
     # Each path is checked once on this node, so that the check doesn't delay a restart.
     threads_by_path: dict[str, threading.Thread] = {}
     replies_by_probe: dict[str, queue.SimpleQueue[bool]] = defaultdict(queue.SimpleQueue)
+    unshared_paths: set[str] = set()
 
     def poll(path: str) -> bool:
         """Begin to check a path if it is new, and return whether the check is still in progress."""
@@ -44,6 +45,8 @@ def hooks(agent: AgentServices) -> AgentHooks:
             loop.call_soon_threadsafe(agent.emit, ProbeCreated(probe=str(probe), node=agent.node))
             try:
                 is_visible = replies_by_probe[str(probe)].get(timeout=REPLY_TIMEOUT)
+                if not is_visible:
+                    unshared_paths.add(str(path))
             except queue.Empty:  # The mount probably hangs on the driver's node.
                 is_visible = False
             if not is_visible:
@@ -54,4 +57,6 @@ def hooks(agent: AgentServices) -> AgentHooks:
     def receive(result: ProbeResult) -> None:
         replies_by_probe[result.probe].put(result.is_visible)
 
-    return AgentHooks(requests={CHECK_PATH: poll}, commands={ProbeResult: receive})
+    return AgentHooks(
+        requests={CHECK_PATH: poll, IS_PATH_UNSHARED: unshared_paths.__contains__}, commands={ProbeResult: receive}
+    )
