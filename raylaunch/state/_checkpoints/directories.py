@@ -13,9 +13,10 @@ id, so each State generates a random *writer id* and includes it in its director
 directories with its own writer id and the *inherited* directories, which already existed when the State first listed
 the path.
 
-If a committed directory of another writer appears later, a concurrent run must have written it, because a replaced
-generation can't commit. State then warns, and no longer deletes any directory of that writer. An uncommitted directory
-that appears later may come from a replaced generation, so State ignores it without a warning.
+Each directory also records when its run opened the path. After a commit, a State looks for what another run has
+committed meanwhile. Both runs compare the same two times, so they agree on which run is the later one, whatever their
+clocks say. Whichever run notices the other *sets aside* the later run's checkpoints, with a file that makes State
+neither load nor delete them. The later run then ends. A dead run commits nothing, so it never hinders its successor.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ from raylaunch.state._messages import Messages
 
 OWNER_MARKER = ".raylaunch"
 COMMIT_MARKER = ".committed"
+START_FILE = ".started"
+SET_ASIDE_MARKER = ".set-aside"
 #: The name of a checkpoint directory. The serial number orders checkpoints of the same step without relying on clocks.
 #: The last component is a hash of the run id.
 _NAME_PATTERN = re.compile(r"step-(?P<step>\d+)-(?P<serial>\d{6})_(?P<writer_id>[0-9a-f]{8})_[0-9a-f]{8}")
@@ -47,6 +50,9 @@ class CheckpointDirectory(NamedTuple):
     name: str
     writer_id: str
     is_committed: bool
+    is_set_aside: bool
+    #: The Unix time at which the directory's run opened the path, or 0 if the directory doesn't record it.
+    started_at: float
 
 
 class DirectoryManager:
@@ -56,6 +62,8 @@ class DirectoryManager:
         files: Provides access to the files under the path.
         keep: The number of checkpoints to keep.
         run_tag: The suffix that identifies this run in directory names.
+        started_at: The Unix time at which this run first opened the path.
+        is_restart: Whether this run has had an earlier generation.
         messages: Shows warnings to the user.
         url: A function that returns a directory's location without any password.
         describe: A function that returns an error's text without any password.
@@ -67,6 +75,8 @@ class DirectoryManager:
         *,
         keep: int,
         run_tag: str,
+        started_at: float,
+        is_restart: bool,
         messages: Messages,
         url: Callable[[str], str],
         describe: Callable[[BaseException], str],
@@ -74,13 +84,14 @@ class DirectoryManager:
         self._files = files
         self._keep = keep
         self._run_tag = run_tag
+        self._started_at = started_at
+        self._is_restart = is_restart
         self._messages = messages
         self._url = url
         self._describe_error = describe
         self._writer_id = secrets.token_hex(4)
         #: The names of the inherited directories, or None until the path has been listed.
         self._inherited_names: set[str] | None = None
-        self._concurrent_writer_ids: set[str] = set()
         self._has_seen_checkpoint = False
 
     def checkpoints(self) -> list[CheckpointId]:
@@ -104,7 +115,7 @@ class DirectoryManager:
                         copies.append(copy)
                     elif entry.is_directory and not self._files.exists(entry.name):
                         raise FileNotFoundError(f"{entry.name} has vanished while the path was being listed")
-                elif directory.is_committed:
+                elif directory.is_committed and not directory.is_set_aside and not self._is_of_later_run(directory):
                     originals.append(CheckpointId(step=directory.step, name=directory.name))
             except OSError as error:
                 # Other entries, such as lost+found or a circular link, may well be unreadable.
@@ -137,6 +148,7 @@ class DirectoryManager:
     def create(self, name: str) -> None:
         self._files.make_directory(name)
         self._files.write(f"{name}/{OWNER_MARKER}", _owner_marker(name))
+        self._files.write(f"{name}/{START_FILE}", str(self._started_at).encode())
 
     def commit(self, name: str, marker: CommitMarker) -> None:
         """Mark a checkpoint as complete. All of its files must have been synced."""
@@ -148,13 +160,21 @@ class DirectoryManager:
         self._files.write_atomically(f"{name}/{COMMIT_MARKER}", marker.encode())
         self._has_seen_checkpoint = True
 
-    def prune(self, latest: CheckpointId) -> None:
-        """Delete unfinished directories and all but the newest `keep` checkpoints. Errors only cause a warning."""
+    def prune(self, latest: CheckpointId) -> str | None:
+        """Delete unfinished directories and all but the newest `keep` checkpoints. Errors only cause a warning.
+
+        Returns:
+            The name of a checkpoint that an earlier run has written meanwhile, if any. Nothing is deleted then.
+        """
         try:
-            directories = self._deletable_directories()
+            directories = self._directories()
+            earlier_name = self._set_aside_later_run(directories)
         except Exception as error:  # The exception types depend on the file system.
             self._warn_about_deletion("", error)
-            return
+            return None
+        if earlier_name is not None:
+            return earlier_name
+        directories = self._deletable(directories)
 
         # If a checkpoint has a higher step than `latest`, State must have skipped it as damaged when it resumed. Such a
         # checkpoint must not count towards `keep`, but it is kept, because the user may be able to repair it.
@@ -170,6 +190,7 @@ class DirectoryManager:
         for directory in candidates:
             if directory not in retained_directories:
                 self._delete(directory.name)
+        return None
 
     def discard(self, name: str) -> None:
         """Delete the directory of a checkpoint that has failed."""
@@ -182,13 +203,13 @@ class DirectoryManager:
         `prune` runs only after a successful checkpoint, so it can't help if these directories have filled the disk.
         """
         with contextlib.suppress(Exception):  # The caller reports the failure of the storage.
-            for directory in self._deletable_directories():
+            for directory in self._deletable(self._directories()):
                 if not directory.is_committed:
                     self._delete(directory.name)
 
     def discard_all(self) -> None:
         """Delete all checkpoints except the user's copies, beginning with the oldest. Errors only cause a warning."""
-        for directory in self._deletable_directories():
+        for directory in self._deletable(self._directories()):
             self._delete(directory.name)
 
     def _entries(self) -> list[DirectoryEntry]:
@@ -209,11 +230,15 @@ class DirectoryManager:
             return None
         if self._files.read(f"{entry.name}/{OWNER_MARKER}") != _owner_marker(entry.name):
             return None
+        is_committed = COMMIT_MARKER in contents
+        start = self._files.read(f"{entry.name}/{START_FILE}") if is_committed and START_FILE in contents else b""
         return CheckpointDirectory(
             step=int(match["step"]),
             name=entry.name,
             writer_id=match["writer_id"],
-            is_committed=COMMIT_MARKER in contents,
+            is_committed=is_committed,
+            is_set_aside=SET_ASIDE_MARKER in contents,
+            started_at=float(start) if re.fullmatch(rb"\d+\.\d+", start) else 0.0,
         )
 
     def _inspect_copy(self, name: str) -> CheckpointId | None:
@@ -234,30 +259,60 @@ class DirectoryManager:
             step = int(step_in_name[1]) if step_in_name else 0
             return CheckpointId(step=step, name=name)
 
-    def _deletable_directories(self) -> list[CheckpointDirectory]:
-        """Return the directories that this State may delete, oldest first. Warn if another run writes to the path."""
+    def _directories(self) -> list[CheckpointDirectory]:
+        """Return the directories of this format that haven't been set aside, oldest first."""
         directories = []
         for entry in self._entries():
             try:
                 directory = self._inspect(entry)
-                if directory is not None and not self._has_other_format(directory):
+                if directory is not None and not directory.is_set_aside and not self._has_other_format(directory):
                     directories.append(directory)
             except OSError as error:
                 self._warn_about_deletion(entry.name, error)
+        return sorted(directories)
 
-        assert self._inherited_names is not None
-        deletable = []
-        for directory in sorted(directories):
-            if directory.writer_id == self._writer_id or directory.name in self._inherited_names:
-                deletable.append(directory)
-            elif directory.is_committed:
-                self._concurrent_writer_ids.add(directory.writer_id)
+    def _deletable(self, directories: list[CheckpointDirectory]) -> list[CheckpointDirectory]:
+        return [
+            directory
+            for directory in directories
+            if directory.writer_id == self._writer_id
+            or (self._is_inherited(directory) and not self._is_of_later_run(directory))
+        ]
+
+    def _is_inherited(self, directory: CheckpointDirectory) -> bool:
+        return directory.name in (self._inherited_names or ())
+
+    def _is_of_this_run(self, directory: CheckpointDirectory) -> bool:
+        is_of_earlier_generation = self._is_restart and directory.name.endswith(self._run_tag)
+        return directory.writer_id == self._writer_id or is_of_earlier_generation
+
+    def _is_of_later_run(self, directory: CheckpointDirectory) -> bool:
+        # What a new run finds is older than that run, even if a clock says otherwise.
+        may_be_later = self._is_restart or not self._is_inherited(directory)
+        return may_be_later and directory.started_at > self._started_at and not self._is_of_this_run(directory)
+
+    def _set_aside_later_run(self, directories: list[CheckpointDirectory]) -> str | None:
+        """If two runs write, set aside the later run's checkpoints. If that is this run, name one of the other's."""
+        earlier_names = [
+            directory.name
+            for directory in directories
+            if directory.is_committed
+            and directory.started_at < self._started_at
+            and not (self._is_inherited(directory) or self._is_of_this_run(directory))
+        ]
+        for directory in directories:
+            # With equal run ids, only the time tells this run's earlier generations from the other run.
+            is_own = self._is_of_this_run(directory) and directory.started_at >= self._started_at
+            if self._is_of_later_run(directory):
                 self._messages.warn_once(
-                    f"another run has written {self._url(directory.name)}. Give each run its own path, or a restart may"
-                    " continue the other run's training",
+                    f"a later run has written {self._url(directory.name)}. State ignores that run's checkpoints, and"
+                    " that run ends if it writes again. Give each run its own path",
                     topic="concurrent run",
                 )
-        return [directory for directory in deletable if directory.writer_id not in self._concurrent_writer_ids]
+            elif not (earlier_names and is_own):
+                continue
+            self._files.write(f"{directory.name}/{SET_ASIDE_MARKER}", b"An earlier run was writing to this path\n")
+        return max(earlier_names, default=None)
 
     def _has_other_format(self, directory: CheckpointDirectory) -> bool:
         if directory.writer_id == self._writer_id or not directory.is_committed:

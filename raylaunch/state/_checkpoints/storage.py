@@ -20,6 +20,7 @@ import functools
 import io
 import os
 import secrets
+import time
 import warnings
 import weakref
 import zlib
@@ -37,7 +38,7 @@ from raylaunch._client import wait_until
 from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.state._candidates import CheckpointId
 from raylaunch.state._checkpoints.checksums import ChecksumError, CommitMarker, UnreadableError
-from raylaunch.state._checkpoints.directories import COMMIT_MARKER, OWNER_MARKER, DirectoryManager
+from raylaunch.state._checkpoints.directories import COMMIT_MARKER, OWNER_MARKER, SET_ASIDE_MARKER, DirectoryManager
 from raylaunch.state._checkpoints.files import METADATA, CheckpointFiles, CheckpointReader, StorageRoot, retry
 from raylaunch.state._checkpoints.planning import Assignment, Offer, Receipt, Region, pickle_metadata, plan
 from raylaunch.state._checkpoints.room import require_room_for_program
@@ -110,14 +111,6 @@ class CheckpointStore:
 
         self._files = _open_files(path)
         self.path = self._files.root if self._files.is_local else without_password(path).rstrip("/")
-        for pattern, description in _TEMPORARY_DIRECTORIES.items():
-            if self._files.is_local and fnmatch.fnmatch(os.path.realpath(self.path), pattern):
-                messages.warn_once_per_run(
-                    f"path={path!r} is in {description}, at {self.path}. The next job may get another directory and"
-                    " start from the beginning, and this directory may be deleted. Use an absolute path on shared"
-                    " storage, or a URL",
-                    topic=f"temporary directory {path}",
-                )
 
         self._is_restart = is_restart
         self._is_new_run = is_new_run
@@ -130,6 +123,8 @@ class CheckpointStore:
             self._files,
             keep=keep,
             run_tag=self._run_tag,
+            started_at=_first_opened_at(self._witness),
+            is_restart=is_restart or not is_new_run,
             messages=messages,
             url=self.url,
             describe=self._describe_error,
@@ -153,8 +148,10 @@ class CheckpointStore:
         Raises:
             CheckpointError: The path can't be read, the ranks of a restart see different directories, or the path has
                 no checkpoint and can't be written. If the store is optional, an empty path only has to be readable.
-            StateError: The path is a checkpoint itself, or the ranks of a new run see different directories.
+            StateError: The path is a checkpoint itself, or is in Ray's temporary files, or the ranks of a new run see
+                different directories.
         """
+        self._reject_temporary_path()
         checkpoints = self.list_checkpoints()
         if not checkpoints and self._is_restart:
             self._reject_vanished_checkpoints()
@@ -169,6 +166,17 @@ class CheckpointStore:
                 raise
             self._messages.warn(f"{error}. Training continues, but all checkpoints will fail until this is fixed")
         return checkpoints
+
+    def _reject_temporary_path(self) -> None:
+        problem = None
+        for pattern, description in _TEMPORARY_DIRECTORIES.items():
+            if self._files.is_local and fnmatch.fnmatch(os.path.realpath(self.path), pattern):
+                problem = (
+                    f"the checkpoints would be written to {self.path}, which is in {description}. Ray may delete that"
+                    " directory, and the next job would begin at step 0. As path, or as Trainer's output_dir, pass a"
+                    " URL or an absolute path outside that directory, on storage that all nodes share"
+                )
+        self.peers.raise_on_all_ranks(StateError, problem)
 
     def _check_path(self, checkpoints: list[CheckpointId], *, is_fatal: bool) -> None:
         try:
@@ -282,6 +290,7 @@ class CheckpointStore:
 
         Raises:
             CheckpointError: The checkpoint can't be written.
+            StateError: An earlier run is still writing to the path. The checkpoint has been written, but is set aside.
         """
         name_to_discard = None
         try:
@@ -297,7 +306,13 @@ class CheckpointStore:
             raise
 
         self._update_witness(has_checkpoint=True)
-        self._on_rank_0(lambda: self._directories.prune(CheckpointId(step=capture.step, name=name)))
+        earlier_name = self._on_rank_0(lambda: self._directories.prune(CheckpointId(step=capture.step, name=name)))
+        if earlier_name is not None:
+            raise StateError(
+                f"an earlier run is still writing to {self.path}: it has added {earlier_name} since this run began."
+                " Only that run's checkpoints count, so give each run its own path. To continue this run's training,"
+                f" move {name} into an empty directory, delete its file {SET_ASIDE_MARKER}, and pass that directory"
+            )
 
     def discard_all(self) -> None:
         """Delete State's checkpoints, because the program abandons their training."""
@@ -436,6 +451,17 @@ class CheckpointStore:
         problem = f"rank {self.peers.rank} can't use {self.path}: {self._describe_error(error)}"
         advice = "The bucket must exist, and each rank needs credentials: from its node, or in the driver's variables"
         return problem if self._files.is_local or self._is_path_verified else f"{problem}. {advice}"
+
+
+def _first_opened_at(witness: Path | None) -> float:
+    """Return the Unix time at which this run first opened the path on this node. A restart doesn't change that time."""
+    if witness is not None:
+        stamp = witness.with_suffix(".opened")
+        with contextlib.suppress(OSError):  # The file exists already, or the node's disk is full.
+            stamp.touch(exist_ok=False)
+        with contextlib.suppress(OSError):
+            return stamp.stat().st_mtime
+    return time.time()
 
 
 def _open_files(path: str) -> StorageRoot:
