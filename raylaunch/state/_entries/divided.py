@@ -40,7 +40,8 @@ class DividedOptimizers:
     """Compares the optimizers of the ranks within each stage.
 
     The keys and shapes of the state are always compared. Its values are compared only until training has changed them
-    for the first time. That saves time, and leaves a later difference to the check of the replicas, which reports it.
+    and no tensor is all zeros, as a momentum is behind a layer that begins at zero. That saves time, and leaves a later
+    difference to the check of the replicas, which reports it.
     Without `is_exact`, the replicas may differ by rounding, so the ranks compare samples with a tolerance.
 
     Attributes:
@@ -95,7 +96,7 @@ class DividedOptimizers:
         values = _checksum(digest_all(state)) if self._is_exact else [_sample(state[name]) for name in sorted(state)]
         checksums = _Checksums(shapes=shapes, state=values, parameters=_checksum(digest_all(plain_parameters)))
         # A step needn't include an update, for example if a scaler has skipped the update.
-        if has_stepped and checksums != self._last_checksums.get(key):
+        if has_stepped and checksums != self._last_checksums.get(key) and not any(map(_is_zero, state.values())):
             self._updated_keys.add(key)
         self._last_checksums[key] = checksums
         return checksums
@@ -111,6 +112,11 @@ def _state_tensors(traversal: EntryTraversal, key: str, optimizers: list[Any]) -
         for name, tensor in traversal.tensors.items()
         if name.startswith(f"{key}.") and not is_sharded(tensor) and (id(tensor) in state_ids or not is_wrapper)
     }
+
+
+def _is_zero(tensor: torch.Tensor) -> bool:
+    is_plain = type(tensor) in PLAIN_TYPES and tensor.layout is torch.strided
+    return is_plain and tensor.numel() > 0 and not tensor.bool().any()
 
 
 def _sample(tensor: torch.Tensor) -> list[complex]:
