@@ -20,10 +20,15 @@ def train(shared):
 
     os.chdir("/tmp")
     generation = raylaunch.get_context().generation
-    for path in (shared, f"memory://bucket/{generation}", "relative"):
+    if generation == 1:
+        try:
+            raylaunch.State({}, path="relative")
+        except raylaunch.StateError as error:
+            print("REFUSED", "pass its absolute path" in str(error), flush=True)
+    for path in (shared, f"memory://bucket/{generation}", "/tmp/relative"):
         with raylaunch.State({"weights": torch.zeros(1)}, path=path) as state:
             for _ in state.steps(1):
-                if path == "relative":
+                if path == "/tmp/relative":
                     print("FIRST STEP", flush=True)
     if generation == 1:
         os._exit(1)
@@ -51,6 +56,7 @@ def test_the_run_says_where_its_checkpoints_are(hosts, launcher):
     command = [*launcher, str(program), str(cluster.shared / "on-all-hosts")]
     output = cluster.run(1, command, RAY_ADDRESS=f"{cluster.address(1)}:6379")
 
+    assert "REFUSED True" in output
     assert output.count("isn't shared") == 1, output
     assert output.index("/tmp/relative on h2") < output.index("FIRST STEP"), output
     last_lines = output.splitlines()[-2:]

@@ -127,17 +127,17 @@ def test_each_rank_changes_only_its_own_arrays(isolation):
 
 @pytest.mark.matrix
 @pytest.mark.usefixtures("one_node")
-def test_a_fork_gets_local_folders_and_its_own_arrays(start, project, caplog):
+def test_a_fork_gets_local_folders_and_its_own_arrays(start, project):
     look, runtime_env = project
 
     def train(array):
         found = look()
-        raylaunch.State({"best": 0}, path="checkpoints").close()
+        with pytest.raises(raylaunch.StateError, match="copy of the working_dir"):
+            raylaunch.State({"best": 0}, path="checkpoints")
         return found, describe(array)
 
     run = start(train, args=(np.ones(2**18),), runtime_env=runtime_env, **light_forks(), **QUICK)
     assert run.result()[0] == (("uploaded", {"only_here.py"}), (False, True, 1))
-    assert "copy of the working_dir" in caplog.text
 
 
 def test_an_upload_is_kept_for_late_nodes_and_then_deleted(one_node, tmp_path, monkeypatch):

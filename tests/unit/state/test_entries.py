@@ -529,21 +529,25 @@ def test_an_inner_optimizer_hides_no_mistake(tmp_path, caplog, mistake, is_ignor
     optimizer = torch.optim.Adam(model.parameters())
     objects = {"model": model, "optimizer": optimizer, "scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 1)}
     entries = {name: value for name, value in objects.items() if name != mistake}
-    for _ in raylaunch.State(entries, path=tmp_path, ignore_warnings=[mistake] if is_ignored else []).steps(4):
-        learner = copy.deepcopy(model)
-        descend(learner, torch.optim.Adam(learner.parameters()))
-        model(torch.ones(4)).sum().backward()
-        if mistake != "gradients":
-            optimizer.step()
-    assert [f'ignore_warnings=["{mistake}"]' in message for message in said(caplog)] == ([] if is_ignored else [True])
+    errors = []
+    try:
+        for _ in raylaunch.State(entries, path=tmp_path, ignore_warnings=[mistake] if is_ignored else []).steps(4):
+            learner = copy.deepcopy(model)
+            descend(learner, torch.optim.Adam(learner.parameters()))
+            model(torch.ones(4)).sum().backward()
+            if mistake != "gradients":
+                optimizer.step()
+    except StateError as error:
+        errors.append(str(error))
+    names_mistake = [f'ignore_warnings=["{mistake}"]' in message for message in [*errors, *said(caplog)]]
+    assert names_mistake == ([] if is_ignored else [True])
 
 
-def test_a_trained_parameter_that_is_in_no_entry_is_reported(tmp_path, caplog):
+def test_a_trained_parameter_that_is_in_no_entry_is_refused(tmp_path):
     model = nn.Linear(1, 1)
     optimizer = torch.optim.Adam([*model.parameters(), nn.Parameter(torch.ones(1))])
-    list(raylaunch.State({"model": model, "adam": optimizer}, path=tmp_path).steps(0))
-    (message,) = said(caplog)
-    assert "adam" in message
+    with pytest.raises(StateError, match="adam trains a parameter that is in no entry"):
+        list(raylaunch.State({"model": model, "adam": optimizer}, path=tmp_path).steps(0))
 
 
 @pytest.mark.parametrize(
