@@ -195,6 +195,8 @@ class Position(_Record):
     loaders: tuple[LoaderPosition, ...] = ()
     #: The `total` argument with which the loop completed, or None if the loop is incomplete.
     completed_total: int | None = None
+    #: Whether the loop has completed without State having seen whether a `break` or an exception had left it.
+    has_unseen_exit: bool = False
     #: The number of `save` calls. The `Saver` skips a checkpoint if the position hasn't changed. This counter makes a
     #: second call at the same step write a checkpoint too, because the entries may have changed in between.
     saves: int = 0

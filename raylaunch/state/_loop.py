@@ -16,15 +16,14 @@ these points. In `State.steps`, the start of each iteration is a boundary. `Stat
 There is no boundary between an epoch's last step and its epilogue. A saved state that includes the last step also
 includes the epilogue, so the epilogue takes effect exactly once. The prologue is different: after a resume in the
 middle of an epoch, the program has to run it again to reach the inner loop. The loop replays the prologue with the same
-random numbers as the first time, and warns if it sees the replay change an entry.
+random numbers as the first time, and then undoes its changes to the entries.
 
 Steps are counted by iterations and batches, so all ranks reach the same boundaries without communicating. At each
 boundary, the loop lets the `Saver` take a snapshot if one is due, and checks for a notice from the coordinator. If the
 notice asks the ranks to exit, the loop saves the state and raises `PlannedExit`.
 
-A loop that runs to its end writes a final checkpoint. If the program exits the loop early, the iterator only receives
-`GeneratorExit`, and can't tell a `break` from an exception in the middle of a step. It therefore saves nothing, and
-leaves the decision to `close` or `save`, which can see whether an exception is being handled.
+A loop that runs to its end writes a final checkpoint. If the program exits the loop early, the iterator can't raise an
+error, so it only notes whether an exception was the cause (see `_unwinding.py`). `close` or `save` then saves a break.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ import logging
 import sys
 import time
 import weakref
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -56,12 +55,14 @@ from raylaunch.state._entries.generators import (
     set_generator_states,
 )
 from raylaunch.state._entries.omissions import OmissionCheck
+from raylaunch.state._entries.replay import remember_entries
 from raylaunch.state._format import NO_LOOP, LoaderPosition, Position, Structure
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_long_wait, announce_wait_between_steps
 from raylaunch.state._peers import GROUP_TIMEOUT, PeerGroup
-from raylaunch.state._run_link import RunLink, is_first_generation
+from raylaunch.state._run_link import RunLink, is_first_generation, is_restart
 from raylaunch.state._saver import Saver
 from raylaunch.state._unused import UnusedStateCheck, cancel_all_checks
+from raylaunch.state._unwinding import is_unwinding
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
@@ -109,13 +110,21 @@ class EpochSection(enum.Enum):
 class _SizedIterator:
     """The iterator of a loop, with the length from which a progress bar takes its total."""
 
-    def __init__(self, numbers: Generator[int], *, length: int) -> None:
+    def __init__(self, numbers: Generator[int], *, length: int, loop: TrainingLoop) -> None:
         self._numbers = numbers
         self._length = length
+        self._loop = loop
         self.close = numbers.close
 
     def __iter__(self) -> Iterator[int]:
-        return self._numbers
+        # This generator ends with the `for` statement, even if a variable or a progress bar keeps the loop's alive.
+        try:
+            for number in self._numbers:  # noqa: UP028 - `yield from` would close the loop's generator too
+                yield number
+        except GeneratorExit:
+            if not self._loop.is_finalizing():
+                self._loop.is_left_by_exception = is_unwinding()
+            raise
 
     def __next__(self) -> int:
         return next(self._numbers)
@@ -128,7 +137,7 @@ class TrainingLoop:
     """Implements the loop of one State. The docstrings of `State` and `Loader` describe the public behavior."""
 
     # An iterator may be closed after the interpreter has set this module's globals, including `sys`, to None.
-    _is_finalizing = staticmethod(sys.is_finalizing)
+    is_finalizing = staticmethod(sys.is_finalizing)
 
     def __init__(
         self,
@@ -146,6 +155,8 @@ class TrainingLoop:
         self.position: Position = Position(step=first_step) if saved is None else saved.position
         #: Whether a `with` block will call `close`.
         self.is_in_with_block = False
+        #: Whether an exception has ended the program's `for` statement. None means that no end has been seen.
+        self.is_left_by_exception: bool | None = None
         self._contents = contents
         self._saver = saver
         self._peers = peers
@@ -175,15 +186,14 @@ class TrainingLoop:
         #: the replay.
         self._generators_before_replay: dict[str, Any] | None = None
         self._fingerprints_before_replay: dict[str, Any] = {}
+        self._undo_replay: Callable[[set[str]], None] | None = None
         self._optimizer_hook: RemovableHandle | None = None
         self.omission_check = OmissionCheck(
             [contents.entries, contents.per_rank],
             messages=messages,
             finds_schedulers=peers.rank == 0 and is_first_generation(),
         )
-        self.unused_check = UnusedStateCheck(
-            contents, messages=messages, save_interval_seconds=saver.save_interval_seconds
-        )
+        self.unused_check = UnusedStateCheck(contents, messages=messages)
         #: Whether a call of `save` is deferred to the next boundary.
         self._has_deferred_save = False
         #: Whether the next requested save is that of `pause`.
@@ -305,14 +315,14 @@ class TrainingLoop:
             try:
                 yield index, batch
             except GeneratorExit:
-                if not self._is_finalizing() and self._phase is LoopPhase.RUNNING and self.position.epoch == epoch:
+                if not self.is_finalizing() and self._phase is LoopPhase.RUNNING and self.position.epoch == epoch:
                     self._count_or_discard_interrupted_step()
                 raise
             ends_step = (index + 1) % source.batches_per_step == 0
             if ends_step:
                 self._finish_step()
             elif self.omission_check.has_updated_entries:
-                self._messages.warn_about_mistake(
+                self._messages.refuse_mistake(
                     "gradients",
                     "an optimizer has stepped in the middle of a global batch, so its batch size depends on the world"
                     " size. Accumulate the gradients, and step only if (index + 1) % loader.batches_per_step == 0",
@@ -343,7 +353,7 @@ class TrainingLoop:
         self._total = total
         progress = self.position.step if kind == "steps" else self.position.epoch
         length = 0 if self.position.completed_total == total else max(0, total - progress)
-        return _SizedIterator(self._run(), length=length)
+        return _SizedIterator(self._run(), length=length, loop=self)
 
     def start_open_ended(self, expected_total: int | None) -> Iterator[int]:
         """Return the iterator of `DrivenState.steps_until_closed`."""
@@ -357,6 +367,15 @@ class TrainingLoop:
         try:
             progress = self.position.step if self._kind == "steps" else self.position.epoch
             if self.position.completed_total == self._total or progress > self._total:
+                if self.position.has_unseen_exit and not is_restart():
+                    self._messages.refuse_mistake(
+                        "break",
+                        f"the saved loop was left after {progress} {self._kind}, and State couldn't see whether by a"
+                        " break or by an exception, because a variable held its iterator. To continue the training,"
+                        f" pass a larger total than {max(progress, self._total)} to state.{self._kind}",
+                        harmless_if="the training is complete and the loop should be skipped",
+                    )
+                    self._refuse_mistakes()
                 path_advice = ". To begin a new training run, choose another path" if self._saver.has_storage else ""
                 self._messages.warn(
                     f"the training is already complete, after {progress} {self._kind}, so the loop is skipped"
@@ -364,7 +383,7 @@ class TrainingLoop:
                     f" state.{self._kind}"
                 )
             else:
-                self.position = replace(self.position, completed_total=None)
+                self.position = replace(self.position, completed_total=None, has_unseen_exit=False)
                 if self._kind == "steps":
                     yield from self._steps()
                 else:
@@ -465,28 +484,36 @@ class TrainingLoop:
         """Prepare to run an epoch's prologue a second time, after a resume in the middle of the epoch."""
         self._generators_before_replay = get_generator_states()
         self._fingerprints_before_replay = self._contents.value_fingerprints()
+        self._undo_replay = remember_entries([self._contents.entries, self._contents.per_rank])
         if self.position.epoch_generators is not None:
             set_generator_states(self.position.epoch_generators)
 
     def _end_prologue_replay(self) -> None:
-        """If a prologue was replayed, undo its effect on the global generators, and warn if it changed an entry."""
-        if self._generators_before_replay is None:
+        """If a prologue was replayed, undo its effect on the global generators and on the entries."""
+        if self._generators_before_replay is None or self._undo_replay is None:
             return
+        self._undo_replay(self._keys_changed_by_replay())
+        self._undo_replay = None
         set_generator_states(self._generators_before_replay)
         self._generators_before_replay = None
-        changes = self._contents.value_fingerprints().items() ^ self._fingerprints_before_replay.items()
-        if changes:
-            key, _ = min(changes)
-            self._messages.warn_about_mistake(
+        changed_keys = self._keys_changed_by_replay()
+        if changed_keys:
+            key = min(changed_keys)
+            self._messages.refuse_mistake(
                 "epoch_start",
                 f"the code above the loop over the loader has run again after the resume, and has changed {key}."
-                " Move such code, for example resetting sums or scheduler.step(), to the end of the epoch",
+                " State can't undo that, so move this code to the end of the epoch",
                 harmless_if="the value doesn't affect the training, like a time or a sum that is only logged",
             )
+
+    def _keys_changed_by_replay(self) -> set[str]:
+        changes = self._contents.value_fingerprints().items() ^ self._fingerprints_before_replay.items()
+        return {key for key, _ in changes}
 
     def _handle_boundary(self) -> None:
         """Save the state if a save is due, and raise `PlannedExit` if a notice asks the ranks to exit."""
         self._require_open()
+        self.is_left_by_exception = None  # The program may continue with the same iterator.
         try:
             self._contents.loaders.seed(self.position.step)
             self._saver.save_if_due(
@@ -607,7 +634,7 @@ class TrainingLoop:
         """Handle an early exit from the loop. Nothing is saved, because the cause may be an exception in mid-step."""
         # An iterator in a variable, as in `bar = tqdm(state.steps(n))`, may live until the interpreter shuts down.
         # Nothing can be saved by then, and communication would abort the process (torch 2.13).
-        if self._is_finalizing() or self._phase is not LoopPhase.RUNNING or self._has_planned_exit:
+        if self.is_finalizing() or self._phase is not LoopPhase.RUNNING or self._has_planned_exit:
             return
 
         self._phase = LoopPhase.EXITED_EARLY
@@ -637,6 +664,8 @@ class TrainingLoop:
             self._save_and_exit()
         if self._has_deferred_save:
             self._messages.warn(f"a break marks the training as complete, even after save(). {PAUSE_ADVICE}")
+        has_unseen_exit = self.is_left_by_exception is None and not self._contents.is_driven
+        self.position = replace(self.position, has_unseen_exit=has_unseen_exit)
         self._complete()
 
     def _require_same_step(self, action: str, timeout: float) -> None:
@@ -680,7 +709,11 @@ class TrainingLoop:
         self._require_open()
         cancel_all_checks()
         if not self._saver.has_storage:
-            self._messages.warn_once("save() writes no checkpoint, because the State has no path", topic="save")
+            self._messages.refuse_mistake(
+                "save",
+                "save() can't write a checkpoint, because the State has no path. Pass path to State",
+                harmless_if="this run needs no checkpoint",
+            )
         self.position = replace(self.position, saves=self.position.saves + 1)
 
         if self._was_ended_by_exception():
@@ -769,7 +802,6 @@ class TrainingLoop:
         if self._phase is LoopPhase.CLOSED:
             return
 
-        self.unused_check.warn_if_trained()
         is_unfinished = self._phase in (LoopPhase.RUNNING, LoopPhase.EXITED_EARLY)
         if self._was_ended_by_exception() or (is_unfinished and self._is_handling_exception()):
             self._messages.warn("close() saves nothing after an exception in the loop, because a step may be half done")
@@ -785,7 +817,7 @@ class TrainingLoop:
 
     def abort(self) -> None:
         """Close the State without saving. Keep the process groups, because other ranks may still be using them."""
-        if self._is_finalizing():  # The `with` block is in a generator that has lived until the interpreter's end.
+        if self.is_finalizing():  # The `with` block is in a generator that has lived until the interpreter's end.
             return
         self._explain_out_of_memory(sys.exc_info()[1])
         if self._phase is LoopPhase.RUNNING and not self._has_planned_exit:
@@ -823,9 +855,9 @@ class TrainingLoop:
 
     def _was_ended_by_exception(self) -> bool:
         """Return whether an exception is known to have ended the loop."""
-        return self._phase is LoopPhase.FAILED or (
-            self._phase is LoopPhase.EXITED_EARLY and self._is_handling_exception()
-        )
+        is_unfinished = self._phase in (LoopPhase.RUNNING, LoopPhase.EXITED_EARLY)
+        is_handled = self._phase is LoopPhase.EXITED_EARLY and self._is_handling_exception()
+        return self._phase is LoopPhase.FAILED or is_handled or (is_unfinished and bool(self.is_left_by_exception))
 
     def _is_handling_exception(self) -> bool:
         """Return whether the caller is handling an exception that was raised after the loop started."""

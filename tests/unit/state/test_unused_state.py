@@ -1,4 +1,4 @@
-"""A State warns if the program trains in a plain loop, and stays silent about correct programs that look similar."""
+"""A State refuses a program that trains in a plain loop, and stays silent about correct programs that look similar."""
 
 import gc
 import weakref
@@ -17,23 +17,15 @@ def train(training, steps):
         training.step(torch.tensor([step]))
 
 
-def test_a_plain_range_warns_once_while_the_program_trains(tmp_path, caplog):
-    training = Training()
-    with raylaunch.State(training.entries, path=tmp_path, save_interval_seconds=0):
-        train(training, range(30))
-        assert "state.steps" in caplog.text
-    assert len(said(caplog)) == 1
-
-
 @pytest.mark.parametrize("entry", ["model", "optimizer"])
-def test_a_short_training_warns_at_its_end_even_after_another_state(tmp_path, caplog, entry):
+def test_a_plain_range_is_refused_early_even_after_another_state(tmp_path, entry):
     training = Training()
     with training.state() as state:
         train(training, state.steps(2))
     with raylaunch.State({entry: training.entries[entry]}, path=tmp_path):
-        train(training, range(30))
-        assert not said(caplog)
-    assert "state.steps" in caplog.text
+        train(training, range(20))
+        with pytest.raises(raylaunch.StateError, match=r"state\.steps"):
+            train(training, range(1))
 
 
 def slow_warm_up(training, path):
@@ -43,7 +35,7 @@ def slow_warm_up(training, path):
 
 
 def search_for_a_learning_rate(training, path):
-    with raylaunch.State(training.entries, path=path) as state:
+    with raylaunch.State(training.entries, path=path, ignore_warnings=["loop"]) as state:
         train(training, range(100))
         train(training, state.steps(3))
 

@@ -1,0 +1,125 @@
+"""A loop with a mistake gives the right result or a refusal, and a caught exception doesn't complete it."""
+
+import contextlib
+
+import pytest
+import torch
+
+import raylaunch
+from raylaunch import StateError
+
+
+def progress_bar(iterable):
+    with contextlib.nullcontext():
+        for item in iterable:  # noqa: UP028
+            yield item
+
+
+def interrupt(step):
+    if step == 5:
+        raise KeyboardInterrupt
+
+
+def in_a_call(steps):
+    for step in steps:
+        interrupt(step)
+
+
+def in_a_progress_bar(steps):
+    for step in progress_bar(steps):
+        with contextlib.nullcontext():
+            interrupt(step)
+
+
+def with_a_finally_clause(steps):
+    for step in steps:
+        try:
+            interrupt(step)
+        finally:
+            step += 1
+
+
+def in_the_data(steps):
+    for _ in zip(steps, map(interrupt, range(9)), strict=False):
+        pass
+
+
+@pytest.mark.parametrize("loop", [in_a_call, in_a_progress_bar, with_a_finally_clause, in_the_data])
+def test_a_caught_exception_saves_no_half_step_and_leaves_the_loop_incomplete(tmp_path, loop):
+    with raylaunch.State({}, path=tmp_path) as state, contextlib.suppress(KeyboardInterrupt):
+        loop(state.steps(9))
+    with raylaunch.State({}, path=tmp_path) as state:
+        assert list(state.steps(9)) == list(range(9))
+
+
+def test_a_break_after_a_handled_exception_completes_the_loop(tmp_path):
+    errors = []
+    with raylaunch.State({}, path=tmp_path) as state:
+        for step in progress_bar(state.steps(9)):
+            try:
+                interrupt(step)
+            except KeyboardInterrupt as error:
+                errors.append(error)
+            if step == 6:
+                break
+    with raylaunch.State({}, path=tmp_path) as state:
+        assert list(state.steps(9)) == []
+
+
+def test_a_new_run_does_not_skip_a_loop_whose_end_was_not_seen(tmp_path):
+    with raylaunch.State({}, path=tmp_path) as state:
+        steps = state.steps(3)
+        assert [next(steps), next(steps)] == [0, 1]
+    with pytest.raises(StateError, match="larger total than 3"), raylaunch.State({}, path=tmp_path) as state:
+        list(state.steps(3))
+    for total, ignored, expected in [(3, ["break"], []), (4, [], [1, 2, 3]), (4, [], [])]:
+        with raylaunch.State({}, path=tmp_path, ignore_warnings=ignored) as state:
+            assert list(state.steps(total)) == expected
+
+
+def test_a_resume_undoes_the_repeated_changes_above_the_inner_loop(tmp_path):
+    def run(path, pause_at=None):
+        weight = torch.nn.Parameter(torch.zeros(()))
+        optimizer = torch.optim.SGD([weight], lr=1.0)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+        entries = {"weight": weight, "optimizer": optimizer, "scheduler": scheduler, "epochs": []}
+        with raylaunch.State({**entries, "rates": [], "count": 0, "sum": torch.zeros(())}, path=path) as state:
+            loader = state.loader(range(4), 1)
+            for epoch in state.epochs(2):
+                if epoch:
+                    scheduler.step()
+                state["epochs"].append(epoch)
+                state["rates"] = rates = []
+                state["count"] = 0
+                state["sum"].zero_()
+                for _ in loader:
+                    weight.grad = torch.ones(())
+                    optimizer.step()
+                    rates.append(optimizer.param_groups[0]["lr"])
+                    state["count"] += 1
+                    state["sum"] += 1
+                    if state.step == pause_at:
+                        state.pause()
+        return weight.item(), scheduler.last_epoch, state["epochs"], state["rates"], state["count"], state["sum"].item()
+
+    with pytest.raises(raylaunch.PlannedExit):
+        run(tmp_path, pause_at=5)
+    assert run(tmp_path) == (-6.0, 1, [0, 1], [0.5] * 4, 4, 4.0)
+
+
+def test_save_without_a_path_is_refused():
+    with pytest.raises(StateError, match="no path"), raylaunch.State({}) as state:
+        state.save()
+    with raylaunch.State({}, ignore_warnings=["save"]) as state:
+        state.save()
+
+
+def test_a_late_mistake_of_one_rank_is_saved_and_refused_on_all_ranks(cluster, tmp_path):
+    def program():
+        with pytest.raises(StateError, match="gradients"), raylaunch.State({}, path=tmp_path) as state:  # noqa: PT012
+            for step in state.steps(99):
+                if step == 9 and torch.distributed.get_rank() == 1:
+                    state._messages.refuse_mistake("gradients", "a mistake", harmless_if="it is none")
+        return raylaunch.State.peek(tmp_path).step
+
+    assert cluster.run("aa", program, agents=False) == [11, 11]
