@@ -237,11 +237,12 @@ class BatchSource:
     def finish_step(self) -> LoaderPosition:
         """Return the position at which a resume continues after the current step."""
         if self._remaining_slices:
-            self._messages.warn_once(
+            self._messages.refuse_mistake(
+                "gradients",
                 "a step has ended in the middle of a global batch, so the size of a step depends on the world size, and"
                 " a resume skips samples. In each step, take loader.batches_per_step batches from each loader,"
                 " or create the loader with the most batches first",
-                topic="incomplete global batch",
+                harmless_if="a step should take only a part of a global batch",
             )
         elif self._is_endless and self._epoch_order is not None:
             if not self._epoch_order.get(self.position.items, count=1):

@@ -132,10 +132,11 @@ class ShardSource:
     def finish_step(self) -> LoaderPosition:
         """Return the position at which a resume continues. `store_ids` completes that position before a save."""
         if self._step_batch_count % self.batches_per_step:
-            self._messages.warn_once(
+            self._messages.refuse_mistake(
+                "gradients",
                 "a step has ended in the middle of a global batch, so the size of a step depends on the world size. In"
                 " each step, take loader.batches_per_step batches from each loader",
-                topic="incomplete global batch",
+                harmless_if="a step should take only a part of a global batch",
             )
         self._step_batch_count = 0
         self._new_ids += self._step_ids

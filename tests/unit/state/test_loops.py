@@ -326,13 +326,16 @@ def test_without_an_optimizer_hook_the_gradients_are_read_only_in_the_first_step
     assert reading_steps == [10, 11, 12]
 
 
-@pytest.mark.parametrize(("batches_in_a_step", "warns"), [(1, True), (2, False), (4, False)])
-def test_a_step_that_takes_only_a_part_of_a_global_batch_is_reported(tmp_path, caplog, batches_in_a_step, warns):
-    with raylaunch.State({}, path=tmp_path) as state:
-        batches = state.loader(range(10), global_batch_size=4, micro_batch_size=2, shuffle=False).endless()
-        seen = [next(batches) for _ in state.steps(8 // batches_in_a_step) for _ in range(batches_in_a_step)]
-    assert sorted(torch.cat(seen).tolist()) == sorted([*range(10), *range(6)])
-    assert ["batches_per_step" in message for message in said(caplog)] == [True] * warns
+@pytest.mark.parametrize("batches_in_a_step", [2, 4])
+def test_a_step_must_take_whole_global_batches(batches_in_a_step):
+    def samples(count):
+        with raylaunch.State({}) as state:
+            batches = state.loader(range(10), global_batch_size=4, micro_batch_size=2, shuffle=False).endless()
+            return torch.cat([next(batches) for _ in state.steps(8 // count) for _ in range(count)]).tolist()
+
+    assert sorted(samples(batches_in_a_step)) == sorted([*range(10), *range(6)])
+    with pytest.raises(StateError, match="batches_per_step"):
+        samples(1)
 
 
 @pytest.mark.parametrize("micro_batch_size", [12, 6])
@@ -347,53 +350,29 @@ def test_a_second_loader_keeps_its_samples_per_step_at_any_accumulation(tmp_path
     assert (counts, said(caplog)) == ([4] * 4, [])
 
 
-def test_an_optimizer_step_for_each_micro_batch_is_reported(tmp_path, caplog):
-    model = nn.Linear(1, 1)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with raylaunch.State({"model": model, "optimizer": optimizer}, path=tmp_path) as state:
-        loader = state.loader(range(8), 4, micro_batch_size=2)
-        for _ in state.epochs(1):
-            for _ in loader:
-                model(torch.ones(1)).backward()
-                optimizer.step()
-                optimizer.zero_grad()
-    assert ["batches_per_step" in message for message in said(caplog)] == [True]
-
-
 def test_a_batch_sampler_has_no_micro_batches():
     with raylaunch.State({}) as state, pytest.raises(raylaunch.StateError, match="micro_batch_size"):
         state.loader(range(4), batch_sampler=[[0, 1], [2, 3]], micro_batch_size=1)
 
 
-def test_an_optimizer_step_before_the_last_batch_of_a_step_is_reported(tmp_path, caplog):
+@pytest.mark.parametrize("period", [1, 2])
+def test_an_optimizer_step_before_the_last_batch_of_a_step_is_refused(tmp_path, period):
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with raylaunch.State({"model": model, "optimizer": optimizer}, path=tmp_path) as state:
-        loader = state.loader(range(4), 2, micro_batch_size=1)
-        for _ in state.epochs(1):
-            for index, _ in loader:
-                model(torch.ones(1)).backward()
-                if index % 2 == 0:
-                    optimizer.step()
-                    optimizer.zero_grad()
-    assert ["gradients" in message for message in said(caplog)] == [True]
 
-
-def test_a_reset_above_the_inner_loop_is_reported_after_a_resume(tmp_path, caplog):
-    def run(point):
-        with raylaunch.State({"loss_sum": 0.0}, path=tmp_path) as state:
-            loader = state.loader(range(4), 1)
+    def train():
+        with raylaunch.State({"model": model, "optimizer": optimizer}, path=tmp_path) as state:
+            loader = state.loader(range(40), 2, micro_batch_size=1)
             for _ in state.epochs(1):
-                state["loss_sum"] = 0.0
-                for _ in loader:
-                    state["loss_sum"] += 1
-                    point(state)
+                for index, _ in loader:
+                    model(torch.ones(1)).backward()
+                    if index % period == 0:
+                        optimizer.step()
+                        optimizer.zero_grad()
 
-    with pytest.raises(InjectedError):
-        run(fails_at(2))
-    run(lambda _: None)
-    (message,) = said(caplog)
-    assert "loss_sum" in message
+    with pytest.raises(StateError, match="batches_per_step"):
+        train()
+    assert raylaunch.State.peek(tmp_path) is None
 
 
 class Stream(IterableDataset):
