@@ -15,7 +15,19 @@ from raylaunch._client import Client
 from raylaunch._internal.failures.errors import StateError
 
 #: The warnings about common mistakes, by their names in the argument `ignore_warnings` of State.
-MISTAKES = ("loop", "optimizer", "scheduler", "gradients", "epoch_start", "break", "save", "missing_rows")
+MISTAKES = (
+    "loop",
+    "optimizer",
+    "scheduler",
+    "gradients",
+    "epoch_start",
+    "break",
+    "save",
+    "missing_rows",
+    "resize",
+    "shuffle_buffer",
+    "reference_model",
+)
 #: A rank that has waited this long for its peers in a method of State says so, in seconds.
 LONG_WAIT_SECONDS = 20.0
 FRESH_START_ADVICE = "To begin at step 0, choose another path"
