@@ -123,7 +123,8 @@ def test_the_recipe_for_accumulation_gives_the_same_weights_after_a_shrink(clust
                 raise torch.OutOfMemoryError("the batch doesn't fit")
             return (model(batch.float().sin().view(-1, 1)) - 1).square().mean()
 
-        code = recipe("Accumulate gradients").replace('"checkpoints"', repr(str(path))).replace("(90)", f"({epochs})")
+        code = recipe("Accumulate gradients").replace("~/checkpoints/accumulated", str(path))
+        code = code.replace("(90)", f"({epochs})")
         code = code.replace("micro_batch_size=8", f"micro_batch_size={micro_batch_size}")
         try:
             run_recipe(code, training, contextlib=contextlib, compute_loss=compute_loss)

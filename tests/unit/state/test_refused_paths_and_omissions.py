@@ -1,0 +1,142 @@
+"""State refuses paths that lose checkpoints and objects that no entry saves, but accepts similar correct programs."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim.lr_scheduler import StepLR
+
+import raylaunch
+from raylaunch import StateError
+from tests.unit.state.observations import said
+
+
+def counting_run(path, *, increment):
+    """Save after each step, and then let the other run proceed."""
+    with raylaunch.State({"count": 0}, path=path, keep=1) as state:
+        yield
+        while True:
+            state["count"] += increment
+            state.save()
+            yield
+
+
+def saved_count(path):
+    entries = {"count": None}
+    raylaunch.State.load(path, entries)
+    return entries["count"]
+
+
+def test_the_later_run_ends_and_can_continue_on_its_own_path(tmp_path):
+    path = tmp_path / "run"
+    earlier, later = counting_run(path, increment=1), counting_run(path, increment=100)
+    for run in (earlier, earlier, later, later, earlier):
+        next(run)
+    with pytest.raises(StateError, match="an earlier run is still writing") as error:
+        next(later)
+    assert saved_count(path) == 2
+    next(earlier)
+    assert saved_count(path) == 3
+
+    (checkpoint,) = (directory for directory in path.iterdir() if f"move {directory.name}" in str(error.value))
+    shutil.move(checkpoint, tmp_path / "own" / checkpoint.name)
+    (tmp_path / "own" / checkpoint.name / ".set-aside").unlink()
+    assert saved_count(tmp_path / "own") == 201
+
+
+def test_the_earlier_run_counts_although_the_later_run_has_finished_at_a_higher_step(tmp_path):
+    with raylaunch.State({"count": 1}, path=tmp_path) as earlier:
+        with raylaunch.State({"count": 2}, path=tmp_path) as later:
+            list(later.steps(9))
+        list(earlier.steps(3))
+    assert saved_count(tmp_path) == 1
+
+
+def test_a_run_continues_a_dead_run_whose_clock_was_ahead(tmp_path):
+    for total in (2, 4):
+        with raylaunch.State({"count": 0}, path=tmp_path) as state:
+            for _ in state.steps(total):
+                state["count"] += 1
+        for file in tmp_path.glob("*/.started"):
+            file.write_text("99999999999.0")
+    assert saved_count(tmp_path) == 4
+
+
+@pytest.mark.parametrize(
+    "directory", ["runtime_resources/working_dir_files/code", "session_1/artifacts/a/working_dirs/b"]
+)
+def test_a_path_in_rays_temporary_files_can_only_be_loaded(tmp_path, monkeypatch, directory):
+    (tmp_path / directory).mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / directory)
+    with pytest.raises(StateError, match="Ray may delete"):
+        raylaunch.State({"count": 0}, path="checkpoints")
+
+    with raylaunch.State({"count": 7}, path=tmp_path / "shared") as state:
+        state.save()
+    shutil.copytree(tmp_path / "shared", "uploaded")
+    assert saved_count("uploaded") == 7
+
+
+def update(model, optimizer):
+    optimizer.zero_grad()
+    model(torch.ones(1)).sum().backward()
+    optimizer.step()
+
+
+@pytest.mark.parametrize("kind", ["stateless", "reset", "dropped scheduler"])
+def test_an_object_with_nothing_to_save_causes_no_message(tmp_path, caplog, kind):
+    model = nn.Linear(1, 1)
+    optimizer = (torch.optim.SGD if kind == "stateless" else torch.optim.Adam)(model.parameters())
+    entries = {"model": model}
+    if kind == "dropped scheduler":
+        entries["optimizer"] = optimizer
+        cycle = [StepLR(optimizer, 1)]
+        cycle.append(cycle)
+        del cycle
+    with raylaunch.State(entries, path=tmp_path) as state:
+        for _ in state.steps(6):
+            if kind == "reset":
+                optimizer.state.clear()
+            update(model, optimizer)
+    assert (state.step, said(caplog)) == (6, [])
+
+
+@pytest.mark.parametrize("omitted", ["optimizer", "scheduler"])
+def test_the_repaired_program_can_use_the_same_path(tmp_path, omitted):
+    for is_repaired in (False, True):
+        model = nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters())
+        scheduler = StepLR(optimizer, 1)
+        entries = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
+        if not is_repaired:
+            del entries[omitted]
+        expectation = contextlib.nullcontext() if is_repaired else pytest.raises(StateError, match=f"the {omitted} ")
+        with expectation, raylaunch.State(entries, path=tmp_path) as state:
+            for _ in state.steps(9):
+                update(model, optimizer)
+                scheduler.step()
+    assert scheduler.last_epoch == 9
+
+
+@pytest.mark.parametrize("check_replicas", [True, False])
+def test_a_divided_momentum_that_begins_with_zeros_is_saved_by_each_rank(cluster, tmp_path, check_replicas):
+    def train(total):
+        weight = nn.Parameter(torch.zeros(4))
+        optimizer = torch.optim.SGD([weight])
+        momentum = optimizer.state[weight]["momentum_buffer"] = torch.zeros(4)
+        entries = {"weight": weight, "optimizer": optimizer}
+        with raylaunch.State(entries, path=tmp_path, check_replicas=check_replicas, overhead="every_step") as state:
+            for step in state.steps(total):
+                momentum = optimizer.state[weight]["momentum_buffer"]
+                weight.data += 1
+                if step >= 2 and dist.get_rank() == 1:
+                    momentum += 1
+        return momentum[0].item()
+
+    assert cluster.run("aa", train, 4) == [0, 2]
+    assert cluster.run("aa", train, 6) == [0, 4]
