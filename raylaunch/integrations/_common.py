@@ -9,7 +9,7 @@ step then uses the same samples as before, so the learning rate, the schedule an
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from raylaunch._client import Client, CostMeter, world_sizes
@@ -17,7 +17,7 @@ from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.integrations._calls import follows_other_call
 from raylaunch.state import SavedState
-from raylaunch.state._arguments import check_arguments, integer, is_auto
+from raylaunch.state._arguments import check_arguments, check_ignore_warnings, integer, is_auto
 from raylaunch.state._checkpoints.room import require_room_for_program
 from raylaunch.state._checkpoints.urls import describe_error, without_password
 from raylaunch.state._entries.settings import check_changes, find_changes
@@ -33,11 +33,12 @@ SETTINGS_KEY = "raylaunch settings"
 
 
 def check_state_options(
-    path: Any, *, skip_frozen: Any, save_interval_seconds: Any, keep: Any, **others: Any
+    path: Any, *, skip_frozen: Any, save_interval_seconds: Any, keep: Any, ignore_warnings: Any, **others: Any
 ) -> dict[str, Any]:
     """Validate an integration's arguments for State before training begins, and return all of them except `path`."""
     if skip_frozen is None:
         raise StateError("skip_frozen=None: pass [] to save all parameters, or 'auto' to skip a PEFT model's base")
+    check_ignore_warnings(ignore_warnings)
     check_arguments(
         {"model": None},
         path=path,
@@ -50,6 +51,7 @@ def check_state_options(
         "skip_frozen": skip_frozen if is_auto(skip_frozen) else list(skip_frozen),
         "save_interval_seconds": save_interval_seconds,
         "keep": integer("keep", keep, minimum=1),
+        "ignore_warnings": ignore_warnings,
         **others,
     }
 
@@ -249,6 +251,15 @@ def missing_attributes(owner: object, *names: str) -> list[str]:
         except AttributeError:
             missing.append(name)
     return missing
+
+
+def refuse_mistake(name: str, text: str, *, ignored: Collection[str]) -> None:
+    """Raise `StateError` unless the program accepts the mistake. A restart only warns, so that its run isn't lost."""
+    if name in ignored:
+        return
+    if not is_restart():
+        raise StateError(f'{text}. To accept this behavior, pass ignore_warnings=["{name}"] to Snapshots or train')
+    warn_once(text, topic=name)
 
 
 def warn_once(text: str, *, topic: str) -> None:

@@ -89,7 +89,8 @@ class State:
             so use only a path that you trust. If None, the state is lost when the run ends.
             The path must be the same after a restart, or the State raises `StateError`.
         per_rank: Entries that differ between the ranks, such as a `StatefulDataLoader`. They can't be restored at a
-            different world size, so a run whose size can change refuses trained parameters and optimizers here.
+            different world size, so a run whose size can change refuses them. With "resize" in `ignore_warnings`, a
+            resize resets them instead, unless they are trained parameters or optimizers.
         skip_frozen: The names of the entries whose frozen parameters aren't saved, such as `["model"]` for LoRA. A
             dotted name, such as "model.backbone", selects a submodule. The program must load these parameters before it
             creates the State. Their checksums are verified at each resume and at each checkpoint.
@@ -199,6 +200,13 @@ class State:
             local_chunks = self._contents.capture(step=0, position=None).rank_local
         if can_resize():
             self._contents.reject_training_in_per_rank()
+            if per_rank:
+                messages.refuse_mistake(
+                    "resize",
+                    f"the size of this run can change, and the entries {sorted(per_rank)} of per_rank would then return"
+                    " to their initial values. Give the run a fixed size, or use state.loader for the data",
+                    harmless_if="these entries may begin again",
+                )
 
         snapshot_peers = PeerGroup()
         snapshot_store = None
@@ -235,14 +243,6 @@ class State:
             run_link=run_link,
         )
         self._loop.save_after_exception()
-
-        is_first_start = saved is None and not context.restart_count
-        if may_reset_per_rank and (is_first_start or context.generation == 1):
-            messages.warn(
-                f"the size of this run can change, and the entries {sorted(per_rank)} of per_rank then return to their"
-                " initial values. To avoid that, give the run a fixed size, or use state.loader for the data. A"
-                " StreamingDataLoader of litdata or Mosaic continues at any size if it is in the entries"
-            )
 
     @classmethod
     def peek(cls, path: str | os.PathLike[str] | None = None) -> SavedState | None:

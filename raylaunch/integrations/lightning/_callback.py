@@ -25,7 +25,7 @@ import raylaunch.state._checkpoints.storage  # noqa: F401
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._calls import call_suffix, record_call, redirect_during_check
-from raylaunch.integrations._common import SETTINGS_KEY, check_state_options, warn_once
+from raylaunch.integrations._common import SETTINGS_KEY, check_state_options, refuse_mistake
 from raylaunch.integrations.lightning import _support
 from raylaunch.integrations.lightning._fit import CHECKPOINT_KEY, FitHandler
 from raylaunch.state._checkpoints.urls import absolute_path
@@ -67,6 +67,7 @@ class Snapshots(Callback):  # type: ignore[misc]
         hyperparameter_policy: What happens if the optimizer or the schedule differs from the saved training run.
             "error" refuses a difference in a new run. "saved" and "program" choose which values apply. See `State`.
         check_replicas: Pass False if the ranks' copies of the weights may differ by rounding. See `State`.
+        ignore_warnings: The names of the mistakes to accept, such as `["resize"]`. Each refusal gives its name.
 
     Raises:
         StateError: An argument is invalid.
@@ -96,6 +97,7 @@ class Snapshots(Callback):  # type: ignore[misc]
         skip_frozen: Collection[str] | Literal["auto"] = "auto",
         hyperparameter_policy: Literal["error", "saved", "program"] = "error",
         check_replicas: bool = True,
+        ignore_warnings: Collection[str] = (),
     ) -> None:
         if path is None:
             raise StateError("path=None: Snapshots needs a directory that all nodes share, or a URL")
@@ -107,6 +109,7 @@ class Snapshots(Callback):  # type: ignore[misc]
             overhead=overhead,
             hyperparameter_policy=hyperparameter_policy,
             check_replicas=check_replicas,
+            ignore_warnings=ignore_warnings,
         )
 
         self._path = os.fspath(path)
@@ -116,7 +119,7 @@ class Snapshots(Callback):  # type: ignore[misc]
 
     def setup(self, trainer: Any, _module: Any, stage: str) -> None:
         """Create a handler if Lightning is setting up `fit` for real training."""
-        if stage != "fit" or trainer.fast_dev_run or _is_tuning(trainer):
+        if stage != "fit" or trainer.fast_dev_run or _is_tuning(trainer, ignored=self._options["ignore_warnings"]):
             return
 
         _check_world_size(trainer)
@@ -215,15 +218,16 @@ def _class_for_both_packages() -> type[Snapshots]:
     return type("Snapshots", bases, {"__reduce__": reduce, "__module__": Snapshots.__module__})
 
 
-def _is_tuning(trainer: Any) -> bool:
+def _is_tuning(trainer: Any, *, ignored: Collection[str]) -> bool:
     """Return whether `fit` searches for a learning rate or a batch size. Such trial steps must not be saved."""
     finders = _support.find_callbacks(trainer, "LearningRateFinder", "BatchSizeFinder")
     is_called_by_tuner = any(getattr(finder, _support.TUNER_FLAG, False) for finder in finders)
     if finders and not is_called_by_tuner:
-        warn_once(
+        refuse_mistake(
+            "loop",
             f"Snapshots saves nothing, because {type(finders[0]).__name__} runs trials inside of fit, so a failure"
             " costs the whole training run. Remove that callback, and use lightning's Tuner before fit",
-            topic="tuning",
+            ignored=ignored,
         )
     return bool(finders)
 

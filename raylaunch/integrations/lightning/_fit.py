@@ -27,6 +27,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from raylaunch._client import can_resize
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import PlannedExit, StateError
 from raylaunch.integrations import _calls, _common
@@ -61,7 +62,7 @@ class FitHandler:
         self._state_options = options
         #: Closing this stack reverts every method and setting of the Trainer that the handler has replaced.
         self._undo = contextlib.ExitStack()
-        self._size_adapter = WorldSizeAdapter(trainer, self._undo)
+        self._size_adapter = WorldSizeAdapter(trainer, self._undo, options)
         self.loaders = LoaderTracker(trainer, self._size_adapter)
         self._checkpoint_names = CheckpointNames(trainer, path)
         self._callbacks_without_dirpath = [
@@ -395,6 +396,7 @@ class FitHandler:
             "path": self._path,
             "ranks": self._size_adapter.world_size,
             "batches_per_step": self._trainer.accumulate_grad_batches * self._size_adapter.world_size,
+            "user_accumulation": self._size_adapter.user_accumulation,
         }
 
     # -- the steps ---------------------------------------------------------------------------------------------------
@@ -435,7 +437,7 @@ class FitHandler:
             with preserve_cpu_generators():
                 iter(fetcher)
         fetcher.fetched = finished_batches
-        self._size_adapter.warn_about_world_sizes()
+        self._size_adapter.check_world_sizes()
 
     def before_batch(self) -> None:
         """At a step boundary, save if a snapshot or checkpoint is due. Raise `PlannedExit` if the rank must exit."""
@@ -514,6 +516,13 @@ class FitHandler:
         has_progress = self._state is not None
         _calls.begin_fallback(self._path, has_resumed=has_progress or index is not None)
         self._abort_state()
+        if can_resize():
+            _common.refuse_mistake(
+                "resize",
+                f"Snapshots can't keep the global batch at another world size, because {reason}. Give the run a fixed"
+                " size",
+                ignored=self._state_options["ignore_warnings"],
+            )
         self._fallback = CheckpointFallback(
             self._trainer,
             self._path,

@@ -17,6 +17,7 @@ from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations import _common
 from raylaunch.integrations.lightning import _data, _support
+from raylaunch.state._run_link import is_restart
 
 _ACCUMULATION_OPTION = "accumulate_grad_batches"
 
@@ -24,7 +25,8 @@ _ACCUMULATION_OPTION = "accumulate_grad_batches"
 class WorldSizeAdapter:
     """Adapts one call of `fit` to the current world size. Closing `undo` restores the user's settings."""
 
-    def __init__(self, trainer: Any, undo: contextlib.ExitStack) -> None:
+    def __init__(self, trainer: Any, undo: contextlib.ExitStack, options: dict[str, Any]) -> None:
+        self._options = options
         self._trainer = trainer
         self._undo = undo
         sampler_options = getattr(trainer.strategy, "distributed_sampler_kwargs", None) or {}
@@ -33,6 +35,8 @@ class WorldSizeAdapter:
         self.world_size: int = sampler_options.get("num_replicas", 1)
         #: The saved data order with which training began, or None if training is beginning now.
         self.initial_order: _data.BatchOrder | None = None
+        #: The user's `accumulate_grad_batches`, before a callback or this class has changed it.
+        self.user_accumulation = trainer.accumulate_grad_batches
         #: The user's `limit_train_batches`.
         self.limit = trainer.limit_train_batches
         #: The value to which this class has set `accumulate_grad_batches`, or None if it hasn't set a value.
@@ -53,7 +57,7 @@ class WorldSizeAdapter:
         steps = self._trainer.estimated_stepping_batches
         return int(steps) if 0 < steps < math.inf else None
 
-    def warn_about_world_sizes(self) -> None:
+    def check_world_sizes(self) -> None:
         trainer = self._trainer
         conflicting_feature = self._conflicting_feature()
         if not conflicting_feature:
@@ -61,11 +65,12 @@ class WorldSizeAdapter:
                 trainer.accumulate_grad_batches * trainer.world_size, option=_ACCUMULATION_OPTION
             )
         elif can_resize():
-            _common.warn_once(
+            _common.refuse_mistake(
+                "resize",
                 f"the size of this run can change, but with {conflicting_feature}, {_ACCUMULATION_OPTION} can't be"
                 " adapted. The global batch and the number of steps would then change. To prevent that, give the run"
                 " a fixed size",
-                topic="world sizes",
+                ignored=self._options["ignore_warnings"],
             )
 
     def adapt(self, position: dict[str, Any]) -> None:
@@ -82,6 +87,14 @@ class WorldSizeAdapter:
             user_accumulation = trainer.accumulate_grad_batches
             # The user's value may refer to the initial world size, or be computed for the current size.
             if batches_per_step not in (user_accumulation * initial_world_size, user_accumulation * self.world_size):
+                # The program itself may have changed the accumulation during the saved training run.
+                is_edited = position.get("user_accumulation", user_accumulation) != user_accumulation
+                if is_edited and not is_restart() and self._options["hyperparameter_policy"] != "saved":
+                    raise StateError(
+                        f"{_ACCUMULATION_OPTION} is {user_accumulation} in the program, but was"
+                        f" {position['user_accumulation']}. For another global batch, give Snapshots another path. To"
+                        ' continue with the saved global batch, pass hyperparameter_policy="saved"'
+                    )
                 _common.warn_once(
                     f"{_ACCUMULATION_OPTION}={user_accumulation} is ignored, because the saved training run has"
                     f" {batches_per_step} batches in a step, on all ranks together. To change the global batch, give"
@@ -93,11 +106,12 @@ class WorldSizeAdapter:
         if initial_world_size == self.world_size:
             return
         if conflicting_feature:
-            _common.warn_once(
+            _common.refuse_mistake(
+                "resize",
                 f"the training began on {initial_world_size} ranks, and continues on {self.world_size}."
                 f" With {conflicting_feature}, {_ACCUMULATION_OPTION} can't be adapted, so the global batch and the"
-                " number of steps change. To prevent that, give the run a fixed size",
-                topic="fixed accumulation",
+                " number of steps change. To prevent that, give the run its first size",
+                ignored=self._options["ignore_warnings"],
             )
 
         # At this world size, `ResumableBatchSampler` applies the limit instead of Lightning.

@@ -41,6 +41,7 @@ def train(
     overhead: float | Literal["every_step", "no_regular_snapshots"] = 0.03,
     hyperparameter_policy: Literal["error", "saved", "program"] = "error",
     check_replicas: bool = True,
+    ignore_warnings: Collection[str] = (),
     **options: Any,
 ) -> Any:
     """Run `trainer.train()` with snapshots between steps, and resume automatically after a restart.
@@ -78,6 +79,7 @@ def train(
         hyperparameter_policy: What happens if the optimizer or the schedule differs from the saved training run.
             "error" refuses a difference in a new run. "saved" and "program" choose which values apply. See `State`.
         check_replicas: Pass False if the ranks' copies of the weights may differ by rounding. See `State`.
+        ignore_warnings: The names of the mistakes to accept, such as `["resize"]`. Each refusal gives its name.
         options: Keyword arguments for `trainer.train`, such as `ignore_keys_for_eval`.
 
     Returns:
@@ -117,6 +119,7 @@ def train(
         overhead=overhead,
         hyperparameter_policy=hyperparameter_policy,
         check_replicas=check_replicas,
+        ignore_warnings=ignore_warnings,
     )
 
     if isinstance(resume_from_checkpoint, (str, os.PathLike)):

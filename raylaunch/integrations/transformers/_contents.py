@@ -7,14 +7,14 @@ starting point, before any tensors are loaded.
 from __future__ import annotations
 
 import pickle
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from transformers import EarlyStoppingCallback
 from transformers.trainer_callback import ExportableState
 
-from raylaunch.integrations._common import is_restart_of, warn_once
+from raylaunch.integrations._common import is_restart_of, refuse_mistake
 from raylaunch.integrations.transformers._checkpoints import TrainerCheckpoint
 from raylaunch.integrations.transformers._data import StepLayout
 from raylaunch.state._entries.settings import CODE_SUFFIX, read_settings
@@ -154,11 +154,13 @@ def moving_reference(trainer: Any) -> Any:
     return None
 
 
-def warn_about_moving_reference(trainer: Any) -> None:
-    """Warn if the training has a reference model that Trainer's own checkpoints would lose."""
+def refuse_moving_reference(trainer: Any, *, ignored: Collection[str]) -> None:
+    """Raise `StateError` if the training has a reference model that Trainer's own checkpoints would lose."""
     if getattr(trainer.args, "sync_ref_model", False):
-        warn_once(
+        refuse_mistake(
+            "reference_model",
             "Trainer's checkpoints omit the reference model that sync_ref_model changes. A resume from such a"
-            " checkpoint returns the reference model to its initial weights",
-            topic="reference model",
+            " checkpoint returns the reference model to its initial weights. Turn sync_ref_model off"
+            " to avoid that",
+            ignored=ignored,
         )

@@ -54,9 +54,9 @@ from raylaunch.integrations.transformers._checkpoints import (
 )
 from raylaunch.integrations.transformers._contents import (
     export_callbacks,
+    refuse_moving_reference,
     restore_callbacks,
     schedule_settings,
-    warn_about_moving_reference,
 )
 from raylaunch.integrations.transformers._data import StepLayout, adapted_accumulation, requested_layout
 from raylaunch.integrations.transformers._support import (
@@ -105,7 +105,7 @@ def train_with_checkpoints(
     settings = _initial_settings(
         trainer, checkpoint, requested=requested, policy=state_options["hyperparameter_policy"]
     )
-    warn_about_moving_reference(trainer)
+    refuse_moving_reference(trainer, ignored=state_options["ignore_warnings"])
 
     # The program may shard its data itself, so the digests of different world sizes have no key in common.
     (digest,) = broadcast_object_list([data_digest(trainer.train_dataset, name=f"data of {args.world_size} ranks")])

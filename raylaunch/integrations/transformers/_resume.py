@@ -40,7 +40,7 @@ from raylaunch.integrations.transformers._contents import (
     PROGRESS_KEY,
     StartingPoint,
     TrainerProgress,
-    warn_about_moving_reference,
+    refuse_moving_reference,
 )
 from raylaunch.integrations.transformers._data import (
     StepLayout,
@@ -95,7 +95,7 @@ def train_with_state(
             checkpoint_path = start.checkpoint.path
             start.checkpoint.warn_if_weights_only()
             warn_if_policy_is_ignored(state_options["hyperparameter_policy"])
-            warn_about_moving_reference(trainer)
+            refuse_moving_reference(trainer, ignored=state_options["ignore_warnings"])
             stack.enter_context(override_attributes(trainer, _load_optimizer_and_scheduler=callback.load_optimizer))
             is_stopped = start.checkpoint.is_stopped_early and requested is True and is_first_call
             # From a checkpoint that the user has named, Trainer may make one more step, as it does without raylaunch.

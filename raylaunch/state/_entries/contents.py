@@ -27,6 +27,7 @@ from typing import Any
 
 import torch
 
+from raylaunch._client import can_resize
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _tree
 from raylaunch.state._entries import objects
@@ -365,6 +366,13 @@ class StateContents:
         framework_loss = _FRAMEWORK_LOSS if self.is_driven else ""
         for key in sorted(self._divided.keys - self._announced_keys):
             self._announced_keys.add(key)
+            if can_resize():
+                self._messages.refuse_mistake(
+                    "resize",
+                    f"the state of {key} is divided among the ranks, so a resize would end the run. Give the run a"
+                    " fixed size",
+                    harmless_if="a resize may end the run",
+                )
             self._messages.warn_once_per_run(
                 f"the state of {key} differs between the ranks, as with distributed Muon, so each rank saves its own"
                 f" part. The training can resume only with {self._peers.size} ranks. If the size of this run can"

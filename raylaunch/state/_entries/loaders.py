@@ -1,7 +1,7 @@
 """Seeds and checks the loaders that are entries, such as torchdata's `StatefulDataLoader`.
 
 Unlike `State.loader`, such a loader saves its own position. That position is incomplete in three cases. A random
-sampler without a state is refused, the shuffle buffer of a Hugging Face stream gets a warning, and the position that
+sampler without a state is refused, the shuffle buffer of a Hugging Face stream is refused too, and the position that
 such a stream omits just after a resume is filled in.
 
 The loaders of litdata and Mosaic have one position for all ranks, so they are ordinary entries.
@@ -50,11 +50,12 @@ class StatefulLoaders:
             streams = [attribute for _, attribute in nested_attributes(value) if _is_hugging_face_stream(attribute)]
             self._unread_states += [stream.state_dict() for stream in streams]
             if any(map(_has_shuffle_buffer, streams)):
-                self._messages.warn_once_per_run(
+                self._messages.refuse_mistake(
+                    "shuffle_buffer",
                     f"{key} has a shuffle buffer, which Hugging Face doesn't save, so each resume skips the samples in"
                     " that buffer. Shuffle in a batched map, as the guide 'Recipes for State' shows under"
                     " 'Shuffle a stream'",
-                    topic="shuffle buffer",
+                    harmless_if="the training can do without these samples",
                 )
             if not isinstance(value, DataLoader):
                 continue
@@ -130,6 +131,9 @@ def load_state(loader: Any, state: Any) -> None:
         if is_resized_now or position.get("resume_mode") == "elastic":
             position.update(resume_mode="elastic", num_samples_yielded=0)
     loader.load_state_dict(state)
+    if "current_epoch" in position:
+        # litdata gives the epoch only to the workers' copies, so its next state would name the first epoch.
+        loader.dataset.current_epoch = position["current_epoch"]
 
 
 def _batch_count(state: Any) -> int:

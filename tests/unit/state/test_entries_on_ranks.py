@@ -224,17 +224,18 @@ def test_a_zero_optimizer_is_refused_until_it_is_in_per_rank(cluster):
 
 
 def test_per_rank_in_an_elastic_run_is_announced_at_the_start_and_reset_at_a_resize(cluster):
-    def run(total):
-        with raylaunch.State({"shared": 0}, per_rank={"own": 0}) as state:
+    def run(total, ignored=("resize",)):
+        with raylaunch.State({"shared": 0}, per_rank={"own": 0}, ignore_warnings=ignored) as state:
             for _ in state.steps(total):
                 state["shared"] += 1
                 state["own"] += 1
         return state["shared"], state["own"]
 
     cluster.elastic = True
+    assert 'ignore_warnings=["resize"]' in error_of(cluster.run("a", run, 2, ()))
     for ranks, total, expected in (("a", 2, (2, 2)), ("aa", 3, (3, 1))):
         assert set(cluster.run(ranks, run, total)) == {expected}
-        assert len([message for message in cluster.messages if "per_rank" in message]) == 1
+    assert any("per_rank" in message for message in cluster.messages)
 
 
 def test_training_in_per_rank_is_never_reset_by_a_resize(cluster, tmp_path):
@@ -251,7 +252,7 @@ def test_training_in_per_rank_is_never_reset_by_a_resize(cluster, tmp_path):
         elif kind == "optimizer":
             entries = {"model": expert}
             per_rank = {"own": torch.optim.Adam(expert.parameters())}
-        with raylaunch.State(entries, per_rank=per_rank, path=path, keep=1) as state:
+        with raylaunch.State(entries, per_rank=per_rank, path=path, keep=1, ignore_warnings=["resize"]) as state:
             for _ in state.steps(total):
                 expert.requires_grad_(True)
         return state.step

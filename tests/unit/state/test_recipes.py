@@ -219,8 +219,8 @@ def test_shuffle_a_stream(tmp_path, caplog):
 
     assert_resumes_exactly(program, tmp_path, fails_at=[5, 6])
     assert "Shuffle a stream" not in caplog.text
-    attempt(lambda training: program(training, shuffle="stream = stream.shuffle(0).map(dict)\n"), tmp_path, steps=1)
-    assert "Shuffle a stream" in caplog.text
+    with pytest.raises(raylaunch.StateError, match="Shuffle a stream"):
+        attempt(lambda training: program(training, shuffle="stream = stream.shuffle(0).map(dict)\n"), tmp_path / "new")
 
 
 def test_pause_and_continue_in_the_next_job(tmp_path):

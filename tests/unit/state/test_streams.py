@@ -124,3 +124,20 @@ def test_stream_with_litdata_or_mosaic(cluster, tmp_path, library, workers):
             samples += rank_samples
     assert sorted(samples[:SAMPLES]) == sorted(samples[SAMPLES:]) == list(range(SAMPLES))
     assert samples[:SAMPLES] != samples[SAMPLES:]
+
+
+@pytest.mark.nightly
+@pytest.mark.frameworks
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("library", ["litdata", "streaming"])
+@pytest.mark.parametrize("workers", [0, 2])
+def test_a_stream_resumes_twice_in_a_later_epoch(cluster, tmp_path, library, workers):
+    if importlib.util.find_spec(library) is None:
+        pytest.skip(f"{library} isn't installed")
+    write_samples(library, tmp_path / "data")
+    samples = []
+    for total in (10, 13, 24):
+        samples += cluster.run("a", follow_the_recipe, library, tmp_path, total=total, workers=workers)[0]
+    epochs = [samples[start : start + SAMPLES] for start in range(0, len(samples), SAMPLES)]
+    assert [sorted(epoch) for epoch in epochs] == [list(range(SAMPLES))] * 3
+    assert epochs[0] != epochs[1] != epochs[2]
