@@ -115,13 +115,9 @@ class State:
             tensor from any one rank, so the result may differ from an undisturbed run's result.
         pipeline_stage: With pipeline parallelism, the number of this rank's stage, as in `mesh["pp"].get_local_rank()`.
             Ranks with the same number must have the same layers, and the layers of other stages need other names.
-        ignore_warnings: The names of warnings to suppress, such as `["scheduler"]`. State warns about common mistakes
-            that make a resumed run differ from an uninterrupted run. "optimizer" and "scheduler" mean that the program
-            uses an optimizer or a scheduler that isn't among the entries. "gradients" means that a step has ended with
-            accumulated gradients, which aren't saved. "epoch_start" means that the code at the start of an epoch,
-            before the loop over the loader, has run again after a resume and has changed an entry. "missing_rows" means
-            that a resumed epoch of Ray Data hasn't found the ids of rows that were trained before the resume. "loop"
-            means that the program trains the entries without `steps`, `epochs` or `save`, so that nothing is saved.
+        ignore_warnings: The names of the common mistakes to accept, such as `["scheduler"]`. Otherwise, State refuses
+            a program whose result would be wrong or whose work would be lost. Each message gives its name, and the
+            reference of State lists them.
 
     Raises:
         StateError: An argument is invalid, the run has several ranks but no process group, or the run's size can change
@@ -648,8 +644,7 @@ class State:
         already complete is skipped.
 
         The code after the inner loop takes effect exactly once per epoch. The code before the inner loop runs again
-        after a resume in the middle of an epoch. Therefore, reset running sums at the end of an epoch, not at its
-        start.
+        after a resume in the middle of an epoch. State undoes its repeated changes of schedulers and small values.
 
         Example:
             ::
@@ -698,7 +693,8 @@ class State:
         Raises:
             NotFiniteError: A trained tensor contains NaN or infinity.
             CheckpointError: The method was called outside the loop, and the checkpoint can't be written.
-            StateError: Another rank hasn't called this method, or the State is closed. Or an entry can't be saved.
+            StateError: Another rank hasn't called this method, the State has no path or is closed, or an entry can't
+                be saved.
         """
         self._loop.save(peer_timeout(timeout))
 
