@@ -16,5 +16,5 @@ These packages build on the following modules:
     own_code.py    tells the user's own code from libraries
     text.py        formats counts, durations and ids for messages
 
-ARCHITECTURE.md suggests an order in which to read the files.
+ARCHITECTURE.md follows a run through these directories.
 """
