@@ -14,6 +14,6 @@ These processes share the remaining subpackages:
     pickling/      serialization of the training function and of its return value
 
 A worker is a Ray actor or a forked process, and `workers/` runs the program in each of these two kinds. Further
-features are plugins, which the core loads only by name (see `plugin_loader.py`). ARCHITECTURE.md suggests an order in
-which to read the files.
+features are plugins, which the core loads only by name (see `plugin_loader.py`). ARCHITECTURE.md follows a run through
+these directories.
 """
