@@ -72,7 +72,7 @@ class CoordinatorLink:
         self._local_raylet = local_raylet
         #: How long the coordinator may still take to start. This is 0 once the coordinator has answered.
         self._start_timeout = start_timeout
-        #: How long the coordinator may be unavailable. Ray restarts it in 1.7 s, but only if the control store answers.
+        #: How long the coordinator may be unavailable. Ray restarts it, but only if the control store answers.
         self._outage_timeout = outage_timeout
         self._without_secrets = without_secrets
         self._backup = _StateBackup(event_count=0, state=b"")
