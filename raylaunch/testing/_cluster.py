@@ -66,7 +66,7 @@ FAST_HEALTH_CHECKS = {
 }
 
 RAY_ADDRESS = "RAY_ADDRESS"
-#: The timeout of a status request to a run's coordinator, in seconds. Ray restarts a coordinator in 1.7 s.
+#: The timeout of a status request to a run's coordinator, in seconds. It allows for the coordinator's restart.
 STATUS_TIMEOUT = 30.0
 #: How long the runs may take to terminate when this process disconnects, in seconds.
 DISCONNECT_TIMEOUT = 10.0
