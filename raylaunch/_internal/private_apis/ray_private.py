@@ -4,7 +4,7 @@ The driver, the agents, the command-line tools and `raylaunch.testing` call thes
 Ray's private modules.
 
 A new release of Ray may break any of these APIs. The affected wrapper then logs one warning and returns a fallback
-value, so that the run continues without that feature. A few functions patch Ray, for the reasons given in ADR 22. The
+value, so that the run continues without that feature. A few functions patch Ray, as ADR 22 allows. The
 `test_ray_private*.py` files test each function, and `make matrix` runs those tests with the oldest and the newest
 supported release.
 """
