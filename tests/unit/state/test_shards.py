@@ -111,15 +111,15 @@ def test_a_resume_with_another_accumulation_continues_the_steps_and_the_rows(is_
     assert torch.cat([batch["id"] for batch in batches]).tolist() == list(range(60))
 
 
-@pytest.mark.parametrize(("batches_in_a_step", "warns"), [(1, True), (2, False), (4, False)])
-def test_a_step_that_takes_only_a_part_of_the_global_batch_gets_a_warning(caplog, batches_in_a_step, warns):
+@pytest.mark.parametrize(("batches_in_a_step", "is_refused"), [(1, True), (2, False), (4, False)])
+def test_a_step_that_takes_only_a_part_of_the_global_batch_is_refused(batches_in_a_step, is_refused):
     """An epoch has five batches, so some steps continue in the next epoch."""
     source = new_source(ListShard(range(30)), global_batch_size=12, batches_per_step=2)
     for _ in range(6):
         for _ in range(batches_in_a_step):
             source.take_endless_batch()
         source.finish_step()
-    assert ("batches_per_step" in caplog.text) == warns
+    assert ("batches_per_step" in (source._messages.refusal or "")) == is_refused
 
 
 def test_a_batch_that_a_break_abandons_causes_no_warning(caplog):
