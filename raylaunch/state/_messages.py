@@ -24,6 +24,7 @@ MISTAKES = (
     "break",
     "save",
     "missing_rows",
+    "data",
     "resize",
     "shuffle_buffer",
     "reference_model",
