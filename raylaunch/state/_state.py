@@ -105,8 +105,8 @@ class State:
         first_step: The step at which `steps` starts, for a program that has loaded a checkpoint in its own format.
             Snapshots and checkpoints of earlier steps are ignored. A `loader` still starts at the first sample.
         hyperparameter_policy: What happens if you resume with changed optimizer or scheduler settings, such as a new
-            learning rate. "error" raises `StateError`, except after a restart within a run or at a different world size
-            (many programs scale their learning rate with the world size). In these two cases, State warns and uses the
+            learning rate. "error" raises `StateError`, except after a restart or a resize within a run. A program that
+            scales its rate with the world size therefore needs another policy. Within a run, State warns and uses the
             saved values. "saved" ignores the change, and uses the saved values. "program" uses the new values: the
             weights, the optimizer's moments, the step and the position in the data are restored, and the new scheduler
             is advanced to the saved scheduler's `last_epoch`.
@@ -118,6 +118,7 @@ class State:
         ignore_warnings: The names of the common mistakes to accept, such as `["scheduler"]`. Otherwise, State refuses
             a program whose result would be wrong or whose work would be lost. Each message gives its name, and the
             reference of State lists them.
+            "data" means that a new run's data or loader differs from the saved one, or that the ranks' subsets differ.
 
     Raises:
         StateError: An argument is invalid, the run has several ranks but no process group, or the run's size can change
@@ -568,6 +569,7 @@ class State:
             )
         except (TypeError, ValueError) as error:
             raise StateError(f"the DataLoader refuses the arguments of state.loader: {error}") from error
+        source.entries = [*self._contents.entries.values(), *self._contents.per_rank.values()]
         self._loop.attach(source)
         return Loader(source, self._loop)
 
