@@ -488,8 +488,8 @@ def test_each_fold_is_a_training_of_its_own(trainings, tmp_path, caplog):
     assert program(interrupted_at=3)[:2] == expected[:2]
     assert program() == expected
     assert "data has changed" not in caplog.text
-    program(seed=1)
-    assert "data has changed" in caplog.text
+    with pytest.raises(StateError, match="other data"):
+        program(seed=1)
 
 
 def test_a_restart_that_skips_a_finished_fold_is_refused(trainings, tmp_path, monkeypatch):

@@ -93,16 +93,14 @@ def test_a_changed_rate_is_an_error_until_the_user_chooses(tmp_path, options, co
 
 
 @pytest.mark.nightly
-def test_a_rate_that_follows_the_world_size_is_only_a_warning(cluster, tmp_path):
-    def run(total):
-        return train(tmp_path / "run", total, rate=0.1 * dist.get_world_size())[-1][0]
+def test_a_rate_that_follows_the_world_size_needs_a_policy_in_a_new_run(cluster, tmp_path):
+    def run(total, policy):
+        return train(tmp_path / "run", total, rate=0.1 * dist.get_world_size(), hyperparameter_policy=policy)[-1][0]
 
-    for total, ranks in enumerate(["a", "aa", "aa"], start=1):
-        assert set(cluster.run(ranks, run, total)) == {0.1}
-        assert any("hyperparameters" in message for message in cluster.messages) == (total > 1)
-        cluster.generation = 0  # The next call is a new run.
-        (tmp_path / "store-1").unlink(missing_ok=True)
-        cluster.lose("a")
+    train(tmp_path / "run", 1, rate=0.1)
+    with pytest.raises(StateError, match="hyperparameters have changed"):
+        cluster.run("aa", run, 2, "error")
+    assert set(cluster.run("aa", run, 2, "saved")) == {0.1}
 
 
 def test_a_choice_that_is_impossible_is_refused(tmp_path):

@@ -262,11 +262,11 @@ def test_two_loaders_shuffle_independently():
 
 
 @pytest.mark.parametrize("convert", [lambda indices: indices, list, np.array, torch.tensor])
-def test_another_split_in_a_new_run_is_reported_once(tmp_path, caplog, convert):
-    for first, fails_at in ((0, 2), (1, 4), (1, None)):
-        split = Subset(range(10), convert(range(first, first + 9)))
-        read(tmp_path, Subset(split, range(9)), global_batch_size=3, fails_at=fails_at)
-    assert ["seed the split" in message for message in said(caplog)] == [True]
+def test_another_split_in_a_new_run_is_refused(tmp_path, convert):
+    first, second = (Subset(Subset(range(10), convert(range(start, start + 9))), range(9)) for start in (0, 1))
+    read(tmp_path, first, global_batch_size=3, fails_at=2)
+    with pytest.raises(StateError, match="seed the split"):
+        read(tmp_path, second, global_batch_size=3)
 
 
 def test_only_the_samples_of_the_batches_are_read(tmp_path):
