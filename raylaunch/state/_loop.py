@@ -536,7 +536,7 @@ class TrainingLoop:
             raise PlannedExit
 
     def _refuse_mistakes(self) -> None:
-        """Save what is sound and raise `StateError`, if any rank has noticed a mistake. This is a collective."""
+        """Save the sound steps and raise `StateError`, if any rank has noticed a mistake. This is a collective."""
         refusals = self._peers.gather_texts(self._messages.refusal)
         if not refusals:
             return
