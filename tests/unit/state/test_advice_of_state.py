@@ -69,7 +69,7 @@ def test_a_slow_checkpoint_is_compared_with_the_time_of_a_stop(cluster, tmp_path
 
         def during(step, state):
             time.sleep(step_seconds)
-            if step == 3:
+            if step == 3 and path is not None:
                 state.save()
 
         write = storage.CheckpointStore.write

@@ -411,7 +411,7 @@ def test_two_snapshots_of_one_step_are_never_mixed(cluster):
     """The program changes and saves its state after the loop, and only rank 0 seals the changed state."""
 
     def saves_again(dies):
-        state = raylaunch.State({}, per_rank={"phase": torch.zeros(1)}, overhead="every_step")
+        state = raylaunch.State({}, per_rank={"phase": torch.zeros(1)}, overhead="every_step", ignore_warnings=["save"])
         if not dies:
             return state.step, state["phase"].item()
         list(state.steps(2))
