@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
 from raylaunch._internal.failures.errors import StateError
-from raylaunch.state import _tree
+from raylaunch.state import _run_link, _tree
 from raylaunch.state._entries import objects
 from raylaunch.state._entries.capture import EntryTraversal
 from raylaunch.state._entries.settings import check_changes, class_key, find_changes, read_settings
@@ -96,7 +96,9 @@ class Hyperparameters:
             return
 
         saved_world_size = saved.settings_world_size or saved.world_size
-        is_edited = saved_world_size == self.world_size and not is_restart
+        # A run may be resized before its first save, and its program may scale the rate with the world size.
+        is_resized = saved_world_size != self.world_size and _run_link.is_restart()
+        is_edited = not (is_restart or is_resized)
         has_other_optimizer = any(class_key(key) in changes for key in _optimizers(traversal))
         advice = _NEW_TRAINING_ADVICE if has_other_optimizer else 'pass hyperparameter_policy="program"'
         is_complete = saved.position.completed_total is not None
