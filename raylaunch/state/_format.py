@@ -171,6 +171,8 @@ class LoaderPosition(_Record):
     last_length: int
     #: The length and the digest that the data set had when the run created the loader.
     initial_data: tuple[int, str | None] | None = None
+    #: The digests of the data set's parts at that time. Checkpoints of 0e62da7c and earlier have none.
+    initial_parts: dict[str, str] | None = field(default=None, compare=False)
     #: All positions of an epoch share this object, which is updated before each save.
     trained_rows: TrainedRows = field(default_factory=TrainedRows, compare=False)
     #: Whether a shard's last batch was short, so that the epoch has no further batch.

@@ -7,6 +7,7 @@ The package has these modules:
     permutation.py  shuffles the samples
     seeding.py      seeds the generators of a sampler
     digest.py       notices that a data set's length or split has changed
+    samples.py      notices that a data set's samples have changed
     shards.py       takes the place of all these modules for a shard of Ray Data
     row_ids.py      reads a shard's batches together with the ids of their rows
     discarding.py   follows how a resumed epoch of a shard discards its trained rows

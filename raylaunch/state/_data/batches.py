@@ -27,16 +27,20 @@ import torch
 from torch.utils.data import DataLoader, Dataset, default_collate, get_worker_info
 
 from raylaunch._internal.failures.errors import StateError
-from raylaunch.state._data.digest import dataset_digest
+from raylaunch.state._data.digest import dataset_digest, subset_indices
 from raylaunch.state._data.permutation import MAX_STORED_PERMUTATION
+from raylaunch.state._data.samples import digest_outside_entries
 from raylaunch.state._data.sampling import EpochOrder, sampler_length, set_sampler_epoch
 from raylaunch.state._data.seeding import seed_from_generators, seeded_sampler
 from raylaunch.state._entries.generators import derive_seed, preserve_cpu_generators, seed_cpu_generators
 from raylaunch.state._format import DataOrder, LoaderPosition
-from raylaunch.state._messages import Messages
+from raylaunch.state._messages import FRESH_START_ADVICE, Messages
 from raylaunch.state._peers import PeerGroup
+from raylaunch.state._run_link import is_restart
 
 _MIXED_USE_MESSAGE = "a loader can't be both iterated and read with endless(). Create a loader for each purpose"
+#: The number of rank 0's indices that the other ranks look for in their subsets.
+_COMPARED_INDICES = 1000
 
 
 class BatchRequest(NamedTuple):
@@ -81,12 +85,15 @@ class BatchSource:
         self.dataset = dataset
         self.order = order
         self.sampler = sampler
+        #: The values of the State's entries. The parts of the data set that are among them may change.
+        self.entries: list[Any] = []
         self.batches_per_step = batches_per_step
         #: The position after the last global batch that was begun. The loop saves it only at the end of a step.
         self.position = LoaderPosition(order=order, last_length=order.length)
         self._explicit_seed = seed
         self._number = number
         self._rank = rank
+        self._is_divided = world_size > 1
         self._peers = peers
         self._messages = messages
         self._is_resumed = False
@@ -118,7 +125,7 @@ class BatchSource:
         self._loader = DataLoader(batches, sampler=self._requests, **loader_options)
 
     def restore(self, saved: LoaderPosition | None, *, is_new_run: bool) -> None:
-        """Continue at the saved position, if there is one, and warn if the arguments or the split have changed."""
+        """Continue at the saved position, if any, and refuse a new run whose arguments or data have changed."""
         self.adopt_program_seeds()
         if saved is not None and self._explicit_seed in (None, saved.order.seed):
             self._set_seeds(seed=saved.order.seed, sampler_seed=saved.order.sampler_seed)
@@ -129,18 +136,60 @@ class BatchSource:
             self._is_resumed = True
             self._epoch_at_step_start = saved.epoch
             if order != saved.order:
+                # A program for 7336ade5 has to multiply its global_batch_size in order to keep its steps.
+                with_saved_size = replace(order, global_batch_size=saved.order.global_batch_size)
+                may_be_upgrade = saved.initial_parts is None and with_saved_size == saved.order
+                if not is_restart() and not may_be_upgrade:
+                    self._refuse_change(f"the loader has changed: {_describe_differences(saved.order, order)}")
                 self._warn_about_changed_arguments(saved.order, order)
 
         if is_new_run or self.position.initial_data is None:
-            digest = dataset_digest(self.dataset) if self._peers.rank == 0 else None
-            digest = self._peers.gather(digest)[0]
-            saved_length, saved_digest = self.position.initial_data or (None, None)
-            if saved_length == self.order.length and digest != saved_digest:
-                self._messages.warn(
-                    "the Subset has other indices than at the start of the previous run. If it is a random split,"
-                    " held-out samples may now be trained on, so seed the split. For a new training run, use a new path"
+            self._compare_data()
+
+    def _compare_data(self) -> None:
+        """Refuse other data than the previous run began with, and record the present data for the next run."""
+        parts = digest_outside_entries(self.dataset, self.entries) if self._peers.rank == 0 else {}
+        (split, parts), *others = self._peers.gather((dataset_digest(self.dataset), parts))
+        is_sharded = any(other_split != split for other_split, _ in others)
+        if is_sharded and not is_restart():
+            self._require_disjoint_subsets(split)
+
+        saved = self.position
+        length = self.order.length
+        saved_length, saved_split = saved.initial_data or (None, None)
+        saved_parts: Mapping[str, str | None] = {" split": saved_split}
+        if saved.initial_parts is not None:
+            saved_parts = saved.initial_parts
+        changed_parts = [key for key in parts if saved_parts.get(key, parts[key]) != parts[key]]
+        # Rank 0's shard depends on the world size, so it says nothing about the whole data.
+        if saved_split is not None and not is_sharded and not is_restart():
+            if length not in (saved_length, saved.last_length):
+                self._refuse_change(f"the data set has {length} samples, but had {saved_length}")
+            elif length == saved_length and changed_parts:
+                self._refuse_change(
+                    f"the saved training run had other data ('data{changed_parts[0]}' differs). If the program"
+                    " creates or splits its data randomly, seed the split or the creation"
                 )
-            self.position = replace(self.position, initial_data=(self.order.length, digest))
+        self.position = replace(saved, initial_data=(length, None if is_sharded else split), initial_parts=parts)
+
+    def _require_disjoint_subsets(self, rank_0_split: str) -> None:
+        """Refuse subsets that differ between the ranks, unless they are shards, which have no sample in common."""
+        indices = subset_indices(self.dataset)
+        rank_0_indices = self._peers.gather(indices[:_COMPARED_INDICES])[0]
+        overlaps = dataset_digest(self.dataset) != rank_0_split and not set(rank_0_indices).isdisjoint(indices)
+        if any(self._peers.gather(overlaps and self._is_divided)):
+            self._refuse(
+                "the ranks have different Subsets, so one rank would train on the held-out samples of another. Seed the"
+                " split inside the rank, as in random_split(data, sizes, torch.Generator().manual_seed(0))",
+                harmless_if="each rank has its own data on purpose",
+            )
+
+    def _refuse_change(self, problem: str) -> None:
+        self._refuse(f"{problem}. {FRESH_START_ADVICE}", harmless_if="the saved run should continue with this change")
+
+    def _refuse(self, text: str, *, harmless_if: str) -> None:
+        self._messages.refuse_mistake("data", text, harmless_if=harmless_if)
+        self._messages.raise_refusal()
 
     def adopt_program_seeds(self) -> None:
         """Take the seeds from the `seed` argument and from rank 0's generators, without advancing any generator."""

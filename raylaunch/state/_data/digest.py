@@ -27,3 +27,14 @@ def dataset_digest(dataset: Any) -> str:
                 parts.append(zlib.crc32(array.array("q", indices)))
         dataset = getattr(dataset, "dataset", None)
     return text_digest(parts)
+
+
+def subset_indices(dataset: Any) -> list[int]:
+    """Return the indices that nested `Subset`s select of the innermost data set, or none if they aren't integers."""
+    indices = list(range(len(dataset)))
+    with contextlib.suppress(AttributeError, TypeError, ValueError, LookupError):
+        while isinstance(dataset, Subset):
+            indices = [int(dataset.indices[index]) for index in indices]
+            dataset = dataset.dataset
+        return indices
+    return []
