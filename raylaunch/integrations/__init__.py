@@ -8,7 +8,6 @@ State and drives it from the framework's callbacks. All of this code runs in the
 - `_resume_trainer.py` makes an unmodified script call that function, for `--resume-trainer`.
 - `_common.py` contains the rules and messages that both integrations share.
 - `_calls.py` separates the training runs of a program that trains several times.
-- `_data_digest.py` notices that a saved training run had other data.
 - `_metrics.py` saves the states of torchmetrics.
 - `_pretrained.py` chooses the frozen weights of a PEFT model that aren't saved.
 

@@ -144,14 +144,16 @@ def check_same_data(
     path: object,
     is_finished: bool,
     is_temporary: bool = False,
+    accepts_change: bool = False,
 ) -> None:
-    """Warn if two results of `data_digest` show that the saved training run had other data.
+    """Refuse, or else warn, if two results of `data_digest` show that the saved training run had other data.
 
     Pass rank 0's digests on all ranks. The ranks may have different data, but must all raise or all continue.
 
     Raises:
         StateError: The program was restarted, and the saved training run is finished or follows another call. Or
-            the training run is finished and `is_temporary`, which means that `--resume-trainer` has saved it.
+            the training run is finished and `is_temporary`, which means that `--resume-trainer` has saved it. Or the
+            run is new, and `accepts_change` is false.
     """
     part = next((key for key in digest if saved_digest.get(key, digest[key]) != digest[key]), None)
     if part is None:
@@ -171,6 +173,12 @@ def check_same_data(
             " directory, and the numbered directories beside it that belong to later calls of train. If the program"
             " creates, shuffles or splits its data randomly, seed that step"
         )
+    if not (is_restart() or accepts_change):
+        raise StateError(
+            f"the training run in {path} was saved with other data ({part!r} differs). Give each experiment its own"
+            " directory. If the program creates, shuffles or splits its data randomly, seed that step. To continue the"
+            ' saved run with this data, pass hyperparameter_policy="saved" or "program"'
+        )
     warn_once(
         f"the training data has changed since the training run in {path} was saved ({part!r} differs), but that"
         " training run is resumed. Give each experiment its own directory. If the program creates, shuffles or splits"
@@ -182,8 +190,8 @@ def check_same_data(
 def check_fallback_settings(*, saved: dict[str, Any], program: dict[str, Any], policy: str, requested: Any) -> None:
     """Raise `StateError` if a fallback would resume another experiment, although no checkpoint was `requested`."""
     changes = find_changes(saved=saved, program=program)
-    is_resized = changes.pop("world_size", None) is not None
-    is_edited = not (requested or is_restart() or is_resized)
+    changes.pop("world_size", None)
+    is_edited = not (requested or is_restart())
     advice = 'choose another directory, because the fallback can\'t apply hyperparameter_policy="program"'
     warning = check_changes(changes, policy=policy, is_edited=is_edited, advice=advice)
     if warning is not None:

@@ -32,7 +32,6 @@ from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import PlannedExit, StateError
 from raylaunch.integrations import _calls, _common
 from raylaunch.integrations._common import missing_attributes
-from raylaunch.integrations._data_digest import without_changed_parts
 from raylaunch.integrations._pretrained import pretrained_keys
 from raylaunch.integrations.lightning import _contents, _support
 from raylaunch.integrations.lightning._fallback import CheckpointFallback, read_index
@@ -42,6 +41,7 @@ from raylaunch.integrations.lightning._resizing import WorldSizeAdapter
 from raylaunch.integrations.lightning._resume import FitProgress, PendingResume, reopened_loop
 from raylaunch.integrations.lightning._support import find_callbacks, wrap_method
 from raylaunch.state import SavedState
+from raylaunch.state._data.samples import without_changed_parts
 from raylaunch.state._driven import DrivenState
 from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
 from raylaunch.state._entries.settings import read_settings
@@ -351,7 +351,11 @@ class FitHandler:
             if progress.loader_epoch == self.loaders.creation_epoch:  # The data may depend on the epoch.
                 saved_digest, digest = trainer.strategy.broadcast((progress.data_digest, self.loaders.data_digest))
                 is_finished = not progress.is_in_epoch and not trainer.reload_dataloaders_every_n_epochs
-                _common.check_same_data(saved_digest, digest, path=self._path, is_finished=is_finished)
+                has_policy = self._state_options["hyperparameter_policy"] != "error"
+                accepts_change = has_policy or bool(trainer.reload_dataloaders_every_n_epochs)
+                _common.check_same_data(
+                    saved_digest, digest, path=self._path, is_finished=is_finished, accepts_change=accepts_change
+                )
 
     def on_train_epoch_start(self) -> None:
         """Continue a pending resume, and record the generator states and the numbers of parameter groups.

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from raylaunch.integrations._data_digest import data_digest
 from raylaunch.integrations.lightning import _data
 from raylaunch.integrations.lightning._resizing import WorldSizeAdapter
+from raylaunch.state._data.samples import data_digest
 from raylaunch.state._entries.generators import preserve_cpu_generators
 
 

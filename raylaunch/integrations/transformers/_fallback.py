@@ -35,7 +35,6 @@ from raylaunch.integrations._common import (
     warn_if_request_is_superseded,
     warn_once,
 )
-from raylaunch.integrations._data_digest import data_digest
 from raylaunch.integrations.transformers._checkpoints import (
     BRANCH_KEY,
     FALLBACK_DIRECTORY,
@@ -69,6 +68,7 @@ from raylaunch.integrations.transformers._support import (
     skip_training_if_finished,
 )
 from raylaunch.state._arguments import integer
+from raylaunch.state._data.samples import data_digest
 from raylaunch.state._entries.settings import CODE_SUFFIX, read_settings
 from raylaunch.state._pacing import FallbackTimer, SaveInterval
 from raylaunch.state._peers import PeerGroup
@@ -120,6 +120,7 @@ def train_with_checkpoints(
                 path=directory,
                 is_finished=checkpoint.is_complete or is_stopped,
                 is_temporary=getattr(trainer, UNMODIFIED_FLAG, False),
+                accepts_change=state_options["hyperparameter_policy"] != "error",
             )
 
     # Only checkpoints written under `train` record a layout. Any other checkpoint is loaded as Trainer would load it.

@@ -20,7 +20,6 @@ from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.integrations._calls import cleanup_directories
 from raylaunch.integrations._common import check_same_data, missing_attributes, warn_once
-from raylaunch.integrations._data_digest import data_digest, without_changed_parts
 from raylaunch.integrations._metrics import find_metrics, load_metrics, save_metrics
 from raylaunch.integrations._pretrained import pretrained_keys
 from raylaunch.integrations.transformers import _support
@@ -34,6 +33,7 @@ from raylaunch.integrations.transformers._contents import (
     schedule_settings,
 )
 from raylaunch.integrations.transformers._data import RepeatableSampler, StepLayout
+from raylaunch.state._data.samples import data_digest, without_changed_parts
 from raylaunch.state._driven import DrivenState, compute_state_dict
 from raylaunch.state._entries.generators import get_generator_states, set_generator_states
 from raylaunch.state._entries.objects import is_stateful
@@ -224,7 +224,14 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             is_finished = start.progress.final_generators is not None
             is_temporary = getattr(trainer, _support.UNMODIFIED_FLAG, False)
             saved_digest, digest = broadcast_object_list([start.progress.data_digest, self._data_digest])
-            check_same_data(saved_digest, digest, path=path, is_finished=is_finished, is_temporary=is_temporary)
+            check_same_data(
+                saved_digest,
+                digest,
+                path=path,
+                is_finished=is_finished,
+                is_temporary=is_temporary,
+                accepts_change=self._state_options["hyperparameter_policy"] != "error",
+            )
 
         missing = missing_attributes(trainer, *self._sum_names)
         if missing:

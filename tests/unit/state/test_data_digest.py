@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
 from raylaunch.integrations._common import check_same_data
-from raylaunch.integrations._data_digest import data_digest, without_changed_parts
+from raylaunch.state._data.samples import data_digest, without_changed_parts
 
 LABELS = [number % 7 for number in range(1000)]
 
@@ -40,7 +40,7 @@ def is_reported(caplog):
 
     def check(saved, dataset):
         caplog.clear()
-        check_same_data(saved, data_digest(dataset), path=object(), is_finished=False)
+        check_same_data(saved, data_digest(dataset), path=object(), is_finished=False, accepts_change=True)
         return "data has changed" in caplog.text
 
     return check
