@@ -140,3 +140,18 @@ def test_a_divided_momentum_that_begins_with_zeros_is_saved_by_each_rank(cluster
 
     assert cluster.run("aa", train, 4) == [0, 2]
     assert cluster.run("aa", train, 6) == [0, 4]
+
+
+def test_a_restart_ignores_what_a_later_run_has_written(cluster, tmp_path):
+    def train(total):
+        with raylaunch.State({"count": 0}, path=tmp_path) as state:
+            for _ in state.steps(total):
+                state["count"] += 1
+        return state["count"]
+
+    assert cluster.run("a", train, 2) == [2]
+    with raylaunch.State({"count": 0}, path=tmp_path) as later:
+        for _ in later.steps(5):
+            later["count"] += 100
+    assert cluster.run("a", train, 6) == [6]
+    assert saved_count(tmp_path) == 6
