@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import re
 import subprocess
 import sys
@@ -50,25 +49,23 @@ def test_a_trial_that_reserves_what_the_message_says_runs_there(raylaunch_cluste
 
 
 @pytest.mark.frameworks
-def test_only_a_relative_path_of_a_state_warns_in_a_trial(raylaunch_cluster_factory, tmp_path):
+def test_only_a_relative_path_of_a_state_is_refused_in_a_trial(raylaunch_cluster_factory, tmp_path):
     from ray import tune
 
     raylaunch_cluster_factory(nodes=1, cpus=2)
 
     def train(absolute_path):
-        raylaunch.State({"best": 0}, path="relative").close()
+        with pytest.raises(raylaunch.StateError, match="Tune trial"):
+            raylaunch.State({"best": 0}, path="relative")
         raylaunch.State({"best": 0}, path=absolute_path).close()
         return tune.get_context().get_trial_id()
 
     def trial(config):
-        logging.getLogger("raylaunch").addHandler(logging.FileHandler(tmp_path / "messages"))
         path = f"{tmp_path}/{tune.get_context().get_trial_id()}"
         assert list(raylaunch.run(train, args=(path,), num_workers=1, use_gpu=False, **QUICK)) == [None]
 
     where = tune.RunConfig(verbose=0, storage_path=str(tmp_path))
     assert tune.Tuner(trial, run_config=where).fit()[0].error is None
-    (warning,) = [line for line in (tmp_path / "messages").read_text().splitlines() if "absolute path" in line]
-    assert "'relative'" in warning
 
 
 def test_a_run_survives_a_lost_bundle_and_grows_when_ray_has_replaced_it(raylaunch_cluster_factory, tmp_path):
