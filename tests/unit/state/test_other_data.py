@@ -43,6 +43,7 @@ def test_the_subsets_of_the_ranks_may_be_shards_but_not_other_splits(cluster):
         first = shift * dist.get_rank()
         return train(None, Subset(range(16), range(first, first + 8)))
 
-    with pytest.raises(StateError, match="different Subsets"):
-        cluster.run("aa", run, 1)
+    assert "different Subsets" in str(cluster.run("aa", run, 1))
+    cluster.generation = 0  # The next call is a new run.
+    (cluster.folder / "store-1").unlink(missing_ok=True)
     assert cluster.run("aa", run, 8) == [2, 2]
