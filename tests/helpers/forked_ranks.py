@@ -28,6 +28,7 @@ from raylaunch._internal.core.protocol.agent_socket import (
     CHECK_PATH,
     DROP_SNAPSHOTS,
     IS_CURRENT,
+    IS_PATH_UNSHARED,
     KEEP_SNAPSHOT,
     PEAK_EXCEEDS,
     SHOW_MESSAGE,
@@ -90,7 +91,12 @@ class Requests(socketserver.StreamRequestHandler):
                 node.cluster.messages.append(value["text"])
             elif kind == STATE_USED:
                 node.cluster.events.append(StateUsed(**{**value, "action": StateAction(value["action"])}))
-            answers = {IS_CURRENT: not node.cluster.fenced, PEAK_EXCEEDS: False, CHECK_PATH: False}
+            answers = {
+                IS_CURRENT: not node.cluster.fenced,
+                PEAK_EXCEEDS: False,
+                CHECK_PATH: False,
+                IS_PATH_UNSHARED: False,
+            }
             answer = node.snapshots.keep(*value) if kind == KEEP_SNAPSHOT else answers.get(kind, True)
         self.wfile.write(b"yes\n" if answer else b"no\n")
 

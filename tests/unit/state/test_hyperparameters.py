@@ -201,14 +201,17 @@ def test_a_restored_object_cannot_be_replaced_before_the_loop():
 
 
 @pytest.mark.parametrize("omitted", ["SGD", "ReduceLROnPlateau", None])
-def test_an_optimizer_or_a_scheduler_in_no_entry_is_reported(tmp_path, caplog, omitted):
+def test_an_optimizer_or_a_scheduler_in_no_entry_is_refused(tmp_path, caplog, omitted):
     model = nn.Linear(1, 1)
-    model.optimizer = torch.optim.SGD(model.parameters())
+    model.optimizer = torch.optim.SGD(model.parameters(), momentum=0.9)
     objects = [model, model.optimizer, schedules.ReduceLROnPlateau(model.optimizer)]
     wrapper = Holder(objects=[value for value in objects if type(value).__name__ != omitted])
-    for _ in raylaunch.State({"wrapper": wrapper}, path=tmp_path).steps(2):
-        model.optimizer.step()
-    assert [omitted in message for message in said(caplog)] == ([True] if omitted else [])
+    with pytest.raises(StateError, match=omitted) if omitted else contextlib.nullcontext():
+        for _ in raylaunch.State({"wrapper": wrapper}, path=tmp_path).steps(3):
+            model(torch.ones(1)).backward()
+            model.optimizer.step()
+            model.optimizer.zero_grad()
+    assert said(caplog) == []
 
 
 def test_a_late_scheduler_does_not_mistake_restored_items_for_the_programs(tmp_path):

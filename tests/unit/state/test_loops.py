@@ -276,15 +276,17 @@ def test_an_epoch_drops_its_incomplete_step_and_the_index_continues_after_a_resu
 
 
 @pytest.mark.parametrize("change", [{"dataset": range(21)}, {"seed": 4321}, {"global_batch_size": 4}])
-def test_a_changed_loader_is_reported(tmp_path, caplog, change):
-    def samples(total, **change):
-        with raylaunch.State({}, path=tmp_path) as state:
+def test_a_changed_loader_is_refused_unless_it_is_accepted(tmp_path, caplog, change):
+    def samples(total, ignore_warnings=(), **change):
+        with raylaunch.State({}, path=tmp_path, ignore_warnings=ignore_warnings) as state:
             batches = state.loader(**{"dataset": range(20), "global_batch_size": 2, **change}).endless()
             return [sample for _ in state.steps(total) for sample in next(batches).tolist()]
 
     seen = samples(2) + samples(4)
     assert said(caplog) == []
-    seen += samples(7, **change)
+    with pytest.raises(StateError, match="choose another path"):
+        samples(7, **change)
+    seen += samples(7, ignore_warnings=["data"], **change)
     (message,) = said(caplog)
     assert next(iter(change)).replace("dataset", "length") in message
     if "global_batch_size" in change:
