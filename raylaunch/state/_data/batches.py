@@ -27,7 +27,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, default_collate, get_worker_info
 
 from raylaunch._internal.failures.errors import StateError
-from raylaunch.state._data.digest import dataset_digest, subset_indices
+from raylaunch.state._data.digest import dataset_digest, find_subsets, subset_indices
 from raylaunch.state._data.permutation import MAX_STORED_PERMUTATION
 from raylaunch.state._data.samples import digest_outside_entries
 from raylaunch.state._data.sampling import EpochOrder, sampler_length, set_sampler_epoch
@@ -149,10 +149,12 @@ class BatchSource:
     def _compare_data(self) -> None:
         """Refuse other data than the previous run began with, and record the present data for the next run."""
         parts = digest_outside_entries(self.dataset, self.entries) if self._peers.rank == 0 else {}
-        (split, parts), *others = self._peers.gather((dataset_digest(self.dataset), parts))
-        is_sharded = any(other_split != split for other_split, _ in others)
+        subsets = find_subsets(self.dataset)
+        (splits, parts), *others = self._peers.gather(([*map(dataset_digest, [self.dataset, *subsets])], parts))
+        split, *subset_splits = splits
+        is_sharded = any(other_splits != splits for other_splits, _ in others)
         if is_sharded and not is_restart():
-            self._require_disjoint_subsets(split)
+            self._require_disjoint_subsets(subsets, rank_0_splits=subset_splits)
 
         saved = self.position
         length = self.order.length
@@ -172,11 +174,14 @@ class BatchSource:
                 )
         self.position = replace(saved, initial_data=(length, None if is_sharded else split), initial_parts=parts)
 
-    def _require_disjoint_subsets(self, rank_0_split: str) -> None:
+    def _require_disjoint_subsets(self, subsets: list[Any], *, rank_0_splits: list[str]) -> None:
         """Refuse subsets that differ between the ranks, unless they are shards, which have no sample in common."""
-        indices = subset_indices(self.dataset)
-        rank_0_indices = self._peers.gather(indices[:_COMPARED_INDICES])[0]
-        overlaps = dataset_digest(self.dataset) != rank_0_split and not set(rank_0_indices).isdisjoint(indices)
+        indices = [subset_indices(subset) for subset in subsets]
+        rank_0_indices = self._peers.gather([own[:_COMPARED_INDICES] for own in indices])[0]
+        overlaps = any(
+            dataset_digest(subset) != split and not set(of_rank_0).isdisjoint(own)
+            for subset, split, own, of_rank_0 in zip(subsets, rank_0_splits, indices, rank_0_indices, strict=False)
+        )
         if any(self._peers.gather(overlaps and self._is_divided)):
             self._refuse(
                 "the ranks have different Subsets, so one rank would train on the held-out samples of another. Seed the"

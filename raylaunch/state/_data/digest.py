@@ -8,7 +8,7 @@ import zlib
 from collections.abc import Sized
 from typing import Any
 
-from torch.utils.data import Subset
+from torch.utils.data import ConcatDataset, Dataset, Subset
 
 from raylaunch.state._tensors import text_digest
 
@@ -27,6 +27,15 @@ def dataset_digest(dataset: Any) -> str:
                 parts.append(zlib.crc32(array.array("q", indices)))
         dataset = getattr(dataset, "dataset", None)
     return text_digest(parts)
+
+
+def find_subsets(dataset: Any, *, depth: int = 4) -> list[Any]:
+    """Return the `Subset`s among a data set and the data sets that it wraps, as for a transform, or concatenates."""
+    if depth == 0 or not hasattr(type(dataset), "__getitem__"):
+        return []
+    inner = dataset.datasets if type(dataset) is ConcatDataset else getattr(dataset, "__dict__", {}).values()
+    found = [subset for item in inner if isinstance(item, Dataset) for subset in find_subsets(item, depth=depth - 1)]
+    return [dataset, *found] if isinstance(dataset, Subset) else found
 
 
 def subset_indices(dataset: Any) -> list[int]:

@@ -5,10 +5,21 @@ from __future__ import annotations
 import pytest
 import torch
 import torch.distributed as dist
-from torch.utils.data import Subset, TensorDataset
+from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
 import raylaunch
 from raylaunch import StateError
+
+
+class Transformed(Dataset):
+    def __init__(self, samples):
+        self.samples = samples
+
+    def __len__(self):
+        return len(self.samples)
+
+    def __getitem__(self, index):
+        return -self.samples[index]
 
 
 def train(path, dataset, *, total=2, batch_size=2, entries=None, **options):
@@ -38,10 +49,11 @@ def test_data_that_is_an_entry_may_change(tmp_path):
 
 
 @pytest.mark.nightly
-def test_the_subsets_of_the_ranks_may_be_shards_but_not_other_splits(cluster):
+@pytest.mark.parametrize("wrap", [lambda subset: subset, lambda subset: ConcatDataset([Transformed(subset)])])
+def test_the_subsets_of_the_ranks_may_be_shards_but_not_other_splits(cluster, wrap):
     def run(shift):
         first = shift * dist.get_rank()
-        return train(None, Subset(range(16), range(first, first + 8)))
+        return train(None, wrap(Subset(range(16), range(first, first + 8))))
 
     assert "different Subsets" in str(cluster.run("aa", run, 1))
     cluster.generation = 0  # The next call is a new run.
