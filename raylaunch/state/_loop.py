@@ -402,6 +402,7 @@ class TrainingLoop:
         finally:
             if self._optimizer_hook is not None:
                 self._optimizer_hook.remove()
+            self.omission_check.close()
             self._peers.on_long_wait = None
 
     def _begin(self) -> None:
@@ -559,7 +560,9 @@ class TrainingLoop:
     def _finish_step(self) -> None:
         self._require_open()
         if not self.omission_check.has_updated_entries:
-            self._contents.warn_about_pending_gradients()
+            parameters = self._contents.warn_about_pending_gradients()
+            if not (is_restart() or self._contents.is_driven):
+                self.omission_check.watch_gradient(parameters)
         self.omission_check.finish_step()
         if self.position.step == self._resumed_step > 0:  # The program may have asked for its shard during this step.
             self._warn_about_plain_shards()

@@ -11,14 +11,27 @@ import dis
 import gc
 import inspect
 import sys
-from types import TracebackType
+from types import FrameType, TracebackType
+
+_RAISING = ("RERAISE", "RAISE_VARARGS")
+#: The instructions at which `GeneratorExit` passes through a generator that is being closed.
+_CLOSING = ("YIELD_VALUE", "YIELD_FROM", "RESUME", "RERAISE", "CLEANUP_THROW")
 
 
 def is_unwinding() -> bool:
     """Return whether an exception is leaving the loop that closes the calling generator. This scans all objects."""
     frame = sys._getframe(1)  # noqa: SLF001 - `inspect.stack` would read source files
-    while frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_back is not None:  # Skip wrappers such as tqdm.
+    frame = frame.f_back or frame
+    while frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_back is not None:  # A wrapper, such as tqdm.
+        if _instruction(frame) not in _CLOSING and _has_traceback(frame):
+            return True
         frame = frame.f_back
-    if dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("RERAISE", "RAISE_VARARGS"):
-        return True
+    return _instruction(frame) in _RAISING or _has_traceback(frame)
+
+
+def _instruction(frame: FrameType) -> str:
+    return dis.opname[frame.f_code.co_code[frame.f_lasti]]
+
+
+def _has_traceback(frame: FrameType) -> bool:
     return any(type(entry) is TracebackType and entry.tb_lasti == frame.f_lasti for entry in gc.get_referrers(frame))

@@ -282,16 +282,17 @@ class StateContents:
 
     # -- the steps ---------------------------------------------------------------------------------------------------
 
-    def warn_about_pending_gradients(self) -> None:
-        """Warn once if any parameter has a gradient. The loop calls this after a step in which no optimizer stepped."""
+    def warn_about_pending_gradients(self) -> list[torch.Tensor]:
+        """After a step without an update, warn once if parameters have gradients, and return these parameters."""
         # A scaler skips the optimizer's step if gradients overflow.
         if self._has_scaler or self._peers.rank > 0 or self._gradient_checks == MAX_GRADIENT_CHECKS:
-            return
+            return []
         parameters = {parameter for reference in self._parameter_owners for parameter in _parameters_of(reference())}
-        gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
+        gradients = [(parameter, parameter.grad) for parameter in parameters if parameter.grad is not None]
         if gradients:  # A program may begin with many steps that only collect data.
             self._gradient_checks += 1
-        if any(local_shard(gradient).any() for gradient in gradients):
+        pending = [parameter for parameter, gradient in gradients if local_shard(gradient).any()]
+        if pending:
             self._gradient_checks = MAX_GRADIENT_CHECKS
             self._messages.warn_about_mistake(
                 "gradients",
@@ -300,6 +301,7 @@ class StateContents:
                 " pass micro_batch_size to state.loader, and step after every loader.batches_per_step batches",
                 harmless_if="the gradients are zeroed before their next use, as after a skipped update",
             )
+        return pending
 
     def values(self) -> dict[str, Any]:
         """Return this rank's tensors and other values by key, excluding the state of stateful loaders."""

@@ -20,6 +20,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from raylaunch.state import _tree
 from raylaunch.state._entries import objects
+from raylaunch.state._entries.gradients import LeftGradient
 from raylaunch.state._messages import Messages
 
 
@@ -50,6 +51,17 @@ class OmissionCheck:
         #: The result of this step's search. A program may have an optimizer for each parameter.
         self._schedulers: list[weakref.ref[LRScheduler]] | None = None
         self._step = 0
+        self._left_gradient: LeftGradient | None = None
+
+    def watch_gradient(self, parameters: list[Tensor]) -> None:
+        """Refuse the next update if it uses the gradients that these parameters have at the end of this step."""
+        trained = [parameter for parameter in parameters if parameter.requires_grad]
+        if trained and self.is_enabled:
+            self._left_gradient = LeftGradient(trained[0])
+
+    def close(self) -> None:
+        if self._left_gradient is not None:
+            self._left_gradient.close()
 
     def finish_step(self) -> None:
         self._step += 1
@@ -63,6 +75,14 @@ class OmissionCheck:
         if not self.is_enabled:
             self.has_updated_entries = True
             return
+        if self._left_gradient is not None and self._left_gradient.is_used_by(optimizer):
+            self._messages.refuse_mistake(
+                "gradients",
+                "an update has used the gradients of an earlier step. State saves between steps, and a resume would"
+                " lose these gradients. Accumulate within one iteration of state.steps, or pass micro_batch_size to"
+                " state.loader, and step after every loader.batches_per_step batches",
+                harmless_if="a resume may lose a part of one update",
+            )
         is_due = self._first_steps.setdefault(optimizer, self._step) < self._step
         is_checked = optimizer in self._checked_optimizers
         if self._saved_ids is None or (is_due and not is_checked):  # The loop may have replaced an entry.

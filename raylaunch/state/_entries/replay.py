@@ -10,6 +10,7 @@ import torch
 
 from raylaunch.state import _tree
 from raylaunch.state._entries import objects
+from raylaunch.state._entries.capture import is_array
 
 #: A larger tensor isn't copied, because its device may have no room for the copy.
 MAX_COPIED_ELEMENTS = 4096
@@ -29,7 +30,7 @@ def remember_entries(entry_dicts: list[dict[str, Any]]) -> Callable[[set[str]], 
 
 def _parts_of(value: Any) -> dict[Any, Any] | None:
     """Return the parts of a value that `_remember` follows, or None for a value without such parts."""
-    if isinstance(value, torch.nn.Module) or objects.is_loader(value):
+    if objects.is_loader(value) or (isinstance(value, torch.nn.Module) and not _is_small_statistic(value)):
         return None
     if isinstance(value, torch.optim.Optimizer):
         return dict(enumerate(value.param_groups))
@@ -42,6 +43,14 @@ def _parts_of(value: Any) -> dict[Any, Any] | None:
     return getattr(value, "__dict__", None) if _tree.is_container(value) else None
 
 
+def _is_small_statistic(module: torch.nn.Module) -> bool:
+    """Return whether a module, like a metric of torchmetrics, has no parameters and can be copied as a whole."""
+    if next(module.parameters(), None) is not None:
+        return False
+    tensors = [value for value in module.state_dict().values() if isinstance(value, torch.Tensor)]
+    return all(tensor.numel() <= MAX_COPIED_ELEMENTS for tensor in tensors)
+
+
 def _remember(value: Any) -> Callable[[Any], Any]:
     """Return a function that gives the present contents of `value` to the object that has its place by then.
 
@@ -51,8 +60,13 @@ def _remember(value: Any) -> Callable[[Any], Any]:
     undo_parts = {key: _remember(part) for key, part in parts.items()}
     is_small_tensor = type(value) is torch.Tensor and value.numel() <= MAX_COPIED_ELEMENTS
     saved = value.detach().clone() if is_small_tensor else value
+    saved_array = value.copy() if is_array(value) and value.size <= MAX_COPIED_ELEMENTS else None
 
     def undo(current: Any) -> Any:
+        if saved_array is not None:
+            if value.flags.writeable:
+                value[...] = saved_array
+            return value
         if is_small_tensor and isinstance(current, torch.Tensor) and current.shape == saved.shape:
             current.data.copy_(saved)
             return current
@@ -67,6 +81,8 @@ def _remember(value: Any) -> Callable[[Any], Any]:
         elif objects.is_stateful(current) and not isinstance(current, torch.optim.Optimizer):
             current.load_state_dict(restored["state"])
         else:
+            for key in current_parts.keys() - restored.keys():
+                del current_parts[key]
             for key, part in restored.items():  # The `update` of a Counter would add.
                 current_parts[key] = part
         return current

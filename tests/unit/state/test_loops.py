@@ -303,10 +303,10 @@ def test_pending_gradients_are_reported_once(tmp_path, caplog, has_scaler):
     scaler = torch.amp.GradScaler("cpu", enabled=has_scaler)
     with raylaunch.State({"model": model, "optimizer": optimizer, "scaler": scaler}, path=tmp_path) as state:
         for step in state.steps(8):
+            optimizer.zero_grad(set_to_none=False)
             model(torch.ones(1)).backward()
             if step % 4 == 3:
                 optimizer.step()
-                optimizer.zero_grad()
     assert ["batches_per_step" in message for message in said(caplog)] == ([] if has_scaler else [True])
 
 

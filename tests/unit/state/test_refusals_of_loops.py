@@ -2,6 +2,7 @@
 
 import contextlib
 
+import numpy as np
 import pytest
 import torch
 
@@ -44,7 +45,15 @@ def in_the_data(steps):
         pass
 
 
-@pytest.mark.parametrize("loop", [in_a_call, in_a_progress_bar, with_a_finally_clause, in_the_data])
+def in_a_generator(steps):
+    def losses():
+        for step in steps:
+            yield interrupt(step)
+
+    list(losses())
+
+
+@pytest.mark.parametrize("loop", [in_a_call, in_a_progress_bar, with_a_finally_clause, in_the_data, in_a_generator])
 def test_a_caught_exception_saves_no_half_step_and_leaves_the_loop_incomplete(tmp_path, loop):
     with raylaunch.State({}, path=tmp_path) as state, contextlib.suppress(KeyboardInterrupt):
         loop(state.steps(9))
@@ -105,6 +114,46 @@ def test_a_resume_undoes_the_repeated_changes_above_the_inner_loop(tmp_path):
     with pytest.raises(raylaunch.PlannedExit):
         run(tmp_path, pause_at=5)
     assert run(tmp_path) == (-6.0, 1, [0, 1], [0.5] * 4, 4, 4.0)
+
+
+def test_a_resume_undoes_the_reset_of_a_metric_and_of_an_array(tmp_path):
+    def run(pause_at=None):
+        metric = torch.nn.Module()
+        metric.register_buffer("total", torch.zeros(()))
+        counts = np.zeros(2)
+        with raylaunch.State({"metric": metric, "counts": counts, "log": {}}, path=tmp_path) as state:
+            loader = state.loader(range(4), 1)
+            for _ in state.epochs(1):
+                metric.total.zero_()
+                counts.fill(0)
+                state["log"][f"epoch {len(state['log'])}"] = 0
+                for _ in loader:
+                    metric.total += 1
+                    counts += 1
+                    if state.step == pause_at:
+                        state.pause()
+        return metric.total.item(), counts.tolist(), state["log"]
+
+    with pytest.raises(raylaunch.PlannedExit):
+        run(pause_at=1)
+    assert run() == (4, [4, 4], {"epoch 0": 0})
+
+
+def test_gradients_that_are_accumulated_across_steps_are_refused():
+    def run(**options):
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters())
+        with raylaunch.State({"model": model, "optimizer": optimizer}, **options) as state:
+            for step in state.steps(8):
+                model(torch.ones(1)).backward()
+                if step % 2:
+                    optimizer.step()
+                    optimizer.zero_grad()
+        return state.step
+
+    with pytest.raises(StateError, match="gradients of an earlier step"):
+        run()
+    assert run(ignore_warnings=["gradients"]) == 8
 
 
 def test_save_without_a_path_is_refused():
