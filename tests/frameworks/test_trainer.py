@@ -421,6 +421,20 @@ def test_other_sizes_and_batches_are_refused_or_reported(cluster):
     assert any("keeps its 6 samples" in message for message in cluster.messages)
 
 
+@pytest.mark.nightly
+@pytest.mark.parametrize("kind", ["", "own_loading"], ids=["state", "fallback"])
+def test_a_new_run_refuses_another_global_batch(cluster, kind):
+    arguments = {"kind": kind, "max_steps": 2, "gradient_accumulation_steps": 2, **BY_STEPS}
+    expected = run(cluster, "a", "line", **arguments)
+    arguments["gradient_accumulation_steps"] = 4
+    begin_another_run(cluster)
+    with pytest.raises(StateError, match="4 samples in a step, but the program asks for 8"):
+        run(cluster, "a", "line", **arguments)
+    begin_another_run(cluster)
+    result = run(cluster, "a", "line", options={"hyperparameter_policy": "saved"}, **arguments)
+    assert result["weights"] == expected["weights"]
+
+
 @pytest.mark.parametrize("kind", ["", "own_loading"], ids=["state", "fallback"])
 def test_a_named_checkpoint_at_max_steps_continues_as_without_raylaunch(cluster, kind):
     arguments = {"kind": kind, "max_steps": 2, "lr_scheduler_type": "constant", **BY_STEPS}

@@ -89,7 +89,7 @@ class WorldSizeAdapter:
             if batches_per_step not in (user_accumulation * initial_world_size, user_accumulation * self.world_size):
                 # The program itself may have changed the accumulation during the saved training run.
                 is_edited = position.get("user_accumulation", user_accumulation) != user_accumulation
-                if is_edited and not is_restart() and self._options["hyperparameter_policy"] != "saved":
+                if is_edited and not is_restart() and self._options["hyperparameter_policy"] == "error":
                     raise StateError(
                         f"{_ACCUMULATION_OPTION} is {user_accumulation} in the program, but was"
                         f" {position['user_accumulation']}. For another global batch, give Snapshots another path. To"

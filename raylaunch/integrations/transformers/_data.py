@@ -17,6 +17,7 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._common import accumulation_steps, warn_about_world_sizes, warn_once
 from raylaunch.integrations.transformers._support import global_batch_sampler
 from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
+from raylaunch.state._run_link import is_restart
 
 _ACCUMULATION_OPTION = "gradient_accumulation_steps"
 
@@ -51,10 +52,26 @@ class StepLayout:
         return self.samples_per_pass * self.accumulation
 
 
+def _is_same_experiment(saved: StepLayout, current: StepLayout) -> bool:
+    """Return whether the program has kept either each rank's share of a step or the global batch."""
+    has_same_share = current.batch_size * current.accumulation == saved.batch_size * saved.accumulation
+    return has_same_share or current.global_batch_size == saved.global_batch_size
+
+
+def refuse_other_layout(saved: StepLayout, current: StepLayout, *, policy: str) -> None:
+    """Raise `StateError` if a new run asks for another global batch, which the saved training run would ignore."""
+    if policy == "error" and not is_restart() and not _is_same_experiment(saved, current):
+        raise StateError(
+            f"the saved training run has {saved.global_batch_size} samples in a step, but the program asks for"
+            f" {current.global_batch_size}. For a new experiment, choose another output_dir, and another path if you"
+            ' pass one. To continue with the saved global batch, pass hyperparameter_policy="saved". To continue with'
+            " the new one, pass resume_from_checkpoint=True"
+        )
+
+
 def requested_layout(saved: StepLayout, current: StepLayout) -> StepLayout:
     """Return the initial layout for `resume_from_checkpoint`, with which a program may choose another global batch."""
-    has_same_share = current.batch_size * current.accumulation == saved.batch_size * saved.accumulation
-    if has_same_share or current.global_batch_size == saved.global_batch_size:
+    if _is_same_experiment(saved, current):
         return saved
     warn_once(
         f"a step had {saved.global_batch_size} samples, and has {current.global_batch_size} from now on. Trainer"

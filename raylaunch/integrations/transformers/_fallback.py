@@ -57,7 +57,12 @@ from raylaunch.integrations.transformers._contents import (
     restore_callbacks,
     schedule_settings,
 )
-from raylaunch.integrations.transformers._data import StepLayout, adapted_accumulation, requested_layout
+from raylaunch.integrations.transformers._data import (
+    StepLayout,
+    adapted_accumulation,
+    refuse_other_layout,
+    requested_layout,
+)
 from raylaunch.integrations.transformers._support import (
     SAVING_ATTRIBUTES,
     SUMMARY_KEYS,
@@ -101,7 +106,9 @@ def train_with_checkpoints(
     checkpoint = _choose_checkpoint(args, requested, requested_checkpoint, others=[newest_checkpoint, own_checkpoint])
     if branch.request is not None and checkpoint is not None and checkpoint != requested_checkpoint:
         warn_if_request_is_superseded(requested, step=checkpoint.step, path=directory)
-    initial_layout, accumulation = _choose_layout(trainer, checkpoint, requested=requested)
+    initial_layout, accumulation = _choose_layout(
+        trainer, checkpoint, requested=requested, policy=state_options["hyperparameter_policy"]
+    )
     settings = _initial_settings(
         trainer, checkpoint, requested=requested, policy=state_options["hyperparameter_policy"]
     )
@@ -202,7 +209,9 @@ def _choose_checkpoint(
     return checkpoint
 
 
-def _choose_layout(trainer: Any, checkpoint: TrainerCheckpoint | None, *, requested: Any) -> tuple[StepLayout, int]:
+def _choose_layout(
+    trainer: Any, checkpoint: TrainerCheckpoint | None, *, requested: Any, policy: str
+) -> tuple[StepLayout, int]:
     """Return the layout with which the training began, and the accumulation for the current world size."""
     args = trainer.args
     current_layout = StepLayout.from_arguments(args)
@@ -220,6 +229,8 @@ def _choose_layout(trainer: Any, checkpoint: TrainerCheckpoint | None, *, reques
             initial_layout = checkpoint.initial_layout(current_layout)
         if requested:
             initial_layout = requested_layout(initial_layout, current_layout)
+        elif not args.auto_find_batch_size:
+            refuse_other_layout(initial_layout, current_layout, policy=policy)
         accumulation = adapted_accumulation(initial_layout, current_layout)
     return initial_layout, accumulation
 

@@ -45,6 +45,7 @@ from raylaunch.integrations.transformers._contents import (
 from raylaunch.integrations.transformers._data import (
     StepLayout,
     adapted_accumulation,
+    refuse_other_layout,
     requested_layout,
 )
 from raylaunch.integrations.transformers._snapshots import StateCallback
@@ -75,6 +76,8 @@ def train_with_state(
     current_layout = StepLayout.from_arguments(args)
     if requested:
         start = replace(start, layout=requested_layout(start.layout, current_layout))
+    else:
+        refuse_other_layout(start.layout, current_layout, policy=state_options["hyperparameter_policy"])
     initial_layout = start.layout
 
     # With group_by_length, the order of the samples depends on the product of the batch size and the accumulation.

@@ -10,6 +10,7 @@ import pytest
 import torch
 
 import raylaunch
+from raylaunch import StateError
 from raylaunch.state._format import DataOrder
 from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup
@@ -74,6 +75,13 @@ def test_an_epoch_has_no_more_steps_than_the_guide_says(world_size, drop_last):
             promised_steps = row_count // batch_size if drop_last else math.ceil(row_count / batch_size)
             assert len(batches) <= promised_steps
             assert len(batches[0]["id"]) * world_size < batch_size + world_size
+
+
+def test_a_new_run_refuses_another_global_batch_size():
+    saved = new_source(ListShard(range(30)), global_batch_size=10).position
+    with pytest.raises(StateError, match="global_batch_size is 15, but was 10"):
+        new_source(ListShard(range(30)), global_batch_size=15).restore(saved, is_new_run=True)
+    new_source(ListShard(range(30)), global_batch_size=15, ignored=["data"]).restore(saved, is_new_run=True)
 
 
 def test_a_resume_after_the_last_batch_adds_no_step_for_the_dropped_rows():
