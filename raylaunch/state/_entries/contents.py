@@ -48,6 +48,7 @@ from raylaunch.state._peers import PeerGroup
 from raylaunch.state._run_link import raise_not_finite
 from raylaunch.state._snapshots.gpus import wait_for_gpus
 from raylaunch.state._tensors import (
+    PLAIN_TYPES,
     Chunk,
     TensorDescriber,
     digest,
@@ -69,8 +70,8 @@ _FRAMEWORK_LOSS = (
     ". The framework's own checkpoints have only the part of rank 0, so a training that has begun at such a checkpoint"
     " has lost the other parts"
 )
-#: `StateContents.value_fingerprints` includes tensors with at most this many elements.
-MAX_FINGERPRINT_ELEMENTS = 1024
+#: `StateContents.value_fingerprints` reads about this many elements of a tensor or an array.
+FINGERPRINT_ELEMENTS = 4096
 #: The number of steps in which a process reads the gradients. Reading waits for the GPU, and under a CUDA graph every
 #: step seems to lack an update, because the optimizer's hooks don't run.
 MAX_GRADIENT_CHECKS = 3
@@ -320,16 +321,22 @@ class StateContents:
         return values
 
     def value_fingerprints(self) -> dict[str, Any]:
-        """Return fingerprints of the non-tensor values and small tensors, so that the loop can detect changes."""
+        """Return fingerprints of the values, so that the loop can detect changes. Large tensors are sampled."""
         summaries: dict[str, Any] = {}
         for key, value in self.values().items():
             if isinstance(value, torch.Tensor):
-                summaries[key] = digest(value) if value.numel() <= MAX_FINGERPRINT_ELEMENTS else value.shape
+                stride = value.numel() // FINGERPRINT_ELEMENTS + 1
+                if stride == 1:
+                    summaries[key] = digest(value)
+                elif type(value) in PLAIN_TYPES and value.layout is torch.strided:
+                    summaries[key] = digest(value.detach().flatten()[::stride].contiguous())
             elif is_comparable(value):
                 summaries[key] = repr(value)
             elif isinstance(value, torch.Generator):
                 summaries[key] = digest(value.get_state())
-            elif is_random_generator(value) or (is_array(value) and value.size <= MAX_FINGERPRINT_ELEMENTS):
+            elif is_array(value):
+                summaries[key] = pickle.dumps(value.flat[:: value.size // FINGERPRINT_ELEMENTS + 1])
+            elif is_random_generator(value):
                 summaries[key] = pickle.dumps(value)
         return summaries
 

@@ -12,8 +12,8 @@ from raylaunch.state import _tree
 from raylaunch.state._entries import objects
 from raylaunch.state._entries.capture import is_array
 
-#: A larger tensor isn't copied, because its device may have no room for the copy.
-MAX_COPIED_ELEMENTS = 4096
+#: A larger tensor isn't copied, because the host may have no room for each rank's copy of a whole model.
+MAX_COPIED_ELEMENTS = 2**20
 
 
 def remember_entries(entry_dicts: list[dict[str, Any]]) -> Callable[[set[str]], None]:
@@ -59,7 +59,7 @@ def _remember(value: Any) -> Callable[[Any], Any]:
     parts = dict(_parts_of(value) or {})
     undo_parts = {key: _remember(part) for key, part in parts.items()}
     is_small_tensor = type(value) is torch.Tensor and value.numel() <= MAX_COPIED_ELEMENTS
-    saved = value.detach().clone() if is_small_tensor else value
+    saved = value.detach().to("cpu", copy=True) if is_small_tensor else value
     saved_array = value.copy() if is_array(value) and value.size <= MAX_COPIED_ELEMENTS else None
 
     def undo(current: Any) -> Any:
@@ -72,7 +72,9 @@ def _remember(value: Any) -> Callable[[Any], Any]:
             return current
         current_parts = _parts_of(current) if type(current) is type(value) else None
         if current_parts is None:
-            return saved if is_small_tensor or _tree.is_immutable(value) else current
+            if is_small_tensor:
+                return saved.to(value.device)
+            return value if _tree.is_immutable(value) else current
 
         restored = {key: undo_part(current_parts.get(key, parts[key])) for key, undo_part in undo_parts.items()}
         if isinstance(current, list | deque):

@@ -116,6 +116,25 @@ def test_a_resume_undoes_the_repeated_changes_above_the_inner_loop(tmp_path):
     assert run(tmp_path) == (-6.0, 1, [0, 1], [0.5] * 4, 4, 4.0)
 
 
+@pytest.mark.parametrize("zeros", [torch.zeros, np.zeros])
+def test_a_resume_undoes_the_reset_of_a_large_table(tmp_path, zeros):
+    def run(pause_at=None):
+        table = zeros((1000, 1000))
+        with raylaunch.State({"table": table}, path=tmp_path) as state:
+            loader = state.loader(range(4), 1)
+            for _ in state.epochs(1):
+                table[:] = 0
+                for _ in loader:
+                    table += 1
+                    if state.step == pause_at:
+                        state.pause()
+        return float(table.mean())
+
+    with pytest.raises(raylaunch.PlannedExit):
+        run(pause_at=1)
+    assert run() == 4
+
+
 def test_a_resume_undoes_the_reset_of_a_metric_and_of_an_array(tmp_path):
     def run(pause_at=None):
         metric = torch.nn.Module()
