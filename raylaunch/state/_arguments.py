@@ -107,8 +107,6 @@ def check_loader_arguments(dataset: Any, options: Mapping[str, Any]) -> None:
     for name, advice in _REFUSED_LOADER_OPTIONS.items():
         if name in options:
             raise StateError(f"state.loader doesn't take {name}: {advice}")
-    if not options.get("drop_last", True):
-        raise StateError("drop_last=False: an epoch always drops its incomplete last step. endless() drops nothing")
     if not options.get("in_order", True):
         raise StateError("in_order=False: the position in the data can only be saved if batches arrive in order")
 

@@ -177,6 +177,8 @@ class LoaderPosition(_Record):
     trained_rows: TrainedRows = field(default_factory=TrainedRows, compare=False)
     #: Whether a shard's last batch was short, so that the epoch has no further batch.
     is_after_short_batch: bool = False
+    #: The number of global batches that each step has taken, or 0 if it has varied, and the world size of those steps.
+    usual_step: tuple[int, int] | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import itertools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 from raylaunch._internal.failures.errors import StateError
 from raylaunch._public import set_public_module
 from raylaunch.state._loop import TrainingLoop
+from raylaunch.state._steps import Steps
 
 if TYPE_CHECKING:
     from raylaunch.state._loop import Source
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
 
 class Loader:
     """A data loader whose position is saved and restored by a State. Create it with `State.loader`.
+
+    For a gradient that is the same at any world size, take the batches from `steps`. The loader itself yields batches
+    without weights.
 
     Inside a loop over `State.epochs`, iterate over the loader once per epoch. It yields `(index, batch)` pairs, where
     `index` is the batch's position in the epoch. After a resume, the index continues from the saved position, whereas
@@ -48,11 +52,12 @@ class Loader:
         batch_sampler: The `batch_sampler` argument, or None.
     """
 
-    def __init__(self, source: Source, loop: TrainingLoop) -> None:
+    def __init__(self, source: Source, loop: TrainingLoop, *, is_pipeline: bool) -> None:
         self.dataset = source.dataset
         self.sampler = source.sampler if source.order.sampler == "sampler" else None
         self.batch_sampler = source.sampler if source.order.sampler == "batch_sampler" else None
         self._source = source
+        self._is_pipeline = is_pipeline
         self._loop = loop
 
     @property
@@ -86,10 +91,7 @@ class Loader:
         Raises:
             TypeError: The sampler has no length, or the loader reads a shard of Ray Data.
         """
-        steps = self._source.steps_per_epoch()
-        if steps is None:
-            raise TypeError("the loader has no length, because its sampler or its shard has none")
-        return steps * self.batches_per_step
+        return len(Steps(self._source, self._loop, count=None, no_sync=())) * self.batches_per_step
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:
         """Yield an `(index, batch)` pair for each remaining batch of the current epoch.
@@ -102,14 +104,58 @@ class Loader:
         """
         # As a generator, this method does nothing until the first batch is requested. That matters because `tqdm.auto`
         # creates an extra iterator that it never uses.
+        if not self._source.drop_last:
+            raise StateError("drop_last=False: the batches of the last step need weights. Iterate over loader.steps()")
+        self._source.warn_about_repeated_samples()
         yield from self._loop.epoch_batches(self._source)
+
+    def steps(self, *, count: Callable[[Any], Any] | None = None, no_sync: Any = None) -> Steps:
+        """Return the loader's optimizer steps, whose gradients are those of one process with the whole global batch.
+
+        Each step consists of `(batch, weight)` pairs. Multiply each batch's mean loss by its weight. All ranks get the
+        same number of pairs, so a rank that has nothing to contribute gets a repeated batch with the weight 0. A step
+        whose count is 0 on all ranks has no pairs.
+
+        All batches of a step are loaded before its first pair, so `prefetch_factor` is raised to cover a whole step.
+
+        Example:
+            ::
+
+                steps = loader.steps(no_sync=model)
+                for epoch in state.epochs(90):
+                    for index, batches in steps:
+                        for batch, weight in batches:
+                            (compute_loss(model, batch) * weight).backward()
+                        optimizer.step()
+                        optimizer.zero_grad()
+
+        Args:
+            count: Returns the number by which a batch's loss has been divided, such as the number of its target tokens.
+                With None, that is the number of samples. A function costs one all-reduce in host memory for each step.
+                A causal model of Transformers shifts its labels, so count `(batch["labels"][:, 1:] != -100).sum()`.
+            no_sync: A DDP model, or a list of them, whose gradients are averaged only in the last batch of a step.
+                This saves time, and doesn't change the result.
+
+        Raises:
+            StateError: An argument is invalid, or the entries are the stages of a pipeline. The loop raises this error
+                if an optimizer steps inside the loop over a step's batches, or if a `break` there omits batches.
+        """
+        if self._is_pipeline:
+            raise StateError(
+                "a pipeline's schedule divides each batch and scales the gradients itself, so it can't use the weights"
+                " of loader.steps(). Iterate over the loader itself, without micro_batch_size"
+            )
+        steps = Steps(self._source, self._loop, count=count, no_sync=() if no_sync is None else no_sync)
+        self._source.prefetch_whole_steps()
+        return steps
 
     def endless(self) -> Iterator[Any]:
         """Return an infinite iterator over the batches of all epochs, for use in a loop over `State.steps`.
 
         The iterator yields batches without indices. A step may take any multiple of `batches_per_step` batches, but all
-        ranks must take the same number. No sample is dropped, because the last global batch of an epoch is filled from
-        the next epoch. All loaders except the first can also be read in this way in a loop over `State.epochs`.
+        ranks must take the same number, and a resize must not change the multiple. No sample is dropped, because the
+        last global batch of an epoch is filled from the next epoch. All loaders except the first can also be read in
+        this way in a loop over `State.epochs`.
 
         Example:
             ::
@@ -123,6 +169,7 @@ class Loader:
                 during an epoch, or if the sampler's order isn't repeatable or differs between the ranks.
         """
         self._loop.reraise_planned_exit()
+        self._source.warn_about_repeated_samples()
         # Unlike a generator, this iterator remains usable after it has raised an exception.
         return map(self._loop.next_batch, itertools.repeat(self._source))
 

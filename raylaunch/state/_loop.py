@@ -181,6 +181,8 @@ class TrainingLoop:
         self.sources: list[Source] = []
         #: The further loaders that the program has begun to iterate in the current epoch.
         self._iterated_sources: set[Source] = set()
+        #: The `batches` of `Steps` that the program has begun to iterate, but whose last batch it hasn't taken.
+        self.unfinished_batches: set[object] = set()
         self._epoch_section = EpochSection.EPILOGUE
         #: While an epoch's prologue is replayed, these hold the generator states and the value fingerprints from before
         #: the replay.
@@ -208,6 +210,14 @@ class TrainingLoop:
     @property
     def is_setting_up(self) -> bool:
         return self._phase is LoopPhase.SETTING_UP
+
+    @property
+    def peers(self) -> PeerGroup:
+        return self._peers
+
+    @property
+    def messages(self) -> Messages:
+        return self._messages
 
     def reraise_planned_exit(self) -> None:
         """Raise `PlannedExit` again if the loop has raised it before and the program has caught it."""
@@ -256,7 +266,7 @@ class TrainingLoop:
         self._reject_batch_in_prologue()
         return source.take_endless_batch()
 
-    def epoch_batches(self, source: Source) -> Iterator[tuple[int, Any]]:
+    def epoch_batches(self, source: Source) -> Generator[tuple[int, Any]]:
         """Return a loader's remaining batches of the current epoch, each with its index."""
         self._require_open()
         if self._kind != "epochs" or self._phase is not LoopPhase.RUNNING:
@@ -271,7 +281,7 @@ class TrainingLoop:
         self._epoch_section = EpochSection.BATCHES
         return self._epoch_batches(source)
 
-    def _further_batches(self, source: Source) -> Iterator[tuple[int, Any]]:
+    def _further_batches(self, source: Source) -> Generator[tuple[int, Any]]:
         """Yield the batches of a loader other than the first. They count no steps, and begin anew in each epoch."""
         self._reject_batch_in_prologue()
         advice = "Take its batches from endless()"
@@ -300,7 +310,7 @@ class TrainingLoop:
                 " below the loop over the loader that was created first, or put that loader first in zip()"
             )
 
-    def _epoch_batches(self, source: Source) -> Iterator[tuple[int, Any]]:
+    def _epoch_batches(self, source: Source) -> Generator[tuple[int, Any]]:
         self._end_prologue_replay()
         epoch = self.position.epoch
 
@@ -559,6 +569,14 @@ class TrainingLoop:
 
     def _finish_step(self) -> None:
         self._require_open()
+        if self.unfinished_batches:
+            self.unfinished_batches.clear()
+            self._messages.refuse_mistake(
+                "gradients",
+                "the loop over a step's batches has ended early, so the step's samples depend on the world size. Move"
+                " the break below that loop. If you zip the batches of two loaders, create the one with more first",
+                harmless_if="a step may omit some of its batches",
+            )
         if not self.omission_check.has_updated_entries:
             parameters = self._contents.warn_about_pending_gradients()
             if not (is_restart() or self._contents.is_driven):

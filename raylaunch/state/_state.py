@@ -452,8 +452,8 @@ class State:
 
         If a run shrinks, each rank's share grows, and may no longer fit into a GPU. With `micro_batch_size`, a rank
         receives its share in `Loader.batches_per_step` batches, whose gradients the program accumulates. Megatron and
-        torchtitan derive the accumulation in the same way. All batches of a step differ by at most one sample. If
-        `micro_batch_size` is 1 and the world size doesn't divide the global batch, a few samples are repeated.
+        torchtitan derive the accumulation in the same way. `Loader.steps` weighs these batches, so that the gradient
+        is the same at any world size.
 
         While a batch is loaded and collated, the CPU generators of Python, numpy and torch are seeded specifically for
         that batch and rank. Random augmentation is therefore reproduced after a resume at the same world size, with any
@@ -503,8 +503,9 @@ class State:
             id_column: For a shard, the name of a column that has a different integer in each row. A row must have the
                 same id each time that the dataset is read.
             options: Keyword arguments for `torch.utils.data.DataLoader`, such as `num_workers`, `collate_fn` and
-                `pin_memory`. The arguments `batch_size`, `generator`, `drop_last=False` and `in_order=False` aren't
-                allowed. For a shard, the keyword arguments go to `ray.data.DataIterator.iter_torch_batches`.
+                `pin_memory`. The arguments `batch_size`, `generator` and `in_order=False` aren't allowed. With
+                `drop_last=False`, an epoch's remaining samples form a smaller step, which requires `Loader.steps`.
+                For a shard, the keyword arguments go to `ray.data.DataIterator.iter_torch_batches`.
 
         Returns:
             The loader. Iterate over it inside `epochs`, or use `Loader.endless` with `steps`.
@@ -552,7 +553,7 @@ class State:
             sampler=sampler_name,
         )
 
-        options.pop("drop_last", None)
+        drop_last = bool(options.pop("drop_last", True))
         try:
             source = BatchSource(
                 dataset,
@@ -563,6 +564,7 @@ class State:
                 rank=rank,
                 world_size=world_size,
                 batches_per_step=batches_per_step,
+                drop_last=drop_last,
                 options=options,
                 peers=self._peers,
                 messages=self._messages,
@@ -571,7 +573,7 @@ class State:
             raise StateError(f"the DataLoader refuses the arguments of state.loader: {error}") from error
         source.entries = [*self._contents.entries.values(), *self._contents.per_rank.values()]
         self._loop.attach(source)
-        return Loader(source, self._loop)
+        return Loader(source, self._loop, is_pipeline=self._contents.stages.first_rank is not None)
 
     def _count_batches_per_step(self, global_batch_size: int, micro_batch_size: Any, *, world_size: int) -> int:
         """Return the smallest number of batches that respects the limit, and that keeps pace with the first loader."""
@@ -608,7 +610,7 @@ class State:
         )
         self._loop.attach(source)
         self._contents.before_capture.append(lambda _peers: source.store_ids())
-        return Loader(source, self._loop)
+        return Loader(source, self._loop, is_pipeline=False)
 
     def steps(self, total: int) -> Iterator[int]:
         """Iterate over the remaining step numbers, like `range(state.step, total)`, and save between iterations.
@@ -620,9 +622,10 @@ class State:
         Example:
             ::
 
+                steps = loader.steps().endless()
                 for step in state.steps(100_000):
-                    for _ in range(4):
-                        loss(model, next(batches)).backward()
+                    for batch, weight in next(steps):
+                        (loss(model, batch) * weight).backward()
                     optimizer.step()
                     optimizer.zero_grad()
 

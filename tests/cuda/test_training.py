@@ -65,19 +65,28 @@ def train(path):
     model = torch.nn.parallel.DistributedDataParallel(make_layers().cuda())
     optimizer = torch.optim.AdamW(model.parameters())
 
-    def take_steps(numbers):
-        for step in numbers:
-            loss = model(torch.randn(2, 4, device="cuda")).square().mean()
+    def take_steps(numbers, steps):
+        for step, batches in zip(numbers, steps):
             before_backward(step)
-            loss.backward()
+            for batch, weight in batches:
+                (model(torch.randn(2, 4, device="cuda") / batch).square().mean() * weight).backward()
             optimizer.step()
             optimizer.zero_grad()
 
+    def batches_by_hand():
+        pair = torch.ones(1, device="cuda"), 1 - int(RANK)
+        with model.no_sync():
+            yield pair
+        yield pair
+
     if path is None:
-        take_steps(range(STEPS))
+        take_steps(range(STEPS), iter(batches_by_hand, None))
     else:
         with raylaunch.State({"model": model, "optimizer": optimizer}, path=path, overhead="every_step") as state:
-            take_steps(state.steps(STEPS))
+            # Rank 1 has only the zeros, so it receives a batch from the GPU of rank 0.
+            options = {"micro_batch_size": 1, "shuffle": False, "collate_fn": lambda rows: torch.tensor(rows).cuda()}
+            steps = state.loader([1.0, 0.0] * 6, 4, **options).steps(count=torch.sum, no_sync=model)
+            take_steps(state.steps(STEPS), steps.endless())
     return model
 """
 

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import asdict, replace
 from typing import Any, NamedTuple, cast
@@ -32,6 +33,7 @@ from raylaunch.state._data.permutation import MAX_STORED_PERMUTATION
 from raylaunch.state._data.samples import digest_outside_entries
 from raylaunch.state._data.sampling import EpochOrder, sampler_length, set_sampler_epoch
 from raylaunch.state._data.seeding import seed_from_generators, seeded_sampler
+from raylaunch.state._data.step_size import record_step_size
 from raylaunch.state._entries.generators import derive_seed, preserve_cpu_generators, seed_cpu_generators
 from raylaunch.state._format import DataOrder, LoaderPosition
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages
@@ -62,6 +64,7 @@ class BatchSource:
         rank: The rank of this process in the data-parallel group.
         world_size: The size of that group.
         batches_per_step: The number of slices that each rank takes of a global batch.
+        drop_last: Whether an epoch omits an incomplete last step. It isn't saved, because that step ends the epoch.
         options: Keyword arguments of `DataLoader`.
         peers: All ranks of the State.
         messages: Shows warnings.
@@ -78,6 +81,7 @@ class BatchSource:
         rank: int,
         world_size: int,
         batches_per_step: int,
+        drop_last: bool,
         options: Mapping[str, Any],
         peers: PeerGroup,
         messages: Messages,
@@ -88,11 +92,13 @@ class BatchSource:
         #: The values of the State's entries. The parts of the data set that are among them may change.
         self.entries: list[Any] = []
         self.batches_per_step = batches_per_step
+        self.drop_last = drop_last
         #: The position after the last global batch that was begun. The loop saves it only at the end of a step.
         self.position = LoaderPosition(order=order, last_length=order.length)
         self._explicit_seed = seed
         self._number = number
         self._rank = rank
+        self._world_size = world_size
         self._is_divided = world_size > 1
         self._peers = peers
         self._messages = messages
@@ -106,23 +112,54 @@ class BatchSource:
         self._batches: Iterator[Any] | None = None
         #: The number of slices that this rank has yet to take of the current global batch.
         self._remaining_slices = 0
+        #: The number of samples in the current global batch, and the number of global batches in the current step.
+        self._global_batch_samples = 0
+        self._global_batch_count = 0
         #: The `dataset_digest` of the data set that persistent workers have copied.
         self._copied_digest: str | None = None
 
         self._requests = _RequestSampler(rank=rank, world_size=world_size, batches_per_step=batches_per_step)
-        if order.sampler != "batch_sampler" and order.global_batch_size < world_size * batches_per_step:
-            messages.warn(
-                f"each step repeats {world_size * batches_per_step - order.global_batch_size} of its samples, because"
-                f" each of the {world_size} ranks needs {batches_per_step} batches, at least as many as from the first"
-                " loader. To avoid that, choose a larger micro_batch_size or global_batch_size, or only world_sizes"
-                " that divide global_batch_size"
-            )
         # Each iterator draws a seed for its workers. A separate generator keeps that draw from affecting the training.
         self._generator = torch.Generator(torch.get_default_device())
         collate = options.get("collate_fn") or default_collate
         loader_options = {**options, "batch_size": None, "collate_fn": _identity, "generator": self._generator}
         batches = cast("Dataset[Any]", _BatchDataset(dataset, collate))
         self._loader = DataLoader(batches, sampler=self._requests, **loader_options)
+
+    def warn_about_repeated_samples(self) -> None:
+        """Warn a program that takes batches without weights."""
+        repeated = self._world_size * self.batches_per_step - self.order.global_batch_size
+        if self.order.sampler != "batch_sampler" and repeated > 0:
+            self._messages.warn_once(
+                f"each step repeats {repeated} of its samples, because each of the {self._world_size} ranks needs"
+                f" {self.batches_per_step} batches, at least as many as from the first loader. To avoid that, use"
+                " loader.steps(), which gives these samples the weight 0",
+                topic=f"repeated samples {self._number}",
+            )
+
+    def prefetch_whole_steps(self) -> None:
+        """Let the workers load the whole next step during a step, because `Steps` takes all of its batches at once."""
+        if self._loader.prefetch_factor is not None:
+            needed = math.ceil(self.batches_per_step / self._loader.num_workers)
+            self._loader.prefetch_factor = max(self._loader.prefetch_factor, needed)
+
+    @property
+    def batch_samples(self) -> int:
+        """The number of samples in the batch that was taken last, or 0 if that batch only repeats a sample."""
+        number = (self.batches_per_step - 1 - self._remaining_slices) * self._world_size + self._rank
+        return len(range(number, self._global_batch_samples, self._world_size * self.batches_per_step))
+
+    def mean_samples(self, own_samples: float) -> float:  # noqa: ARG002
+        """Return the number of samples that the average rank has in the current global batch."""
+        return self._global_batch_samples / self._world_size
+
+    def _count_steps(self, items: int) -> int:
+        steps, rest = divmod(items, self.order.global_batch_size)
+        return steps + bool(rest and not self.drop_last)
+
+    @property
+    def _smallest_step(self) -> int:
+        return self.order.global_batch_size if self.drop_last or self._is_endless else 1
 
     def restore(self, saved: LoaderPosition | None, *, is_new_run: bool) -> None:
         """Continue at the saved position, if any, and refuse a new run whose arguments or data have changed."""
@@ -224,7 +261,7 @@ class BatchSource:
         length: int | None = len(self.dataset)
         if self.sampler is not None:
             length = sampler_length(self.sampler, order=self.order, epoch=self._announced_epoch)
-        return None if length is None else length // self.order.global_batch_size
+        return None if length is None else self._count_steps(length)
 
     def batch_indices(self, epoch: int) -> Iterator[int]:
         """Yield the index of each remaining batch of an epoch. The caller loads that batch with `take_batch`."""
@@ -236,10 +273,10 @@ class BatchSource:
         first_step = first_item // step_size
         if self.sampler is None:  # Count from the end, so that the last index is right even with a new batch size.
             length = self.position.order.length
-            first_step = length // step_size - (length - first_item) // step_size
+            first_step = self._count_steps(length) - self._count_steps(length - first_item)
 
         indices = itertools.count(first_step * self.batches_per_step)
-        while len(epoch_order.get(self.position.items, step_size)) == step_size:
+        while len(epoch_order.get(self.position.items, step_size)) >= self._smallest_step:
             yield from itertools.islice(indices, self.batches_per_step)
         if self.position.items == 0:
             raise StateError(f"epoch {epoch} has too few samples for one step. Choose a smaller global_batch_size")
@@ -255,13 +292,16 @@ class BatchSource:
         leftover = list(leftover)
         self._epoch_order.consumed = position.items
         if self._batches is None:
-            self._requests.start(self._epoch_order, position, leftover)
+            self._requests.start(self._epoch_order, position, leftover, smallest=self._smallest_step)
             self._generator.manual_seed(derive_seed(self.order.seed, position.epoch, position.items, self._rank))
             self._batches = iter(self._loader)
             if self._loader.persistent_workers:
                 self._warn_about_outdated_workers()
         # Count the items first, because a batch that fails to load is consumed too.
-        self.position = replace(position, items=position.items + self.order.global_batch_size - len(leftover))
+        items = self._epoch_order.get(position.items, self.order.global_batch_size - len(leftover))
+        self.position = replace(position, items=position.items + len(items))
+        self._global_batch_samples = len(items[0] if self.order.sampler == "batch_sampler" else leftover + items)
+        self._global_batch_count += 1
         self._remaining_slices = self.batches_per_step - 1
         return next(self._batches)
 
@@ -304,6 +344,10 @@ class BatchSource:
             elif self.position.epoch != self._epoch_at_step_start and not self._loader.persistent_workers:
                 # The program learns of the new epoch only now. New workers will see a `dataset.set_epoch(state.epoch)`.
                 self._batches = None
+        self.position = record_step_size(
+            self.position, self._global_batch_count, world_size=self._world_size, messages=self._messages
+        )
+        self._global_batch_count = 0
         self._epoch_at_step_start = self.position.epoch
         if self._is_endless is not None:  # Until the first batch, keep the saved length for the comparison.
             self.position = replace(self.position, last_length=len(self.dataset))
@@ -426,19 +470,19 @@ class _RequestSampler:
     def __iter__(self) -> Iterator[BatchRequest]:
         return self._requests
 
-    def start(self, epoch_order: EpochOrder, position: LoaderPosition, leftover: list[Any]) -> None:
-        """Make the next iterator request the complete batches from `position` to the end of the epoch."""
-        self._requests = self._requests_from(epoch_order, position, leftover)
+    def start(self, epoch_order: EpochOrder, position: LoaderPosition, leftover: list[Any], *, smallest: int) -> None:
+        """Make the next iterator request the epoch's global batches from `position` on that have `smallest` items."""
+        self._requests = self._requests_from(epoch_order, position, leftover, smallest=smallest)
 
     def _requests_from(
-        self, epoch_order: EpochOrder, position: LoaderPosition, leftover: list[Any]
+        self, epoch_order: EpochOrder, position: LoaderPosition, leftover: list[Any], *, smallest: int
     ) -> Iterator[BatchRequest]:
         order = position.order
         offset = position.items
         while True:
             count = order.global_batch_size - len(leftover)
             items = leftover + epoch_order.get(offset, count)
-            if len(items) < order.global_batch_size:
+            if len(items) < smallest:
                 return
             batch = items[0] if order.sampler == "batch_sampler" else items
             if 0 < len(batch) < self._slice_count:  # Each slice needs a sample. `DistributedSampler` repeats some too.

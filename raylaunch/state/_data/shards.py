@@ -25,6 +25,7 @@ from raylaunch._client import ResumableShard
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._data.discarding import Discarding
 from raylaunch.state._data.row_ids import ID_ADVICE, batches_with_ids
+from raylaunch.state._data.step_size import record_step_size
 from raylaunch.state._format import DataOrder, LoaderPosition, TrainedRows
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages
 from raylaunch.state._peers import PeerGroup
@@ -41,6 +42,8 @@ class ShardSource:
     """
 
     sampler = None
+    #: An epoch omits a last step that has too few batches. Ray Data's own `drop_last` concerns a short batch.
+    drop_last = True
 
     def __init__(
         self,
@@ -106,6 +109,21 @@ class ShardSource:
     def announce_epoch(self, epoch: int) -> None:
         """Do nothing, because a shard has no sampler."""
 
+    def warn_about_repeated_samples(self) -> None:
+        """Do nothing, because a shard repeats no rows."""
+
+    def prefetch_whole_steps(self) -> None:
+        """Do nothing, because the program chooses Ray Data's `prefetch_batches`."""
+
+    @property
+    def batch_samples(self) -> int:
+        """The number of rows in the batch that was taken last."""
+        return len(self._step_ids[-1])
+
+    def mean_samples(self, own_samples: float) -> float:
+        """Return the number of rows that the average rank has in the current step. All shards have the same length."""
+        return own_samples
+
     def steps_per_epoch(self) -> None:
         """Return no number, because counting the rows could read the whole dataset."""
 
@@ -147,6 +165,8 @@ class ShardSource:
                 " each step, take loader.batches_per_step batches from each loader",
                 harmless_if="a step should take only a part of a global batch",
             )
+        count = self._step_batch_count // self.batches_per_step
+        self.position = record_step_size(self.position, count, world_size=self._peers.size, messages=self._messages)
         self._step_batch_count = 0
         self._new_ids += self._step_ids
         self._step_ids = []

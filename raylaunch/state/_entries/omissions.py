@@ -39,6 +39,8 @@ class OmissionCheck:
         self.optimizer_has_stepped = False
         #: Whether an optimizer has updated the entries in the current step.
         self.has_updated_entries = False
+        #: How often an optimizer has updated the entries in this process.
+        self.update_count = 0
         self._entries = entries
         self._messages = messages
         self._finds_schedulers = finds_schedulers
@@ -91,6 +93,7 @@ class OmissionCheck:
         is_saved = id(optimizer) in self._saved_ids
         updates_entries = is_optimizer_of_entries(optimizer, self._saved_ids)
         self.has_updated_entries |= updates_entries
+        self.update_count += updates_entries
         if not is_saved and not is_due:
             self._first_states[optimizer] = next(iter(_states_of(optimizer)), None)
         if is_checked or not (is_saved or is_due):

@@ -411,7 +411,7 @@ MISUSES = {
     "a sampler with shuffle": lambda state: loader_of(state, sampler=range(8), shuffle=True),
     "a batch sampler with a batch size": lambda state: loader_of(state, batch_sampler=[[0]]),
     "no batch size": lambda state: state.loader(range(8)),
-    "drop_last": lambda state: loader_of(state, drop_last=False),
+    "drop_last": lambda state: [list(each) for each in [loader_of(state, drop_last=False)] for _ in state.epochs(1)],
     "an unknown argument": lambda state: loader_of(state, workers=2),
     "a loop after close": lambda state: [state.close(), state.steps(1)],
 }

@@ -238,3 +238,12 @@ def test_only_newly_discarded_rows_are_progress(monkeypatch, caplog):
     assert len(progress_calls) == 2
     (message,) = caplog.messages
     assert " 20 " in message
+
+
+def test_the_weights_of_a_shard_follow_its_rows(monkeypatch):
+    monkeypatch.setattr("raylaunch.state._state.ResumableShard", lambda shard, **_: shard)
+    monkeypatch.setattr("raylaunch.state._state.check_shard_arguments", lambda *_, **__: None)
+    with raylaunch.State({}) as state:
+        steps = state.loader(ListShard(range(13)), 8, micro_batch_size=4, id_column="id").steps()
+        weights = [[weight for _, weight in batches] for _ in state.epochs(1) for _, batches in steps]
+    assert weights == [[0.5, 0.5], [0.8, 0.2]]
