@@ -28,11 +28,12 @@ def train(checkpoint_dir: str, epochs: int) -> float:
     with raylaunch.State(entries, path=checkpoint_dir) as state:
         loader = state.loader(TensorDataset(all_images, all_labels), global_batch_size=64)
         for _epoch in state.epochs(epochs):
-            for _index, (images, labels) in loader:
-                loss = nn.functional.cross_entropy(model(images), labels)
-                optimizer.zero_grad()
-                loss.backward()
+            for _index, batches in loader.steps():
+                for (images, labels), weight in batches:
+                    loss = nn.functional.cross_entropy(model(images), labels)
+                    (loss * weight).backward()
                 optimizer.step()
+                optimizer.zero_grad()
             scheduler.step()
 
             with torch.no_grad():

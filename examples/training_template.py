@@ -51,16 +51,19 @@ def train(
     with raylaunch.State(entries, path=path, overhead=overhead) as state:
         # Each global batch is split among the ranks, so a step uses the same samples at every world size.
         # If your samples take time to read, also pass DataLoader's `num_workers` and `pin_memory`.
-        batches = state.loader(data, global_batch_size=96).endless()
+        # If a rank's share may outgrow its GPU when the run shrinks, pass `micro_batch_size`.
+        step_batches = state.loader(data, global_batch_size=96).steps().endless()
 
         # After a restart, the loop resumes at the restored step.
         for step in state.steps(steps):
-            images, labels = next(batches)
-            scores = model(images.to(context.device))
-            loss = nn.functional.cross_entropy(scores, labels.to(context.device))
-            optimizer.zero_grad()
-            loss.backward()
+            loss = torch.zeros((), device=context.device)
+            for (images, labels), weight in next(step_batches):
+                scores = model(images.to(context.device))
+                weighted_loss = nn.functional.cross_entropy(scores, labels.to(context.device)) * weight
+                weighted_loss.backward()
+                loss += weighted_loss.detach()
             optimizer.step()
+            optimizer.zero_grad()
             scheduler.step()
 
             # `raylaunch report` plots these metrics. On GPUs, report less often: reading the loss waits for the GPU.
