@@ -15,6 +15,7 @@ The entries are the program's own objects, such as the model and the optimizer. 
     divided.py          finds the optimizers that divide their state among the ranks
     settings.py         reads and compares the hyperparameters, also for the integrations' fallbacks
     hyperparameters.py  decides between the saved hyperparameters and the program's
+    lambdas.py          finds a `LambdaLR` whose function contradicts its saved rate
     gradients.py        sees whether an update uses the gradients of an earlier step
     omissions.py        refuses optimizers and schedulers that are in no entry
     stages.py           checks the stages of a pipeline

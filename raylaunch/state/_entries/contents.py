@@ -270,6 +270,7 @@ class StateContents:
     def finish_set_up(self) -> None:
         """Check that the entries are complete, and repeat the saved loop's changes of the parameters."""
         self.require_all_entries()
+        self.hyperparameters.check_functions([*self.entries.values(), *self.per_rank.values()])
         traversal = self._traverse()
         if self._loaded is None:
             for key in traversal.partly_saved_optimizers():

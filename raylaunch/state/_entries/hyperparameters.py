@@ -17,7 +17,7 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _run_link, _tree
-from raylaunch.state._entries import objects
+from raylaunch.state._entries import lambdas, objects
 from raylaunch.state._entries.capture import EntryTraversal
 from raylaunch.state._entries.settings import check_changes, class_key, find_changes, read_settings
 from raylaunch.state._format import Position, Structure
@@ -50,6 +50,8 @@ class Hyperparameters:
         self._program_groups: dict[str, list[dict[str, Any]]] = {}
         self._saved_groups: dict[str, list[dict[str, Any]]] = {}
         self._program_schedules: dict[str, Any] = {}
+        #: After a resize, the restored objects whose schedules `check_functions` has yet to check.
+        self._unchecked: EntryTraversal | None = None
 
     def record_program(self, traversal: EntryTraversal, names: Collection[str]) -> None:
         """Record the values of the new entries with the given names, before these entries are restored."""
@@ -88,6 +90,8 @@ class Hyperparameters:
         for key, groups in self._saved_groups.items():
             _set_rates(traversal.stateful[key], groups)
 
+        if saved.world_size != self.world_size and saved.position.completed_total is None:
+            self._unchecked = traversal
         changes = find_changes(saved=saved.settings, program=self.settings)
         if self._policy == "program":
             self._apply_program(traversal, changes, position=saved.position)
@@ -110,15 +114,32 @@ class Hyperparameters:
         self.settings = self.settings | saved.settings
         self.world_size = saved_world_size
 
+    def check_functions(self, entries: Collection[Any]) -> None:
+        """Raise `StateError` if a resize has changed the function of a `LambdaLR`. Call this before the first step."""
+        traversal, self._unchecked = self._unchecked, None
+        if traversal is None:
+            return
+        for optimizer_key, optimizer in _optimizers(traversal).items():
+            indices = range(len(optimizer.param_groups))
+            rates = [self.settings.get(f"{optimizer_key}.param_groups.{index}.initial_lr") for index in indices]
+            for key, scheduler in _schedulers_of(optimizer, traversal).items():
+                change = next(lambdas.contradictions(scheduler, initial_rates=rates, entries=entries), None)
+                if change is None:
+                    continue
+                problem = f"the world size has changed, and the function of {key} now gives {change}"
+                if self._policy != "program":
+                    raise StateError(
+                        f"{problem}. Give the schedule its first length as a number, or compute it from"
+                        " len(loader.steps()), not from len(loader) or the world size. Then start the run again. To"
+                        ' continue with the new function, pass hyperparameter_policy="program"'
+                    )
+                self._messages.warn(f"{problem}. The program's function applies from now on")
+
     def _apply_program(self, traversal: EntryTraversal, changed_keys: Collection[str], *, position: Position) -> None:
         """Give each optimizer and its scheduler the program's values, if any of their values has changed."""
         unhandled_keys = set(changed_keys)
         for optimizer_key, optimizer in _optimizers(traversal).items():
-            schedulers = {
-                key: scheduler
-                for key, scheduler in _schedulers(traversal).items()
-                if scheduler.optimizer.param_groups is optimizer.param_groups
-            }
+            schedulers = _schedulers_of(optimizer, traversal)
             keys = {key for key in changed_keys if _tree.belongs_to(key, [optimizer_key, *schedulers])}
             unhandled_keys -= keys
             # The length of a `LambdaLR` is hidden in its function, and a finished schedule often ends at a rate of 0.
@@ -181,6 +202,11 @@ def _optimizers(traversal: EntryTraversal) -> dict[str, Optimizer]:
 def _schedulers(traversal: EntryTraversal) -> dict[str, Any]:
     pairs = [(key, objects.as_scheduler(value)) for key, value in traversal.stateful.items()]
     return _without_duplicates((key, scheduler) for key, scheduler in pairs if scheduler is not None)
+
+
+def _schedulers_of(optimizer: Optimizer, traversal: EntryTraversal) -> dict[str, Any]:
+    pairs = _schedulers(traversal).items()
+    return {key: scheduler for key, scheduler in pairs if scheduler.optimizer.param_groups is optimizer.param_groups}
 
 
 def _without_duplicates(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
