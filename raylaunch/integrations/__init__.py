@@ -7,6 +7,7 @@ State and drives it from the framework's callbacks. All of this code runs in the
 - `transformers/` provides the function `train`.
 - `_resume_trainer.py` makes an unmodified script call that function, for `--resume-trainer`.
 - `_common.py` contains the rules and messages that both integrations share.
+- `_counts.py` keeps totals and intervals, such as `max_steps`, when the world size changes.
 - `_calls.py` separates the training runs of a program that trains several times.
 - `_metrics.py` saves the states of torchmetrics.
 - `_pretrained.py` chooses the frozen weights of a PEFT model that aren't saved.

@@ -83,6 +83,22 @@ def test_kills_change_no_bit_of_ddp(cluster, tmp_path):
     assert samples_by_step(tmp_path) == samples_by_step(tmp_path / "plain")
 
 
+@pytest.mark.parametrize("sizes", [("ab", "a", "a"), ("a", "ab", "a")])
+def test_counts_that_follow_the_world_size_are_scaled_once(cluster, tmp_path, sizes):
+    def run(ranks, folder, **options):
+        factor = 2 // len(ranks)
+        counts = {"limit_train_batches": 4 * factor, "val_check_interval": 2 * factor, "max_steps": 7 * factor}
+        counts |= {"accumulate_grad_batches": factor, "max_epochs": 9}
+        return cluster.run(ranks, train, "Resizable", folder, **counts, **options)[0]
+
+    expected = run(sizes[0], tmp_path / "plain", options=None, agents=False)
+    assert isinstance(run(sizes[0], tmp_path, leaves_at=0), int)
+    assert isinstance(run(sizes[1], tmp_path, leaves_at=4), int)
+    outcome = run(sizes[2], tmp_path)
+    assert outcome["steps"] == expected["steps"]
+    assert outcome["counts"]["validations"] == expected["counts"]["validations"]
+
+
 @pytest.mark.parametrize(
     ("name", "sizes", "arguments"),
     [

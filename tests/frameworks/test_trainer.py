@@ -389,6 +389,25 @@ def test_another_world_size_has_the_same_steps(cluster, first, second, arguments
     assert result["weights"] == pytest.approx(expected["weights"], abs=1e-5)
 
 
+@pytest.mark.parametrize("kind", [{}, {"kind": "own_loading"}], ids=["state", "fallback"])
+def test_counts_that_follow_the_world_size_keep_their_first_values(cluster, kind):
+    def arguments(size):
+        counts = {"max_steps": 8 // size, "warmup_steps": 4 // size, "logging_steps": 2 // size}
+        return {"gradient_accumulation_steps": 2, "save_strategy": "steps", "save_steps": 1, **counts, **kind}
+
+    def rates(result):
+        return [(entry["step"], entry["learning_rate"]) for entry in result["log"][:-1]]
+
+    expected = run(cluster, "a", "plain", plain=True, **arguments(1))
+    failures = [(IN_STEP, 2), (IN_STEP, 5)]
+    assert run(cluster, "a", "line", failures=failures, **arguments(1)) is None
+    assert run(cluster, "ab", "line", failures=failures, **arguments(2)) is None
+    begin_another_run(cluster)
+    result = run(cluster, "ab", "line", **arguments(2))
+    assert result["steps"][-1] == 7
+    assert rates(result) == rates(expected)
+
+
 def test_growth_keeps_the_steps_of_an_epoch_that_drops_its_last_batch(cluster):
     arguments = {"gradient_accumulation_steps": 2, "length": 19, "dataloader_drop_last": True}
     assert run(cluster, "a", "line", failures=[(IN_STEP, 1)], **arguments) is None

@@ -401,6 +401,7 @@ class FitHandler:
             "ranks": self._size_adapter.world_size,
             "batches_per_step": self._trainer.accumulate_grad_batches * self._size_adapter.world_size,
             "user_accumulation": self._size_adapter.user_accumulation,
+            "counts": self._size_adapter.counts,
         }
 
     # -- the steps ---------------------------------------------------------------------------------------------------

@@ -1,9 +1,9 @@
 """Adjusts the Trainer's settings when training resumes at a different world size.
 
 Lightning counts `accumulate_grad_batches`, `val_check_interval`, `limit_train_batches` and its progress in batches per
-rank. The user's values refer to the initial world size, with which training began. With half as many ranks, each rank
-processes twice as many batches (see _data.py), so these counts must double. `FitHandler` uses this module to scale
-them.
+rank. The saved values refer to the initial world size, with which training began (see ../_counts.py). With half as many
+ranks, each rank processes twice as many batches (see _data.py), so these counts must double. `FitHandler` uses this
+module to scale them.
 """
 
 from __future__ import annotations
@@ -16,10 +16,13 @@ from raylaunch._client import can_resize
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations import _common
+from raylaunch.integrations._counts import Counts, keep_counts
 from raylaunch.integrations.lightning import _data, _support
 from raylaunch.state._run_link import is_restart
 
 _ACCUMULATION_OPTION = "accumulate_grad_batches"
+_STEP_COUNTS = ("max_steps", "min_steps")
+_BATCH_COUNTS = ("limit_train_batches", "val_check_interval")
 
 
 class WorldSizeAdapter:
@@ -37,10 +40,34 @@ class WorldSizeAdapter:
         self.initial_order: _data.BatchOrder | None = None
         #: The user's `accumulate_grad_batches`, before a callback or this class has changed it.
         self.user_accumulation = trainer.accumulate_grad_batches
-        #: The user's `limit_train_batches`.
+        #: The counts that apply. Those of batches refer to the initial world size.
+        self.counts = self._choose_counts(saved=None)
+        #: The `limit_train_batches` at the initial world size.
         self.limit = trainer.limit_train_batches
         #: The value to which this class has set `accumulate_grad_batches`, or None if it hasn't set a value.
         self._accumulation: int | None = None
+
+    def _choose_counts(self, *, saved: Counts | None) -> Counts:
+        program = {name: getattr(self._trainer, name) for name in _STEP_COUNTS + _BATCH_COUNTS}
+        policy = self._options["hyperparameter_policy"]
+        return keep_counts(program, saved=saved, world_size=self.world_size, policy=policy)
+
+    def _keep_counts(self, saved: Counts, *, initial_world_size: int, batches_per_step: int) -> None:
+        """Give the Trainer the counts of the saved training run, unless the user has edited them."""
+        trainer = self._trainer
+        self.counts = self._choose_counts(saved=saved)
+        values = self.counts["values"]
+        for name, value in values.items():
+            old_value = saved["values"].get(name, value)
+            if name in _BATCH_COUNTS and isinstance(value, int) and value != old_value:
+                # A program that computes its accumulation for the current size does the same with an edited count.
+                has_derived_accumulation = self.user_accumulation * self.world_size == batches_per_step
+                if has_derived_accumulation or value * self.world_size == old_value * initial_world_size:
+                    values[name] = math.ceil(value * self.world_size / initial_world_size)
+            owner = trainer.fit_loop.epoch_loop if name in _STEP_COUNTS else trainer
+            if values[name] != getattr(owner, name):
+                _support.override(self._undo, owner, name, values[name])
+        self.limit = trainer.limit_train_batches
 
     def _conflicting_feature(self) -> str | None:
         """Return the name of a feature in use that prevents adjusting the gradient accumulation, or None."""
@@ -102,6 +129,10 @@ class WorldSizeAdapter:
                     topic="accumulation",
                 )
             self.set_accumulation(batches_per_step)
+            if "counts" in position:
+                self._keep_counts(
+                    position["counts"], initial_world_size=initial_world_size, batches_per_step=batches_per_step
+                )
 
         if initial_world_size == self.world_size:
             return

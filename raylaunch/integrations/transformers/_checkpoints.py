@@ -24,6 +24,7 @@ from accelerate.utils import broadcast_object_list
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._common import SETTINGS_KEY, is_restart_of, warn_once
+from raylaunch.integrations._counts import Counts
 from raylaunch.integrations.transformers._data import StepLayout
 from raylaunch.integrations.transformers._support import (
     CONTROL_KEY,
@@ -36,6 +37,8 @@ from raylaunch.integrations.transformers._support import (
 #: The key of the initial `StepLayout` in `TrainerState.stateful_callbacks`, a dict that Trainer saves in its
 #: checkpoints.
 _LAYOUT_KEY = "raylaunch"
+#: The key of the `Counts` in the same dict.
+COUNTS_KEY = "raylaunch counts"
 #: The subdirectory of `output_dir` for the fallback's checkpoints. There, they don't count towards `save_total_limit`.
 #: The leading underscore keeps `push_to_hub` from uploading them.
 FALLBACK_DIRECTORY = "_raylaunch-fallback"
@@ -100,6 +103,8 @@ class TrainerCheckpoint:
     world_size: int | None
     #: The layout with which the training began, or None if a plain `trainer.train()` has written the checkpoint.
     layout: StepLayout | None
+    #: The counts that applied, such as `max_steps`, if they are recorded.
+    counts: Counts | None
     #: The hyperparameters with which the training began. Only the fallback records them.
     settings: dict[str, Any]
     #: The `Branch.name` of the training that has written the checkpoint. Only the fallback records it.
@@ -175,6 +180,7 @@ def read_checkpoint(directory: Path) -> TrainerCheckpoint | None:
         digest=digest,
         world_size=len(rank_files) if rank_files else None,
         layout=StepLayout(**callbacks[_LAYOUT_KEY]) if _LAYOUT_KEY in callbacks else None,
+        counts=callbacks.get(COUNTS_KEY),
         settings=callbacks.get(SETTINGS_KEY, {}),
         branch=callbacks.get(BRANCH_KEY, {}).get("name"),
         data_digest=callbacks.get(BRANCH_KEY, {}).get("data_digest", {}),
@@ -352,5 +358,6 @@ def prune_checkpoints(directory: str, *, keep: int) -> None:
                 shutil.rmtree(path, ignore_errors=True)
 
 
-def record_layout(state: Any, layout: StepLayout) -> None:
+def record_layout(state: Any, layout: StepLayout, *, counts: Counts) -> None:
     state.stateful_callbacks[_LAYOUT_KEY] = asdict(layout)
+    state.stateful_callbacks[COUNTS_KEY] = counts

@@ -15,12 +15,15 @@ from transformers import EarlyStoppingCallback
 from transformers.trainer_callback import ExportableState
 
 from raylaunch.integrations._common import is_restart_of, refuse_mistake
-from raylaunch.integrations.transformers._checkpoints import TrainerCheckpoint
+from raylaunch.integrations._counts import Counts, keep_counts
+from raylaunch.integrations.transformers._checkpoints import COUNTS_KEY, TrainerCheckpoint
 from raylaunch.integrations.transformers._data import StepLayout
 from raylaunch.state._entries.settings import CODE_SUFFIX, read_settings
 
 #: The key of the pickled `TrainerProgress` in `SavedState.values`.
 PROGRESS_KEY = "progress._pickled"
+#: The arguments of Trainer that count steps.
+_COUNT_NAMES = ("max_steps", "warmup_steps", "eval_steps", "eval_delay", "save_steps", "logging_steps")
 
 
 @dataclass(kw_only=True)
@@ -105,6 +108,19 @@ class StartingPoint:
     request: str | None = None
     #: Whether the user has chosen `checkpoint` instead of the training that State has saved.
     abandons_state: bool = False
+
+    def counts(self, args: Any, *, policy: str) -> Counts:
+        """Return the counts with which training continues. With another global batch, they are the program's."""
+        saved, layout = None, None
+        if self.progress is not None:
+            saved, layout = self.progress.fields["stateful_callbacks"].get(COUNTS_KEY), self.progress.layout
+        elif self.checkpoint is not None:
+            saved, layout = self.checkpoint.counts, self.checkpoint.layout
+        has_same_batch = layout is not None and layout.global_batch_size == self.layout.global_batch_size
+        if not (has_same_batch or args.accelerator_config.split_batches):
+            saved = None
+        program = {name: getattr(args, name) for name in _COUNT_NAMES}
+        return keep_counts(program, saved=saved, world_size=args.world_size, policy=policy)
 
 
 def export_callbacks(trainer: Any) -> dict[str, list[Any]]:

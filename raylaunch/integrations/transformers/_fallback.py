@@ -35,6 +35,7 @@ from raylaunch.integrations._common import (
     warn_if_request_is_superseded,
     warn_once,
 )
+from raylaunch.integrations._counts import Counts
 from raylaunch.integrations.transformers._checkpoints import (
     BRANCH_KEY,
     FALLBACK_DIRECTORY,
@@ -52,6 +53,7 @@ from raylaunch.integrations.transformers._checkpoints import (
     reject_missing_checkpoint,
 )
 from raylaunch.integrations.transformers._contents import (
+    StartingPoint,
     export_callbacks,
     refuse_moving_reference,
     restore_callbacks,
@@ -106,12 +108,11 @@ def train_with_checkpoints(
     checkpoint = _choose_checkpoint(args, requested, requested_checkpoint, others=[newest_checkpoint, own_checkpoint])
     if branch.request is not None and checkpoint is not None and checkpoint != requested_checkpoint:
         warn_if_request_is_superseded(requested, step=checkpoint.step, path=directory)
-    initial_layout, accumulation = _choose_layout(
-        trainer, checkpoint, requested=requested, policy=state_options["hyperparameter_policy"]
-    )
-    settings = _initial_settings(
-        trainer, checkpoint, requested=requested, policy=state_options["hyperparameter_policy"]
-    )
+    policy = state_options["hyperparameter_policy"]
+    initial_layout, accumulation = _choose_layout(trainer, checkpoint, requested=requested, policy=policy)
+    counts = StartingPoint(layout=initial_layout, checkpoint=checkpoint).counts(args, policy=policy)
+    with override_attributes(args, **counts["values"]):
+        settings = _initial_settings(trainer, checkpoint, requested=requested, policy=policy)
     refuse_moving_reference(trainer, ignored=state_options["ignore_warnings"])
 
     # The program may shard its data itself, so the digests of different world sizes have no key in common.
@@ -127,7 +128,7 @@ def train_with_checkpoints(
                 path=directory,
                 is_finished=checkpoint.is_complete or is_stopped,
                 is_temporary=getattr(trainer, UNMODIFIED_FLAG, False),
-                accepts_change=state_options["hyperparameter_policy"] != "error",
+                accepts_change=policy != "error",
             )
 
     # Only checkpoints written under `train` record a layout. Any other checkpoint is loaded as Trainer would load it.
@@ -136,6 +137,7 @@ def train_with_checkpoints(
     callback = _FallbackCallback(
         trainer,
         layout=initial_layout,
+        counts=counts,
         settings=settings,
         is_resumed=is_from_raylaunch,
         branch={"name": branch.name, "data_digest": digest},
@@ -157,7 +159,7 @@ def train_with_checkpoints(
             stack.enter_context(override_attributes(trainer, get_batch_samples=saver.get_batch_samples))
             trainer.add_callback(saver)
             stack.callback(trainer.remove_callback, saver)
-        stack.enter_context(override_attributes(args, gradient_accumulation_steps=accumulation))
+        stack.enter_context(override_attributes(args, gradient_accumulation_steps=accumulation, **counts["values"]))
         if is_from_raylaunch:
             stack.enter_context(override_attributes(args, eval_on_start=False))
         if checkpoint is not None:
@@ -311,6 +313,7 @@ class _FallbackCallback(TrainerCallback):  # type: ignore[misc]
         trainer: Any,
         *,
         layout: StepLayout,
+        counts: Counts,
         settings: dict[str, Any],
         is_resumed: bool,
         branch: dict[str, Any],
@@ -320,12 +323,13 @@ class _FallbackCallback(TrainerCallback):  # type: ignore[misc]
         self._branch = branch
         self._write_branch = write_branch
         self._layout = layout
+        self._counts = counts
         self._settings = settings
         self._restores_callbacks = is_resumed and not missing_attributes(trainer, "callback_handler.callbacks")
 
     def on_train_begin(self, _args: Any, state: Any, _control: Any, **_: Any) -> None:
         """Record the layout and the settings, and restore the callbacks' states, such as early stopping's counter."""
-        record_layout(state, self._layout)
+        record_layout(state, self._layout, counts=self._counts)
         state.stateful_callbacks[SETTINGS_KEY] = self._settings
         state.stateful_callbacks[BRANCH_KEY] = self._branch
         self._write_branch()  # Only now is it certain that Trainer can load the checkpoint.

@@ -83,7 +83,8 @@ def train_with_state(
     # With group_by_length, the order of the samples depends on the product of the batch size and the accumulation.
     # Create the loader with the initial value of that product.
     initial_accumulation = max(1, initial_layout.batch_size * initial_layout.accumulation // current_layout.batch_size)
-    callback = StateCallback(trainer, start=start, state_options=state_options)
+    counts = start.counts(args, policy=state_options["hyperparameter_policy"])
+    callback = StateCallback(trainer, start=start, counts=counts, state_options=state_options)
     get_train_dataloader = _loader_factory(trainer, callback, accumulation=initial_accumulation)
     if start.progress is None and start.checkpoint is None:
         reject_missing_checkpoint(requested, args.output_dir)
@@ -91,6 +92,7 @@ def train_with_state(
     accumulation = adapted_accumulation(initial_layout, current_layout)
 
     with contextlib.ExitStack() as stack:
+        stack.enter_context(override_attributes(args, gradient_accumulation_steps=accumulation, **counts["values"]))
         checkpoint_path = None
         if start.progress is not None:
             checkpoint_path = stack.enter_context(_stub_checkpoint(trainer, start.progress))
@@ -105,7 +107,6 @@ def train_with_state(
             if start.request is None or is_restart():
                 stack.enter_context(skip_training_if_finished(trainer, start.checkpoint.step, is_stopped=is_stopped))
 
-        stack.enter_context(override_attributes(args, gradient_accumulation_steps=accumulation))
         stack.enter_context(override_attributes(trainer, get_train_dataloader=get_train_dataloader))
         # Run first, to restore the state before other callbacks read it, and to save it before they change it.
         trainer.callback_handler.callbacks.insert(0, callback)

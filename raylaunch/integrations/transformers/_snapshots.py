@@ -20,6 +20,7 @@ from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.integrations._calls import cleanup_directories
 from raylaunch.integrations._common import check_same_data, missing_attributes, warn_once
+from raylaunch.integrations._counts import Counts
 from raylaunch.integrations._metrics import find_metrics, load_metrics, save_metrics
 from raylaunch.integrations._pretrained import pretrained_keys
 from raylaunch.integrations.transformers import _support
@@ -68,6 +69,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
     Args:
         trainer: The Trainer.
         start: The point from which training continues.
+        counts: The counts that apply, which the callback saves.
         state_options: The keyword arguments for `State`.
 
     Attributes:
@@ -77,12 +79,13 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             a resumed training run has finished.
     """
 
-    def __init__(self, trainer: Any, *, start: StartingPoint, state_options: Mapping[str, Any]) -> None:
+    def __init__(self, trainer: Any, *, start: StartingPoint, counts: Counts, state_options: Mapping[str, Any]) -> None:
         self.has_begun = False
         self.resources = contextlib.ExitStack()
         self.train_loss: float | None = None
         self._trainer = trainer
         self._start = start
+        self._counts = counts
         self._sum_names = _support.running_sum_names(trainer)
         self._mean_sums: dict[str, float] = {}
         self._state_options = dict(state_options)
@@ -270,7 +273,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
                 )
         elif start.checkpoint is not None and start.checkpoint.layout is not None:
             restore_callbacks(trainer, state.stateful_callbacks)
-        record_layout(state, start.layout)
+        record_layout(state, start.layout, counts=self._counts)
 
     def _create_state(self, objects: Mapping[str, Any]) -> DrivenState:
         """Create the State from the objects that Trainer passes to its callbacks. This loads any saved state."""
