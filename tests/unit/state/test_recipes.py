@@ -64,12 +64,13 @@ def test_stop_early_and_keep_the_best_weights(tmp_path):
     def program(training):
         weights = {}
 
-        def validate(model):
-            epoch = sys._getframe(1).f_locals["epoch"]
-            weights[epoch] = values_of(model.module.state_dict())
-            return abs(epoch - 2.0)
+        def losses(batch):
+            epoch = sys._getframe(1).f_globals["epoch"]
+            weights[epoch] = values_of(training.model.module.state_dict())
+            return torch.full(batch.shape, abs(epoch - 2.0))
 
-        names = {"dist": mock.Mock(get_rank=lambda: 0), "tqdm": tqdm, "validation_loss_on_all_ranks": validate}
+        names = {"dist": mock.Mock(get_rank=lambda: 0), "tqdm": tqdm}
+        names |= {"validation_set": range(70), "loss_of_each_sample": losses}
         run_recipe(recipe("Stop early and keep the best weights"), training, **names)
         return weights
 
