@@ -399,11 +399,10 @@ def test_counts_that_follow_the_world_size_keep_their_first_values(cluster, kind
         return [(entry["step"], entry["learning_rate"]) for entry in result["log"][:-1]]
 
     expected = run(cluster, "a", "plain", plain=True, **arguments(1))
-    failures = [(IN_STEP, 2), (IN_STEP, 5)]
-    assert run(cluster, "a", "line", failures=failures, **arguments(1)) is None
-    assert run(cluster, "ab", "line", failures=failures, **arguments(2)) is None
+    assert run(cluster, "a", "line", failures=[(IN_STEP, 2)], **arguments(1)) is None
+    assert run(cluster, "ab", "line", failures=[(IN_STEP, 5)], **arguments(2)) is None
     begin_another_run(cluster)
-    result = run(cluster, "ab", "line", **arguments(2))
+    result = run(cluster, "ab", "line", resume=True, **arguments(2))
     assert result["steps"][-1] == 7
     assert rates(result) == rates(expected)
 
