@@ -900,6 +900,6 @@ def test_the_fallback_continues_for_more_steps_in_a_restart_and_at_another_size(
     begin_another_run(cluster)
     assert run(cluster, "a", "line", max_steps=2, **arguments)["steps"] == [1]
     assert run(cluster, "a", "line", max_steps=3, learning_rate=0.2, **arguments)["steps"] == [2]
+    assert any("learning_rate is 0.2" in message for message in cluster.messages)
     begin_another_run(cluster)
-    assert run(cluster, "ab", "line", max_steps=4, learning_rate=0.1, **arguments)["steps"] == [3]
-    assert any("learning_rate is 0.1" in message for message in cluster.messages)
+    assert run(cluster, "ab", "line", max_steps=4, **arguments)["steps"] == [3]
