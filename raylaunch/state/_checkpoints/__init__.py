@@ -5,7 +5,8 @@ A checkpoint is on storage that all nodes share, either at a path or at an fsspe
     storage.py      writes and loads checkpoints
     planning.py     divides the chunks among the ranks, and assembles DCP's metadata
     directories.py  names, commits and deletes checkpoint directories
-    files.py        file operations, and the adapter for DCP
+    files.py        the adapter through which DCP accesses the files
+    root.py         file operations under the path, and their retries
     checksums.py    detects damaged files
     room.py         keeps an integration's own checkpoints from taking the space for the program's results
     urls.py         parses URLs, and hides their passwords

@@ -30,7 +30,7 @@ from typing import NamedTuple
 
 from raylaunch.state._candidates import CheckpointId
 from raylaunch.state._checkpoints.checksums import ChecksumError, CommitMarker
-from raylaunch.state._checkpoints.files import DirectoryEntry, StorageRoot
+from raylaunch.state._checkpoints.root import DirectoryEntry, StorageRoot
 from raylaunch.state._messages import Messages
 
 OWNER_MARKER = ".raylaunch"

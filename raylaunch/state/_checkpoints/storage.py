@@ -39,9 +39,10 @@ from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.state._candidates import CheckpointId
 from raylaunch.state._checkpoints.checksums import ChecksumError, CommitMarker, UnreadableError
 from raylaunch.state._checkpoints.directories import COMMIT_MARKER, OWNER_MARKER, SET_ASIDE_MARKER, DirectoryManager
-from raylaunch.state._checkpoints.files import METADATA, CheckpointFiles, CheckpointReader, StorageRoot, retry
+from raylaunch.state._checkpoints.files import METADATA, CheckpointFiles, CheckpointReader
 from raylaunch.state._checkpoints.planning import Assignment, Offer, Receipt, Region, pickle_metadata, plan
 from raylaunch.state._checkpoints.room import require_room_for_program
+from raylaunch.state._checkpoints.root import StorageRoot, retry
 from raylaunch.state._checkpoints.urls import describe_error, without_password
 from raylaunch.state._entries.capture import rank_key
 from raylaunch.state._entries.captured import CapturedState

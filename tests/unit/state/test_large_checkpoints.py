@@ -12,7 +12,7 @@ import torch.distributed.checkpoint as dcp
 
 import raylaunch
 from raylaunch._internal.failures.errors import CheckpointError
-from raylaunch.state._checkpoints import checksums, files, storage
+from raylaunch.state._checkpoints import checksums, root, storage
 from raylaunch.state._entries.contents import StateContents
 from raylaunch.state._messages import Messages
 from raylaunch.state._tensors import Chunk, TensorLayout
@@ -123,7 +123,7 @@ def test_loading_takes_few_bounded_reads_of_the_needed_bytes(
     with spy(dcp.FileSystemReader, "read_metadata") as parse:
         _, fill = store.open_checkpoint(checkpoint)
         store.open_checkpoint(checkpoint, saved_rank=0)
-        with spy(files.StorageRoot, "read") as read:
+        with spy(root.StorageRoot, "read") as read:
             fill(targets)
 
     assert all(torch.equal(target, torch.arange(float(size))) for target in targets.values())

@@ -28,7 +28,7 @@ from torch.distributed.fsdp import fully_shard
 import raylaunch
 from raylaunch._internal.failures.classification import ending_of
 from raylaunch._internal.failures.errors import CheckpointError, StateError
-from raylaunch.state._checkpoints import checksums, files, storage
+from raylaunch.state._checkpoints import checksums, root, storage
 from tests.helpers.scenario import is_fatal
 from tests.unit.state.counters import finish, new_state, resumed_step, train
 
@@ -56,7 +56,7 @@ def warnings_in(caplog):
 
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch):
-    monkeypatch.setattr(files, "RETRY_SECONDS", (0, 0, 0))
+    monkeypatch.setattr(root, "RETRY_SECONDS", (0, 0, 0))
 
 
 @pytest.fixture
@@ -278,7 +278,7 @@ def test_ranks_that_see_different_folders_are_an_error(cluster, tmp_path, writab
 
         storage.VISIBLE_SECONDS = 0.1
         if not writable:
-            files.StorageRoot.write = refuse
+            root.StorageRoot.write = refuse
         with pytest.raises(StateError) as raised:
             new_state(tmp_path / f"of-rank-{dist.get_rank()}")
         return ending_of(raised.value)
