@@ -11,6 +11,7 @@ import copy
 import io
 import itertools
 import math
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +22,12 @@ from raylaunch._public import set_public_module
 
 if TYPE_CHECKING:
     from raylaunch.state._loop import Source, TrainingLoop
+
+#: A training is refused if this many steps at its start have no tokens.
+_EMPTY_STEPS_LIMIT = 100
+#: Each model's open `no_sync` context. Iterations may overlap, as in `zip`, but these contexts must not: each restores
+#: the setting that it has found (torch 2.13), so the one that ends last could turn the averaging off for good.
+_no_sync_contexts: weakref.WeakKeyDictionary[Any, contextlib.ExitStack] = weakref.WeakKeyDictionary()
 
 
 class Steps:
@@ -34,6 +41,7 @@ class Steps:
         self._source = source
         self._loop = loop
         self._count = count
+        self._empty_steps = 0
         self._models = list(no_sync) if isinstance(no_sync, list | tuple) else [no_sync]
         if count is not None and not callable(count):
             raise StateError(f"count={count!r}: must be a function that returns the number of tokens in a batch")
@@ -81,9 +89,24 @@ class Steps:
             mean = sum(totals) / peers.size
             if mean:
                 batches = self._replace_empty(batches, counts=counts, totals=totals)
+            else:
+                self._refuse_empty_training()
         # A step without any tokens has no loss. All ranks know that, so they can all skip their passes.
         pairs = [(batch, count / mean) for batch, count in zip(batches, counts, strict=True)] if mean else []
         return _Batches(pairs, models=self._models, loop=self._loop)
+
+    def _refuse_empty_training(self) -> None:
+        """Count a step without tokens. If there are only such steps, the run would succeed with an untrained model."""
+        self._empty_steps += 1
+        limit = min(self._source.steps_per_epoch() or _EMPTY_STEPS_LIMIT, _EMPTY_STEPS_LIMIT)
+        if self._empty_steps == limit and self._loop.position.step < limit:
+            self._loop.messages.refuse_mistake(
+                "gradients",
+                f"count has returned 0 for all batches of the first {limit} steps, so nothing was trained. Check that"
+                " function, and that masking or truncation leaves some labels",
+                harmless_if="only later steps have tokens",
+            )
+            self._loop.messages.raise_refusal()
 
     def _replace_empty(self, batches: list[Any], *, counts: list[float], totals: list[float]) -> list[Any]:
         """Replace each batch whose count is 0. Its mean loss would be NaN, even with the weight 0.
@@ -140,8 +163,11 @@ class _Batches:
                 loop.unfinished_batches.add(self)
             update_count = loop.omission_check.update_count
             with contextlib.ExitStack() as contexts:
-                for model in () if is_last else self._models:
-                    contexts.enter_context(model.no_sync())
+                for model in self._models:
+                    context = contexts.enter_context(_no_sync_contexts.setdefault(model, contextlib.ExitStack()))
+                    context.close()
+                    if not is_last:
+                        context.enter_context(model.no_sync())
                 yield pair
             if loop.omission_check.update_count > update_count:
                 loop.messages.refuse_mistake(

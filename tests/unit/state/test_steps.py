@@ -141,6 +141,32 @@ def test_other_ways_to_train_give_the_weights_of_one_process(cluster, tmp_path, 
     assert results == [pytest.approx(task.weights_of_one_process(), abs=tolerance)] * 2
 
 
+def test_overlapping_iterations_with_no_sync_average_the_gradients_in_the_last_batch(cluster):
+    def gradients(pattern):
+        model = DistributedDataParallel(nn.Linear(1, 1, bias=False))
+        results = []
+        with raylaunch.State({}) as state:
+            data = torch.arange(16.0).unsqueeze(1)
+            loaders = [state.loader(data, 8, micro_batch_size=2, shuffle=False) for _ in range(2)]
+            first, second = (loader.steps(no_sync=model).endless() for loader in loaders)
+            for _ in state.steps(2):
+                batches = next(first)
+                if pattern == "zip":
+                    batches = (pair for pair, _ in zip(batches, next(second), strict=False))
+                elif pattern == "peek":
+                    next(iterator := iter(batches))  # noqa: F841  # The variable keeps the iteration open.
+                else:
+                    batches = list(batches)
+                for batch, weight in batches:
+                    (model(batch).mean() * weight).backward()
+                results.append(model.module.weight.grad.item())
+                model.zero_grad()
+        return results
+
+    results = cluster.run("aa", lambda: [gradients(pattern) for pattern in ("zip", "peek", "list")], agents=False)
+    assert results == [[[3.5, 11.5]] * 3] * 2
+
+
 def test_a_constant_number_of_batches_is_refused_after_a_growth(cluster, tmp_path):
     def read(name, total, count):
         with raylaunch.State({}, path=tmp_path / name) as state:
@@ -214,6 +240,22 @@ def test_a_step_without_tokens_has_no_batches():
         steps = state.loader([0, 0, 0, 3], 2, micro_batch_size=1, shuffle=False).steps(count=torch.sum).endless()
         pairs = [[(batch.item(), weight) for batch, weight in next(steps)] for _ in state.steps(2)]
     assert pairs == [[], [(3, 0), (3, 1)]]
+
+
+@pytest.mark.parametrize(("length", "limit"), [(6, 3), (1000, 100)])
+def test_a_training_without_tokens_is_refused(tmp_path, length, limit):
+    def train(data):
+        with raylaunch.State({}, path=tmp_path) as state:
+            steps = state.loader(data, 2, shuffle=False).steps(count=torch.sum)
+            for _ in state.epochs(2):
+                for _ in steps:
+                    pass
+        return state.step
+
+    with pytest.raises(StateError, match=f"first {limit} steps"):
+        train([0] * length)
+    assert raylaunch.State.peek(tmp_path) is None
+    assert train([1] + [0] * (length - 1)) == length
 
 
 @pytest.mark.parametrize(
