@@ -17,10 +17,12 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from fsspec.core import url_to_fs
+from fsspec.implementations.local import LocalFileSystem
 
 from raylaunch.integrations._calls import absolute_url
 from raylaunch.integrations._common import warn_once
 from raylaunch.integrations.lightning._support import find_callbacks, wrap_method
+from raylaunch.state._checkpoints.root import StorageRoot
 
 #: The number of recent checkpoints that are recorded.
 _MAX_RECORDED_FILES = 100
@@ -71,6 +73,9 @@ def write_json(url: str, value: Any) -> None:
     filesystem, file = url_to_fs(url)
     directory = file.rpartition("/")[0]
     filesystem.makedirs(directory, exist_ok=True)
+    if isinstance(filesystem, LocalFileSystem):  # This may be a mounted bucket, which can't rename.
+        StorageRoot(directory).write_atomically(file.rpartition("/")[2], json.dumps(value).encode())
+        return
     filesystem.pipe_file(f"{file}.partial", json.dumps(value).encode())
     filesystem.mv(f"{file}.partial", file)
 

@@ -33,6 +33,7 @@ from raylaunch.integrations.transformers._support import (
     SCHEDULER_FILE,
     STATE_FILE,
 )
+from raylaunch.state._checkpoints.root import StorageRoot
 
 #: The key of the initial `StepLayout` in `TrainerState.stateful_callbacks`, a dict that Trainer saves in its
 #: checkpoints.
@@ -84,9 +85,7 @@ class Branch:
             return
         try:
             os.makedirs(directory, exist_ok=True)
-            partial_file = Path(directory, f"{_BRANCH_FILE}.partial")
-            partial_file.write_text(json.dumps(asdict(self)))
-            partial_file.replace(Path(directory, _BRANCH_FILE))
+            StorageRoot(directory).write_atomically(_BRANCH_FILE, json.dumps(asdict(self)).encode())
         except OSError as error:
             warn_once(f"{directory} can't be written, so a restart may repeat steps: {error}", topic="branch")
 
@@ -280,7 +279,7 @@ def record_stop(directory: str, *, step: int, is_final: bool) -> None:
         stop = {"step": step, "is_final": is_final, "run_id": context.run_id}
         try:
             os.makedirs(directory, exist_ok=True)
-            Path(directory, _STOP_FILE).write_text(json.dumps(stop))
+            StorageRoot(directory).write_atomically(_STOP_FILE, json.dumps(stop).encode())
         except OSError as error:
             warn_once(f"the stop at step {step} can't be recorded, so a restart may train on: {error}", topic="stop")
 

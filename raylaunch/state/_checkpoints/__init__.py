@@ -7,6 +7,7 @@ A checkpoint is on storage that all nodes share, either at a path or at an fsspe
     directories.py  names, commits and deletes checkpoint directories
     files.py        the adapter through which DCP accesses the files
     root.py         file operations under the path, and their retries
+    s3.py           what S3 needs beyond these operations
     checksums.py    detects damaged files
     room.py         keeps an integration's own checkpoints from taking the space for the program's results
     urls.py         parses URLs, and hides their passwords

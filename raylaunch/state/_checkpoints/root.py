@@ -7,34 +7,61 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
+import math
 import os
 import posixpath
 import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import PurePosixPath
+from pickle import PickleError
 from typing import Any, NamedTuple, TypeVar
 
 from fsspec.implementations.local import LocalFileSystem
 
+from raylaunch._internal.failures.errors import CheckpointError
 from raylaunch.state._checkpoints.checksums import ChecksumError
 from raylaunch.state._checkpoints.urls import describe_error, open_file_system, without_password
 
 T = TypeVar("T")
 
-#: The pauses between the attempts to read a file of a checkpoint, in seconds.
-RETRY_SECONDS = (0.1, 0.4, 1.5, 4.0, 8.0, 16.0)
+#: The pauses between the attempts of an operation, in seconds. Their sum is the deadline for all attempts.
+RETRY_SECONDS = (0.1, 0.4, 1.5, 4.0, 8.0, 8.0, 8.0)
+_PROBE_TEXT = b"raylaunch.State checks that all ranks can use this path\n"
+#: The errors with which a file system refuses a kind of operation, as a mounted bucket refuses to rename a file.
+_UNSUPPORTED = (errno.ENOSYS, errno.ENOTSUP, errno.EINVAL, errno.EXDEV, errno.EPERM, errno.EACCES)
+#: The errors that last until somebody changes the storage.
+_LASTING = (*_UNSUPPORTED, errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.ELOOP, errno.ENAMETOOLONG)
+#: The exceptions that are the answer of a working storage, or a fault of the program. s3fs sets no `errno` in them.
+_LASTING_TYPES = (
+    *(FileNotFoundError, FileExistsError, NotADirectoryError, IsADirectoryError, PermissionError),
+    *(ChecksumError, CheckpointError, PickleError, MemoryError, RuntimeError, TypeError, ValueError),
+)
 
 
-def retry(read: Callable[[], T], *, max_retries: int | None = None) -> T:
-    """Call a function that reads from storage, and call it again after any error that doesn't prove damage."""
-    for pause in RETRY_SECONDS[:max_retries]:
+def is_outage(error: Exception) -> bool:
+    """Return whether an error may pass by itself. Each file system has its own types for that, so most errors may."""
+    return not isinstance(error, _LASTING_TYPES) and getattr(error, "errno", None) not in _LASTING
+
+
+def retry(call: Callable[[], T], *, max_retries: int | None = None) -> T:
+    """Call a function that uses the storage, and call it again after an error that doesn't prove damage.
+
+    No attempt begins after the deadline. So if the function has already retried for that long, it isn't called again.
+    `max_retries` limits the attempts after errors that aren't an outage.
+    """
+    deadline = time.monotonic() + (sum(RETRY_SECONDS) or math.inf)
+    for retries, pause in enumerate(RETRY_SECONDS):
         try:
-            return read()
+            return call()
         except ChecksumError:
             raise
-        except Exception:  # The exception types depend on the file system.
-            time.sleep(pause)
-    return read()
+        except Exception as error:  # The exception types depend on the file system.
+            remaining_seconds = deadline - time.monotonic()
+            if remaining_seconds <= 0 or (max_retries is not None and retries >= max_retries and not is_outage(error)):
+                raise
+        time.sleep(min(pause, remaining_seconds))
+    return call()
 
 
 class DirectoryEntry(NamedTuple):
@@ -56,6 +83,26 @@ class StorageRoot:
         self._fs, self.root = open_file_system(url)
         self.is_local = isinstance(self._fs, LocalFileSystem)
         self._url = url
+        self._is_s3 = type(self._fs).__module__ == "s3fs.core"
+        #: Whether the last request has failed in an outage.
+        self._is_down = False
+        if self._is_s3:
+            from raylaunch.state._checkpoints.s3 import S3Files  # s3fs is optional.
+
+            self._fs = S3Files(self._request, **self._fs.storage_options)
+
+    def _request(self, method: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+        """Call a method of the file system. For S3, whose libraries' retries are off, retry it during an outage.
+
+        An outage has one deadline. After it, each request gets a single attempt until the store answers again.
+        """
+        call = functools.partial(method, *args, **kwargs)
+        was_down, self._is_down = self._is_down, False
+        try:
+            return retry(call, max_retries=0) if self._is_s3 and not was_down else call()
+        except Exception as error:  # The exception types depend on the file system.
+            self._is_down = is_outage(error)
+            raise
 
     @contextlib.contextmanager
     def hiding_password(self) -> Iterator[None]:
@@ -85,7 +132,7 @@ class StorageRoot:
             return []
 
         try:
-            details = self._fs.ls(path, detail=True)
+            details = self._request(self._fs.ls, path, detail=True)
         except FileNotFoundError:
             return []
 
@@ -117,12 +164,12 @@ class StorageRoot:
     def info(self, path: str) -> Mapping[str, Any] | None:
         """Return fsspec's description of a file, or None if the file doesn't exist."""
         try:
-            return dict(self._fs.info(self._absolute_path(path)))
+            return dict(self._request(self._fs.info, self._absolute_path(path)))
         except (FileNotFoundError, NotADirectoryError):
             return None
 
     def read(self, path: str, start: int | None = None, end: int | None = None) -> bytes:
-        return bytes(self._fs.cat_file(self._absolute_path(path), start=start, end=end))
+        return bytes(self._request(self._fs.cat_file, self._absolute_path(path), start=start, end=end))
 
     @contextlib.contextmanager
     def create(self, path: str) -> Iterator[Any]:
@@ -144,9 +191,34 @@ class StorageRoot:
             self.write(path, data)
             return
         absolute_path = self._absolute_path(path)
-        self.write(f"{path}.tmp", data)
-        os.replace(f"{absolute_path}.tmp", absolute_path)
+        self._overwrite(f"{path}.tmp", data)
+        try:
+            os.replace(f"{absolute_path}.tmp", absolute_path)
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise
+            # A mounted bucket can't rename, but shows a file only when it is complete.
+            self._overwrite(path, data)
+            with contextlib.suppress(OSError):  # The mount may not permit deletion either.
+                self.remove_file(f"{path}.tmp")
         self._sync_parent(absolute_path)
+
+    def _overwrite(self, path: str, data: bytes) -> None:
+        """Write a file that may exist. By default, Mountpoint for S3 opens only new files for writing."""
+        try:
+            self.write(path, data)
+        except (PermissionError, FileExistsError):
+            self.remove_file(path)
+            self.write(path, data)
+
+    def try_operations(self, directory: str, name: str) -> None:
+        """Create a directory and a file in it as a checkpoint does. Then list the file, and read a part of it."""
+        path = posixpath.join(directory, name)
+        self.make_directory(directory)
+        self.write_atomically(path, _PROBE_TEXT)
+        self.entries(directory)
+        if self.read(path, 1, 9) != _PROBE_TEXT[1:9]:
+            raise OSError(errno.ENOTSUP, f"the storage returns the wrong bytes for a range of {path}")
 
     def make_directory(self, directory: str = "") -> None:
         """Create a directory and its parents. In an object store, do nothing, so that no bucket is created."""
@@ -166,16 +238,18 @@ class StorageRoot:
     def remove_file(self, path: str) -> None:
         """Remove a file or a symbolic link, if it exists."""
         with contextlib.suppress(FileNotFoundError):
-            self._fs.rm_file(self._absolute_path(path))
+            self._request(self._fs.rm_file, self._absolute_path(path))
 
     def remove_directory(self, directory: str, *, first: str | None = None, last: str | None = None) -> None:
-        """Remove a directory with its contents, without following symbolic links.
+        """Remove a directory with its contents and its unfinished uploads, without following symbolic links.
 
         Args:
             directory: The directory, which must not be a symbolic link itself.
             first: The name of a file that is removed before all others.
             last: The name of a file that is removed only if all others are gone.
         """
+        if self._is_s3:
+            self._fs.abort_uploads(self._absolute_path(directory))
         for entry in sorted(self.entries(directory), key=lambda entry: (entry.name != first, entry.name == last)):
             path = f"{directory}/{entry.name}"
             if entry.is_directory:
@@ -204,5 +278,5 @@ class StorageRoot:
                 os.close(descriptor)
         except OSError as error:
             # Some network file systems can't sync a directory, and a parent of the root may be unreadable.
-            if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.EACCES):
+            if error.errno not in _UNSUPPORTED:
                 raise

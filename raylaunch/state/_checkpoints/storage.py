@@ -10,6 +10,7 @@ checkpoint intact:
 4. Rank 0 deletes older checkpoints. `directories.py` explains which checkpoints it may delete.
 
 To detect a path that isn't shared between the nodes, rank 0 first writes a *probe* file, which all ranks must see.
+Each rank also tries the operations that a checkpoint needs, so that an unsuitable storage fails before the first step.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import fnmatch
 import functools
 import io
 import os
+import posixpath
 import secrets
 import time
 import warnings
@@ -42,7 +44,7 @@ from raylaunch.state._checkpoints.directories import COMMIT_MARKER, OWNER_MARKER
 from raylaunch.state._checkpoints.files import METADATA, CheckpointFiles, CheckpointReader
 from raylaunch.state._checkpoints.planning import Assignment, Offer, Receipt, Region, pickle_metadata, plan
 from raylaunch.state._checkpoints.room import require_room_for_program
-from raylaunch.state._checkpoints.root import StorageRoot, retry
+from raylaunch.state._checkpoints.root import StorageRoot, is_outage, retry
 from raylaunch.state._checkpoints.urls import describe_error, without_password
 from raylaunch.state._entries.capture import rank_key
 from raylaunch.state._entries.captured import CapturedState
@@ -55,7 +57,7 @@ T = TypeVar("T")
 
 #: How long a file that rank 0 has written may take to appear on other nodes, in seconds.
 VISIBLE_SECONDS = 10.0
-#: How often a failed listing is repeated. The number is low, because a run with a snapshot needs no listing.
+#: How often a listing is repeated after an error that isn't an outage, as when a directory vanishes meanwhile.
 LISTING_RETRIES = 3
 #: The temporary directories in which Ray 2.60 runs a program, by a pattern of their paths.
 _TEMPORARY_DIRECTORIES = {
@@ -102,6 +104,8 @@ class CheckpointStore:
         self._run_tag = f"_{zlib.crc32(run_id.encode()):08x}"
         #: Whether all ranks have seen a file that rank 0 has written.
         self._is_path_verified = False
+        #: Whether this rank's first error since the last checkpoint began was an outage, or None without an error.
+        self._has_outage: bool | None = None
         #: This rank's offer when the current plan was made, and the assignment that this rank has received.
         self._offer: Offer | None = None
         self._assignment: Assignment = {}
@@ -186,9 +190,25 @@ class CheckpointStore:
             if not checkpoints:
                 raise
             self._require_visible(f"{checkpoints[-1].name}/{COMMIT_MARKER}", is_fatal=is_fatal)
-            self._messages.warn(f"{error}. Checkpoints can be loaded, but new ones will fail until this is fixed")
-        else:
-            self._check_probe(probe, is_fatal=is_fatal)
+            self._warn_about_writing(error)
+            return
+        self._check_probe(probe, is_fatal=is_fatal)
+
+        problem = None
+        try:
+            if self.peers.rank != 0:  # A node may have other credentials, or a read-only mount.
+                self._remove_probe(self._create_probe())
+        except Exception as error:  # The exception types depend on the file system.
+            problem = self._error_message(error)
+        try:
+            self.peers.raise_on_all_ranks(CheckpointError, problem)
+        except CheckpointError as error:
+            if not checkpoints:
+                raise
+            self._warn_about_writing(error)
+
+    def _warn_about_writing(self, error: CheckpointError) -> None:
+        self._messages.warn(f"{error}. Checkpoints can be loaded, but new ones will fail until this is fixed")
 
     def list_checkpoints(self) -> list[CheckpointId]:
         """Return the committed checkpoints. Unlike `checkpoints`, this method writes nothing."""
@@ -294,6 +314,7 @@ class CheckpointStore:
             StateError: An earlier run is still writing to the path. The checkpoint has been written, but is set aside.
         """
         name_to_discard = None
+        self._has_outage = None
         try:
             if not self._is_path_verified:
                 self._check_probe(self._on_rank_0(self._create_probe), is_fatal=False)
@@ -314,6 +335,12 @@ class CheckpointStore:
                 " Only that run's checkpoints count, so give each run its own path. To continue this run's training,"
                 f" move {name} into an empty directory, delete its file {SET_ASIDE_MARKER}, and pass that directory"
             )
+
+    def has_failed_in_outage(self) -> bool:
+        """Return whether the last checkpoint has failed for a reason that may pass by itself, unlike a full disk."""
+        # A program doesn't wait for an optional checkpoint in a path that has never worked.
+        is_worth_waiting = self._is_path_verified or not self.is_optional
+        return self.peers.is_true_on_any_rank(bool(self._has_outage) and is_worth_waiting)
 
     def discard_all(self) -> None:
         """Delete State's checkpoints, because the program abandons their training."""
@@ -343,6 +370,7 @@ class CheckpointStore:
         try:
             results = files.write_items(name, planner.items(self._assignment), planner=planner, rank=self.peers.rank)
         except Exception as error:  # The exception types depend on the file system.
+            self._has_outage = is_outage(error)
             problem = f"rank {self.peers.rank} can't write to {self.url(name)}: {self._describe_error(error)}"
         self.peers.raise_on_all_ranks(CheckpointError, problem)
         receipt = Receipt.of(results, self._assignment, files.checksums)
@@ -390,11 +418,12 @@ class CheckpointStore:
     # -- checking the path -------------------------------------------------------------------------------------------
 
     def _create_probe(self) -> str:
-        """Create a file that the other ranks look for, and return its name."""
-        probe = f"{OWNER_MARKER}-{secrets.token_hex(4)}"
-        self._files.make_directory()
+        """Try the operations of a checkpoint, and return the path of a file that the other ranks can look for."""
+        name = f"{OWNER_MARKER}-{secrets.token_hex(4)}"
+        # An object store has no directories to create, and some stores go on listing a prefix that has become empty.
+        probe = f"{name}/probe" if self._files.is_local else name
         try:
-            self._files.write(probe, b"raylaunch.State checks that all ranks see this file\n")
+            self._files.try_operations(*posixpath.split(probe))
         except OSError:
             self._remove_probe(probe)  # On a full disk, the failed write may leave an empty file.
             raise
@@ -411,6 +440,8 @@ class CheckpointStore:
     def _remove_probe(self, probe: str) -> None:
         with contextlib.suppress(Exception):  # A path that doesn't permit deletion is still usable.
             self._files.remove_file(probe)
+            if self._files.is_local:
+                self._files.remove_directory(posixpath.dirname(probe))
 
     def _require_visible(self, file: str, *, is_fatal: bool) -> None:
         """Raise an error on all ranks unless all ranks see a file that rank 0 sees.
@@ -449,6 +480,8 @@ class CheckpointStore:
 
     def _error_message(self, error: Exception) -> str:
         """Return the message for a storage error, with setup advice if a remote path hasn't worked yet."""
+        if self._has_outage is None:
+            self._has_outage = is_outage(error)
         problem = f"rank {self.peers.rank} can't use {self.path}: {self._describe_error(error)}"
         advice = "The bucket must exist, and each rank needs credentials: from its node, or in the driver's variables"
         return problem if self._files.is_local or self._is_path_verified else f"{problem}. {advice}"
