@@ -39,7 +39,7 @@ from raylaunch._internal.core.system.linux import free_memory, open_memory_file
 from raylaunch._internal.core.system.own_ray import import_ray
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import check_integer, refuse_other_accelerators, require_linux
-from raylaunch._internal.options.run_options import Options
+from raylaunch._internal.options.run_options import DEFAULT_SAVE_SECONDS, Options
 from raylaunch._internal.options.splits import CustomSplit
 
 if TYPE_CHECKING:
@@ -81,6 +81,7 @@ class Client:
         last_suspect_step: If an earlier generation has found NaN or infinity and announced `DIVERGED`, the last step in
             which that value may have arisen. Otherwise None. State checks each step up to this step to find the
             exact origin.
+        save_seconds: How long a stop waits for a save. Outside a run, this is the default of `timeouts.save`.
     """
 
     def __init__(self) -> None:
@@ -94,6 +95,7 @@ class Client:
         self.may_save_in_background = os.environ.get(env.FOLLOWS_EXCEPTION) == env.SAVE_IN_BACKGROUND
         suspect_step = os.environ.get(env.LAST_SUSPECT_STEP)
         self.last_suspect_step = None if suspect_step is None else int(suspect_step)
+        self.save_seconds = float(os.environ.get("RAYLAUNCH_STOP_SECONDS", DEFAULT_SAVE_SECONDS))
 
     def is_stopping(self) -> bool:
         """Return whether this rank's latest notice ends the whole run. The other ranks may not have the notice yet."""

@@ -537,7 +537,7 @@ class TrainingLoop:
                 self._refuse_mistakes()
                 if self._peers.is_true_on_any_rank(self._is_pausing):
                     self._save_and_exit()
-                self._save_between_steps(with_snapshot=not self._saver.has_storage)
+                self._save_between_steps(with_snapshot=not self._saver.has_storage, precedes_exit=False)
         except BaseException:
             self._phase = LoopPhase.FAILED
             raise
@@ -558,13 +558,18 @@ class TrainingLoop:
         self._phase = LoopPhase.FAILED
         raise StateError(refusals[0])
 
-    def _save_between_steps(self, *, with_snapshot: bool = True) -> None:
+    def _save_between_steps(self, *, with_snapshot: bool = True, precedes_exit: bool = True) -> None:
         """Save the state immediately. A storage outage causes only a warning, so that it doesn't fail the rank."""
         # The notice of a stop may not have reached all ranks yet.
         is_final = self._peers.is_true_on_any_rank(Client().is_stopping())
         with self._meter.blocking():
             self._saver.save_now(
-                self.position.step, self.position, must_succeed=False, with_snapshot=with_snapshot, is_final=is_final
+                self.position.step,
+                self.position,
+                must_succeed=False,
+                with_snapshot=with_snapshot,
+                is_final=is_final,
+                precedes_exit=precedes_exit,
             )
 
     def _finish_step(self) -> None:

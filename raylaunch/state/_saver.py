@@ -67,6 +67,8 @@ if TYPE_CHECKING:
 #: How long to wait for the background threads after an early exit from the loop, in seconds. The wait is bounded
 #: because another rank may be hanging.
 BACKGROUND_WORK_TIMEOUT = 10.0
+#: The pause before the last checkpoint of a generation is written again, in seconds.
+REPEAT_SECONDS = 2.0
 #: The pace of the snapshots follows the median duration of this many recent copies and mirrors.
 MEDIAN_WINDOW = 5
 #: A function that fills tensors, which are given by key, from a snapshot or a checkpoint.
@@ -396,7 +398,14 @@ class Saver:
         return copied
 
     def save_now(
-        self, step: int, position: Any, *, must_succeed: bool, with_snapshot: bool = True, is_final: bool = False
+        self,
+        step: int,
+        position: Any,
+        *,
+        must_succeed: bool,
+        with_snapshot: bool = True,
+        is_final: bool = False,
+        precedes_exit: bool = False,
     ) -> None:
         """Write a checkpoint and take a snapshot at the same time, and wait for both.
 
@@ -404,7 +413,8 @@ class Saver:
         goes first only if it can begin at once, whereas the checkpoint has to wait for an earlier checkpoint.
 
         `is_final` means that this run trains the state no further. The snapshots are then about to be freed, so a
-        snapshot is taken only if no checkpoint can be written.
+        snapshot is taken only if no checkpoint can be written. `precedes_exit` means that the ranks exit next, as for a
+        planned change. In both cases, no later checkpoint makes up for this one, so it is repeated during an outage.
 
         Raises:
             CheckpointError: The checkpoint can't be written. If `must_succeed` is False, or in a `DrivenState`,
@@ -429,7 +439,25 @@ class Saver:
 
         if with_snapshot:
             self._wait_for_vote()
+        if is_final or precedes_exit:
+            self._repeat_during_outage(step, position)
         self._wait_for_checkpoint(must_succeed=must_succeed)
+
+    def _repeat_during_outage(self, step: int, position: Any) -> None:
+        """Write the pending checkpoint again while an outage makes it fail, for as long as a stop would wait."""
+        store = self._checkpoint_store
+        seconds = Client().save_seconds
+        deadline = time.monotonic() + seconds
+        while store is not None and self._checkpoint_fails() and store.has_failed_in_outage():
+            assert self._pending_checkpoint is not None
+            error = self._pending_checkpoint.exception()
+            if isinstance(error, NotFiniteError) or self._peers.is_true_on_any_rank(time.monotonic() >= deadline):
+                return
+            text = f"a checkpoint has failed: {error}. State tries again for up to {seconds:g} s"
+            self._messages.warn_once(text, topic=f"outage at step {step}")
+            with self._meter.writing():
+                wait_until(lambda: False, REPEAT_SECONDS)
+            self._begin_checkpoint(step, position, copy_tensors=False)
 
     def _checkpoint_fails(self) -> bool:
         """Wait for the pending checkpoint, and return whether it has failed. All ranks get one answer."""
