@@ -109,7 +109,7 @@ RECIPES = {
         "weights": [1, 2, 3] * 512,
         "sample_losses_on_all_ranks": lambda _: torch.rand(3 * 512),
     },
-    "Add a scheduler that needs the loader": lambda _: {},
+    "Add a scheduler that needs the loader": lambda training: {"compute_loss": lambda _, batch: training.loss(batch)},
     "Use your own generator of batches": lambda _: {
         "documents": ["Now is", "the winter of", "our", "discontent"],
         "tokenize": lambda text: list(text.encode()),
