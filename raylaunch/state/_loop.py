@@ -59,6 +59,7 @@ from raylaunch.state._entries.replay import remember_entries
 from raylaunch.state._format import NO_LOOP, LoaderPosition, Position, Structure
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_long_wait, announce_wait_between_steps
 from raylaunch.state._peers import GROUP_TIMEOUT, PeerGroup
+from raylaunch.state._retention import Kind
 from raylaunch.state._run_link import RunLink, is_first_generation, is_restart
 from raylaunch.state._saver import Saver
 from raylaunch.state._unused import UnusedStateCheck, cancel_all_checks
@@ -198,6 +199,8 @@ class TrainingLoop:
         self.unused_check = UnusedStateCheck(contents, messages=messages)
         #: Whether a call of `save` is deferred to the next boundary.
         self._has_deferred_save = False
+        #: Whether training waits for the write of the deferred save.
+        self._waits_for_save = False
         #: Whether the next requested save is that of `pause`.
         self._is_pausing = False
         self._has_planned_exit = False
@@ -535,9 +538,14 @@ class TrainingLoop:
                 if not self._saver.is_requested_on_all_ranks():
                     self._refuse_lone_call(self._describe_save(), problem="another rank hasn't done so")
                 self._refuse_mistakes()
-                if self._peers.is_true_on_any_rank(self._is_pausing):
+                is_pausing, waits = self._peers.maximum([self._is_pausing, self._waits_for_save])
+                self._waits_for_save = False
+                if is_pausing:
                     self._save_and_exit()
-                self._save_between_steps(with_snapshot=not self._saver.has_storage, precedes_exit=False)
+                if waits or not self._saver.has_storage:
+                    self._save_between_steps(with_snapshot=not self._saver.has_storage, precedes_exit=False)
+                else:
+                    self._saver.save_in_background(self.position.step, self.position)
         except BaseException:
             self._phase = LoopPhase.FAILED
             raise
@@ -730,7 +738,7 @@ class TrainingLoop:
             " broadcast"
         )
 
-    def save(self, timeout: float) -> None:
+    def save(self, timeout: float, *, kind: Kind, wait: bool = True) -> None:
         """Implement `State.save`: write a checkpoint now or, inside the loop, at the next boundary."""
         self._require_open()
         cancel_all_checks()
@@ -741,11 +749,13 @@ class TrainingLoop:
                 harmless_if="this run needs no checkpoint",
             )
         self.position = replace(self.position, saves=self.position.saves + 1)
+        self._saver.request(kind)
 
         if self._was_ended_by_exception():
             self._messages.warn("save() writes nothing after an exception in the loop, because a step may be half done")
         elif self._phase is LoopPhase.RUNNING:
             self._has_deferred_save = True
+            self._waits_for_save |= wait
         elif self._phase is LoopPhase.EXITED_EARLY:
             self._complete_after_break(timeout)
             self._cancel_unsaved_warning()
@@ -758,6 +768,7 @@ class TrainingLoop:
 
     def save_before_update(self) -> None:
         self.position = replace(self.position, saves=self.position.saves + 1)
+        self._saver.request("requested")
         self._save_outside_loop(must_succeed=True)
 
     def _describe_save(self) -> str:
@@ -771,7 +782,7 @@ class TrainingLoop:
         if self._was_ended_by_exception():
             raise StateError("pause() can't save after an exception in the loop, because a step may be half done")
         self._is_pausing = True
-        self.save(timeout)
+        self.save(timeout, kind="regular")  # A job that is requeued often must not displace the requested checkpoints.
 
     def _reject_pause_with_skipped_batches(self) -> None:
         if self._is_pausing and self._epoch_section is EpochSection.BATCHES:

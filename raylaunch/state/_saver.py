@@ -24,6 +24,9 @@ snapshot, and its thread copies the tensors from there. The checkpoint is theref
 mirror is under way. During the pause after a mirror, the checkpoint's snapshot is sealed, but is neither mirrored nor
 committed. Such a snapshot survives the death of a rank, and the last committed snapshot remains for the loss of a node.
 
+No snapshot is sealed from the boundary of a requested checkpoint until the end of its write. A restart in that time
+therefore resumes before the program's call of `save`, and the program requests the checkpoint again.
+
 A `DrivenState` only warns if its state isn't finite or can't be captured. All ranks then skip that save, so the earlier
 snapshot and checkpoints remain, and the next save is attempted as usual.
 """
@@ -53,6 +56,7 @@ from raylaunch.state._format import Structure
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages
 from raylaunch.state._pacing import generation_age, pause_after_mirror, snapshot_interval
 from raylaunch.state._peers import PeerGroup
+from raylaunch.state._retention import Kind
 from raylaunch.state._run_link import raise_not_finite
 from raylaunch.state._schedule import Poll, Schedule
 from raylaunch.state._snapshots.forks import allocate_uninherited
@@ -87,6 +91,8 @@ class SnapshotVote(NamedTuple):
     #: The digest of one replicated tensor, as a spot check that the ranks are in sync. Each snapshot checks the
     #: next tensor in the list.
     spot_check_digest: float
+    #: Whether the program has requested a checkpoint of this step, which isn't written yet.
+    precedes_request: float
 
 
 class CopiedState(NamedTuple):
@@ -99,9 +105,9 @@ class CopiedState(NamedTuple):
 class Saver:
     """Saves and restores the contents of one State. All ranks must restore and save together.
 
-    The saving methods take the `step` and the `position` of the training loop. The position is opaque to this class,
-    and is saved along with the entries. `save_now` doesn't write a second checkpoint for the same position, so the
-    caller must pass a new position whenever the state may have changed.
+    The saving methods take the `step` and the `position` of the training loop. The position is saved along with the
+    entries. No second checkpoint is written for the same position, so the caller must pass a new position whenever the
+    state may have changed.
     """
 
     def __init__(
@@ -160,6 +166,14 @@ class Saver:
         self._checkpoint_started_at = contents.saved_at
         #: The position of the last checkpoint that was loaded or started. It is reset to None if writing fails.
         self._checkpoint_position: Any = None
+        #: The kind of the next checkpoint. See `request`.
+        self._next_kind: Kind = "regular"
+        #: The kind of the last checkpoint that was started.
+        self._checkpoint_kind: Kind = "regular"
+        #: The copy that `save_if_due` has made at the boundary of a request, until that request is carried out.
+        self._requested_copy: CopiedState | None = None
+        #: The step of the pending checkpoint, if `save_in_background` has begun that checkpoint.
+        self._background_step: int | None = None
         #: Whether `restore` has loaded a snapshot with steps that no checkpoint contains.
         self.has_loaded_unwritten_steps = False
         #: Whether `save_if_due` should begin a checkpoint regardless of the time. All ranks must set this together.
@@ -291,6 +305,11 @@ class Saver:
 
     # -- methods that the training loop calls ------------------------------------------------------------------------
 
+    def request(self, kind: Kind) -> None:
+        """Set the kind of the next checkpoint. Of several requests, the kind that lasts longest applies."""
+        if kind != "regular" and self._next_kind != "permanent":
+            self._next_kind = kind
+
     def save_if_due(self, step: int, position: Any, *, is_requested: bool, refuse: Callable[[], None]) -> None:
         """Take a snapshot and begin a checkpoint, if they are due at this step.
 
@@ -298,6 +317,8 @@ class Saver:
         has reported a mistake, all ranks call `refuse`.
         """
         poll = self._schedule.finish_poll()
+        if self._background_step is not None and step <= self._background_step + 1:
+            poll = poll._replace(is_writing=True)  # No poll has been started since that checkpoint began.
         if poll.has_mistake:
             refuse()
         if step - 1 in self._suspect_steps and not self._contents.is_driven:
@@ -315,6 +336,8 @@ class Saver:
         snapshot_is_due = wants_snapshot and step != self._step_of_growth and not poll.is_mirroring
         if not poll.is_writing:
             self._wait_for_checkpoint(must_succeed=False)
+        if self._background_step is not None:
+            snapshot_is_due = False
         if self._pending_vote is not None and self._pending_vote.done():
             self._wait_for_vote()  # If the vote has found a NaN, further steps would be wasted.
 
@@ -325,6 +348,7 @@ class Saver:
                 copied = None
                 if snapshot_is_due:
                     copied = self._begin_regular_snapshot(step, position, with_mirror=not poll.mirror_is_too_early)
+                    self._requested_copy = copied if is_requested else None
                 if checkpoint_is_due:
                     self.needs_checkpoint = False
                     self._schedule.checkpoint_at = (
@@ -381,7 +405,13 @@ class Saver:
         if self._snapshot_store is not None and self._overhead != "no_regular_snapshots":
             started_at = time.monotonic()
             with self._skipping_if_driven():
-                copied = self._begin_snapshot(self._snapshot_store, step, position, with_mirror=with_mirror)
+                copied = self._begin_snapshot(
+                    self._snapshot_store,
+                    step,
+                    position,
+                    with_mirror=with_mirror,
+                    precedes_request=self.has_storage and self._next_kind != "regular",
+                )
             duration = statistics.median_low(self._copy_durations or [0.0])
             if copied is None:
                 duration = time.monotonic() - started_at
@@ -422,21 +452,23 @@ class Saver:
             NotFiniteError: A trained parameter or optimizer state contains NaN or infinity. A `DrivenState` warns.
         """
         self._schedule.finish_poll()  # This save makes the result obsolete.
+        self._requested_copy = None
         with self._skipping_if_driven():
-            self._require_finite(step, position)
+            capture = self._require_finite(step, position)
             pending_jobs = (self._pending_checkpoint, self._pending_vote)
             is_writing, is_mirroring = self._peers.maximum([_is_running(job) for job in pending_jobs])
             snapshot_goes_first = is_writing and not is_mirroring and not is_final
             if not snapshot_goes_first:
-                self._begin_blocking_checkpoint(step, position)
+                self._begin_blocking_checkpoint(capture, position)
             if with_snapshot:
                 self._wait_for_vote()
                 is_redundant = is_final and self.has_storage and not self._checkpoint_fails()
                 if self._snapshot_store is not None and not is_redundant:
-                    self._begin_snapshot(self._snapshot_store, step, position, with_mirror=True)
+                    self._begin_snapshot(self._snapshot_store, step, position, with_mirror=True, capture=capture)
             if snapshot_goes_first:
-                self._begin_blocking_checkpoint(step, position)
+                self._begin_blocking_checkpoint(capture, position)
 
+        self._next_kind = "regular"
         if with_snapshot:
             self._wait_for_vote()
         if is_final or precedes_exit:
@@ -459,23 +491,36 @@ class Saver:
                 wait_until(lambda: False, REPEAT_SECONDS)
             self._begin_checkpoint(step, position, copy_tensors=False)
 
+    def save_in_background(self, step: int, position: Any) -> None:
+        """Begin the requested checkpoint from a copy of the state. Call this method after `save_if_due`."""
+        copied = self._requested_copy
+        self._requested_copy = None
+        if self._checkpoint_position != position:  # A regular checkpoint may have been due, and has taken the request.
+            wait_for_gpus(self._contents.gpus)
+            with self._meter.blocking():
+                self._wait_for_checkpoint(must_succeed=False)
+                self._begin_checkpoint(step, position, copy_tensors=True, copied=copied)
+        self._background_step = step
+        self._next_kind = "regular"
+
     def _checkpoint_fails(self) -> bool:
         """Wait for the pending checkpoint, and return whether it has failed. All ranks get one answer."""
         checkpoint = self._pending_checkpoint
         wait_until(lambda: not _is_running(checkpoint))
         return checkpoint is not None and isinstance(checkpoint.exception(), (CheckpointError, NotFiniteError))
 
-    def _begin_blocking_checkpoint(self, step: int, position: Any) -> None:
+    def _begin_blocking_checkpoint(self, capture: CapturedState, position: Any) -> None:
         """Wait for the pending checkpoint. Then begin a checkpoint of the live tensors, unless that exists already."""
         self._wait_for_checkpoint(must_succeed=False)
         if self.has_storage and self._checkpoint_position != position:
-            self._begin_checkpoint(step, position, copy_tensors=False)
+            self._begin_checkpoint(capture.step, position, copy_tensors=False, copied=CopiedState(capture, []))
 
-    def _require_finite(self, step: int, position: Any) -> None:
+    def _require_finite(self, step: int, position: Any) -> CapturedState:
         """Check all live tensors, because snapshots and checkpoints may be disabled, and contain only one replica."""
         capture = self._contents.capture(step, position)
         self._contents.require_finite([*capture.replicated, *capture.rank_local], step=step, peers=self._peers)
         self._contents.finite_step = step
+        return capture
 
     def free_snapshots(self, position: Any) -> None:
         """Free all snapshots if this position has a checkpoint. If its save was skipped, keep only the last one."""
@@ -494,6 +539,8 @@ class Saver:
         for job in finished_jobs:
             if isinstance(job.exception(), NotFiniteError):  # After a `break` without `close`, nothing raises it.
                 self._messages.warn_once(str(job.exception()), topic="non-finite")
+            elif isinstance(job.exception(), CheckpointError):
+                self._wait_for_checkpoint(must_succeed=False)
 
     def release_threads(self) -> None:
         """Let the threads exit after their current work, and unmap the snapshots, which the agent continues to hold."""
@@ -515,12 +562,19 @@ class Saver:
     # -- snapshots ---------------------------------------------------------------------------------------------------
 
     def _begin_snapshot(
-        self, snapshot_store: SnapshotStore, step: int, position: Any, *, with_mirror: bool
+        self,
+        snapshot_store: SnapshotStore,
+        step: int,
+        position: Any,
+        *,
+        with_mirror: bool,
+        precedes_request: bool = False,
+        capture: CapturedState | None = None,
     ) -> CopiedState:
         """Copy the state into memory, and start the vote in a background thread."""
         self._snapshots_are_free.wait()
         started_at = time.monotonic()
-        capture = self._contents.capture(step, position)
+        capture = capture or self._contents.capture(step, position)
 
         # Repeat the full check if the replicated tensors have new keys or shapes. The check is a collective, so the
         # decision must use the signature on which all ranks have agreed, and not this rank's current signature.
@@ -560,6 +614,7 @@ class Saver:
             spot_check_digest=spot_check_digest,
             replicated=[] if spot_check_key is None else capture.replicated,
             with_mirror=with_mirror,
+            precedes_request=precedes_request,
         )
         return copied
 
@@ -574,6 +629,7 @@ class Saver:
         spot_check_digest: int,
         replicated: list[Chunk],
         with_mirror: bool,
+        precedes_request: bool,
     ) -> None:
         """Hold the vote, and commit the snapshot if it passes. This runs in a background thread during training.
 
@@ -586,6 +642,7 @@ class Saver:
             spot_check_digest: That tensor's digest, or 0.
             replicated: The live replicated tensors, which are read only if the spot check fails.
             with_mirror: If False, the snapshot is only sealed, and the next snapshot overwrites it.
+            precedes_request: If True on any rank, the snapshot is only checked.
         """
         non_finite_key = None if memory_problem else snapshot_store.non_finite_key()
         vote = SnapshotVote(
@@ -593,6 +650,7 @@ class Saver:
             non_finite=bool(non_finite_key),
             pin_error=snapshot_store.pin_error(),
             spot_check_digest=spot_check_digest,
+            precedes_request=precedes_request,
         )
         minimum, maximum = map(SnapshotVote._make, self._snapshot_peers.extremes(vote))
 
@@ -613,7 +671,7 @@ class Saver:
         if maximum.out_of_memory:
             reason = max(self._snapshot_peers.gather_texts(memory_problem))
             self._stop_taking_snapshots(reason)
-        else:
+        elif not maximum.precedes_request:
             self._contents.finite_step = max(self._contents.finite_step, step)
             self._agreed_signature = signature
             snapshot_store.seal(step)
@@ -669,7 +727,8 @@ class Saver:
         """Start writing a checkpoint in a thread.
 
         If `copy_tensors` is False, the thread reads the live tensors, so the caller must wait for the checkpoint
-        before training continues. `copied` is the snapshot of the same step, if there is one.
+        before training continues. `copied` is the snapshot of the same step or, for live tensors, a capture that is
+        known to be finite.
         """
         assert self._checkpoint_store is not None
         capture, copies = copied or CopiedState(self._contents.capture(step, position), [])
@@ -687,6 +746,8 @@ class Saver:
             except NoMemoryError:
                 lacks_memory = True
 
+        if position != self._checkpoint_position:  # A repeated attempt has the kind of the first attempt.
+            self._checkpoint_kind = self._kind_of(position)
         self._checkpoint_position = position
         self._checkpoint_started_at = time.time()
         self._schedule.checkpoint_at = time.monotonic() + self.save_interval_seconds
@@ -697,11 +758,20 @@ class Saver:
             self._checkpoint_store,
             capture,
             chunks,
+            kind=self._checkpoint_kind,
+            is_finite=not copy_tensors and copied is not None,
             deferred_copies=deferred_copies,
             disabled_snapshot_store=self._disabled_snapshot_store,
         )
         if lacks_memory:
             wait_until(self._pending_checkpoint.done)
+
+    def _kind_of(self, position: Any) -> Kind:
+        """Return the kind of the checkpoint that is about to begin."""
+        # A finished program may run again and again, and save after its skipped loop. That must not fill the disk.
+        last = self._checkpoint_position
+        has_final_checkpoint = last is not None and last.completed_total is not None and last.step == position.step
+        return "permanent" if position.completed_total is not None and not has_final_checkpoint else self._next_kind
 
     def _write(
         self,
@@ -709,6 +779,8 @@ class Saver:
         capture: CapturedState,
         chunks: list[Chunk],
         *,
+        kind: Kind,
+        is_finite: bool,
         deferred_copies: list[_DeferredCopy],
         disabled_snapshot_store: SnapshotStore | None,
     ) -> None:
@@ -720,10 +792,11 @@ class Saver:
                     torch.Tensor.copy_(*deferred_copies.pop())
         finally:
             self._snapshots_are_free.set()
-        self._contents.require_finite(chunks, step=capture.step, peers=checkpoint_store.peers)
+        if not is_finite:
+            self._contents.require_finite(chunks, step=capture.step, peers=checkpoint_store.peers)
         self._contents.finite_step = max(self._contents.finite_step, capture.step)
         with self._meter.writing():
-            checkpoint_store.write(capture, chunks)
+            checkpoint_store.write(capture, chunks, kind)
         self._meter.record_checkpoint_duration(time.monotonic() - started_at)
         self._contents.saved_at = self._checkpoint_started_at
         self._meter.record_checkpoint(capture.step)
@@ -737,6 +810,7 @@ class Saver:
         """Wait for the pending checkpoint. A `CheckpointError` becomes a warning unless the checkpoint is required."""
         pending_checkpoint = self._pending_checkpoint
         self._pending_checkpoint = None
+        self._background_step = None
         if pending_checkpoint is None:
             return
 

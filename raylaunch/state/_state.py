@@ -45,6 +45,7 @@ from raylaunch.state._loop import PEER_TIMEOUT, TrainingLoop
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_long_wait
 from raylaunch.state._pacing import SAVE_INTERVAL_SECONDS
 from raylaunch.state._peers import PeerGroup, require_descriptors
+from raylaunch.state._retention import Checkpoint
 from raylaunch.state._run_link import RunLink, is_restart, refuse_relative_path_on_own_disk
 from raylaunch.state._saver import Saver
 from raylaunch.state._snapshots.memory import SnapshotStore
@@ -97,7 +98,8 @@ class State:
         save_interval_seconds: The interval between periodic checkpoints, which are written in the background. With
             None, State writes a checkpoint only for `save` and `pause`, before a planned change or a stop, and at the
             end.
-        keep: The number of most recent checkpoints to keep.
+        keep: How many of the latest regular checkpoints stay, and how many of the latest that `save` has requested. The
+            checkpoint that completes a training and those of `save(keep=True)` stay in addition.
         overhead: The largest fraction of the training time for which snapshots may block training, such as 0.03.
             Snapshots become rarer while no failure occurs, and they use the network for at most a fifth of the time.
             "every_step" takes a snapshot after every step, regardless of the cost. "no_regular_snapshots" takes
@@ -321,6 +323,28 @@ class State:
         check_entry_names("entries", entries)
         step = None if step is None else integer("step", step, minimum=0)
         return load(absolute_path(path), entries, step=step)
+
+    @staticmethod
+    def checkpoints(path: str | os.PathLike[str]) -> list[Checkpoint]:
+        """List the committed checkpoints under a path, oldest first. A path that doesn't exist has none.
+
+        The method writes nothing, and needs no process group, so another job may call it while the training runs.
+
+        Example:
+            ::
+
+                for checkpoint in raylaunch.State.checkpoints("s3://bucket/run-7"):
+                    print(checkpoint.step, checkpoint.kind, checkpoint.path)
+
+        Raises:
+            StateError: `path` is invalid, or is a checkpoint itself.
+            CheckpointError: `path` can't be read.
+        """
+        from raylaunch.state._checkpoints.storage import open_for_reading  # DCP takes a second to import.
+
+        check_path(path or "")
+        store = open_for_reading(absolute_path(path))
+        return [store.describe(checkpoint) for checkpoint in store.list_checkpoints()]
 
     @property
     def step(self) -> int:
@@ -672,7 +696,7 @@ class State:
         """
         return self._loop.start("epochs", integer("total", total, minimum=0))
 
-    def save(self, timeout: float | None = PEER_TIMEOUT) -> None:
+    def save(self, timeout: float | None = PEER_TIMEOUT, *, keep: bool = False, wait: bool = True) -> None:
         """Write a checkpoint, regardless of `save_interval_seconds`. All ranks must call this method at the same step.
 
         Outside the loop, the method blocks until the checkpoint is complete. After a `break`, it also marks the loop as
@@ -689,19 +713,25 @@ class State:
                 for step in state.steps(100_000):
                     train_step(next(batches))
                     if step + 1 == warmup_steps:
-                        state.save()
+                        state.save(keep=True)
 
         Args:
             timeout: How long a call outside the loop waits for the other ranks to call this method, in seconds.
                 With None, only the timeout of State's collectives applies, which is one day.
+            keep: Whether the checkpoint is never deleted. Otherwise, it stays until later calls of this method have
+                written as many checkpoints as the State's `keep`. Regular checkpoints never displace it.
+            wait: Whether the next step waits for the write. With False, the loop only copies the state and waits for
+                any earlier checkpoint. A call outside the loop always waits.
 
         Raises:
             NotFiniteError: A trained tensor contains NaN or infinity.
             CheckpointError: The method was called outside the loop, and the checkpoint can't be written.
-            StateError: Another rank hasn't called this method, the State has no path or is closed, or an entry can't
-                be saved.
+            StateError: Another rank hasn't called this method, the State has no path or is closed, an entry can't be
+                saved, or `keep` or `wait` isn't a bool.
         """
-        self._loop.save(peer_timeout(timeout))
+        if keep not in (True, False) or wait not in (True, False):
+            raise StateError(f"save(keep={keep!r}, wait={wait!r}): pass True or False. For a number, use State(keep=)")
+        self._loop.save(peer_timeout(timeout), kind="permanent" if keep else "requested", wait=bool(wait))
 
     def pause(self, timeout: float | None = PEER_TIMEOUT) -> None:
         """Write a checkpoint and exit, so that the next run continues. All ranks must call this at the same step.

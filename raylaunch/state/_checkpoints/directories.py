@@ -6,7 +6,10 @@ Each checkpoint is written to a new directory, so nothing is ever overwritten. A
   a checkpoint, the name no longer matches the marker, and the checkpoint then belongs to the user. The same
   applies to a symbolic link. State can load such a checkpoint, but never deletes it or counts it towards `keep`.
 - The *commit marker* is written last and deleted first. It contains the format's version, the step and the checksums of
-  the files. State never deletes a checkpoint of another format, or counts it towards `keep`.
+  the files. State never deletes a checkpoint of another format.
+
+An empty file, `.regular` or `.requested`, gives the checkpoint's kind (see `_retention.py`). A checkpoint without such
+a file is permanent. That protects the checkpoints of earlier releases, which may hold a finished training.
 
 Two runs may use the same path by mistake, and must not delete each other's checkpoints. They may even have the same run
 id, so each State generates a random *writer id* and includes it in its directory names. A State deletes only the
@@ -32,6 +35,7 @@ from raylaunch.state._candidates import CheckpointId
 from raylaunch.state._checkpoints.checksums import ChecksumError, CommitMarker
 from raylaunch.state._checkpoints.root import DirectoryEntry, StorageRoot
 from raylaunch.state._messages import Messages
+from raylaunch.state._retention import EXPIRING_KINDS, Kind, retained_names
 
 OWNER_MARKER = ".raylaunch"
 COMMIT_MARKER = ".committed"
@@ -51,6 +55,7 @@ class CheckpointDirectory(NamedTuple):
     writer_id: str
     is_committed: bool
     is_set_aside: bool
+    kind: Kind
     #: The Unix time at which the directory's run opened the path, or 0 if the directory doesn't record it.
     started_at: float
 
@@ -60,7 +65,7 @@ class DirectoryManager:
 
     Args:
         files: Provides access to the files under the path.
-        keep: The number of checkpoints to keep.
+        keep: The number of checkpoints to keep of each kind.
         run_tag: The suffix that identifies this run in directory names.
         started_at: The Unix time at which this run first opened the path.
         is_restart: Whether this run has had an earlier generation.
@@ -93,6 +98,9 @@ class DirectoryManager:
         #: The names of the inherited directories, or None until the path has been listed.
         self._inherited_names: set[str] | None = None
         self._has_seen_checkpoint = False
+        #: What is known about the directories that nobody is writing, by name. None marks a directory that isn't ours
+        #: to delete, or that is deleted. A save doesn't read these again, so its cost doesn't grow with their number.
+        self._settled: dict[str, CheckpointDirectory | None] = {}
 
     def checkpoints(self) -> list[CheckpointId]:
         """Return the committed checkpoints, including the user's copies and links.
@@ -101,6 +109,7 @@ class DirectoryManager:
         """
         originals = []
         copies = []
+        unused_names = set()
         entries = self._entries()
         if self._inherited_names and not entries:  # This is another attempt, after an error.
             raise FileNotFoundError("the contents have vanished while the path was being listed")
@@ -113,8 +122,8 @@ class DirectoryManager:
                     copy = self._inspect_copy(entry.name)
                     if copy is not None:
                         copies.append(copy)
-                    elif entry.is_directory and not self._files.exists(entry.name):
-                        raise FileNotFoundError(f"{entry.name} has vanished while the path was being listed")
+                    else:
+                        unused_names.add(entry.name)
                 elif directory.is_committed and not directory.is_set_aside and not self._is_of_later_run(directory):
                     originals.append(CheckpointId(step=directory.step, name=directory.name))
             except OSError as error:
@@ -122,11 +131,20 @@ class DirectoryManager:
                 is_inaccessible = isinstance(error, PermissionError) or error.errno == errno.ELOOP
                 if _STEP_PATTERN.match(entry.name) or not is_inaccessible:
                     raise
+        # Some object stores still list the prefix of a deleted directory. In contrast, a file system that has been
+        # unmounted, or a path that a running training has pruned meanwhile, gives a different second listing.
+        if unused_names and not unused_names <= {entry.name for entry in self._entries()}:
+            raise FileNotFoundError("a directory has vanished while the path was being listed")
         self._has_seen_checkpoint = bool(originals or copies)
 
         # At the same step, prefer the original. It may be newer than the copy, whose name doesn't reveal its age.
         steps = {checkpoint.step for checkpoint in originals}
         return sorted(originals + [copy for copy in copies if copy.step not in steps])
+
+    def kind(self, checkpoint: CheckpointId) -> Kind:
+        """Return the kind of a checkpoint that `checkpoints` has listed."""
+        directory = self._settled.get(checkpoint.name)
+        return "permanent" if directory is None else directory.kind
 
     def new_name(self, step: int) -> str:
         """Return a name for a checkpoint that sorts after the names of all checkpoints of the same step."""
@@ -145,10 +163,12 @@ class DirectoryManager:
                 serial = max(serial, int(match["serial"]) + 1)
         return f"step-{step:09d}-{serial:06d}_{self._writer_id}{self._run_tag}"
 
-    def create(self, name: str) -> None:
+    def create(self, name: str, kind: Kind) -> None:
         self._files.make_directory(name)
         self._files.write(f"{name}/{OWNER_MARKER}", _owner_marker(name))
         self._files.write(f"{name}/{START_FILE}", str(self._started_at).encode())
+        if kind in EXPIRING_KINDS:
+            self._files.write(f"{name}/.{kind}", b"")
 
     def commit(self, name: str, marker: CommitMarker) -> None:
         """Mark a checkpoint as complete. All of its files must have been synced."""
@@ -161,7 +181,7 @@ class DirectoryManager:
         self._has_seen_checkpoint = True
 
     def prune(self, latest: CheckpointId) -> str | None:
-        """Delete unfinished directories and all but the newest `keep` checkpoints. Errors only cause a warning.
+        """Delete unfinished directories and the checkpoints that have expired. Errors only cause a warning.
 
         Returns:
             The name of a checkpoint that an earlier run has written meanwhile, if any. Nothing is deleted then.
@@ -178,18 +198,16 @@ class DirectoryManager:
 
         # If a checkpoint has a higher step than `latest`, State must have skipped it as damaged when it resumed. Such a
         # checkpoint must not count towards `keep`, but it is kept, because the user may be able to repair it.
-        candidates = [
-            directory for directory in directories if directory.step <= latest.step and directory.name != latest.name
-        ]
-        newest_by_step = {
-            directory.step: directory
+        candidates = [directory for directory in directories if directory.step <= latest.step]
+        kinds = {
+            CheckpointId(step=directory.step, name=directory.name): directory.kind
             for directory in candidates
-            if directory.is_committed and directory.step < latest.step
+            if directory.is_committed
         }
-        retained_directories = sorted(newest_by_step.values(), reverse=True)[: self._keep - 1]
+        names = retained_names(kinds, keep=self._keep) | {latest.name}
         for directory in candidates:
-            if directory not in retained_directories:
-                self._delete(directory.name)
+            if directory.name not in names:
+                self._delete(directory)
         return None
 
     def discard(self, name: str) -> None:
@@ -205,12 +223,12 @@ class DirectoryManager:
         with contextlib.suppress(Exception):  # The caller reports the failure of the storage.
             for directory in self._deletable(self._directories()):
                 if not directory.is_committed:
-                    self._delete(directory.name)
+                    self._delete(directory)
 
     def discard_all(self) -> None:
-        """Delete all checkpoints except the user's copies, beginning with the oldest. Errors only cause a warning."""
+        """Delete the checkpoints of all kinds, oldest first, but not the user's copies. Errors only cause a warning."""
         for directory in self._deletable(self._directories()):
-            self._delete(directory.name)
+            self._delete(directory)
 
     def _entries(self) -> list[DirectoryEntry]:
         """List the path. The first listing determines which directories count as inherited."""
@@ -220,6 +238,16 @@ class DirectoryManager:
         return entries
 
     def _inspect(self, entry: DirectoryEntry) -> CheckpointDirectory | None:
+        """Return the result of `_read_directory`, and remember it unless a run may still be writing the directory."""
+        directory = self._read_directory(entry)
+        is_settled = entry.name in (self._inherited_names or ()) if directory is None else directory.is_committed
+        if is_settled:
+            self._settled[entry.name] = directory
+        else:
+            self._settled.pop(entry.name, None)
+        return directory
+
+    def _read_directory(self, entry: DirectoryEntry) -> CheckpointDirectory | None:
         """Describe a checkpoint directory. Return None unless it is a real directory with a matching owner marker."""
         match = _NAME_PATTERN.fullmatch(entry.name)
         if match is None or not entry.is_directory:
@@ -238,6 +266,7 @@ class DirectoryManager:
             writer_id=match["writer_id"],
             is_committed=is_committed,
             is_set_aside=SET_ASIDE_MARKER in contents,
+            kind=next((kind for kind in EXPIRING_KINDS if f".{kind}" in contents), "permanent"),
             started_at=float(start) if re.fullmatch(rb"\d+\.\d+", start) else 0.0,
         )
 
@@ -260,12 +289,12 @@ class DirectoryManager:
             return CheckpointId(step=step, name=name)
 
     def _directories(self) -> list[CheckpointDirectory]:
-        """Return the directories of this format that haven't been set aside, oldest first."""
+        """Return the directories that haven't been set aside, oldest first."""
         directories = []
         for entry in self._entries():
             try:
-                directory = self._inspect(entry)
-                if directory is not None and not directory.is_set_aside and not self._has_other_format(directory):
+                directory = self._settled[entry.name] if entry.name in self._settled else self._inspect(entry)
+                if directory is not None and not directory.is_set_aside:
                     directories.append(directory)
             except OSError as error:
                 self._warn_about_deletion(entry.name, error)
@@ -312,6 +341,7 @@ class DirectoryManager:
             elif not (earlier_names and is_own):
                 continue
             self._files.write(f"{directory.name}/{SET_ASIDE_MARKER}", b"An earlier run was writing to this path\n")
+            self._settled[directory.name] = None
         return max(earlier_names, default=None)
 
     def _has_other_format(self, directory: CheckpointDirectory) -> bool:
@@ -322,10 +352,18 @@ class DirectoryManager:
         except ChecksumError:  # No release can load this checkpoint.
             return False
 
-    def _delete(self, name: str) -> None:
+    def _delete(self, directory: CheckpointDirectory) -> None:
+        """Delete a directory, unless the user or another run has changed it since it was inspected."""
+        name = directory.name
         try:
-            self._files.remove_directory(name, first=COMMIT_MARKER, last=OWNER_MARKER)
+            entry = next((entry for entry in self._entries() if entry.name == name), None)
+            if entry is None or self._inspect(entry) != directory:
+                return
+            if not self._has_other_format(directory):
+                self._files.remove_directory(name, first=COMMIT_MARKER, last=OWNER_MARKER)
+            self._settled[name] = None
         except Exception as error:  # The exception types depend on the file system.
+            self._settled.pop(name, None)
             self._warn_about_deletion(name, error)
 
     def _warn_about_deletion(self, name: str, error: Exception) -> None:

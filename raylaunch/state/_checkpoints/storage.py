@@ -51,6 +51,7 @@ from raylaunch.state._entries.captured import CapturedState
 from raylaunch.state._format import FORMAT_VERSION, Leaf
 from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup
+from raylaunch.state._retention import Checkpoint, Kind
 from raylaunch.state._tensors import Chunk
 
 T = TypeVar("T")
@@ -140,6 +141,10 @@ class CheckpointStore:
     def url(self, name: str) -> str:
         """Return a checkpoint's location without any password. A rank may call this method on its own."""
         return f"{self.path}/{name}"
+
+    def describe(self, checkpoint: CheckpointId) -> Checkpoint:
+        """Return the public description of a listed checkpoint. Only rank 0 may call this method."""
+        return Checkpoint(step=checkpoint.step, path=self.url(checkpoint.name), kind=self._directories.kind(checkpoint))
 
     def is_from_this_run(self, checkpoint: CheckpointId) -> bool:
         """Return whether a checkpoint was written under this run's id. A rank may call this method on its own."""
@@ -306,7 +311,7 @@ class CheckpointStore:
 
     # -- writing -----------------------------------------------------------------------------------------------------
 
-    def write(self, capture: CapturedState, chunks: list[Chunk]) -> None:
+    def write(self, capture: CapturedState, chunks: list[Chunk], kind: Kind = "regular") -> None:
         """Write and commit a checkpoint, to which this rank contributes `chunks`. All ranks raise the same errors.
 
         Raises:
@@ -320,7 +325,7 @@ class CheckpointStore:
                 self._check_probe(self._on_rank_0(self._create_probe), is_fatal=False)
             name = self._on_rank_0(lambda: self._directories.new_name(capture.step))
             name_to_discard = name
-            self._on_rank_0(lambda: self._directories.create(name))
+            self._on_rank_0(lambda: self._directories.create(name, kind))
             receipts = self._write_files(name, capture, chunks)
             self._on_rank_0(lambda: self._finish(name, capture.step, receipts))
         except CheckpointError:
@@ -485,6 +490,13 @@ class CheckpointStore:
         problem = f"rank {self.peers.rank} can't use {self.path}: {self._describe_error(error)}"
         advice = "The bucket must exist, and each rank needs credentials: from its node, or in the driver's variables"
         return problem if self._files.is_local or self._is_path_verified else f"{problem}. {advice}"
+
+
+def open_for_reading(path: str) -> CheckpointStore:
+    """Return a store that a single process can read, without a process group."""
+    messages = Messages(rank=0, client=None)
+    peers = PeerGroup(is_alone=True)
+    return CheckpointStore(path, keep=1, run_id="", is_current=lambda: False, messages=messages, peers=peers)
 
 
 def _first_opened_at(witness: Path | None) -> float:
