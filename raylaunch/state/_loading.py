@@ -15,6 +15,7 @@ from raylaunch.state._candidates import CheckpointId
 from raylaunch.state._checkpoints.checksums import UnreadableError
 from raylaunch.state._checkpoints.storage import CheckpointStore
 from raylaunch.state._entries.capture import EntryTraversal
+from raylaunch.state._entries.contents import garbage_collector_paused
 from raylaunch.state._entries.restore import Restoration
 from raylaunch.state._format import Leaf, Property, SavedContainer, SavedObject, Structure
 from raylaunch.state._messages import Messages
@@ -54,6 +55,7 @@ def load(path: str, entries: dict[str, Any], *, step: int | None) -> SavedState:
     return summarize_structure(structure, in_memory=False)
 
 
+@garbage_collector_paused()
 def _restore(store: CheckpointStore, checkpoint: CheckpointId, entries: dict[str, Any]) -> Structure:
     """Restore the entries, and return the whole saved structure."""
     describer = TensorDescriber()

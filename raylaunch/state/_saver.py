@@ -51,7 +51,12 @@ from raylaunch._internal.failures.errors import CheckpointError, NotFiniteError,
 from raylaunch.state._candidates import CheckpointId, SnapshotId
 from raylaunch.state._checkpoints.checksums import UnreadableError
 from raylaunch.state._entries.captured import CapturedState
-from raylaunch.state._entries.contents import CaptureError, StateContents, replica_mismatch_error
+from raylaunch.state._entries.contents import (
+    CaptureError,
+    StateContents,
+    garbage_collector_paused,
+    replica_mismatch_error,
+)
 from raylaunch.state._format import Structure
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages
 from raylaunch.state._pacing import generation_age, pause_after_mirror, snapshot_interval
@@ -248,6 +253,7 @@ class Saver:
         self._contents.finish_restoring()
         return structure
 
+    @garbage_collector_paused()
     def _load(self, candidate: SnapshotId | CheckpointId, *, may_reset_per_rank: bool, is_restart: bool) -> Structure:
         """Load a snapshot or checkpoint into the entries, and return its structure.
 

@@ -6,6 +6,7 @@ tensor is therefore described by a `Leaf`, which contains enough information to 
 
 from __future__ import annotations
 
+import cmath
 import ctypes
 import hashlib
 import math
@@ -46,6 +47,15 @@ class Chunk(NamedTuple):
     #: True if the tensor contained infinity before the first step, as a partly masked parameter does. Only NaN then
     #: violates `must_be_finite`.
     has_deliberate_infinity: bool = False
+
+
+class Overlap(NamedTuple):
+    """The elements that a saved chunk and a local tensor have in common, as an index into each of the two."""
+
+    in_saved: tuple[slice, ...]
+    in_local: tuple[slice, ...]
+    #: Whether these are all elements of both.
+    is_whole: bool
 
 
 class TensorLayout:
@@ -232,6 +242,25 @@ def shard_coordinates(sharding: Sharding, rank: int) -> tuple[int, ...]:
     return tuple(coordinates)
 
 
+def find_overlap(
+    saved_offsets: Sequence[int], saved_sizes: Sequence[int], offsets: Sequence[int], sizes: Sequence[int]
+) -> Overlap | None:
+    """Intersect a saved chunk with the local shard that has these offsets and sizes. Return None if disjoint."""
+    saved_slices = []
+    local_slices = []
+    for saved_start, saved_size, local_start, local_size in zip(
+        saved_offsets, saved_sizes, offsets, sizes, strict=True
+    ):
+        start = max(saved_start, local_start)
+        end = min(saved_start + saved_size, local_start + local_size)
+        if start >= end:
+            return None
+        saved_slices.append(slice(start - saved_start, end - saved_start))
+        local_slices.append(slice(start - local_start, end - local_start))
+    is_whole = saved_offsets == offsets and saved_sizes == sizes
+    return Overlap(in_saved=tuple(saved_slices), in_local=tuple(local_slices), is_whole=is_whole)
+
+
 def memory_key(tensor: torch.Tensor) -> Hashable | None:
     """Return a key that is equal for identical views of the same memory. Return None for an empty tensor."""
     local = local_shard(tensor)
@@ -269,6 +298,14 @@ def raw_bytes(tensor: torch.Tensor) -> torch.Tensor:
     if strides != tensor.stride() or tensor.is_conj():
         tensor = torch.empty_strided(tensor.shape, strides, dtype=tensor.dtype, device=tensor.device).copy_(tensor)
     return tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+
+
+def memory_of(tensor: torch.Tensor) -> memoryview:
+    """Return the memory of a dense tensor on the CPU. The caller must keep the tensor alive.
+
+    `Tensor.numpy` is slower, and would forbid all later resizing of the tensor's storage.
+    """
+    return memoryview((ctypes.c_ubyte * tensor.nbytes).from_address(tensor.data_ptr())).cast("B")
 
 
 def digest(tensor: torch.Tensor) -> int:
@@ -333,4 +370,4 @@ def _is_finite(tensor: torch.Tensor) -> bool:
         tensor = tensor.float()
     # Try the sum first, because it needs no temporary memory. A sum of finite values may overflow, so a non-finite sum
     # must be confirmed element by element.
-    return bool(tensor.sum().isfinite() or tensor.isfinite().all())
+    return cmath.isfinite(tensor.sum().item()) or bool(tensor.isfinite().all())

@@ -254,15 +254,14 @@ def shard_offsets(tensor: torch.Tensor) -> tuple[int, ...]:
     return tuple(chunk.offsets)
 
 
-def checkpoint_location(storage_info: Any) -> tuple[str, int, int]:
-    """Return the file name, the start and the end of an item of a distributed checkpoint's `Metadata.storage_data`.
+def checkpoint_location(storage_info: Any) -> tuple[str, range]:
+    """Return the file name and the byte range of an item of a distributed checkpoint's `Metadata.storage_data`."""
+    return storage_info.relative_path, range(storage_info.offset, storage_info.offset + storage_info.length)
 
-    If torch's API has changed, the result is an empty range in no file.
-    """
-    try:
-        return storage_info.relative_path, storage_info.offset, storage_info.offset + storage_info.length
-    except AttributeError:
-        return "", 0, 0
+
+def new_checkpoint_location(name: str, span: range) -> Any:
+    """Return an item for `Metadata.storage_data`. Its class is private, but every distributed checkpoint pickles it."""
+    return sys.modules["torch.distributed.checkpoint.filesystem"]._StorageInfo(name, span.start, len(span))
 
 
 def forget_persistent_workers(loader: DataLoader[Any]) -> None:

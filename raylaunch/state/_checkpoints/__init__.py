@@ -5,7 +5,9 @@ A checkpoint is on storage that all nodes share, either at a path or at an fsspe
     storage.py      writes and loads checkpoints
     planning.py     divides the chunks among the ranks, and assembles DCP's metadata
     directories.py  names, commits and deletes checkpoint directories
-    files.py        the adapter through which DCP accesses the files
+    reader.py       finds and reads the saved chunks that a rank needs
+    files.py        writes and opens the files of one checkpoint
+    records.py      converts between a tensor and its bytes in a file
     root.py         file operations under the path, and their retries
     s3.py           what S3 needs beyond these operations
     checksums.py    detects damaged files

@@ -1,6 +1,6 @@
 """Streams that compute and verify a CRC-32 for each block of a checkpoint file.
 
-`files.py` passes these streams to DCP. A rank reads only the byte ranges that it needs, so it couldn't verify a
+`files.py` creates these streams. A rank reads only the byte ranges that it needs, so it couldn't verify a
 checksum of the whole file. With one checksum per block, each range is verified as it is read, and no unverified byte
 reaches an unpickler.
 """
@@ -108,10 +108,7 @@ class ChecksumWriter:
         return self._size
 
     def flush(self) -> None:
-        """Do nothing. DCP calls this method after each tensor."""
-
-    def close(self) -> None:
-        """Do nothing. DCP calls this method before the file has been synced."""
+        """Do nothing. `torch.save` calls this method after each tensor."""
 
     def checksums(self) -> FileChecksums:
         return FileChecksums(size=self._size, blocks=self._blocks)

@@ -24,7 +24,6 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint import filesystem
 from torch.distributed.checkpoint.metadata import MetadataIndex, TensorProperties
 from torch.distributed.checkpoint.planner import TensorWriteData, WriteItem, WriteItemType
-from torch.distributed.checkpoint.storage import WriteResult
 
 from raylaunch.state._checkpoints.checksums import FileChecksums
 from raylaunch.state._tensors import Chunk
@@ -75,16 +74,17 @@ class Receipt(NamedTuple):
     paths: dict[str, KeyPath]
 
     @classmethod
-    def of(cls, results: list[WriteResult], assignment: Assignment, checksums: dict[str, FileChecksums]) -> Receipt:
-        locations = {}
+    def of(
+        cls, written: dict[MetadataIndex, Any], assignment: Assignment, checksums: dict[str, FileChecksums]
+    ) -> Receipt:
+        locations = dict(written)
         value_keys = []
-        for result in results:
-            locations[result.index] = result.storage_data
-            if result.index.offset is None:
-                value_keys.append(result.index.fqn)
+        for index, location in written.items():
+            if index.offset is None:
+                value_keys.append(index.fqn)
             else:
-                for alias in assignment[result.index.fqn]:
-                    locations[MetadataIndex(alias, result.index.offset)] = result.storage_data
+                for alias in assignment[index.fqn]:
+                    locations[MetadataIndex(alias, index.offset)] = location
         return cls(
             locations=zlib.compress(pickle.dumps(locations)), value_keys=value_keys, checksums=checksums, paths={}
         )

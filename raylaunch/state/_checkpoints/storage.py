@@ -23,7 +23,6 @@ import os
 import posixpath
 import secrets
 import time
-import warnings
 import weakref
 import zlib
 from collections.abc import Callable
@@ -34,15 +33,15 @@ import cloudpickle
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.metadata import MetadataIndex
-from torch.distributed.checkpoint.planner import WriteItem, WriteItemType
 
 from raylaunch._client import wait_until
 from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.state._candidates import CheckpointId
 from raylaunch.state._checkpoints.checksums import ChecksumError, CommitMarker, UnreadableError
 from raylaunch.state._checkpoints.directories import COMMIT_MARKER, OWNER_MARKER, SET_ASIDE_MARKER, DirectoryManager
-from raylaunch.state._checkpoints.files import METADATA, CheckpointFiles, CheckpointReader
+from raylaunch.state._checkpoints.files import METADATA, CheckpointFiles
 from raylaunch.state._checkpoints.planning import Assignment, Offer, Receipt, Region, pickle_metadata, plan
+from raylaunch.state._checkpoints.reader import CheckpointReader
 from raylaunch.state._checkpoints.room import require_room_for_program
 from raylaunch.state._checkpoints.root import StorageRoot, is_outage, retry
 from raylaunch.state._checkpoints.urls import describe_error, without_password
@@ -135,8 +134,6 @@ class CheckpointStore:
             url=self.url,
             describe=self._describe_error,
         )
-        # DCP emits this warning for each call with `no_dist=True`.
-        warnings.filterwarnings("ignore", "torch.distributed is disabled")
 
     def url(self, name: str) -> str:
         """Return a checkpoint's location without any password. A rank may call this method on its own."""
@@ -262,13 +259,11 @@ class CheckpointStore:
         reader = self._readers.get(name) or self._open_reader(name)
         self._readers[name] = reader
 
-        def fill(targets: dict[str, Any]) -> None:
-            self._read(name, lambda: dcp.load(targets, storage_reader=reader, no_dist=True))
+        def fill(targets: dict[str, torch.Tensor]) -> None:
+            self._read(name, lambda: reader.fill(targets))
 
         def read_value(key: str) -> Any:
-            values = {key: None}
-            fill(values)
-            return values[key]
+            return self._read(name, lambda: reader.read_value(key))
 
         if saved_rank is None:
             is_same_size = read_value("raylaunch.world_size") == self.peers.size
@@ -297,8 +292,6 @@ class CheckpointStore:
         """
         try:
             return read()
-        except dcp.CheckpointException as error:  # This class derives from `BaseException`.
-            cause, _ = next(iter(error.failures.values()))
         except Exception as error:  # The exception types depend on the file system.
             cause = error
 
@@ -373,7 +366,8 @@ class CheckpointStore:
         files = CheckpointFiles(self._files)
         problem = None
         try:
-            results = files.write_items(name, planner.items(self._assignment), planner=planner, rank=self.peers.rank)
+            items = planner.items(self._assignment)
+            results = files.write_items(name, items, resolve=planner.resolve_data, rank=self.peers.rank)
         except Exception as error:  # The exception types depend on the file system.
             self._has_outage = is_outage(error)
             problem = f"rank {self.peers.rank} can't write to {self.url(name)}: {self._describe_error(error)}"
@@ -521,11 +515,10 @@ def _open_files(path: str) -> StorageRoot:
     raise failure
 
 
-class _ChunkPlanner(dcp.DefaultSavePlanner):
-    """A DCP planner that writes chunks. The default planner needs DTensors, but a copied shard is a plain tensor."""
+class _ChunkPlanner:
+    """Lists the values and the chunks that one rank can write, and supplies their data."""
 
     def __init__(self, chunks: list[Chunk], values: dict[str, Any]) -> None:
-        super().__init__(flatten_state_dict=False)
         # Drop empty shards, whose offsets may collide with those of other shards. Keep a tensor that is empty as a
         # whole, because its key must appear in the checkpoint.
         chunks = [chunk for chunk in chunks if chunk.tensor.numel() or 0 in chunk.leaf.shape]
@@ -538,16 +531,15 @@ class _ChunkPlanner(dcp.DefaultSavePlanner):
             keys_by_region.setdefault(Region.of(chunk), []).append(key)
         return Offer(keys_by_region=keys_by_region, aliases=aliases)
 
-    def items(self, assignment: Assignment) -> list[WriteItem]:
-        values = [WriteItem(index=MetadataIndex(key), type=WriteItemType.BYTE_IO) for key in self._values]
-        tensors = [Region.of(chunk).write_item(key) for key, chunk in self._chunks.items() if key in assignment]
-        return values + tensors
+    def items(self, assignment: Assignment) -> list[MetadataIndex]:
+        tensors = [MetadataIndex(key, chunk.offsets) for key, chunk in self._chunks.items() if key in assignment]
+        return [MetadataIndex(key) for key in self._values] + tensors
 
-    def resolve_data(self, write_item: WriteItem) -> torch.Tensor | io.BytesIO:
-        if write_item.type is not WriteItemType.BYTE_IO:
-            tensor = self._chunks[write_item.index.fqn].tensor.cpu()
+    def resolve_data(self, item: MetadataIndex) -> torch.Tensor | bytes:
+        if item.offset is not None:
+            tensor = self._chunks[item.fqn].tensor.cpu()
             is_view = tensor.untyped_storage().nbytes() > tensor.nbytes  # `torch.save` would write the whole storage.
             return tensor.clone() if is_view else tensor
         data = io.BytesIO()
-        torch.save(self._values[write_item.index.fqn], data, pickle_module=cloudpickle)
-        return data
+        torch.save(self._values[item.fqn], data, pickle_module=cloudpickle)
+        return data.getvalue()

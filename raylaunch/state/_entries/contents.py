@@ -78,8 +78,8 @@ MAX_GRADIENT_CHECKS = 3
 
 
 @contextlib.contextmanager
-def _garbage_collector_paused() -> Iterator[None]:
-    """Pause garbage collection. A capture's temporary objects could trigger a full collection and delay training."""
+def garbage_collector_paused() -> Iterator[None]:
+    """Pause garbage collection. The many objects of a capture or a resume would trigger slow full collections."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:
@@ -113,6 +113,7 @@ class StateContents:
         StateError: An entry can't be restored exactly.
     """
 
+    @garbage_collector_paused()
     def __init__(
         self,
         entries: Mapping[str, Any],
@@ -343,7 +344,7 @@ class StateContents:
 
     # -- saving ------------------------------------------------------------------------------------------------------
 
-    @_garbage_collector_paused()
+    @garbage_collector_paused()
     def capture(self, step: int, position: Any) -> CapturedState:
         """Return the current state, or raise `StateError` if it can't be saved. All ranks must call this method."""
         wait_for_gpus(self.gpus)  # A `state_dict` may read tensors.

@@ -10,6 +10,7 @@ Only if these chunks don't cover some rank's tensors do the ranks exchange all t
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections import defaultdict
 from collections.abc import Collection, Mapping
@@ -22,7 +23,7 @@ from raylaunch.state._candidates import PartLabel, SnapshotId, complete_replicas
 from raylaunch.state._checkpoints.checksums import UnreadableError
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._snapshots.parts import PartMetadata, SnapshotPart, StoredChunk
-from raylaunch.state._tensors import TensorDescriber, local_shard, raw_bytes
+from raylaunch.state._tensors import TensorDescriber, find_overlap, local_shard, raw_bytes
 
 
 class PartLocation(NamedTuple):
@@ -42,18 +43,12 @@ class ChunkSource(NamedTuple):
     chunk: StoredChunk
 
 
-class _Overlap(NamedTuple):
-    """The elements that a saved chunk and a local tensor have in common, as an index into each of the two."""
-
-    in_saved: tuple[slice, ...]
-    in_local: tuple[slice, ...]
-
-
 class _PlannedCopy(NamedTuple):
     """A region of a saved chunk, and the view of a local tensor into which the region will be copied."""
 
     source: ChunkSource
-    region: tuple[slice, ...]
+    #: None stands for the whole chunk. Indexing takes longer than copying a small tensor.
+    region: tuple[slice, ...] | None
     target: torch.Tensor
 
 
@@ -195,7 +190,7 @@ class SnapshotReader:
                 self._peers.receive(raw_bytes(saved_tensor), source.part.rank, tag)
             else:
                 saved_tensor = self._view(source)
-            target.copy_(saved_tensor[region])
+            target.copy_(saved_tensor if region is None else saved_tensor[region])
 
         for transfer in transfers:
             transfer.wait()
@@ -210,32 +205,17 @@ def _plan_copies(
     """Return the copies that fill the targets, and the keys of the targets that the sources don't cover."""
     copies = []
     uncovered_keys = []
+    intersect = functools.cache(find_overlap)  # Thousands of tensors have only a few different shapes.
     for key, tensor in targets.items():
         local = local_shard(tensor)
-        offsets = describer.offsets(tensor)
+        offsets = describer.layout(tensor, local).offsets
         covered_elements = 0
         for source in sources[key].values():
-            overlap = _overlap(source.chunk, offsets, local.shape)
+            overlap = intersect(source.chunk.offsets, source.chunk.sizes, offsets, local.shape)
             if overlap is not None:
-                target = local[overlap.in_local]
-                copies.append(_PlannedCopy(source=source, region=overlap.in_saved, target=target))
+                region, target = (None, local) if overlap.is_whole else (overlap.in_saved, local[overlap.in_local])
+                copies.append(_PlannedCopy(source=source, region=region, target=target))
                 covered_elements += target.numel()
         if covered_elements != local.numel():
             uncovered_keys.append(key)
     return copies, uncovered_keys
-
-
-def _overlap(chunk: StoredChunk, offsets: tuple[int, ...], sizes: torch.Size) -> _Overlap | None:
-    """Intersect a saved chunk with the local shard that has these offsets and sizes. Return None if disjoint."""
-    saved_slices = []
-    local_slices = []
-    for saved_start, saved_size, local_start, local_size in zip(
-        chunk.offsets, chunk.sizes, offsets, sizes, strict=True
-    ):
-        start = max(saved_start, local_start)
-        end = min(saved_start + saved_size, local_start + local_size)
-        if start >= end:
-            return None
-        saved_slices.append(slice(start - saved_start, end - saved_start))
-        local_slices.append(slice(start - local_start, end - local_start))
-    return _Overlap(in_saved=tuple(saved_slices), in_local=tuple(local_slices))

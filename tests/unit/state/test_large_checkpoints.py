@@ -120,7 +120,7 @@ def test_loading_takes_few_bounded_reads_of_the_needed_bytes(
     (checkpoint,) = store.checkpoints()
     targets = {str(index): torch.zeros(size) for index in range(0, count, stride)}
 
-    with spy(dcp.FileSystemReader, "read_metadata") as parse:
+    with spy(storage.CheckpointReader, "__init__") as parse:
         _, fill = store.open_checkpoint(checkpoint)
         store.open_checkpoint(checkpoint, saved_rank=0)
         with spy(root.StorageRoot, "read") as read:

@@ -1,0 +1,166 @@
+"""Writes and reads *records*: the complete files of `torch.save` in which DCP stores each chunk.
+
+A record is an uncompressed zip archive. For a small tensor, torch spends far more time on the archive than on the
+values, and for a large tensor, `torch.load` needs a temporary copy. However, the records of tensors with the same
+dtype, shape and strides differ only in their values and in checksums. So torch writes or parses an example of each
+layout, and the other records follow that example (ADR 32). `files.py` uses the writer, and `reader.py` the reader.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import io
+import random
+import struct
+import sys
+import zipfile
+import zlib
+from collections.abc import Hashable
+from typing import Any, NamedTuple
+
+import torch
+
+from raylaunch.state._tensors import dense_strides, memory_of
+
+#: Up to this size, a template is faster than `torch.save`.
+SMALL_TENSOR_BYTES = 1 << 20
+#: A template costs as much as several calls of `torch.save`, so a layout gets one only after this many tensors.
+SAVES_BEFORE_TEMPLATE = 4
+#: The fixed part of a zip entry's local header. It ends with the lengths of the name and of the padding.
+_LOCAL_HEADER = struct.Struct("<26xHH")
+_CRC = struct.Struct("<I")
+
+
+class RecordWriter:
+    """Appends records to a stream."""
+
+    def __init__(self, stream: Any) -> None:
+        self._stream = stream
+        self._counts: collections.Counter[Hashable] = collections.Counter()
+        self._templates: dict[Hashable, _Template] = {}
+
+    def write(self, tensor: torch.Tensor) -> None:
+        """Write a tensor that is in host memory."""
+        if 0 < tensor.nbytes <= SMALL_TENSOR_BYTES and tensor.untyped_storage().nbytes() == tensor.nbytes:
+            layout = (*_layout(tensor), tensor.storage_offset())
+            self._counts[layout] += 1
+            if self._counts[layout] == SAVES_BEFORE_TEMPLATE + 1:
+                self._templates[layout] = _Template(tensor)
+            if layout in self._templates and self._templates[layout].is_correct:
+                self._stream.write(self._templates[layout].record(memory_of(tensor)))
+                return
+        torch.save(tensor, self._stream)
+
+
+class _Template:
+    """Produces the records of one layout, by replacing the values and their CRC-32 in a record of `torch.save`.
+
+    Attributes:
+        is_correct: Whether zipfile and `torch.load` have accepted a trial record, and have found its values.
+    """
+
+    def __init__(self, example: torch.Tensor) -> None:
+        file = io.BytesIO()
+        torch.save(example, file)
+        offset, entry = _find_values(file)
+        self._header = file.getvalue()[:offset]
+        self._trailer = bytearray(file.getvalue()[offset + entry.file_size :])
+        # The CRC-32 follows the signature of the data descriptor, and is 30 bytes before the name in the directory.
+        self._crc_offsets = (4, self._trailer.rindex(entry.filename.encode()) - 30)
+
+        self.is_correct = False
+        values = random.Random(0).randbytes(example.nbytes)  # noqa: S311 - any bytes will do
+        trial = self.record(values)
+        with contextlib.suppress(RuntimeError, zipfile.BadZipFile), zipfile.ZipFile(io.BytesIO(trial)) as archive:
+            loaded = torch.load(io.BytesIO(trial), weights_only=True)
+            # No reader checks the data descriptor, so compare both places with the example's CRC-32.
+            places = [offset + entry.file_size + crc_offset for crc_offset in self._crc_offsets]
+            has_crcs = all(_CRC.unpack_from(file.getvalue(), place) == (entry.CRC,) for place in places)
+            has_values = _layout(loaded) == _layout(example) and _is_dense(loaded) and memory_of(loaded) == values
+            self.is_correct = has_crcs and has_values and archive.testzip() is None
+
+    def record(self, values: bytes | memoryview) -> bytes:
+        crc = zlib.crc32(values)
+        for offset in self._crc_offsets:
+            _CRC.pack_into(self._trailer, offset, crc)
+        return b"".join((self._header, values, self._trailer))
+
+
+class _Example(NamedTuple):
+    #: The bytes before the values. They include the tensor's pickle, so equal headers mean equal layouts.
+    header: bytes
+    #: The record's tensor on the meta device, or None if only `torch.load` can interpret the values.
+    tensor: torch.Tensor | None
+
+
+class RecordReader:
+    """Reads records from seekable streams, if possible directly into their targets."""
+
+    def __init__(self) -> None:
+        self._examples: dict[int, list[_Example]] = collections.defaultdict(list)
+
+    def read(self, stream: Any, span: range, *, out: torch.Tensor | None) -> torch.Tensor:
+        """Return the tensor of the record in a byte range. The result is `out` if that tensor has the saved layout."""
+        saved = self._seek_values(stream, span).tensor
+        if saved is None:
+            tensor: torch.Tensor = torch.load(_Window(stream, span), map_location="cpu", weights_only=True)
+            return tensor
+        if out is None or not out.is_cpu or _layout(out) != _layout(saved):
+            out = torch.empty_strided(saved.shape, saved.stride(), dtype=saved.dtype, device="cpu")
+        stream.readinto(memory_of(out))
+        torch.autograd.graph.increment_version(out)  # As after `copy_`, autograd must notice the change.
+        return out
+
+    def _seek_values(self, stream: Any, span: range) -> _Example:
+        """Return the example that matches a record, and leave the stream at the record's values."""
+        examples = self._examples[len(span)]
+        for example in examples:
+            stream.seek(span.start)
+            if stream.read(len(example.header)) == example.header:
+                return example
+
+        record: Any = _Window(stream, span)
+        with torch.serialization.skip_data():
+            tensor = torch.load(record, map_location="cpu", weights_only=True)
+        offset, entry = _find_values(record)
+        with zipfile.ZipFile(record) as archive:
+            byte_order = archive.read(entry.filename.replace("data/0", "byteorder")).decode()
+        is_plain = byte_order == sys.byteorder and not (tensor.is_conj() or tensor.is_neg())
+        is_direct = is_plain and _is_dense(tensor) and entry.compress_size == entry.file_size == tensor.nbytes
+        record.seek(0)
+        examples.append(_Example(header=record.read(offset), tensor=tensor.to("meta") if is_direct else None))
+        return examples[-1]
+
+
+class _Window(io.RawIOBase):
+    """A byte range of a stream."""
+
+    def __init__(self, stream: Any, span: range) -> None:
+        self._stream = stream
+        self._span = span
+        stream.seek(span.start)
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        origin = (self._span.start, self._stream.tell(), self._span.stop)[whence]
+        return int(self._stream.seek(origin + offset)) - self._span.start
+
+    def readinto(self, buffer: Any) -> int:
+        return int(self._stream.readinto(memoryview(buffer)[: self._span.stop - self._stream.tell()]))
+
+
+def _layout(tensor: torch.Tensor) -> tuple[Hashable, ...]:
+    return tensor.dtype, tensor.shape, tensor.stride(), tensor.is_conj(), tensor.is_neg()
+
+
+def _is_dense(tensor: torch.Tensor) -> bool:
+    return tensor.storage_offset() == 0 and dense_strides(tensor.shape, tensor.stride()) == tensor.stride()
+
+
+def _find_values(record: Any) -> tuple[int, zipfile.ZipInfo]:
+    """Return the offset of a record's values, and their entry in the archive."""
+    with zipfile.ZipFile(record) as archive:
+        (entry,) = (entry for entry in archive.infolist() if entry.filename.endswith("/data/0"))
+    record.seek(entry.header_offset)
+    name_length, padding = _LOCAL_HEADER.unpack(record.read(_LOCAL_HEADER.size))
+    return entry.header_offset + _LOCAL_HEADER.size + name_length + padding, entry
