@@ -102,6 +102,11 @@ class Client:
         loop = self._context._loop
         return loop is not None and bool(loop.page.stops_run)
 
+    def is_asked_to_exit(self) -> bool:
+        """Return whether this rank's latest notice asks for an exit, as for a stop or a planned change."""
+        loop = self._context._loop
+        return loop is not None and bool(loop.page.leaves)
+
     def is_terminating(self) -> bool:
         """Return whether a signal such as SIGTERM stops the run. Schedulers preempt a whole job in that way."""
         loop = self._context._loop

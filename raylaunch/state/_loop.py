@@ -543,7 +543,7 @@ class TrainingLoop:
                 if is_pausing:
                     self._save_and_exit()
                 if waits or not self._saver.has_storage:
-                    self._save_between_steps(with_snapshot=not self._saver.has_storage, precedes_exit=False)
+                    self._save_between_steps(with_snapshot=not self._saver.has_storage)
                 else:
                     self._saver.save_in_background(self.position.step, self.position)
         except BaseException:
@@ -566,10 +566,10 @@ class TrainingLoop:
         self._phase = LoopPhase.FAILED
         raise StateError(refusals[0])
 
-    def _save_between_steps(self, *, with_snapshot: bool = True, precedes_exit: bool = True) -> None:
+    def _save_between_steps(self, *, with_snapshot: bool = True) -> None:
         """Save the state immediately. A storage outage causes only a warning, so that it doesn't fail the rank."""
         # The notice of a stop may not have reached all ranks yet.
-        is_final = self._peers.is_true_on_any_rank(Client().is_stopping())
+        is_final, precedes_exit = map(bool, self._peers.maximum([Client().is_stopping(), Client().is_asked_to_exit()]))
         with self._meter.blocking():
             self._saver.save_now(
                 self.position.step,

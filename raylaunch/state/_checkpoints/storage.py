@@ -483,7 +483,8 @@ class CheckpointStore:
             self._has_outage = is_outage(error)
         problem = f"rank {self.peers.rank} can't use {self.path}: {self._describe_error(error)}"
         advice = "The bucket must exist, and each rank needs credentials: from its node, or in the driver's variables"
-        return problem if self._files.is_local or self._is_path_verified else f"{problem}. {advice}"
+        has_worked = self._is_path_verified or (is_outage(error) and not self._is_new_run)
+        return problem if self._files.is_local or has_worked else f"{problem}. {advice}"
 
 
 def open_for_reading(path: str) -> CheckpointStore:
