@@ -495,7 +495,9 @@ class Saver:
             self._messages.warn_once(text, topic=f"outage at step {step}")
             with self._meter.writing():
                 wait_until(lambda: False, REPEAT_SECONDS)
+            self._next_kind = self._checkpoint_kind
             self._begin_checkpoint(step, position, copy_tensors=False)
+            self._next_kind = "regular"
 
     def save_in_background(self, step: int, position: Any) -> None:
         """Begin the requested checkpoint from a copy of the state. Call this method after `save_if_due`."""
