@@ -11,14 +11,20 @@ import torch
 import torch.distributed as dist
 
 import raylaunch
-from raylaunch.state._checkpoints import storage
+from raylaunch.state._checkpoints import root, storage
 from tests.helpers.trainings import die, train
 from tests.unit.state import counters
 from tests.unit.state.observations import error_of, first_step
 
 
+def give_up_at_once():
+    root.RETRY_SECONDS = (0.1,)
+    os.environ["RAYLAUNCH_STOP_SECONDS"] = "0"
+
+
 def train_at(bucket, *args, **options):
     os.environ.update(bucket.env)
+    give_up_at_once()
     os.sync = None  # it would wait for all file systems of the machine
     return train("fsdp", *args, **{"path": bucket.path, **options})
 
@@ -63,6 +69,7 @@ def test_a_file_of_several_parts_returns_exactly(cluster, bucket):
 def test_storage_that_a_rank_cannot_reach_is_an_error_and_no_new_start(cluster, bucket, rank, change, cause):
     def starts():
         os.environ.update(bucket.env | (change if dist.get_rank() == rank else {}))
+        give_up_at_once()
         with pytest.raises(raylaunch.CheckpointError) as caught:
             raylaunch.State({}, path=bucket.path)
         return str(caught.value)
@@ -116,8 +123,8 @@ def test_a_truncated_object_is_damage_although_s3_answers_with_an_error(cluster,
     def truncate_and_resume():
         os.environ.update(bucket.env)
         counters.train(bucket.path, 1, 2)
-        file_system, root = fsspec.url_to_fs(bucket.path)
-        file_system.pipe_file(max(file_system.glob(f"{root}/*/*.distcp")), b"")
+        file_system, prefix = fsspec.url_to_fs(bucket.path)
+        file_system.pipe_file(max(file_system.glob(f"{prefix}/*/*.distcp")), b"")
         return counters.resumed_step(bucket.path)
 
     assert cluster.run("a", truncate_and_resume, agents=False) == [1]

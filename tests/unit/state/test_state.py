@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import itertools
 import math
 import os
@@ -236,7 +237,7 @@ def test_slow_or_full_storage_stops_no_step_and_fails_only_at_the_end(cluster, t
 
         def resolve_data(*_):
             released.wait()
-            raise OSError("No space left on device")
+            raise OSError(errno.ENOSPC, "No space left on device")
 
         def during(step, _):
             steps.append(step)

@@ -57,6 +57,7 @@ def warnings_in(caplog):
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch):
     monkeypatch.setattr(root, "RETRY_SECONDS", (0, 0, 0))
+    monkeypatch.setenv("RAYLAUNCH_STOP_SECONDS", "0")  # The last checkpoint isn't repeated.
 
 
 @pytest.fixture
