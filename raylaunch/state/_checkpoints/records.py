@@ -42,6 +42,10 @@ class RecordWriter:
 
     def write(self, tensor: torch.Tensor) -> None:
         """Write a tensor that is in host memory."""
+        if tensor.untyped_storage().nbytes() > tensor.nbytes:  # `torch.save` would write the whole storage of a view.
+            can_share = tensor.nbytes > SMALL_TENSOR_BYTES and _is_dense(tensor)
+            self.write(_with_own_storage(tensor) if can_share else tensor.clone())
+            return
         if 0 < tensor.nbytes <= SMALL_TENSOR_BYTES and tensor.untyped_storage().nbytes() == tensor.nbytes:
             layout = (*_layout(tensor), tensor.storage_offset())
             self._counts[layout] += 1
@@ -126,8 +130,8 @@ class RecordReader:
         offset, entry = _find_values(record)
         with zipfile.ZipFile(record) as archive:
             byte_order = archive.read(entry.filename.replace("data/0", "byteorder")).decode()
-        is_plain = byte_order == sys.byteorder and not (tensor.is_conj() or tensor.is_neg())
-        is_direct = is_plain and _is_dense(tensor) and entry.compress_size == entry.file_size == tensor.nbytes
+        has_only_values = entry.compress_size == entry.file_size == tensor.nbytes
+        is_direct = has_only_values and byte_order == sys.byteorder and _is_dense(tensor)
         record.seek(0)
         examples.append(_Example(header=record.read(offset), tensor=tensor.to("meta") if is_direct else None))
         return examples[-1]
@@ -154,7 +158,14 @@ def _layout(tensor: torch.Tensor) -> tuple[Hashable, ...]:
 
 
 def _is_dense(tensor: torch.Tensor) -> bool:
-    return tensor.storage_offset() == 0 and dense_strides(tensor.shape, tensor.stride()) == tensor.stride()
+    """Return whether a tensor's values are simply the bytes of its memory, without gaps or repetitions."""
+    is_plain = not (tensor.is_conj() or tensor.is_neg())
+    return is_plain and dense_strides(tensor.shape, tensor.stride()) == tensor.stride()
+
+
+def _with_own_storage(view: torch.Tensor) -> torch.Tensor:
+    """Return a tensor that shares a dense view's memory, and has a storage of that size. Keep the view alive."""
+    return torch.frombuffer(memory_of(view), dtype=view.dtype).as_strided(view.shape, view.stride())
 
 
 def _find_values(record: Any) -> tuple[int, zipfile.ZipInfo]:

@@ -538,9 +538,7 @@ class _ChunkPlanner:
 
     def resolve_data(self, item: MetadataIndex) -> torch.Tensor | bytes:
         if item.offset is not None:
-            tensor = self._chunks[item.fqn].tensor.cpu()
-            is_view = tensor.untyped_storage().nbytes() > tensor.nbytes  # `torch.save` would write the whole storage.
-            return tensor.clone() if is_view else tensor
+            return self._chunks[item.fqn].tensor.cpu()
         data = io.BytesIO()
         torch.save(self._values[item.fqn], data, pickle_module=cloudpickle)
         return data.getvalue()

@@ -23,6 +23,8 @@ KINDS = {
     "expanded": lambda: torch.randn(4).expand(3, 4),
     "overlapping": lambda: torch.randn(4).as_strided((2, 2), (1, 1)),
     "view": lambda: torch.randn(9)[2:5],
+    "large view": lambda: torch.randn(3, 600, 600)[1].t(),
+    "large view with gaps": lambda: torch.randn(600, 1200)[:, ::2],
     "large": lambda: torch.randn(records.SMALL_TENSOR_BYTES // 4 + 1),
 }
 
@@ -49,7 +51,8 @@ def require_torch_to_load(tensors):
         assert zipfile.ZipFile(io.BytesIO(record)).testzip() is None
         loaded = torch.load(io.BytesIO(record))
         assert is_same(loaded, tensor)
-        assert loaded.stride() == tensor.stride()
+        assert loaded.stride() in (tensor.stride(), tensor.clone().stride())
+        assert loaded.untyped_storage().nbytes() <= tensor.nbytes
 
 
 @pytest.fixture
