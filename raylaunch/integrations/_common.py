@@ -9,22 +9,25 @@ step then uses the same samples as before, so the learning rate, the schedule an
 from __future__ import annotations
 
 import operator
+import time
 from collections.abc import Callable, Collection, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
-from raylaunch._client import Client, CostMeter, world_sizes
+from raylaunch._client import Client, CostMeter, wait_until, world_sizes
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.integrations._calls import follows_other_call
 from raylaunch.state import SavedState
 from raylaunch.state._arguments import check_arguments, check_ignore_warnings, integer, is_auto
 from raylaunch.state._checkpoints.room import require_room_for_program
+from raylaunch.state._checkpoints.root import is_outage
 from raylaunch.state._checkpoints.urls import describe_error, without_password
 from raylaunch.state._entries.settings import check_changes, find_changes
 from raylaunch.state._loop import PEER_TIMEOUT
 from raylaunch.state._messages import Messages
 from raylaunch.state._peers import GROUP_TIMEOUT, PeerGroup
 from raylaunch.state._run_link import is_restart
+from raylaunch.state._saver import REPEAT_SECONDS
 
 #: A message lists at most this many world sizes.
 _MAX_LISTED_SIZES = 12
@@ -208,14 +211,43 @@ def warn_if_policy_is_ignored(hyperparameter_policy: str) -> None:
         )
 
 
-def try_checkpoint(write: Callable[[], None], *, url: str, peers: PeerGroup) -> bool:
+class _Problem(NamedTuple):
+    text: str
+    is_outage: bool
+
+
+def try_checkpoint(
+    write: Callable[[], None], *, discard: Callable[[], None], url: str, peers: PeerGroup, is_final: bool = False
+) -> bool:
     """Let a fallback write a checkpoint to `url`, and return whether all ranks have succeeded. Otherwise, warn.
 
-    All ranks must call this function. The caller must delete the files of a failed checkpoint.
+    All ranks must call this function. `discard` deletes the files of a failed attempt. Like State, the function repeats
+    the checkpoint during an outage if it `is_final`, or if the ranks have been asked to exit.
 
     Raises:
         CheckpointError: This rank has failed, and has left the other ranks in a collective of the framework.
     """
+    client = Client()
+    deadline = time.monotonic() + client.save_seconds
+    while problems := _attempt_checkpoint(write, url=url, peers=peers):
+        discard()
+        failure = f"the checkpoint {without_password(url)} has failed: {problems[0].text}"
+        may_wait = (is_final or client.is_asked_to_exit()) and time.monotonic() < deadline
+        if not (any(problem.is_outage for problem in problems) and peers.is_true_on_any_rank(may_wait)):
+            warn_once(
+                f"{failure}. A restart or a new run would repeat all steps since the last complete checkpoint",
+                topic=f"failed {without_password(url)}",
+            )
+            return False
+        text = f"{failure}. It is tried again for up to {client.save_seconds:g} s"
+        warn_once(text, topic=f"outage {without_password(url)}")
+        with CostMeter().writing():
+            wait_until(lambda: False, REPEAT_SECONDS)
+    return True
+
+
+def _attempt_checkpoint(write: Callable[[], None], *, url: str, peers: PeerGroup) -> list[_Problem]:
+    """Write a checkpoint once, and return the problems of all ranks."""
     with CostMeter().writing():
         problem = _find_problem(write, url=url)
     try:
@@ -223,30 +255,23 @@ def try_checkpoint(write: Callable[[], None], *, url: str, peers: PeerGroup) -> 
     except TimeoutError:
         raise CheckpointError(
             f"the ranks can't continue, because only some of them have finished writing {without_password(url)}"
-            f" ({problem or 'another rank hangs'}). Check the storage, or pass save_interval_seconds=None"
+            f" ({problem.text if problem else 'another rank hangs'}). Check the storage, or pass"
+            " save_interval_seconds=None"
         ) from None
 
-    problems = peers.gather_texts(problem)
-    if not problems:
-        if get_context().local_rank == 0:
-            problem = _find_problem(lambda: require_room_for_program(url), url=url)
-        problems = peers.gather_texts(problem)
-    if problems:
-        warn_once(
-            f"the checkpoint {without_password(url)} has failed: {problems[0]}. A restart or a new run would repeat"
-            " all steps since the last complete checkpoint",
-            topic=f"failed {without_password(url)}",
-        )
-    return not problems
+    if not peers.is_true_on_any_rank(problem is not None) and get_context().local_rank == 0:
+        problem = _find_problem(lambda: require_room_for_program(url), url=url)
+    return [problem for problem in peers.gather(problem) if problem is not None]
 
 
-def _find_problem(action: Callable[[], None], *, url: str) -> str | None:
+def _find_problem(action: Callable[[], None], *, url: str) -> _Problem | None:
     from torch.distributed.checkpoint import CheckpointException  # DCP takes a second to import.
 
     try:
         action()
     except (Exception, CheckpointException) as error:  # DCP's exception derives from `BaseException`.
-        return f"on rank {get_context().rank}, {describe_error(error, url)}"
+        text = f"on rank {get_context().rank}, {describe_error(error, url)}"
+        return _Problem(text, is_outage=isinstance(error, Exception) and is_outage(error))
     return None
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import importlib
 import pickle
 import shutil
@@ -10,6 +11,7 @@ import threading
 import types
 
 import pytest
+from fsspec.implementations.local import LocalFileSystem
 
 import raylaunch
 from raylaunch._internal.failures.errors import StateError
@@ -627,6 +629,33 @@ def test_checkpoints_leave_room_for_the_program(trainings, tmp_path, monkeypatch
     assert "too little space" in caplog.text
     assert files(tmp_path / "full") == files(tmp_path / "plain")
     assert list(tmp_path.rglob("*.distcp")) == []
+
+
+@pytest.mark.parametrize("falls_back", [False, True])
+def test_the_last_checkpoint_reaches_a_mounted_bucket_after_an_outage(
+    trainings, tmp_path, monkeypatch, caplog, *, falls_back
+):
+    if falls_back:
+        monkeypatch.setattr(
+            "raylaunch.integrations.lightning._support.trainer_fallback_reason", lambda _: "of the test"
+        )
+    outage = [errno.EIO]
+    open_file = LocalFileSystem._open
+
+    def open_in_outage(self, path, *args, **options):
+        if outage and path.endswith((".distcp", ".ckpt")) and ("final" in path or not falls_back):
+            raise OSError(outage.pop(), "Input/output error")
+        return open_file(self, path, *args, **options)
+
+    def refuse(*_):
+        raise OSError(errno.ENOSYS, "Function not implemented")
+
+    monkeypatch.setattr(LocalFileSystem, "_open", open_in_outage)
+    monkeypatch.setattr("os.rename", refuse)
+    monkeypatch.setattr("os.replace", refuse)
+    assert resumed_steps(trainings, "Model", tmp_path)
+    assert "again for up to" in caplog.text
+    assert resumed_steps(trainings, "Model", tmp_path) == []
 
 
 def test_progress_from_an_early_checkpoint_is_read():

@@ -206,13 +206,20 @@ class CheckpointFallback:
         if self._checkpoints and self._checkpoints[-1]["url"] == url:
             return
         with self._timer.saving():
-            is_saved = try_checkpoint(lambda: self._write(url), url=url, peers=self._peers)
+            is_saved = try_checkpoint(
+                lambda: self._write(url),
+                discard=lambda: self._discard(url),
+                url=url,
+                peers=self._peers,
+                is_final=self._is_complete,
+            )
         if is_saved:
             self.record(url)
-            return
+        else:
+            self._timer.begin_interval()
 
-        self._timer.begin_interval()
-        with contextlib.suppress(Exception):  # The failure has been reported.
+    def _discard(self, url: str) -> None:
+        with contextlib.suppress(Exception):  # The checkpoint's failure is reported instead.
             # After a failed commit, fsspec stays in Lightning's transaction, and would withhold the program's files.
             filesystem, _ = url_to_fs(url)
             filesystem.end_transaction()

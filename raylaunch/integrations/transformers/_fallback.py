@@ -437,13 +437,15 @@ class _SavingCallback(TrainerCallback):  # type: ignore[misc]
         if step == self._saved_step:
             return
         path = os.path.join(self._directory, f"checkpoint-{step}")
+
+        def discard() -> None:
+            if get_context().local_rank == 0 and get_context().is_current():
+                shutil.rmtree(path, ignore_errors=True)
+
         with self._timer.saving():
-            is_saved = try_checkpoint(self._write, url=path, peers=self._peers)
-            if is_saved:
+            if try_checkpoint(self._write, discard=discard, url=path, peers=self._peers):
                 self._saved_step = step
                 prune_checkpoints(self._directory, keep=self._keep)
-            elif get_context().local_rank == 0 and get_context().is_current():
-                shutil.rmtree(path, ignore_errors=True)
         self._begin_interval()
 
     def _write(self) -> None:
