@@ -17,7 +17,7 @@ import sys
 import zipfile
 import zlib
 from collections.abc import Hashable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 
@@ -77,7 +77,7 @@ class _Template:
         values = random.Random(0).randbytes(example.nbytes)  # noqa: S311 - any bytes will do
         trial = self.record(values)
         with contextlib.suppress(RuntimeError, zipfile.BadZipFile), zipfile.ZipFile(io.BytesIO(trial)) as archive:
-            loaded = torch.load(io.BytesIO(trial), weights_only=True)
+            loaded = _load(io.BytesIO(trial))
             # No reader checks the data descriptor, so compare both places with the example's CRC-32.
             places = [offset + entry.file_size + crc_offset for crc_offset in self._crc_offsets]
             has_crcs = all(_CRC.unpack_from(file.getvalue(), place) == (entry.CRC,) for place in places)
@@ -108,8 +108,7 @@ class RecordReader:
         """Return the tensor of the record in a byte range. The result is `out` if that tensor has the saved layout."""
         saved = self._seek_values(stream, span).tensor
         if saved is None:
-            tensor: torch.Tensor = torch.load(_Window(stream, span), map_location="cpu", weights_only=True)
-            return tensor
+            return _load(_Window(stream, span))
         if out is None or not out.is_cpu or _layout(out) != _layout(saved):
             out = torch.empty_strided(saved.shape, saved.stride(), dtype=saved.dtype, device="cpu")
         stream.readinto(memory_of(out))
@@ -126,7 +125,7 @@ class RecordReader:
 
         record: Any = _Window(stream, span)
         with torch.serialization.skip_data():
-            tensor = torch.load(record, map_location="cpu", weights_only=True)
+            tensor = _load(record)
         offset, entry = _find_values(record)
         with zipfile.ZipFile(record) as archive:
             byte_order = archive.read(entry.filename.replace("data/0", "byteorder")).decode()
@@ -151,6 +150,10 @@ class _Window(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         return int(self._stream.readinto(memoryview(buffer)[: self._span.stop - self._stream.tell()]))
+
+
+def _load(record: Any) -> torch.Tensor:
+    return cast("torch.Tensor", torch.load(record, map_location="cpu", weights_only=True))
 
 
 def _layout(tensor: torch.Tensor) -> tuple[Hashable, ...]:
