@@ -13,13 +13,12 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _tree
 from raylaunch.state._candidates import CheckpointId
 from raylaunch.state._checkpoints.checksums import UnreadableError
-from raylaunch.state._checkpoints.storage import CheckpointStore
+from raylaunch.state._checkpoints.storage import CheckpointStore, open_for_reading
 from raylaunch.state._entries.capture import EntryTraversal
 from raylaunch.state._entries.contents import garbage_collector_paused
 from raylaunch.state._entries.restore import Restoration
 from raylaunch.state._format import Leaf, Property, SavedContainer, SavedObject, Structure
 from raylaunch.state._messages import Messages
-from raylaunch.state._peers import PeerGroup
 from raylaunch.state._sources import SavedState, summarize_structure
 from raylaunch.state._tensors import TensorDescriber, element_sum, is_sharded
 
@@ -29,14 +28,7 @@ _Fill = Callable[[dict[str, torch.Tensor]], None]
 
 def load(path: str, entries: dict[str, Any], *, step: int | None) -> SavedState:
     """Choose a checkpoint, and restore the entries. `State.load` describes the arguments and the errors."""
-    store = CheckpointStore(
-        path,
-        keep=1,
-        run_id="",
-        is_current=lambda: False,
-        messages=Messages(rank=0, client=None),
-        peers=PeerGroup(is_alone=True),
-    )
+    store = open_for_reading(path)
     checkpoints = store.list_checkpoints()
     if not checkpoints:
         raise StateError(f"{store.path} contains no checkpoint. Pass the path of a State that has saved")

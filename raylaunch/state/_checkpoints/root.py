@@ -260,6 +260,9 @@ class StorageRoot:
                 self._sync_parent(self._absolute_path(path))
         if self.exists(directory):
             self._fs.rmdir(self._absolute_path(directory))
+            # With Azure's hierarchical namespace, a directory is a blob, which adlfs's `rmdir` leaves in place.
+            if not self.is_local and self.exists(directory):
+                self.remove_file(directory)
 
     def _absolute_path(self, path: str) -> str:
         if path:
