@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import torch
 
 import raylaunch
+from tests.helpers.trainings import InjectedError
 
 
 def new_state(path, *, size=4, entries=None, **options):
@@ -22,6 +25,18 @@ def train(path, *totals, **options):
     """Write a checkpoint at each of these steps, each in a run of its own."""
     for total in totals:
         finish(new_state(path, **options), total)
+
+
+def save_at(path, *steps, **options):
+    """Like `train`, but the checkpoints are requested ones, which expire, and the training stays incomplete."""
+    for step in steps:
+        with contextlib.suppress(InjectedError), new_state(path, **options) as state:
+            for _ in state.steps(step + 1):
+                if state.step == step:
+                    raise InjectedError
+                state["count"] += 1
+                if state.step + 1 == step:
+                    state.save()
 
 
 def resumed_step(path, **options):

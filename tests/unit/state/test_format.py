@@ -105,6 +105,8 @@ def test_another_format_is_an_error_and_is_never_deleted(tmp_path, fields, is_re
     train(tmp_path, total=1)
     train(tmp_path, total=2)
     older, newer = sorted(tmp_path.iterdir())
+    for folder in (older, newer):
+        (folder / ".requested").touch()
     body = json.dumps({**fields, "step": 2}).encode()
     (newer / ".committed").write_bytes(b"%08x\n%b" % (zlib.crc32(body), body))
     if is_renamed:

@@ -41,7 +41,7 @@ def test_new_runs_continue_at_any_size_and_ignore_a_half_written_checkpoint(clus
     (outcome,) = outcomes = cluster.run("a", train_at, bucket, 10, keep=1, agents=False)
     assert first_step(outcomes) == 2
     assert outcome.loaded.items() <= saved.items()
-    assert bucket.steps() == bucket.steps("") == [10]
+    assert bucket.steps() == bucket.steps("") == [2, 10]
 
 
 @pytest.mark.nightly
@@ -108,7 +108,7 @@ def test_any_character_may_occur_in_a_key(cluster, bucket):
         found = []
         for name in ("a1", "a[1]", "a*", "a?b=c#d %20 e::f@g:ü"):
             url = f"s3://{bucket.name}/{name}"
-            counters.train(url, 1, 2, keep=1)
+            counters.save_at(url, 1, 2, keep=1)
             found.append(counters.resumed_step(url))
         return found
 

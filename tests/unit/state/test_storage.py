@@ -30,7 +30,7 @@ from raylaunch._internal.failures.classification import ending_of
 from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.state._checkpoints import checksums, root, storage
 from tests.helpers.scenario import is_fatal
-from tests.unit.state.counters import finish, new_state, resumed_step, train
+from tests.unit.state.counters import finish, new_state, resumed_step, save_at, train
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:TypedStorage is deprecated",  # in torch 2.9
@@ -78,8 +78,8 @@ def small_disk(tmp_path):
 def test_copies_and_links_are_never_deleted_and_do_not_count(tmp_path, caplog):
     path = tmp_path / "run"
     other = tmp_path / "other"
-    train(other, 1, 2)
-    train(path, 3)
+    save_at(other, 1, 2)
+    save_at(path, 3)
     (original,) = folders(path)
     copies = [path / "step-3-best", path / "best", Path(f"{original}_keep"), Path(f"{str(original)[:-8]}12345678")]
     for copy in copies:
@@ -92,9 +92,9 @@ def test_copies_and_links_are_never_deleted_and_do_not_count(tmp_path, caplog):
     users = set(path.iterdir()) - {original}
     before = [contents(folder) for folder in (other, *copies)]
 
-    train(path, 4, keep=2)
+    save_at(path, 4, keep=2)
     assert original.exists()
-    train(path, 5, keep=2)
+    save_at(path, 5, keep=2)
     assert not original.exists()
     assert len(set(path.iterdir()) - users) == 2
     assert users <= set(path.iterdir())
@@ -127,10 +127,10 @@ def test_a_checkpoint_that_cannot_be_found_as_such_is_reported(tmp_path, caplog)
 
 @pytest.mark.parametrize("place", [shutil.copytree, shutil.move, os.symlink])
 def test_a_whole_path_keeps_working_elsewhere(tmp_path, place):
-    train(tmp_path / "old", 1, 2)
+    save_at(tmp_path / "old", 1, 2)
     place(tmp_path / "old", tmp_path / "new")
     assert resumed_step(tmp_path / "new") == 2
-    train(tmp_path / "new", 3, keep=2)
+    save_at(tmp_path / "new", 3, keep=2)
     assert steps(tmp_path / "new") == [2, 3]
 
 
@@ -160,7 +160,7 @@ def test_half_written_checkpoints_of_predecessors_cause_no_warning(tmp_path, cap
 
 
 def test_folders_that_cannot_be_deleted_are_reported_once_and_pruning_goes_on(tmp_path, caplog, monkeypatch):
-    train(tmp_path, 1, 2, 3, 4, keep=4)
+    save_at(tmp_path, 1, 2, 3, 4, keep=4)
     stuck = folders(tmp_path)[::2]
     remove = os.remove
 
@@ -171,10 +171,10 @@ def test_folders_that_cannot_be_deleted_are_reported_once_and_pruning_goes_on(tm
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "remove", refuse)
-        train(tmp_path, 5, keep=1)
+        save_at(tmp_path, 5, keep=1)
     assert steps(tmp_path) == [1, 3, 5]
     assert len(warnings_in(caplog)) == 1
-    train(tmp_path, 6, keep=1)
+    save_at(tmp_path, 6, keep=1)
     assert steps(tmp_path) == [6]
 
 
@@ -228,7 +228,7 @@ def test_everything_is_synced_before_the_commit_and_the_commit_before_pruning(tm
     monkeypatch.setattr(os, "fsync", record)
     monkeypatch.setattr(os, "replace", checked_replace)
     monkeypatch.setattr(os, "remove", checked_remove)
-    train(path, 1, 2, keep=1)
+    save_at(path, 1, 2, keep=1)
     assert len(checked) == 3
     assert steps(path) == [2]
 
@@ -430,9 +430,9 @@ def server():
 @pytest.mark.parametrize("protocol", ["", "file://", "server://user:secret@host"])
 def test_any_character_may_occur_in_a_path(tmp_path, server, protocol):
     neighbor = f"{protocol}{tmp_path}/a1"
-    train(neighbor, 1)
+    save_at(neighbor, 1)
     for name in ("a[1]", "a*", "a?b=c#d %20 e::f@g:ü"):
-        train(f"{protocol}{tmp_path}/{name}", 2, 3, keep=1)
+        save_at(f"{protocol}{tmp_path}/{name}", 2, 3, keep=1)
         assert resumed_step(f"{protocol}{tmp_path}/{name}") == 3
         file_system = server() if "server" in protocol else LocalFileSystem()
         directory = name.replace("%20", " ") if protocol == "file://" else name
@@ -443,7 +443,7 @@ def test_any_character_may_occur_in_a_path(tmp_path, server, protocol):
 @pytest.mark.parametrize("password", ["hunter2", "hunter2@%41:x", "hunter2/#?[\\x"])
 def test_a_password_is_never_printed_or_stored(server, caplog, password):
     url = f"server://user:{password}@host/run"
-    train(url, 1, 2)
+    save_at(url, 1, 2)
     assert server.password == password
     printed = []
     for method in ("connect", "list", "write", "read"):
@@ -456,7 +456,7 @@ def test_a_password_is_never_printed_or_stored(server, caplog, password):
             printed += traceback.format_exception(error)
             error = error.__context__
     server.broken.add("remove")
-    train(url, 3, keep=1)
+    save_at(url, 3, keep=1)
     assert "login with" in caplog.messages[-1]
     with pytest.raises(StateError) as caught:
         new_state(f"unknown://user:{password}@host/run")
