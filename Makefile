@@ -11,6 +11,7 @@ READY := $(VENV)/.ready
 BENCH_READY := $(VENV)/.ready-bench
 FRAMEWORKS_READY := $(VENV)/.ready-frameworks
 DOCS_READY := $(VENV)/.ready-docs
+MINIO := $(VENV)/minio
 CUDA_VENV := .venv-cuda
 GPU_READY := $(CUDA_VENV)/.ready-gpu
 CUDA_READY := $(CUDA_VENV)/.ready
@@ -28,7 +29,7 @@ PYTEST := $(BIN)/pytest $(PARALLEL)
 # Each target runs its tests of the first tier. With NIGHTLY=1, the target also runs its tests with the mark `nightly`.
 TIER := $(if $(NIGHTLY),(nightly or not nightly),not nightly)
 
-.PHONY: help demo examples test test-integration test-all test-hosts test-slurm slurm-packages test-cuda test-gpu install-gpu-tests test-beside-gpus soak test-frameworks matrix bench lint types docs test-dist clean
+.PHONY: help demo examples test test-integration test-all test-hosts test-slurm slurm-packages test-s3 test-cuda test-gpu install-gpu-tests test-beside-gpus soak test-frameworks matrix bench lint types docs test-dist clean
 
 help:
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 19
@@ -96,8 +97,8 @@ test: $(READY)  ## the unit tests, and the integration tests of the specificatio
 test-integration: $(READY)  ## the other tests on a local cluster: each kind of failure once
 	$(PYTEST) -m "integration and not spec and not frameworks and $(TIER)"
 
-test-all:  ## both tiers of all tests, and the examples: needs root and gcc, over three hours on 2 cores
-	$(MAKE) --keep-going NIGHTLY=1 test test-integration test-dist test-hosts test-slurm test-cuda test-beside-gpus demo examples test-frameworks
+test-all:  ## both tiers of all tests, and the examples: needs root, gcc and micromamba, over three hours on 2 cores
+	$(MAKE) --keep-going NIGHTLY=1 test test-integration test-dist test-hosts test-slurm test-s3 test-cuda test-beside-gpus demo examples test-frameworks
 	$(BIN)/python -m benchmarks.scale --nodes 10 --json
 
 # One of these tests measures how long a recovery takes, so nothing else may run beside them.
@@ -113,6 +114,13 @@ slurm-packages:
 	@if command -v slurmctld >/dev/null && command -v slurmd >/dev/null && command -v munged >/dev/null; then :; \
 	elif [ -n "$(INSTALL_PACKAGES)" ]; then apt-get update -qq && DEBIAN_FRONTEND=noninteractive $(SLURM_INSTALLATION); \
 	else echo "Slurm is missing. On Debian or Ubuntu, run: $(SLURM_INSTALLATION)"; exit 1; fi
+
+# The tests start and kill their own servers on loopback. All of them are in the nightly tier.
+test-s3: $(READY) $(MINIO)/bin/minio  ## checkpoints on a real S3 server, MinIO, through kills and outages: needs micromamba
+	PATH="$(abspath $(MINIO))/bin:$$PATH" $(BIN)/pytest --durations=10 tests/s3
+
+$(MINIO)/bin/minio: | $(READY)
+	micromamba create --quiet --yes --prefix $(abspath $(MINIO)) --override-channels --channel conda-forge minio-server=2025.01.20
 
 test-cuda: $(CUDA_READY)  ## torch's CUDA build on simulated GPUs: needs gcc and 6 GB of disk
 	$(CUDA_VENV)/bin/pytest $(PARALLEL) -m "$(TIER)" tests/cuda

@@ -24,6 +24,11 @@ jobs:
         with:
           python-version: "3.11"
 
+      # `make test-s3` installs MinIO with it.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+
       - name: Free disk space for torch's CUDA build
         run: sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet
 
