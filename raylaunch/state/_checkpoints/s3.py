@@ -25,7 +25,7 @@ class S3Files(S3FileSystem):  # type: ignore[misc]
 
     #: Despite its name, this is the number of attempts.
     retries = 1
-    cachable = False
+    cachable = False  # codespell:ignore cachable
 
     def __init__(self, request: Callable[..., Any], **options: Any) -> None:
         super().__init__(**options)
