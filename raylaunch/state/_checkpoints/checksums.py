@@ -16,8 +16,9 @@ from typing import Any, NamedTuple
 from raylaunch.state._format import FORMAT_VERSION
 
 BLOCK_BYTES = 1 << 20
-#: The maximum size of a read request before it is rounded to whole blocks. Object stores have a high latency.
-BLOCKS_PER_REQUEST = 32
+#: The maximum size of a read request before it is rounded to whole blocks. Object stores have a high latency, but
+#: glibc maps new pages for each buffer of 32 MB or more, which takes longer than the read itself.
+BLOCKS_PER_REQUEST = 16
 #: The number of verified blocks that a reader keeps. `torch.load` seeks to the end of each tensor, and back.
 CACHED_BLOCKS = 4
 

@@ -115,6 +115,7 @@ def test_loading_takes_few_bounded_reads_of_the_needed_bytes(
     tmp_path, monkeypatch, *, size, count, stride, max_requests
 ):
     monkeypatch.setattr(checksums, "BLOCK_BYTES", 8192)
+    monkeypatch.setattr(checksums, "BLOCKS_PER_REQUEST", 32)
     store = open_store(tmp_path)
     write(store, [chunk(str(index), size) for index in range(count)])
     (checkpoint,) = store.checkpoints()
