@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 from collections import defaultdict
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from raylaunch._internal.core.coordinator.decisions.exclusion import stays_reserved
@@ -17,9 +17,11 @@ from raylaunch._internal.core.coordinator.generation import Shortage
 from raylaunch._internal.core.coordinator.hooks import CoordinatorHooks
 from raylaunch._internal.core.coordinator.run import Saved
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
+from raylaunch._internal.core.protocol.events import StopSource
 from raylaunch._internal.plugins.hangs.coordinator import Idleness
-from raylaunch._internal.text import shorten_for_json
+from raylaunch._internal.text import plural, shorten_for_json
 from raylaunch._result import Costs
+from raylaunch._version import __version__
 
 #: The published JSON uses these values for a missing step and a missing rank.
 NO_STEP = -1
@@ -45,6 +47,7 @@ class Activity(str, enum.Enum):
     FAILED = "failed"
     STOPPED = "stopped"
     DIED = "died"  # The driver died before it could publish an outcome.
+    UNKNOWN = "unknown"  # A later release has published a state that this release doesn't have.
 
 
 #: A run in one of these states has ended.
@@ -139,6 +142,10 @@ class RunStatus:
     saved: Saved | None = None
     #: The names of the excluded nodes that stay reserved, because they belong to the minimum group.
     excluded_reserved_nodes: tuple[str, ...] = ()
+    #: The version of raylaunch that has started the run. It is empty for the early builds, which recorded none.
+    version: str = ""
+    #: The seconds that Ray allows for the stop, if `ray job stop` has stopped the run. Otherwise None.
+    job_stop_seconds: float | None = None
 
     # The driver fills in the remaining fields.
 
@@ -179,6 +186,7 @@ def status_of(state: CoordinatorState, epoch: float) -> RunStatus:
         steps_per_second = (steps.step - steps.first) / steps.seconds
 
     bounds = state.spec.bounds
+    is_signaled = state.run.stop is not None and StopSource.SIGNAL in state.run.stop.sources
     return RunStatus(
         run=state.spec.run_id,
         state=_activity(state),
@@ -208,6 +216,29 @@ def status_of(state: CoordinatorState, epoch: float) -> RunStatus:
         step_is_relative=state.run.progress.steps.is_relative,
         saved=state.run.progress.steps.saved(),
         excluded_reserved_nodes=_excluded_reserved_nodes(state),
+        version=__version__,
+        job_stop_seconds=state.spec.stop_limits.job_seconds if is_signaled else None,
+    )
+
+
+def without_driver(status: RunStatus) -> RunStatus:
+    """Return the final status of a run whose driver is gone, given the last status that the driver has published."""
+    if status.state in ENDED:
+        return status
+    # `ray job stop` kills a driver that is still waiting for its ranks.
+    is_killed_by_job_stop = status.state is Activity.STOPPING and status.job_stop_seconds is not None
+    return replace(status, state=Activity.STOPPED if is_killed_by_job_stop else Activity.DIED)
+
+
+def describe_job_stop(status: RunStatus) -> str:
+    """Say what `ray job stop` has cost a run, or return an empty string if that command hasn't ended the run."""
+    if status.state is not Activity.STOPPED or status.job_stop_seconds is None:
+        return ""
+    if status.saved is None or not status.saved.steps_since_checkpoint:
+        return "by `ray job stop`"
+    return (
+        f"by `ray job stop`, which lost {plural(status.saved.steps_since_checkpoint, 'step')}. To allow more than"
+        f" {status.job_stop_seconds:g} s for the save, raise RAY_JOB_STOP_WAIT_TIME_S"
     )
 
 

@@ -73,7 +73,8 @@ def _samples(status: RunStatus) -> Iterator[GaugeSample]:
     """Yield the current values of the gauges. Gauges whose values aren't known yet are left out."""
     costs = status.costs
     for phase in Activity:
-        yield GaugeSample("raylaunch_phase", status.state is phase, label_value=phase.value)
+        if phase is not Activity.UNKNOWN:
+            yield GaugeSample("raylaunch_phase", status.state is phase, label_value=phase.value)
     yield GaugeSample("raylaunch_world_size", 0 if status.state in ENDED else status.ranks)
     yield GaugeSample("raylaunch_max_workers", status.max_ranks)
     yield GaugeSample("raylaunch_idle_ranks", sum(len(group.ranks) for group in status.idle))
