@@ -22,6 +22,7 @@ from raylaunch._internal.core.driver.discovery import NO_CLUSTER, with_other_use
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, RunStatus
 from raylaunch._internal.plugins.status.driver import published_statuses
+from raylaunch._internal.plugins.status.releases import advice_for_other_release
 
 #: Timeout for a call to a coordinator.
 COORDINATOR_TIMEOUT = 30.0
@@ -133,9 +134,10 @@ class RunFinder(contextlib.ExitStack):
         try:
             coordinator = ray.get_actor(actor_name(run.status.run), namespace=NAMESPACE)
             return ray.get(getattr(coordinator, method).remote(**arguments), timeout=COORDINATOR_TIMEOUT)
-        except (ray.exceptions.RayError, TimeoutError, ValueError) as error:
+        except (ray.exceptions.RayError, TimeoutError, ValueError, AttributeError, TypeError) as error:
+            # The last two errors mean that the coordinator of another release has other methods.
             text = f"run {run.status.run}: its coordinator doesn't answer: {type(error).__name__}"
-            raise ConnectionError(text) from error
+            raise ConnectionError(text + advice_for_other_release(run.status)) from error
 
     def _query_statuses(self, cluster: FoundCluster) -> list[RunStatus]:
         self.connect(cluster.address)

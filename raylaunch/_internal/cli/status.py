@@ -13,7 +13,8 @@ from collections.abc import Sequence
 from raylaunch._internal.core.coordinator.decisions.exclusion import REPLACEMENT_ADVICE
 from raylaunch._internal.core.coordinator.root_cause import format_ranks
 from raylaunch._internal.core.coordinator.run import Saved
-from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, NodeRanks, RunStatus
+from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, NodeRanks, RunStatus, describe_job_stop
+from raylaunch._internal.plugins.status.releases import other_release
 from raylaunch._internal.text import align_columns, duration, plural, printable, short_id, shorten
 
 #: How many ended runs the list of runs shows.
@@ -43,7 +44,7 @@ def format_table(runs: Sequence[RunStatus], now: float) -> str:
                 _format_step(run) or "-",
                 f"{run.restarts_used}/{_format_max_restarts(run)}",
                 " ".join(age),
-                last_event(run, now),
+                "; ".join(filter(None, [other_release(run), last_event(run, now)])),
             )
         )
     lines = align_columns(rows)
@@ -56,6 +57,8 @@ def format_details(status: RunStatus, now: float) -> str:
     """Return the details of a run, in at most 28 lines."""
     ended = status.state in ENDED
     lines = [("run", f"{status.run}: {_format_state(status, now)}")]
+    if job_stop := describe_job_stop(status):
+        lines.append(("stopped", job_stop))
     if status.step >= 0:
         lines.append(("step", _format_progress(status)))
     metric_lines = textwrap.wrap(_format_metrics(status), LINE_LENGTH - 10, max_lines=METRIC_LINES, placeholder=" ...")
@@ -87,6 +90,8 @@ def format_details(status: RunStatus, now: float) -> str:
     lines += _with_title("messages", [line.splitlines()[0] for line in messages[-MESSAGE_LINES:]])
 
     driver = f"process {status.driver_pid} on {status.driver_address} (node {short_id(status.driver_node_id)})"
+    if release := other_release(status):
+        driver += f", with {release}"
     lines.append(("driver", f"{driver}, in Ray job {status.ray_job}" if status.ray_job else driver))
     more = f"raylaunch {'report' if ended else 'stacks'} {status.run}, raylaunch logs {status.run}"
     formatted_lines = [_truncate(f"{title:10}{text}") for title, text in lines]
@@ -151,6 +156,8 @@ def _format_max_restarts(status: RunStatus) -> str:
 def last_event(status: RunStatus, now: float) -> str:
     if status.state is Activity.DIED:
         return f"the driver has died; its last update was {duration(now - status.written)} ago"
+    if job_stop := describe_job_stop(status):
+        return job_stop
     if status.hang:
         return f"may hang: {status.hang}"
     if status.cause and (not status.messages or status.messages[-1].time <= status.formed):

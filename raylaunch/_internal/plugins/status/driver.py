@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import threading
 import time
@@ -20,7 +19,7 @@ import ray
 import ray.exceptions
 
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, coordinated_runs
-from raylaunch._internal.core.coordinator.journal import decode, encode, user_name
+from raylaunch._internal.core.coordinator.journal import encode, user_name
 from raylaunch._internal.core.driver.discovery import ray_job_id
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.commands import Finish, Outcome
@@ -29,8 +28,9 @@ from raylaunch._internal.core.system.paths import ray_session_directory
 from raylaunch._internal.plugins.reports.driver import LatestMetrics
 from raylaunch._internal.plugins.reports.messages import ReportBatch
 from raylaunch._internal.plugins.status import driver_files as status_files
-from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, RunStatus
+from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, RunStatus, without_driver
 from raylaunch._internal.plugins.status.driver_metrics import set_gauges
+from raylaunch._internal.plugins.status.releases import parse_status
 from raylaunch._internal.private_apis import ray_private
 
 if TYPE_CHECKING:
@@ -193,7 +193,7 @@ def reconcile_statuses(
 ) -> list[RunStatus]:
     """Correct stored statuses that are out of date, and return them oldest first.
 
-    An unfinished run whose driver is gone is marked as `DIED`.
+    An unfinished run whose driver is gone has ended. See `without_driver`.
 
     Args:
         statuses: The stored statuses of one cluster.
@@ -209,19 +209,16 @@ def reconcile_statuses(
             continue
         # The run may have ended normally since its status was read. In that case the final status is stored by now,
         # because the driver publishes it before the coordinator exits.
-        final_status = reread(status.run) or status
-        if final_status.state not in ENDED:
-            final_status = replace(final_status, state=Activity.DIED)
-        runs[index] = final_status
+        runs[index] = without_driver(reread(status.run) or status)
 
     return runs
 
 
 def _read_status(key: bytes) -> RunStatus | None:
-    """Return a stored status, or None if it was removed, or is from another version of raylaunch."""
+    """Return a stored status, or None if it was removed, or is damaged."""
     data = ray_private.get(key, NAMESPACE)
     with contextlib.suppress(TypeError, ValueError):
-        return None if data is None else decode(RunStatus, json.loads(data))
+        return None if data is None else parse_status(data)
     return None
 
 

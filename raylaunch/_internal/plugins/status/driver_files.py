@@ -10,15 +10,15 @@ Old status files are never pruned. They are smaller than the journals, which are
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 import os
 from pathlib import Path
 
-from raylaunch._internal.core.coordinator.journal import decode, encode
+from raylaunch._internal.core.coordinator.journal import encode
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.paths import make_as_rays_user
 from raylaunch._internal.plugins.status.coordinator import RunStatus
+from raylaunch._internal.plugins.status.releases import parse_status
 
 logger = logging.getLogger("raylaunch")
 
@@ -75,9 +75,9 @@ def remove(ray_session_dir: str, run: str) -> None:
 
 
 def read(path: Path) -> RunStatus | None:
-    """Return a status, or None if it was removed, or is from another user or another version of raylaunch."""
+    """Return a status, or None if it was removed, is damaged, or is from another user."""
     with contextlib.suppress(OSError, TypeError, ValueError):
-        return decode(RunStatus, json.loads(shared_folders.read_bytes(path)))
+        return parse_status(shared_folders.read_bytes(path))
     return None
 
 

@@ -23,6 +23,8 @@ ANSWER_SECONDS = 5.0
 #: The sources that interrupt the driver's wait for the run.
 _INTERRUPTS = frozenset({StopSource.CTRL_C, StopSource.SIGNAL, StopSource.EXCEPTION})
 _QUIT_ADVICE = ". To quit without saving, press Ctrl-C or run `raylaunch stop --now`"
+#: A Ray job has no terminal.
+_QUIT_ADVICE_IN_JOB = ". To quit without saving, run `raylaunch stop --now`"
 
 
 def stop_requested(state: CoordinatorState, event: StopRequested) -> None:
@@ -104,7 +106,8 @@ def wait_for_ranks(state: CoordinatorState) -> None:
     """Finish the run when all ranks have exited, or at their deadline. This is the transition of `Phase.STOPPING`."""
     stop = state.run.stop
     assert stop is not None
-    if not graceful_exit.poll_exit(state, stop.deadline, advice=_QUIT_ADVICE):
+    is_in_job = state.spec.stop_limits.job_seconds is not None
+    if not graceful_exit.poll_exit(state, stop.deadline, advice=_QUIT_ADVICE_IN_JOB if is_in_job else _QUIT_ADVICE):
         return
 
     if late_ranks := graceful_exit.busy_ranks(state):
