@@ -703,9 +703,10 @@ def test_skip_frozen_leaves_the_base_out(tmp_path, caplog):
     train(build, tmp_path, 1)
     train(build, tmp_path, 2)
     assert said(caplog) == []
-    assert checkpoint_bytes(tmp_path) > 1e6
+    earlier_bytes = checkpoint_bytes(tmp_path)  # The checkpoint that completes a training stays.
+    assert earlier_bytes > 2e6
     train(lambda: build(skip_frozen=["model"]), tmp_path, 3)
-    assert checkpoint_bytes(tmp_path) < 1e5
+    assert 0 < checkpoint_bytes(tmp_path) - earlier_bytes < 1e5
 
 
 def test_tied_weights_are_stored_once(tmp_path):
