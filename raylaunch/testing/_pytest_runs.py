@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from raylaunch import _api as api
-from raylaunch._internal.core.system.paths import rank_folder
+from raylaunch._internal.core.system.run_folders import rank_folder
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.endings import Failure
 from raylaunch._internal.failures.errors import RunFailedError
@@ -119,8 +119,7 @@ def describe_failure(
     shown = pytest.fail.Exception(f"{summary}\n\n{rank_traceback}\njournal: {error.journal}", pytrace=has_own_frames)
     report.longrepr = item.repr_failure(pytest.ExceptionInfo.from_exception(shown.with_traceback(own_trace)))
 
-    run_directory = Path(error.journal).parent
-    folder = rank_folder(str(run_directory.parent), run_directory.name, failure.generation, failure.rank or 0)
+    folder = rank_folder(str(Path(error.journal).parent), failure.generation, failure.rank or 0)
     for stream in ("stdout", "stderr"):
         with contextlib.suppress(OSError):  # The rank hasn't started, or ran on another machine.
             output = Path(folder, f"{stream}.log").read_text(errors="replace")

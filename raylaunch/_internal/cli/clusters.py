@@ -44,11 +44,13 @@ class FoundCluster:
     ray_session_dir: str = ""
     #: The pid of a raylet, which shows whether a standalone cluster is still alive.
     raylet_pid: int = 0
+    #: Whether the run is known only from the log directory. Its cluster is then unknown.
+    is_unknown: bool = False
 
     @property
     def reads_from_disk(self) -> bool:
-        """Whether statuses and logs are read from local files, because the cluster is standalone or has shut down."""
-        return bool(self.ray_session_dir)
+        """Whether statuses and logs are read from local files, because the cluster is standalone, gone or unknown."""
+        return bool(self.ray_session_dir) or self.is_unknown
 
     def runs_on_disk(self) -> list[RunStatus]:
         """Return the status of the runs in Ray's session directory, oldest first."""

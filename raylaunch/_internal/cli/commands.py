@@ -19,6 +19,8 @@ from typing import Any
 import raylaunch
 from raylaunch._internal.core.coordinator import journal
 from raylaunch._internal.core.system import shared_folders
+from raylaunch._internal.core.system.run_folders import LOG_DIR, default_log_dir
+from raylaunch._internal.core.system.temporary_env import environment
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import RUN_ID
 from raylaunch._internal.text import printable
@@ -53,6 +55,13 @@ def parse_subcommand(arguments: Sequence[str]) -> argparse.Namespace:
         _add_doctor,
     ):
         add_subcommand(commands)
+    for name in ("status", "logs", "report", "replay"):
+        commands.choices[name].add_argument(
+            "--log-dir",
+            "--log_dir",
+            metavar="DIR",
+            help=f"also find the runs that had this log directory, even without a cluster; default: {LOG_DIR}",
+        )
 
     first = arguments[0] if arguments else ""
     is_launch = first.endswith(".py") or (first.startswith("-") and first not in ("-h", "--help", "--version"))
@@ -65,7 +74,8 @@ def run_subcommand(arguments: Sequence[str]) -> int:
     """Run the subcommand that the first argument names, and return its exit code."""
     args = parse_subcommand(arguments)
     try:
-        code: int = args.handler(args)
+        with environment({LOG_DIR: args.log_dir} if getattr(args, "log_dir", None) else {}):
+            code: int = args.handler(args)
         sys.stdout.flush()
     except BrokenPipeError:  # This happens with `raylaunch replay JOURNAL | head`, for example.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Otherwise the flush at exit fails too.
@@ -96,7 +106,7 @@ def _status(args: argparse.Namespace) -> int:
     from raylaunch._internal.cli.status import format_details, format_table
 
     with RunFinder() as finder:
-        runs = [finder.find(args.run, ended=True)] if args.run else finder.known()
+        runs = [finder.find(args.run, ended=True)] if args.run else finder.known(stored=True)
     statuses = [run.status for run in runs]
     for doubt in finder.doubts:
         _print_stderr(f"raylaunch status: {doubt}")
@@ -108,7 +118,7 @@ def _status(args: argparse.Namespace) -> int:
     elif args.run:
         _print(format_details(statuses[0], time.time()))
     else:
-        _print(format_table(statuses, time.time()))
+        _print(format_table(statuses, time.time(), whole_week=bool(default_log_dir())))
     return 0
 
 

@@ -38,6 +38,7 @@ from raylaunch._internal.core.driver.placement import node_names
 from raylaunch._internal.core.driver.script_mistakes import ALLOW
 from raylaunch._internal.core.system import cuda_driver
 from raylaunch._internal.core.system.paths import ray_session_directory
+from raylaunch._internal.core.system.run_folders import LOG_DIR
 from raylaunch._internal.core.system.temporary_env import environment
 from raylaunch._internal.core.system.timer import calling_if_slow
 from raylaunch._internal.core.system.versions import versions
@@ -385,9 +386,10 @@ def _test_run(activity: str, *, probes: Mapping[str, Any]) -> Iterator[str]:
     _show_activity(activity)
     run_id = f"doctor-{uuid.uuid4().hex[:8]}"
     output = io.StringIO()
+    variables = {ALLOW: "copies", LOG_DIR: None}  # The probes remove the logs only from the default location.
     try:
         # srun may have started one doctor on each node.
-        with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output), environment({ALLOW: "copies"}):
+        with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output), environment(variables):
             yield run_id
     except (RunFailedError, RunStoppedError, ConfigError) as error:
         details, _, _ = str(error).partition("\njournal: ")  # The journal is removed below.

@@ -11,7 +11,6 @@ import glob
 import os
 import pwd
 import shlex
-import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -25,7 +24,8 @@ from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.protocol.commands import Promote
 from raylaunch._internal.core.protocol.events import Event
 from raylaunch._internal.core.system import shared_folders
-from raylaunch._internal.core.system.paths import JOURNAL_PATTERN, LOG_SUBDIRECTORY
+from raylaunch._internal.core.system.paths import LOG_SUBDIRECTORY
+from raylaunch._internal.core.system.run_folders import journals_in, run_folder_of
 from raylaunch._internal.failures.endings import Ending
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.reports.curves import summary_path
@@ -34,7 +34,6 @@ from raylaunch._internal.text import plural, printable, short_id
 
 #: Timeout for fetching a journal from the driver's node.
 NODE_TIMEOUT = 60.0
-MAX_LISTED_JOURNALS = 10
 
 #: The event fields that `raylaunch replay` prints.
 _PRINTED_FIELDS = ("worker", "generation", "group", "node", "waiting", "silent", "step")
@@ -52,6 +51,20 @@ def journal_of(run: str | None) -> Iterator[str]:
     else:
         with tempfile.TemporaryDirectory() as directory:
             yield _find_journal(run, copy_path=os.path.join(directory, "journal.jsonl"))
+
+
+@contextlib.contextmanager
+def journals_of(run: str | None) -> Iterator[list[str]]:
+    """Yield the journals of all submissions of a run, oldest first. A journal's path yields only that journal."""
+    with journal_of(run) as latest:
+        run_folder = run_folder_of(latest)
+        if latest == run:
+            journals = []
+        elif os.path.dirname(run_folder).endswith(f"/{LOG_SUBDIRECTORY}"):  # Each job has its own session directory.
+            journals = _journals_in_sessions(os.path.basename(run_folder))
+        else:
+            journals = list(filter(_is_readable, journals_in(run_folder)))
+        yield journals if os.path.realpath(latest) in map(os.path.realpath, journals) else [latest]
 
 
 def status_of(run: str, *, journal: str | None) -> RunStatus | None:
@@ -94,26 +107,32 @@ def _find_journal(run: str | None, *, copy_path: str) -> str:
 
 def _journal_without_status(run: str | None, lookup_error: Exception) -> str:
     """Return this user's newest journal of a run whose status is unknown here, as on a job's login node."""
-    pattern = os.path.join(LOG_SUBDIRECTORY, "*" if run is None else glob.escape(run), JOURNAL_PATTERN)
+    journals = _journals_in_sessions(run)
+    if not journals:
+        subject = "no run is known here" if run is None else f"{run}: neither a journal nor a run that is known here"
+        raise ConfigError(f"{subject}; {lookup_error}. A journal's path works too: LOG_DIR/RUN/latest/journal.jsonl")
+    return max(reversed(journals), key=os.path.getmtime)
+
+
+def _journals_in_sessions(run: str | None) -> list[str]:
+    """Return this user's journals in Ray's session directories and in their copies. A run's oldest comes first."""
+    pattern = os.path.join(LOG_SUBDIRECTORY, "*" if run is None else glob.escape(run))
     copied_sessions = glob.glob(f"{glob.escape(discovery.kept_journals_directory())}/*")
     # On a job's first node, a journal and its copy both exist. The original comes later, and replaces the copy.
     journals = {}
-    for directory in [*copied_sessions, *discovery.ray_session_directories()]:
-        for relative_path in glob.glob(pattern, root_dir=directory):
-            path = os.path.join(directory, relative_path)
-            with contextlib.suppress(OSError):
-                _check_access(path)
-                journals[os.path.basename(directory), relative_path] = path
-    if not journals:
-        subject = "no run is known here" if run is None else f"{run}: neither a journal nor a run that is known here"
-        raise ConfigError(f"{subject}; {lookup_error}. A journal's path works too: LOG_DIR/RUN/journal.jsonl")
+    # The name of a session directory begins with its time.
+    for directory in sorted([*copied_sessions, *discovery.ray_session_directories()], key=os.path.basename):
+        for run_folder in glob.glob(pattern, root_dir=directory):
+            for path in filter(_is_readable, journals_in(os.path.join(directory, run_folder))):
+                journals[os.path.relpath(path, os.path.dirname(directory))] = path
+    return list(journals.values())
 
-    *earlier_journals, newest_journal = sorted(journals.values(), key=os.path.getmtime)
-    if run is not None and earlier_journals:  # Each start of a requeued job has the same --rdzv-id.
-        listing = "".join(f"\n  {shlex.quote(path)}" for path in earlier_journals[-MAX_LISTED_JOURNALS:])
-        note = f"{run}: showing the latest run of this id. For an earlier run, give its journal:{listing}"
-        print(printable(note), file=sys.stderr)  # noqa: T201 - a message, not the command's output
-    return newest_journal
+
+def _is_readable(journal: str) -> bool:
+    with contextlib.suppress(OSError):
+        _check_access(journal)
+        return os.path.getsize(journal) > 0
+    return False
 
 
 def _describe_access_error(status: RunStatus, error: OSError, *, problem: str) -> str:

@@ -1,7 +1,7 @@
 """Implements `raylaunch logs`, which shows the output of a run's ranks from any node of the cluster.
 
 Each rank writes to log files on its own node, so the subcommand starts a temporary `LogReader` actor on every node.
-For a standalone run, or a cluster that has shut down, the subcommand reads the files directly instead.
+If the run's cluster is standalone, has shut down or is unknown, the subcommand reads the files directly instead.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from raylaunch._internal.core.coordinator.root_cause import format_ranks
 from raylaunch._internal.core.driver.placement import node_names
 from raylaunch._internal.core.node.rank_output import Followers, Output, Source
 from raylaunch._internal.core.system import shared_folders
-from raylaunch._internal.core.system.paths import LOG_SUBDIRECTORY, MAX_CLOCK_SKEW, log_root, rank_folder
+from raylaunch._internal.core.system.paths import LOG_SUBDIRECTORY, log_root
+from raylaunch._internal.core.system.run_folders import rank_folder
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.status.coordinator import ENDED, RunStatus
 from raylaunch._internal.private_apis import ray_private
@@ -159,8 +160,7 @@ def show_logs(
 def _create_reader(
     cluster: FoundCluster, status: RunStatus, pattern: str, log: Callable[[str], None]
 ) -> LogReader | _ClusterLogReader:
-    root = os.path.dirname(os.path.dirname(status.journal))
-    reader_arguments = (root, status.run, pattern, status.started - MAX_CLOCK_SKEW)
+    reader_arguments = (os.path.dirname(status.journal), pattern)
     if cluster.reads_from_disk:
         return LogReader(*reader_arguments)
     # A search takes as long as the files require. If a node dies meanwhile, Ray ends the wait.
@@ -194,7 +194,7 @@ class _ClusterLogReader:
     """Offers the `open` and `read` methods of `LogReader` for a whole cluster, using an actor on each node."""
 
     def __init__(
-        self, reader_arguments: tuple[str, str, str, float], log: Callable[[str], None], *, read_timeout: float | None
+        self, reader_arguments: tuple[str, str], log: Callable[[str], None], *, read_timeout: float | None
     ) -> None:
         self._reader_arguments = reader_arguments
         self._read_timeout = read_timeout
@@ -258,12 +258,11 @@ class LogReader:
     #: See `_ClusterLogReader.problem`. This class raises its errors instead.
     problem = ""
 
-    def __init__(self, root: str, run: str, pattern: str, since: float) -> None:
+    def __init__(self, folder: str, pattern: str) -> None:
         # The default root is in Ray's session directory, whose path may differ between the nodes.
-        is_default_root = "/session_" in root and root.endswith(f"/{LOG_SUBDIRECTORY}")
-        self._root = log_root() if is_default_root and ray.is_initialized() and ray_private.in_worker() else root
-        self._run = run
-        self._since = since
+        ray_session_dir, _, relative_path = folder.rpartition(f"/{LOG_SUBDIRECTORY}/")
+        is_default_root = "/session_" in ray_session_dir and ray.is_initialized() and ray_private.in_worker()
+        self._folder = os.path.join(log_root(), relative_path) if is_default_root else folder
         self._pattern = re.compile(os.fsencode(pattern)) if pattern else None
         self._followers = Followers()
 
@@ -274,17 +273,16 @@ class LogReader:
         return ranks - local_ranks
 
     def find(self, generation: int, ranks: Iterable[int]) -> set[int]:
-        """Return the ranks that have output on this node. Output of an earlier run with the same id doesn't count."""
-        folders = {rank: rank_folder(self._root, self._run, generation, rank) for rank in ranks}
-        return {rank for rank, path in folders.items() if os.path.isdir(path) and os.stat(path).st_mtime >= self._since}
+        """Return the ranks that have output on this node."""
+        return {rank for rank in ranks if os.path.isdir(rank_folder(self._folder, generation, rank))}
 
     def follow(self, generation: int, ranks: Iterable[int], lines: int | None, *, prefixed: bool) -> None:
         """Begin to read these ranks' logs at the last `lines` matching lines, or at the start if `lines` is None."""
         for rank in sorted(ranks):
-            with shared_folders.own_folder(rank_folder(self._root, self._run, generation, rank)):
+            with shared_folders.own_folder(rank_folder(self._folder, generation, rank)):
                 pass  # Raise an error for an untrusted directory, instead of silently showing nothing.
             for stream in ("stdout", "stderr"):
-                path = os.path.join(rank_folder(self._root, self._run, generation, rank), f"{stream}.log")
+                path = os.path.join(rank_folder(self._folder, generation, rank), f"{stream}.log")
                 if os.path.islink(path):  # The rank ran in a terminal, so stdout.log contains both streams.
                     continue
                 source = Source(generation, rank, stream, f"[rank{rank}]: " if prefixed else "")

@@ -1,4 +1,4 @@
-"""Finds the run that the user refers to, on any cluster from `clusters.py`, and implements `raylaunch stop`.
+"""Finds the run that the user refers to, on a cluster or in the log directory, and implements `raylaunch stop`.
 
 `raylaunch stop` works from any node. The command asks the coordinator's actor to pass the request to the driver.
 """
@@ -9,16 +9,18 @@ import contextlib
 import shlex
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import ray
 import ray.exceptions
 
 from raylaunch._internal.cli.clusters import FoundCluster, address_from_env, connected, ended_clusters, running_clusters
+from raylaunch._internal.cli.stored_runs import status_beside, statuses_in
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name, coordinated_runs
 from raylaunch._internal.core.coordinator.journal import user_name
 from raylaunch._internal.core.driver.discovery import NO_CLUSTER, with_other_users_clusters
+from raylaunch._internal.core.system.run_folders import default_log_dir
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, RunStatus
 from raylaunch._internal.plugins.status.driver import published_statuses
@@ -54,8 +56,12 @@ class RunFinder(contextlib.ExitStack):
         self.doubts: list[str] = []
         self._address = ""
 
-    def known(self) -> list[FoundRun]:
-        """Return all runs, the newest last. Raise an error if there is neither a run nor a usable cluster."""
+    def known(self, *, stored: bool = False, wanted: str | None = None) -> list[FoundRun]:
+        """Return all runs, the newest last. Raise an error if there is neither a run nor a usable cluster.
+
+        With `stored`, the runs in the log directory count too. Those with another id than `wanted` may be left out.
+        """
+        log_dir = default_log_dir() if stored else ""
         env_address = address_from_env()
         clusters = running_clusters()
         runs: list[FoundRun] = []
@@ -81,21 +87,46 @@ class RunFinder(contextlib.ExitStack):
                     for status in cluster.runs_on_disk()
                     if status.journal not in seen_journals
                 ]
+        if log_dir:
+            runs = self._with_stored_runs(runs, log_dir, wanted)
         if not runs and len(cluster_errors) == len(clusters):
             if cluster_errors:
-                raise ConnectionError("; ".join(cluster_errors))
+                raise ConnectionError("; ".join(self.doubts))
             message = (
                 f"{NO_CLUSTER}, and none has left a run here. If you have just launched a run here, wait until Ray has"
                 " started. Otherwise, run this command on a node of your cluster. If the run was started with"
                 " RAY_TMPDIR or TMPDIR, set that variable to the same value. For a job of Slurm, use"
-                " `srun --jobid=JOB --overlap --nodes=1 --ntasks=1 raylaunch ...`, or afterwards `raylaunch report`"
+                " `srun --jobid=JOB --overlap --nodes=1 --ntasks=1 raylaunch ...`, or afterwards `raylaunch report`."
+                " If the run had a log_dir, give that directory to `status`, `logs` or `report` with --log-dir"
             )
-            raise ConfigError(with_other_users_clusters(message))
+            raise ConfigError(with_other_users_clusters("; ".join([*self.doubts, message])))
         return sorted(runs, key=lambda candidate: candidate.status.started)
+
+    def _with_stored_runs(self, runs: list[FoundRun], log_dir: str, wanted: str | None) -> list[FoundRun]:
+        """Add the submissions in a log directory. If a cluster knows a submission too, its status is more recent."""
+        try:
+            statuses = statuses_in(log_dir, wanted)
+        except OSError as error:
+            self.doubts.append(f"the log directory {log_dir} can't be read: {error.strerror}")
+            return runs
+        if not statuses and not runs:
+            self.doubts.append(f"{log_dir} has no such run that you can read. For a team's, set RAYLAUNCH_LOG_GROUP")
+
+        unknown_cluster = FoundCluster(is_unknown=True)
+        stored = {_submission_key(status): FoundRun(status, unknown_cluster) for status in statuses}
+        merged = []
+        for run in runs:
+            copy = stored.pop(_submission_key(run.status), None)
+            journal = copy.status.journal if copy and run.cluster.reads_from_disk else run.status.journal
+            merged.append(replace(run, status=replace(run.status, journal=journal)))
+        return [*stored.values(), *merged]
 
     def find(self, run: str | None, *, ended: bool = False) -> FoundRun:
         """Return the run that `choose` selects from all known runs, or raise `ConfigError`."""
-        known = self.known()
+        known = self.known(stored=ended, wanted=run)
+        # A submission whose driver has just vanished still looks active, and must not hide its successor.
+        latest = {candidate.status.run: candidate for candidate in known}
+        known = [one for one in known if not one.cluster.is_unknown or one is latest[one.status.run]]
         try:
             return choose(known, run, ended=ended)
         except ConfigError as error:
@@ -106,7 +137,9 @@ class RunFinder(contextlib.ExitStack):
 
     def refresh(self, run: FoundRun) -> RunStatus:
         """Return a run's present status. Raises `ConfigError` or `ConnectionError`."""
-        if run.cluster.reads_from_disk:
+        if run.cluster.is_unknown:
+            statuses = list(filter(None, [status_beside(run.status.journal)]))
+        elif run.cluster.reads_from_disk:
             self.disconnect()
             statuses = run.cluster.runs_on_disk()
         else:
@@ -147,6 +180,11 @@ class RunFinder(contextlib.ExitStack):
         """Note the runs that have announced their ids, but have no status until Ray has started their coordinators."""
         for run_id in sorted(coordinated_runs() - {status.run for status in statuses}):
             self.doubts.append(f"run {run_id} has no status yet, and is probably still starting, so try again shortly")
+
+
+def _submission_key(status: RunStatus) -> tuple[str, ...]:
+    """Identify a submission, wherever its folder is mounted."""
+    return status.run, *status.journal.rsplit("/", 2)[1:]
 
 
 def choose(known: Sequence[FoundRun], run: str | None, *, ended: bool = False) -> FoundRun:

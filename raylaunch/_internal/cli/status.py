@@ -17,7 +17,8 @@ from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, Node
 from raylaunch._internal.plugins.status.releases import other_release
 from raylaunch._internal.text import align_columns, duration, plural, printable, short_id, shorten
 
-#: How many ended runs the list of runs shows.
+#: How many ended runs the list of runs shows. With a log directory, it also shows all of the last `WEEK` seconds.
+WEEK = 7 * 24 * 3600.0
 MAX_ENDED_RUNS = 5
 #: The maximum number of lines in each section of a run's details.
 IDLE_LINES = 4
@@ -28,9 +29,10 @@ METRIC_LINES = 3
 LINE_LENGTH = 160
 
 
-def format_table(runs: Sequence[RunStatus], now: float) -> str:
+def format_table(runs: Sequence[RunStatus], now: float, *, whole_week: bool = False) -> str:
     ended = sorted([run for run in runs if run.state in ENDED], key=lambda run: run.written)
-    visible_runs = [run for run in runs if run.state not in ENDED] + ended[-MAX_ENDED_RUNS:]
+    shown_count = max(MAX_ENDED_RUNS, sum(whole_week and now - run.written < WEEK for run in ended))
+    visible_runs = [run for run in runs if run.state not in ENDED] + ended[-shown_count:]
     if not visible_runs:
         return "no run is known"
     rows = [("RUN", "STATE", "RANKS", "STEP", "RESTARTS", "AGE", "LAST")]
@@ -48,8 +50,8 @@ def format_table(runs: Sequence[RunStatus], now: float) -> str:
             )
         )
     lines = align_columns(rows)
-    if len(ended) > MAX_ENDED_RUNS:
-        lines.append(f"{len(ended) - MAX_ENDED_RUNS} more have ended: raylaunch status --json")
+    if len(ended) > shown_count:
+        lines.append(f"{len(ended) - shown_count} more have ended: raylaunch status --json")
     return "\n".join(map(_truncate, lines))
 
 
@@ -90,6 +92,8 @@ def format_details(status: RunStatus, now: float) -> str:
     lines += _with_title("messages", [line.splitlines()[0] for line in messages[-MESSAGE_LINES:]])
 
     driver = f"process {status.driver_pid} on {status.driver_address} (node {short_id(status.driver_node_id)})"
+    if not status.driver_pid:  # The status was derived from a journal.
+        driver = f"on {status.driver_address}"
     if release := other_release(status):
         driver += f", with {release}"
     lines.append(("driver", f"{driver}, in Ray job {status.ray_job}" if status.ray_job else driver))

@@ -16,7 +16,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from raylaunch._internal.core.driver.discovery import kept_journals_directory
-from raylaunch._internal.core.system.paths import JOURNAL_PATTERN, LOG_SUBDIRECTORY
+from raylaunch._internal.core.system.paths import LOG_SUBDIRECTORY
+from raylaunch._internal.core.system.run_folders import journals_in
 
 #: The interval between copies, in seconds. If the job is killed, the copy lacks at most this much.
 COPY_INTERVAL = 2.0
@@ -54,7 +55,8 @@ def copying_journals(node_directory: str, log: Callable[[str], None]) -> Iterato
 
 def _copy_journals(source: Path, target: Path, *, with_metrics: bool) -> None:
     """Append the new part of each journal to its copy. A journal only ever grows."""
-    for journal in source.glob(f"{LOG_SUBDIRECTORY}/*/{JOURNAL_PATTERN}"):
+    journals = [Path(path) for run in source.glob(f"{LOG_SUBDIRECTORY}/*") for path in journals_in(str(run))]
+    for journal in filter(Path.exists, journals):
         copy = target / journal.relative_to(source)
         target.mkdir(mode=0o700, parents=True, exist_ok=True)
         copy.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -62,6 +64,6 @@ def _copy_journals(source: Path, target: Path, *, with_metrics: bool) -> None:
             reader.seek(writer.tell())
             shutil.copyfileobj(reader, writer)
 
-    if with_metrics:
-        for metrics in source.glob(f"{LOG_SUBDIRECTORY}/*/journal*.metrics.json"):
+        metrics = journal.with_suffix(".metrics.json")
+        if with_metrics and metrics.exists():
             shutil.copyfile(metrics, target / metrics.relative_to(source))

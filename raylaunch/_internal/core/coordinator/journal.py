@@ -15,10 +15,8 @@ type annotations.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import getpass
-import itertools
 import json
 import logging
 import os
@@ -37,6 +35,7 @@ from raylaunch._internal.core.protocol.events import Event, RunRequested, Worker
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.env import JOB_DIRECTORY
 from raylaunch._internal.core.system.masking import Secrets, fingerprints, without_secrets
+from raylaunch._internal.core.system.run_folders import JOURNAL_FILE, run_folder_of
 from raylaunch._internal.core.system.shared_folders import make_log_folder, opener
 from raylaunch._internal.failures.errors import InternalError
 
@@ -98,7 +97,7 @@ class Journal:
     """
 
     def __init__(self, directory: str, run_id: str, program: str = "", *, secrets: Secrets = frozenset()) -> None:
-        self.path = os.path.join(directory, "journal.jsonl")
+        self.path = os.path.join(directory, JOURNAL_FILE)
         self._run_id = run_id
         self._secrets = secrets
         self._file: BinaryIO | None = None
@@ -107,21 +106,13 @@ class Journal:
         self._queue: queue.Queue[_Batch | None] = queue.Queue(MAX_QUEUE_SIZE)
         try:
             make_log_folder(directory)
-            self._open(directory)
+            self._file = open(self.path, "xb", buffering=0, opener=opener)  # noqa: SIM115 - closed by close()
         except OSError as error:
             self._disable(error)
         self.header = Header.for_new_run(run_id, program, secrets)
         self._put([(None, self.header)])
         self._thread = threading.Thread(target=self._write_all, name="raylaunch-journal", daemon=True)
         self._thread.start()
-
-    def _open(self, directory: str) -> None:
-        """Open a new file. Journals of earlier runs with the same id are not overwritten."""
-        for number in itertools.count(1):
-            self.path = os.path.join(directory, f"journal-{number}.jsonl" if number > 1 else "journal.jsonl")
-            with contextlib.suppress(FileExistsError):
-                self._file = open(self.path, "xb", buffering=0, opener=opener)  # noqa: SIM115 - closed by close()
-                return
 
     def mask(self, event: Event) -> None:
         """Remove the run's secrets from a worker's error. Call this method before the coordinator sees the event."""
@@ -234,7 +225,7 @@ def short_name(path: str) -> str:
     This is the run's id if the journal is in its default location in Ray's session directory, and otherwise the path.
     The argument is quoted for the shell.
     """
-    directory, run_id = os.path.split(os.path.dirname(path))
+    directory, run_id = os.path.split(run_folder_of(path))
     is_in_job_cluster = JOB_DIRECTORY in os.environ
     is_searched = is_in_job_cluster or directory.startswith(ray_session_prefixes())
     is_default_location = is_searched and directory.endswith("/logs/raylaunch")

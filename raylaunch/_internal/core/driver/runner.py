@@ -68,13 +68,12 @@ from raylaunch._internal.core.protocol.events import StopSource
 from raylaunch._internal.core.protocol.rank_command import Entry, Logs, RankCommand
 from raylaunch._internal.core.rank import seeds, spawn_settings, torch_settings
 from raylaunch._internal.core.rank.log_settings import current_log_settings
-from raylaunch._internal.core.system import shared_folders
+from raylaunch._internal.core.system import run_folders, shared_folders
 from raylaunch._internal.core.system.env import JOB_DIRECTORY, JOB_SAVE_SECONDS
 from raylaunch._internal.core.system.inheritance import DriverEnvironment, is_upload
 from raylaunch._internal.core.system.masking import find_secrets, without_values
 from raylaunch._internal.core.system.paths import (
     describe_log_error,
-    log_root,
     make_as_rays_user,
     ray_session_directory,
 )
@@ -149,6 +148,8 @@ def execute_run(
     environment = environment or DriverEnvironment.capture()
     check_with_ray(options, plugins=plugins)
     warn_of_misspelt_keys(options.runtime_env or {})
+    options = replace(options, log_dir=options.log_dir or run_folders.default_log_dir() or None)
+    team_group = run_folders.team_group() if options.log_dir else None
     if pickled_call is not None:
         refuse_further_copy(environment.variables)
         refuse_drivers_context(pickled_call.variable_names, environment.variables)
@@ -196,9 +197,9 @@ def execute_run(
         for configure in driver_functions(config, "configure"):
             config = configure(config, options)
 
-        log_directory = prepare_log_directory(ray_session_directory(), config.log_dir or log_root(), spec.run_id)
+        prepare_log_directory(ray_session_directory(), config.log_folder, team_group)
         secrets = find_secrets(environment.variables, config.env, runtime_env_variables(config))
-        journal = Journal(log_directory, spec.run_id, config.command.target, secrets=secrets)
+        journal = Journal(config.log_folder, spec.run_id, config.command.target, secrets=secrets)
         _log_connection(spec, journal.path)
 
         future: futures.Future[RunResult] = futures.Future()
@@ -377,6 +378,7 @@ def _worker_config(
         env=plain(dict(options.env or {})),
         preload=() if spec.preload is None else tuple(dict.fromkeys((*default_preload, *spec.preload))),
         log_dir="" if options.log_dir is None else os.path.abspath(local_path(options.log_dir)),
+        submission=run_folders.new_submission(),
         logs=logs,
         command=command,
         worker_package=workers.name,
@@ -462,8 +464,8 @@ def _cancel_abort(interrupt: BaseException | None) -> None:
         signal.alarm(0)
 
 
-def prepare_log_directory(ray_session_dir: str, root: str, run_id: str) -> str:
-    """Create the run's log directory under `root`, and return its path.
+def prepare_log_directory(ray_session_dir: str, folder: str, team_group: int | None = None) -> None:
+    """Create the submission's folder and the links to it. Only this user and `team_group` can read the folder.
 
     Ray may run as a different user than the driver, and both write to this directory. This function therefore also
     makes the driver trust files that belong to Ray's user.
@@ -474,19 +476,23 @@ def prepare_log_directory(ray_session_dir: str, root: str, run_id: str) -> str:
     Raises:
         ConfigError: An untrusted user may have planted the directory, or a symbolic link in its path.
     """
-    directory = os.path.join(root, run_id)
+    run_folder = os.path.dirname(folder)
     shared_folders.trust(_ray_user_id(ray_session_dir))
 
     try:
-        with contextlib.suppress(FileNotFoundError), shared_folders.own_folder(directory):
-            return directory  # The directory already exists, and is safe to use.
-        make_as_rays_user(ray_session_dir, directory, private=True)
-        shared_folders.make_log_folder(directory)
+        for directory in (run_folder, folder):
+            with contextlib.suppress(FileNotFoundError), shared_folders.own_folder(directory):
+                continue  # The directory already exists, and is safe to use.
+            make_as_rays_user(ray_session_dir, directory, private=True)
+            shared_folders.make_log_folder(directory)
     except shared_folders.UntrustedPathError as error:
-        raise ConfigError(describe_log_error(root, error)) from None
+        raise ConfigError(describe_log_error(os.path.dirname(run_folder), error)) from None
     except OSError:
-        pass
-    return directory
+        return
+    if team_group is not None:
+        run_folders.share_with_group(folder, team_group)
+    run_folders.link_first_journal(folder)
+    run_folders.link_latest(folder)
 
 
 def _ray_user_id(ray_session_dir: str) -> int:

@@ -120,9 +120,8 @@ from raylaunch._internal.core.system.paths import (
     import_record_path,
     log_root,
     make_agent_directory,
-    rank_folder,
-    remove_old_logs,
 )
+from raylaunch._internal.core.system.run_folders import link_latest, rank_folder, remove_old_logs
 from raylaunch._internal.core.system.versions import versions
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.endings import Ending, EndKind
@@ -550,9 +549,8 @@ class NodeAgent:
             if worker_id in self._workers:
                 self._background.start(self._run_rank(worker_id, self._workers[worker_id], assignment, batch.shards))
 
-        config = self._config
-        log_cleanup = asyncio.to_thread(remove_old_logs, config.log_dir, config.spec.run_id, generation)
-        self._background.start(log_cleanup)
+        for update_logs in (link_latest, remove_old_logs):
+            self._background.start(asyncio.to_thread(update_logs, self._config.log_folder, generation))
 
     async def _run_rank(self, worker_id: int, worker: NodeWorker, assignment: Assignment, shards: Any) -> None:
         """Promote one worker, wait until its function or script has finished, and report the outcome."""
@@ -757,7 +755,7 @@ class NodeAgent:
             number=worker_id,
             worker=worker,
             assignment=assignment,
-            folder=rank_folder(self._config.log_dir, self._config.spec.run_id, assignment.generation, assignment.rank),
+            folder=rank_folder(self._config.log_folder, assignment.generation, assignment.rank),
             exit_record=self._deaths.exit_record(worker_id),
         )
         self._follow_output(rank)

@@ -19,7 +19,7 @@ from raylaunch._internal.core.system.env import (
     process_env,
 )
 from raylaunch._internal.core.system.inheritance import Inheritance, pythonpath_entries
-from raylaunch._internal.core.system.paths import can_enter, working_directory
+from raylaunch._internal.core.system.paths import can_enter, log_root, working_directory
 from raylaunch._internal.options.checks import other_accelerator
 from raylaunch._internal.options.run_options import RunSpec
 from raylaunch._internal.options.user_env import OTHER_DEVICE_MASKS
@@ -59,6 +59,8 @@ class WorkerConfig:
     preload: tuple[str, ...]
     #: The log directory on each node. If this is empty, the logs are stored in Ray's session directory.
     log_dir: str = ""
+    #: The name of the folder that this start of the run writes. See `system/run_folders.py`.
+    submission: str = ""
     #: Selects the rank output that is forwarded to the console.
     logs: Logs = field(default_factory=Logs)
     command: RankCommand
@@ -88,6 +90,11 @@ class WorkerConfig:
     node_threads: str | None = None
     #: The node's values of `OTHER_DEVICE_MASKS`. Ray 2.55 empties these masks in an actor that has no such device.
     node_masks: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def log_folder(self) -> str:
+        """The path of the submission's folder on this node."""
+        return os.path.join(self.log_dir or log_root(), self.spec.run_id, self.submission)
 
     @property
     def calls_function(self) -> bool:

@@ -34,7 +34,7 @@ from raylaunch._internal.private_apis import torch_private
 
 def create_log_files(config: WorkerConfig, rank: RankSettings) -> RankFiles:
     """Create the rank's log directory and log files, and write `rank.note` to its stderr. Raises OSError."""
-    files = make_rank_directory(config.log_dir, config.spec.run_id, rank.assignment.generation, rank.assignment.rank)
+    files = make_rank_directory(config.log_folder, rank.assignment.generation, rank.assignment.rank)
     if rank.note:
         with contextlib.suppress(OSError):  # The disk may be full.
             shared_folders.write_text(files.stderr, f"{rank.note}\n")

@@ -1,19 +1,15 @@
 """Defines and creates the two kinds of directory that a run uses on each node.
 
 - The agent's directory contains sockets, exit records and control pages. It is private, and is removed with the agent.
-- The log directory outlives the run. A rank's files are in `<root>/<run id>/generation_<n>/<rank>/`, where the root is
-  the `log_dir` option or, by default, a directory in Ray's session directory. On the driver's node, `<root>/<run id>/`
-  also contains the journal and the metrics.
+- The log directory outlives the run. `run_folders.py` defines its layout.
 
 Further functions locate a rank's import record, choose the working directory of a process, and wait for a file.
 """
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import os
-import shutil
 import stat
 import subprocess
 import time
@@ -21,15 +17,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raylaunch._internal.core.system import shared_folders
+from raylaunch._internal.core.system import run_folders, shared_folders
 
 #: The default root of the runs' log directories, relative to Ray's session directory or to a job's copy of it.
 LOG_SUBDIRECTORY = "logs/raylaunch"
-#: The tolerated clock skew between nodes, in seconds. Logs that predate the run's start by more than this amount
-#: belong to an earlier run with the same id.
+#: The tolerated clock skew between nodes, in seconds.
 MAX_CLOCK_SKEW = 10.0
-#: Matches the journals in a run's log directory. There are several if the run's id was used before.
-JOURNAL_PATTERN = "journal*.jsonl"
 AGENT_DIRECTORY_PREFIX = "raylaunch-"
 
 
@@ -128,47 +121,21 @@ class RankFiles:
     error: str
 
 
-def make_rank_directory(root: str, run_id: str, generation: int, rank: int) -> RankFiles:
-    """Create a rank's log directory with empty log files, and return their paths. Raises OSError.
-
-    Files from an earlier run with the same id are renamed instead of being overwritten.
-    """
-    directory = rank_folder(root, run_id, generation, rank)
-    names = ("stdout.log", "stderr.log", "error.json")
-    files = RankFiles(*(os.path.join(directory, name) for name in names))
-    shared_folders.make_log_folder(os.path.join(root, run_id))
-    with shared_folders.own_folder(directory, create=0o777) as checked_directory:
-        for name in names:
-            _archive_old_file(checked_directory / name)
+def make_rank_directory(folder: str, generation: int, rank: int) -> RankFiles:
+    """Create a rank's directory and empty log files in a submission's folder, and return the paths. Raises OSError."""
+    directory = run_folders.rank_folder(folder, generation, rank)
+    files = RankFiles(*(os.path.join(directory, name) for name in ("stdout.log", "stderr.log", "error.json")))
+    run_folders.make_submission_folder(folder)
+    shared_folders.make_folder(directory, mode=0o777)
 
     # Create the files now, because error messages refer to them even if the rank fails before it writes anything.
     for path in (files.stdout, files.stderr):
-        open(path, "xb", opener=shared_folders.opener).close()
+        open(path, "ab", opener=shared_folders.opener).close()
     return files
 
 
-def _archive_old_file(path: Path) -> None:
-    """Append the modification time to the name of a file. An empty file or a symbolic link is removed instead."""
-    with contextlib.suppress(FileNotFoundError):
-        status = path.lstat()
-        if status.st_size and not stat.S_ISLNK(status.st_mode):
-            timestamp = time.strftime("%Y%m%d-%H%M%S", time.localtime(status.st_mtime))
-            path.rename(f"{path}.{timestamp}")
-        else:
-            path.unlink()
-
-
 def rank_folder(root: str, run_id: str, generation: int, rank: int) -> str:
-    return os.path.join(root, run_id, f"generation_{generation}", str(rank))
-
-
-def remove_old_logs(root: str, run_id: str, generation: int, kept: int = 100) -> None:
-    """Remove a run's logs on this node, except for generation 1 and the `kept` most recent generations."""
-    with contextlib.suppress(OSError), shared_folders.own_folder(os.path.join(root, run_id)) as run_directory:
-        for directory in run_directory.glob("generation_*"):
-            number = directory.name.rpartition("_")[2]
-            if number.isdecimal() and 1 < int(number) <= generation - kept:
-                shutil.rmtree(directory, ignore_errors=True)
+    return run_folders.rank_folder(os.path.join(root, run_id), generation, rank)
 
 
 def describe_log_error(root: str, error: OSError) -> str:

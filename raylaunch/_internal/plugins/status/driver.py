@@ -19,7 +19,7 @@ import ray
 import ray.exceptions
 
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, coordinated_runs
-from raylaunch._internal.core.coordinator.journal import encode, user_name
+from raylaunch._internal.core.coordinator.journal import CLOSE_TIMEOUT, encode, user_name
 from raylaunch._internal.core.driver.discovery import ray_job_id
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.commands import Finish, Outcome
@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 
 #: The shortest time between two status updates, in seconds.
 MIN_PUBLISH_INTERVAL = 1.0
+#: The longest time between two status updates, in seconds. The updates show other machines that the driver is alive.
+MAX_PUBLISH_INTERVAL = 10.0
 #: A status grows with the number of nodes, so a large run publishes only every `nodes / NODES_PER_SECOND` seconds.
 NODES_PER_SECOND = 200
 #: How long the driver waits before it publishes a change, in seconds, so that it doesn't slow down a rendezvous.
@@ -94,10 +96,24 @@ class StatusPublisher:
         self._metrics = LatestMetrics()
         self._update_needed = asyncio.Event()
         self._store_lock = asyncio.Lock()
+        self._folder_lock = threading.Lock()
 
     def _write(self, status: RunStatus) -> None:
-        status_files.write(self._ray_session_dir, status)
-        _put(status)
+        # The file system of `log_dir` may hang, which must delay neither the other copies nor the driver's exit.
+        writer = threading.Thread(target=self._write_to_folder, name="raylaunch-status", daemon=True)
+        if status.state in ENDED or not self._folder_lock.locked():
+            writer.start()
+        try:
+            status_files.write(self._ray_session_dir, status)
+            _put(status)
+        finally:
+            if status.state in ENDED:
+                writer.join(CLOSE_TIMEOUT)
+
+    def _write_to_folder(self) -> None:
+        with self._folder_lock:
+            assert self._last_status is not None, "a status is kept before it is written"
+            status_files.write_beside_journal(self._last_status)
 
     def record_metrics(self, batch: ReportBatch) -> None:
         self._metrics.put(batch)
@@ -110,7 +126,9 @@ class StatusPublisher:
     async def publish_changes(self) -> None:
         """Publish the scheduled updates at a limited rate, until Ray shuts down."""
         while ray.is_initialized():
+            timer = asyncio.get_running_loop().call_later(MAX_PUBLISH_INTERVAL, self.schedule_update)
             await self._update_needed.wait()
+            timer.cancel()
             if self._last_status is not None:
                 await asyncio.sleep(PUBLISH_DELAY)
             self._update_needed.clear()

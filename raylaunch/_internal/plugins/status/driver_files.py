@@ -1,8 +1,8 @@
 """Stores the status of each run in a file, which outlives the cluster, unlike Ray's key-value store.
 
-The driver writes the files (`driver.py`), and the subcommands read them (`cli/clusters.py`). The files are always in
-Ray's session directory on the driver's node, even if the run has its own `log_dir`, so that readers know where to look.
-The `ray_session_dir` argument of each function is the path of that directory.
+The driver writes each status twice (`driver.py`). One file is in the submission's folder, for `cli/stored_runs.py`.
+The other is in Ray's session directory on the driver's node, so that `cli/clusters.py` finds the run without knowing
+its `log_dir`. The `ray_session_dir` argument of each function is the path of that directory.
 
 Old status files are never pruned. They are smaller than the journals, which are kept too.
 """
@@ -17,6 +17,7 @@ from pathlib import Path
 from raylaunch._internal.core.coordinator.journal import encode
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.paths import make_as_rays_user
+from raylaunch._internal.core.system.run_folders import STATUS_FILE
 from raylaunch._internal.plugins.status.coordinator import RunStatus
 from raylaunch._internal.plugins.status.releases import parse_status
 
@@ -60,13 +61,23 @@ def write(ray_session_dir: str, status: RunStatus) -> None:
     """Replace a run's status file atomically. If that fails, remove the stale file, so that readers ask the cluster."""
     try:
         with shared_folders.own_folder(directory_of(ray_session_dir), create=shared_folders.PRIVATE) as directory:
-            temporary_path = directory / f"{status.run}.part"
-            temporary_path.unlink(missing_ok=True)
-            with temporary_path.open("x", encoding="utf-8") as file:
-                file.write(encode(status))
-            temporary_path.replace(directory / f"{status.run}.json")
+            _replace_file(directory / f"{status.run}.json", status)
     except OSError:
         remove(ray_session_dir, status.run)
+
+
+def write_beside_journal(status: RunStatus) -> None:
+    """Replace the status in the submission's folder. A failure is ignored, because the journal warns about it."""
+    with contextlib.suppress(OSError), shared_folders.own_folder(os.path.dirname(status.journal)) as directory:
+        _replace_file(directory / STATUS_FILE, status)
+
+
+def _replace_file(path: Path, status: RunStatus) -> None:
+    temporary_path = path.with_suffix(".part")
+    temporary_path.unlink(missing_ok=True)
+    with temporary_path.open("x", encoding="utf-8") as file:
+        file.write(encode(status))
+    temporary_path.replace(path)
 
 
 def remove(ray_session_dir: str, run: str) -> None:
