@@ -2,6 +2,20 @@
 groups:
 - name: raylaunch
   rules:
+  # The first two alerts need a scrape_interval of 15s or less, because Ray drops a run's gauges 20 s after its end.
+  - alert: RaylaunchFailed
+    expr: max by (run_id) (max_over_time(ray_raylaunch_phase{phase="failed"}[30m])) == 1
+    for: 0m
+    annotations:
+      summary: 'Run {{ $labels.run_id }} has failed: see `raylaunch status {{ $labels.run_id }}`'
+  - alert: RaylaunchVanished
+    # A run in the phase "stopping" doesn't count, because `ray job stop` kills its driver.
+    expr: >-
+      max by (run_id) (last_over_time(ray_raylaunch_phase{phase=~"waiting|starting|setting-up|training|saving|re-forming"}[30m])) == 1
+      unless on (run_id) last_over_time(ray_raylaunch_phase[5m])
+    for: 0m
+    annotations:
+      summary: Run {{ $labels.run_id }} has vanished without an outcome, so its driver or that node is lost
   - alert: RaylaunchNoSteps
     # The second condition excludes a run that has just waited or re-formed, because it made no steps then either.
     expr: time() - ray_raylaunch_last_step_timestamp_seconds > 900 and on (run_id) min_over_time(ray_raylaunch_phase{phase="training"}[15m]) == 1

@@ -156,7 +156,10 @@ def test_job_stop_lets_ranks_save_and_leaves_nothing(cluster, tmp_path):
     stop(job)
     nothing_is_left(job, port=port)
     assert (job.gates / "saved-0").exists()
-    assert "SystemExit" in job.log()
+    assert "stopping: `ray job stop`" in job.log()
+    command = [sys.executable, "-m", "raylaunch", "status", job.id]
+    status = subprocess.check_output(command, env={**cluster.environment, "RAY_ADDRESS": cluster.address}, text=True)
+    assert "stopped   by `ray job stop`" in status
 
 
 #: Two ranks need at least one whole step to agree on a stop, which exceeds both Ray's default and `timeouts.save`.

@@ -212,8 +212,15 @@ def _check_without_cluster(*, min_nodes: int) -> None:
 @_preserving_random_state()
 def _join(address: str, init_options: Mapping[str, Any], *, origin: str, advice: str) -> None:
     """Connect to a running cluster. For the error's message, `origin` says where the address comes from."""
+    # Ray 2.60 exports a process's gauges every 10 s, but `ray job stop` kills the driver after 3 s. Prometheus would
+    # never see that the run is stopping, and would take it for a run that has vanished.
+    variables = {"RAY_metrics_report_interval_ms": "1000"} if discovery.ray_job_id(os.environ) else {}
     try:
-        with check_cluster_access(address), announcing_wait(f"the connection to Ray at {address}"):
+        with (
+            check_cluster_access(address),
+            announcing_wait(f"the connection to Ray at {address}"),
+            environment(variables),
+        ):
             ray.init(address=address, **init_options)
     except OSError as error:
         raise ConnectionError(f"{origin}: no Ray cluster answers there: {error}. {advice}") from error

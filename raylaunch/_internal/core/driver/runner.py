@@ -278,8 +278,6 @@ def _stop(loop: DriverLoop, future: futures.Future[RunResult], interrupt: BaseEx
     is_signal_exit = isinstance(interrupt, SystemExit) and "forwarded_signal" in vars(interrupt)
     interrupt_name = signal_name(signal_for_ranks(interrupt)) if is_signal_exit else type(interrupt).__name__
     reason = f"{interrupt_name} in the driver"
-    if _source_of(interrupt) is StopSource.SIGNAL and ray_private.job_stop_seconds() is not None:
-        reason = "the job's driver got a signal, as from `ray job stop`"
     try:
         _cancel_abort(interrupt)
         loop.stop(reason, source=_source_of(interrupt), signal=signal_for_ranks(interrupt))

@@ -13,11 +13,11 @@ from typing import Any
 
 from raylaunch._internal.core.coordinator.decisions.exclusion import stays_reserved
 from raylaunch._internal.core.coordinator.decisions.recovery import is_setting_up
+from raylaunch._internal.core.coordinator.decisions.stopping import is_job_stop
 from raylaunch._internal.core.coordinator.generation import Shortage
 from raylaunch._internal.core.coordinator.hooks import CoordinatorHooks
 from raylaunch._internal.core.coordinator.run import Saved
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
-from raylaunch._internal.core.protocol.events import StopSource
 from raylaunch._internal.plugins.hangs.coordinator import Idleness
 from raylaunch._internal.text import plural, shorten_for_json
 from raylaunch._result import Costs
@@ -186,7 +186,7 @@ def status_of(state: CoordinatorState, epoch: float) -> RunStatus:
         steps_per_second = (steps.step - steps.first) / steps.seconds
 
     bounds = state.spec.bounds
-    is_signaled = state.run.stop is not None and StopSource.SIGNAL in state.run.stop.sources
+    is_stopped_by_job = state.run.stop is not None and any(is_job_stop(state, one) for one in state.run.stop.sources)
     return RunStatus(
         run=state.spec.run_id,
         state=_activity(state),
@@ -217,7 +217,7 @@ def status_of(state: CoordinatorState, epoch: float) -> RunStatus:
         saved=state.run.progress.steps.saved(),
         excluded_reserved_nodes=_excluded_reserved_nodes(state),
         version=__version__,
-        job_stop_seconds=state.spec.stop_limits.job_seconds if is_signaled else None,
+        job_stop_seconds=state.spec.stop_limits.job_seconds if is_stopped_by_job else None,
     )
 
 

@@ -136,7 +136,9 @@ class StatusPublisher:
             if not self._has_ended and ray.is_initialized():
                 await self._publish()
             nodes = 0 if self._last_status is None else len(self._last_status.nodes)
-            await asyncio.sleep(max(MIN_PUBLISH_INTERVAL, nodes / NODES_PER_SECOND))
+            # After `ray job stop`, Ray may kill this process at any moment, and each status may be the last.
+            if self._last_status is None or self._last_status.job_stop_seconds is None:
+                await asyncio.sleep(max(MIN_PUBLISH_INTERVAL, nodes / NODES_PER_SECOND))
 
     def end_run(self, finish: Finish) -> Coroutine[Any, Any, None]:
         """Stop the regular updates at once, and return a coroutine that publishes the final status."""

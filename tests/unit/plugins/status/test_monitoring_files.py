@@ -25,14 +25,22 @@ RUNS = {
     "waits": {WAITING: "0x80 1x40"},
     "sets-up": {'phase{phase="setting-up"}': "0x80 1x40"},
     "keeps-failing": {RECOVERIES: "0x100 1 2 3x20"},
+    "failed": {TRAINING: "1x100 0 stale", 'phase{phase="failed"}': "0x100 1 stale"},
+    "driver-died": {STEP: "0x99 stale", TRAINING: "1x99 stale", WAITING: "1x99 stale", RECOVERIES: "0x90 3x9 stale"},
     # These need no alert.
+    "finished-and-exited": {TRAINING: "1x100 0 stale", 'phase{phase="finished"}': "0x100 1 stale"},
+    "stopped-and-exited": {TRAINING: "1x100 0 stale", 'phase{phase="stopped"}': "0x100 1 stale"},
+    "killed-by-ray-job-stop": {TRAINING: "1x100 0 stale", 'phase{phase="stopping"}': "0x100 1 stale"},
+    "missed-two-scrapes": {TRAINING: "1x118 stale"},
+    "failed-long-ago": {TRAINING: "1x10 0 stale", 'phase{phase="failed"}': "0x10 1 stale"},
     "trains-again-after-a-wait": {STEP: "0+60x90 5400x30", TRAINING: "1x90 0x23 1x10", WAITING: "0x90 1x23 0x10"},
     "has-finished": {STEP: "0+60x100 6000x20", TRAINING: "1x100 0x20"},
-    "driver-died": {STEP: "0x99 stale", TRAINING: "1x99 stale", WAITING: "1x99 stale", RECOVERIES: "0x90 3x9 stale"},
     "young-with-two-failures": {RECOVERIES: "_x119 0 2"},
     "fails-rarely": {RECOVERIES: "0x10 1x50 2x30 3x40"},
 }
 FIRING = {
+    "RaylaunchFailed": "failed",
+    "RaylaunchVanished": "driver-died",
     "RaylaunchNoSteps": "hangs",
     "RaylaunchWaits": "waits",
     "RaylaunchSetsUp": "sets-up",

@@ -37,7 +37,8 @@ def stop_requested(state: CoordinatorState, event: StopRequested) -> None:
         if latest_step is not None and latest_step.answers_notices:
             exit_seconds = max(exit_seconds, min(ANSWER_SECONDS, limits.longest_stop_seconds))
         deadline = Deadline.after(state.now, exit_seconds=exit_seconds, save_seconds=limits.longest_stop_seconds)
-        stop = Stop(reason=event.reason, signal=event.signal, deadline=deadline)
+        reason = "`ray job stop` or another signal" if is_job_stop(state, event.source) else event.reason
+        stop = Stop(reason=reason, signal=event.signal, deadline=deadline)
         state.run.stop = stop
     stop.kills_at_once |= _insists(event.source, earlier_sources=stop.sources)
     stop.sources.add(event.source)
@@ -46,9 +47,14 @@ def stop_requested(state: CoordinatorState, event: StopRequested) -> None:
         assert state.run.incidents.newest is not None
         state.run.incidents.newest.close_window(state.now)
     elif stop.kills_at_once or state.phase is Phase.RENDEZVOUS:
-        _finish(state, event.reason)
+        _finish(state, event.reason if stop.kills_at_once else stop.reason)
     elif state.phase is not Phase.STOPPING:
-        _ask_ranks_to_exit(state, event)
+        _ask_ranks_to_exit(state, event.source, stop.reason)
+
+
+def is_job_stop(state: CoordinatorState, source: StopSource) -> bool:
+    """Return whether a request is a signal to the driver of a Ray job, which is how `ray job stop` arrives."""
+    return source in (StopSource.CTRL_C, StopSource.SIGNAL) and state.spec.stop_limits.job_seconds is not None
 
 
 def _insists(source: StopSource, *, earlier_sources: set[StopSource]) -> bool:
@@ -63,7 +69,7 @@ def _insists(source: StopSource, *, earlier_sources: set[StopSource]) -> bool:
     return source is StopSource.COMMAND_NOW
 
 
-def _ask_ranks_to_exit(state: CoordinatorState, event: StopRequested) -> None:
+def _ask_ranks_to_exit(state: CoordinatorState, source: StopSource, cause: str) -> None:
     if state.phase is Phase.FORMING:
         failures.collect_early_results(state)
     state.enter(Phase.STOPPING)
@@ -73,16 +79,17 @@ def _ask_ranks_to_exit(state: CoordinatorState, event: StopRequested) -> None:
     limits = state.spec.stop_limits
     seconds_left = limits.longest_stop_seconds
     limit = f"{limits.exit_seconds:g} s to exit"
-    if event.source in (StopSource.CTRL_C, StopSource.SIGNAL) and limits.job_seconds is not None:
+    if is_job_stop(state, source):
+        assert limits.job_seconds is not None
         seconds_left = limits.job_seconds
         limit = f"{seconds_left:g} s to exit after `ray job stop` (RAY_JOB_STOP_WAIT_TIME_S)"
     elif seconds_left > limits.exit_seconds:
         limit += f", or {seconds_left:g} s if they save with State or between_steps"
-    state.log(f"stopping: {event.reason}; the workers have {limit}", Level.WARNING)
+    state.log(f"stopping: {cause}; the workers have {limit}", Level.WARNING)
 
     # Ranks that are already exiting must not receive a second SIGTERM while they save.
     if not state.generation.exiting:
-        reason = f"the run is stopped: {event.reason}"
+        reason = f"the run is stopped: {cause}"
         state.generation.record_exit_request(reason, grace_seconds=limits.exit_seconds)
         graceful_exit.send_notice(state, reason, then_exit=True, seconds=seconds_left)
 
