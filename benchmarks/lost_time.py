@@ -1,7 +1,7 @@
 """Simulates the time that a training run loses to saves and failures: `python -m benchmarks.lost_time`.
 
 The simulation compares fixed intervals with the real functions of `raylaunch.state._pacing`. All durations are
-assumptions, in seconds. docs/explanation/performance.md explains the assumptions, and README.md has the results.
+assumptions, in seconds. README.md in this folder explains the assumptions, and has the results.
 """
 
 from __future__ import annotations
@@ -217,7 +217,7 @@ def plot() -> Iterator[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--plot", type=Path, help="the SVG file to write, such as docs/explanation/lost-time.svg")
+    parser.add_argument("--plot", type=Path, help="the SVG file to write, such as benchmarks/lost-time.svg")
     options = parser.parse_args()
     print(*table(), "", *comparison(), sep="\n")
     if options.plot:

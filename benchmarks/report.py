@@ -24,8 +24,8 @@ SECTIONS = {
     "functions": ("lora-function", "function", "shard", "exact-shard", "report", "polled-report"),
     "spawn": ("spawn", "test"),
 }
-#: The rows of the table in the project's README: a title, a scenario and a figure. Most real scripts have imports that
-#: can't be shared, so `unshared` is the typical script, and `lora` is the best case.
+#: The rows of the table in the project's README: a title, a scenario and a figure. It shows `unshared`, because that is
+#: the slower kind of script: `lora`, whose ranks share all imports, is the best case.
 OVERVIEW = (
     ("A script's launch, s", "unshared", "launch"),
     ("The memory of all its processes, GB", "unshared", "memory"),
