@@ -203,7 +203,7 @@ def time_to_exit(experiment: Experiment, order: Order) -> float:
 
 def warm_spares(order: Order, *, generations: int = 1) -> set[int] | None:
     """Return the spares once the journal shows that all of them have imported the program's libraries."""
-    (journal,) = Path(order.folder).rglob("journal.jsonl")
+    (journal,) = {path.resolve() for path in Path(order.folder).rglob("journal.jsonl")}
     *lines, _unfinished = journal.read_text(encoding="utf-8").split("\n")
     importing: set[int] = set()
     warm: set[int] = set()

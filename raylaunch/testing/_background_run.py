@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from raylaunch._api import run
+from raylaunch._internal.core.system.run_folders import default_log_dir
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._public import set_public_module
 from raylaunch._result import RunResult, Value_co
@@ -69,8 +70,8 @@ class BackgroundRun(Generic[Value_co]):
 
     Attributes:
         id: The run's ID, which is random unless `run_id` was given.
-        journal: The path of the run's journal. If `log_dir` already contained a run with this ID, the journal has a
-            different path: use `result().journal`.
+        journal: A link to the run's journal. If `log_dir` already contained a run with this ID, the link leads to that
+            run's journal: use `result().journal`.
 
     Example:
         ::
@@ -84,8 +85,8 @@ class BackgroundRun(Generic[Value_co]):
 
     def __init__(self, cluster: ClusterInterface, train_fn: Callable[..., Value_co], arguments: dict[str, Any]) -> None:
         arguments = {"run_id": f"test-{uuid.uuid4().hex[:8]}", **arguments}
-        if "log_dir" not in arguments:
-            arguments["log_dir"] = os.path.join(cluster.log_dir, "raylaunch")
+        if arguments.get("log_dir") is None:
+            arguments["log_dir"] = default_log_dir() or os.path.join(cluster.log_dir, "raylaunch")
 
         self.id: str = arguments["run_id"]
         self.journal = Path(local_path(str(arguments["log_dir"])), str(self.id), "journal.jsonl")

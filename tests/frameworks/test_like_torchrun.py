@@ -72,7 +72,7 @@ if __name__ == "__main__":
 
 
 def spares_have_imported(folder) -> bool:
-    journals = folder.glob("logs/**/journal.jsonl")
+    journals = folder.glob("logs/*/latest/journal.jsonl")
     lines = [json.loads(line) for one in journals for line in one.read_text().splitlines(True) if line.endswith("\n")]
     return sum(line.get("event") == "WorkerReady" for line in lines) == 6  # 2 ranks, and 2 spares twice
 

@@ -142,12 +142,13 @@ def leftovers(log_dir: Path) -> list[str]:
     left = []
     # Another run on this machine may have the same id, but it has another RAY_TMPDIR.
     own_directory = f"RAY_TMPDIR={os.environ['RAY_TMPDIR']}"
-    for journal in log_dir.glob("*/journal.jsonl"):
-        left += [f"folder {folder}" for folder in run_folders(journal.parent.name)]
+    for journal in log_dir.glob("*/[0-9]*/journal.jsonl"):
+        run_id = journal.parents[1].name
+        left += [f"folder {folder}" for folder in run_folders(run_id)]
         for line in journal_lines(journal):
             if line.get("event") == "WorkerStarted" and _same_process(line["pid"], line["pid_started"]):
                 left.append(f"worker process {line['pid']}")
-        wanted = re.compile(rf"^RAYLAUNCH_RUN_ID={re.escape(journal.parent.name)}$")
+        wanted = re.compile(rf"^RAYLAUNCH_RUN_ID={re.escape(run_id)}$")
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error, OSError):
                 environment = Path(f"/proc/{process.pid}/environ").read_text(errors="replace").split("\0")

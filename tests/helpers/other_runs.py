@@ -24,6 +24,7 @@ def hiding_other_runs(session: pytest.Session, patch: pytest.MonkeyPatch) -> Ite
     earlier_failures = session.testsfailed
     patch.setenv("RAY_TMPDIR", str(directory))
     patch.setenv("XDG_STATE_HOME", str(directory / "state"))
+    patch.delenv("RAYLAUNCH_LOG_DIR", raising=False)
     patch.delenv("RAY_ADDRESS", raising=False)
     yield directory
     if session.testsfailed == earlier_failures:

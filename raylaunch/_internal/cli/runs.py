@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shlex
 import time
 from collections.abc import Callable, Sequence
@@ -16,15 +17,16 @@ import ray
 import ray.exceptions
 
 from raylaunch._internal.cli.clusters import FoundCluster, address_from_env, connected, ended_clusters, running_clusters
-from raylaunch._internal.cli.stored_runs import status_beside, statuses_in
+from raylaunch._internal.cli.stored_runs import status_beside, statuses_in, trust_team
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name, coordinated_runs
 from raylaunch._internal.core.coordinator.journal import user_name
 from raylaunch._internal.core.driver.discovery import NO_CLUSTER, with_other_users_clusters
-from raylaunch._internal.core.system.run_folders import default_log_dir
+from raylaunch._internal.core.system.run_folders import JOURNAL_FILE, default_log_dir
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, RunStatus
 from raylaunch._internal.plugins.status.driver import published_statuses
 from raylaunch._internal.plugins.status.releases import advice_for_other_release
+from raylaunch._user_paths import local_path
 
 #: Timeout for a call to a coordinator.
 COORDINATOR_TIMEOUT = 30.0
@@ -122,7 +124,12 @@ class RunFinder(contextlib.ExitStack):
         return [*stored.values(), *merged]
 
     def find(self, run: str | None, *, ended: bool = False) -> FoundRun:
-        """Return the run that `choose` selects from all known runs, or raise `ConfigError`."""
+        """Return the run that `choose` selects from all known runs, or raise `ConfigError`.
+
+        With `ended`, `run` may also be a journal's path, which selects an earlier submission too.
+        """
+        if ended and run and "/" in run:
+            return self._find_submission(os.path.realpath(local_path(run)))
         known = self.known(stored=ended, wanted=run)
         # A submission whose driver has just vanished still looks active, and must not hide its successor.
         latest = {candidate.status.run: candidate for candidate in known}
@@ -134,6 +141,18 @@ class RunFinder(contextlib.ExitStack):
             if not address_from_env() and not isinstance(error, WhichRunError):
                 message = with_other_users_clusters(message)
             raise type(error)(message) from None
+
+    def _find_submission(self, path: str) -> FoundRun:
+        journal = os.path.join(path, JOURNAL_FILE) if os.path.isdir(path) else path
+        with contextlib.suppress(ConfigError, ConnectionError):
+            for run in self.known():
+                if os.path.realpath(run.status.journal) == journal:
+                    return run
+        trust_team(os.path.dirname(journal))
+        status = status_beside(journal)
+        if status is None:
+            raise ConfigError(f"{path}: not a journal that you can read. For a team's, set RAYLAUNCH_LOG_GROUP")
+        return FoundRun(status, FoundCluster(is_unknown=True))
 
     def refresh(self, run: FoundRun) -> RunStatus:
         """Return a run's present status. Raises `ConfigError` or `ConnectionError`."""

@@ -26,15 +26,19 @@ MAX_SILENCE = 90.0
 def statuses_in(log_dir: str, run: str | None = None) -> list[RunStatus]:
     """Return the status of each submission. If a run has the id `run`, skip the other runs. Raises OSError."""
     names = os.listdir(log_dir)
-    group = run_folders.team_group()
-    statuses = []
+    statuses: list[RunStatus] = []
     for name in [run] if run in names else names:
-        run_folder = f"{log_dir}/{name}"
-        with contextlib.suppress(OSError):
-            if group is not None and (folder_status := os.lstat(run_folder)).st_gid == group:
-                shared_folders.trust(folder_status.st_uid)
-        statuses += filter(None, map(status_beside, run_folders.journals_in(run_folder)))
+        trust_team(f"{log_dir}/{name}")
+        statuses += filter(None, map(status_beside, run_folders.journals_in(f"{log_dir}/{name}")))
     return statuses
+
+
+def trust_team(folder: str) -> None:
+    """Accept the files of a folder's owner, if the folder belongs to the group in RAYLAUNCH_LOG_GROUP."""
+    group = run_folders.team_group()
+    with contextlib.suppress(OSError):
+        if group is not None and (folder_status := os.lstat(folder)).st_gid == group:
+            shared_folders.trust(folder_status.st_uid)
 
 
 def status_beside(journal: str) -> RunStatus | None:

@@ -244,7 +244,7 @@ raylaunch.run(train, log_dir=os.path.relpath(log_dir), run_id=run_id, **options)
     try:
         driver.wait_for("training")
         assert f"raylaunch status {driver.run_id}" in driver.said()
-        eventually(lambda: list(driver.log_dir.glob("*/journal.metrics.json")), "the file of the metrics")
+        eventually(lambda: list(driver.log_dir.glob("*/latest/journal.metrics.json")), "the file of the metrics")
     finally:
         driver.end()
     eventually(lambda: states().get(driver.run_id) is Activity.DIED, "the driver's death is seen")

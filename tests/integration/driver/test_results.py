@@ -43,7 +43,7 @@ def test_a_large_value_can_be_read_after_the_run(result):
 
 @pytest.mark.nightly
 def test_an_earlier_journal_is_kept(result):
-    assert "an earlier run" in Path(result.journal).with_name("journal.jsonl").read_text()
+    assert "an earlier run" in Path(result.journal).parent.with_name("journal.jsonl").read_text()
     steps = list(journal.replay(result.journal))
     assert steps
     assert all(step.same for step in steps)

@@ -126,7 +126,7 @@ def test_nodes_that_join_and_cannot_run_a_rank_are_excluded(changing_nodes, star
 
     # The run wants only one more worker, so it grows onto the next node only if it has given up both other nodes.
     # There, a file is in the way of the rank's directory. Missing permissions wouldn't stop root.
-    obstacle = run.journal.parent / "generation_2" / "1"
+    obstacle = run.journal.resolve().parent / "generation_2" / "1"
     obstacle.parent.mkdir()
     obstacle.touch()
     without_logs = changing_nodes.add_node()

@@ -101,7 +101,7 @@ def test_a_node_with_other_versions_is_named(one_node, start, tmp_path):
 @pytest.mark.nightly
 def test_a_node_that_cannot_write_logs_is_named(one_node, start, tmp_path):
     """A file is in the way of the ranks' directory. Missing permissions wouldn't stop root."""
-    obstacle = tmp_path / "runs" / "no-logs" / "generation_1"
+    obstacle = tmp_path / "runs" / "no-logs" / "latest" / "generation_1"
     (tmp_path / "blocks_logs.py").write_text(f"open({str(obstacle)!r}, 'w').close()")
     run = start(os.getpid, run_id="no-logs", preload=("blocks_logs",), backend=None, env={"PYTHONPATH": str(tmp_path)})
     error = fails_at_once(run)

@@ -66,7 +66,7 @@ def test_every_launcher_reports_the_failure(one_node, command, tmp_path):
     assert "exitcode  : 5" in table
     stderr = tmp_path / "runs/same-a/generation_1/1/stderr.log"
     assert stderr.read_text() == "out of luck\n"
-    assert f"stderr    : {stderr}" in table
+    assert f"stderr    : {stderr.resolve()}" in table
     assert "out of luck" in table
     assert "Other failures" not in table  # rank 0 was ended by us
     assert sorted(first.stdout.splitlines()) == ["hello from 0", "hello from 1"]  # no notice of Ray that a worker died

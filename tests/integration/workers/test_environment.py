@@ -224,7 +224,7 @@ def test_ranks_have_the_drivers_variables_unless_others_are_passed(ranks):
 
 def test_ranks_have_the_drivers_arguments_directory_and_log_levels(ranks):
     journal = Path(ranks.journal)
-    expected = (["train.py", "--lr", "0.5"], str(journal.parents[1]))
+    expected = (["train.py", "--lr", "0.5"], str(journal.parents[2]))
     for number, rank in enumerate(ranks):
         assert rank.started_with == rank.preload_started_with == expected
         stderr = journal.parent / "generation_1" / str(number) / "stderr.log"

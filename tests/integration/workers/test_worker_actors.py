@@ -73,7 +73,7 @@ def test_ranks_and_spares_are_actors(gpu_node, start, gate, capfd):
     for rank, member in ranks.items():
         assert names.pop(member.process.pid).startswith(f"{run.id} rank {rank} of 2")
         (log,) = Path(log_root()).parent.glob(f"worker-*-{member.process.pid}.out")
-        assert str(run.journal.parent / "generation_1" / str(rank) / "stdout.log") in log.read_text()
+        assert str(run.journal.resolve().parent / "generation_1" / str(rank) / "stdout.log") in log.read_text()
     gpu_node.kill_worker(run, 1)
     run.running(2)
     end.touch()

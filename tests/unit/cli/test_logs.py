@@ -41,7 +41,7 @@ def folder(tmp_path: Path) -> Path:
 
 def shown(tmp_path: Path, lines: int | None, pattern: str = "") -> dict[str, bytes]:
     """What a node returns of rank 3, by stream."""
-    reader = LogReader(str(tmp_path), "r", pattern, 0.0)
+    reader = LogReader(str(tmp_path / "r"), pattern)
     assert reader.find(1, range(8)) == {3}
     reader.follow(1, [3], lines, prefixed=False)
     found = {"stdout": b"", "stderr": b""}

@@ -33,7 +33,7 @@ def test_without_an_id_only_the_users_only_run_is_stopped():
 @pytest.mark.parametrize("last_status", [MINE.status, replace(MINE.status, written=1.0)], ids=["same", "late"])
 def test_a_driver_that_does_not_answer_is_named(monkeypatch, last_status):
     """It was suspended with Ctrl-Z, for example. Its last status may arrive after the request to stop."""
-    monkeypatch.setattr(RunFinder, "known", lambda self: [MINE])
+    monkeypatch.setattr(RunFinder, "known", lambda self, **options: [MINE])
     monkeypatch.setattr(RunFinder, "refresh", lambda self, run: last_status)
     monkeypatch.setattr(RunFinder, "ask_coordinator", lambda *_, **arguments: None)
     monkeypatch.setattr(runs, "DRIVER_TIMEOUT", 0.0)

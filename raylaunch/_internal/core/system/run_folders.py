@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime as dt
+import filecmp
 import os
 import re
 import shutil
@@ -79,7 +80,11 @@ def journals_in(run_folder: str) -> list[str]:
         return []
     old_journals = sorted(filter(_OLD_JOURNAL.fullmatch, entries), key=lambda name: (len(name), name))
     journals = [f"{name}/{JOURNAL_FILE}" for name in sorted(filter(_SUBMISSION.fullmatch, entries))]
-    return [f"{run_folder}/{name}" for name in old_journals + journals]
+    paths = [f"{run_folder}/{name}" for name in old_journals + journals]
+    with contextlib.suppress(OSError):  # `scp -r` turns the link to the first journal into a copy.
+        if old_journals and journals and filecmp.cmp(paths[0], paths[len(old_journals)], shallow=False):
+            return paths[1:]
+    return paths
 
 
 def make_submission_folder(folder: str) -> None:

@@ -9,8 +9,8 @@ import pytest
 from raylaunch._internal.core.system.paths import (
     is_safe_from_renaming,
     make_rank_directory,
-    remove_old_logs,
 )
+from raylaunch._internal.core.system.run_folders import link_latest, new_submission, remove_old_logs
 from raylaunch._internal.core.system.shared_folders import make_private
 
 
@@ -36,20 +36,12 @@ def test_a_folder_where_others_can_rename_isnt_safe(tmp_path):
 
 
 def test_the_first_and_last_logs_are_kept(tmp_path):
-    for run in ("mine", "other"):
+    earlier, latest = (tmp_path / "run" / new_submission() for _ in range(2))
+    for folder in (earlier, latest):
         for generation in range(1, 13):
-            make_rank_directory(str(tmp_path), run, generation, 0)
-    remove_old_logs(str(tmp_path), "mine", 12, 3)
-    assert {path.name for path in (tmp_path / "mine").iterdir()} == {f"generation_{kept}" for kept in (1, 10, 11, 12)}
-    assert len(list((tmp_path / "other").iterdir())) == 12
-
-
-def test_an_earlier_runs_logs_are_kept(tmp_path):
-    """A job that continues under its id begins with generation 1 again."""
-    first = make_rank_directory(str(tmp_path), "same", 1, 0)
-    with open(first.stdout, "w") as file:
-        file.write("step 1")
-    second = make_rank_directory(str(tmp_path), "same", 1, 0)
-    assert os.path.getsize(second.stdout) == 0
-    (kept,) = (tmp_path / "same" / "generation_1" / "0").glob("stdout.log.*")
-    assert kept.read_text() == "step 1"
+            make_rank_directory(str(folder), generation, 0)
+            link_latest(str(folder), generation)
+    remove_old_logs(str(latest), 12, 3)
+    for folder in (latest, latest.parent):
+        assert {path.name for path in folder.glob("generation_*")} == {f"generation_{n}" for n in (1, 10, 11, 12)}
+    assert len(list(earlier.iterdir())) == 12

@@ -24,16 +24,19 @@ from raylaunch._internal.core.driver.runner import prepare_log_directory
 from raylaunch._internal.core.node.reaper import kill_earlier_agents
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.linux import start_time
-from raylaunch._internal.core.system.paths import make_rank_directory, remove_old_logs
+from raylaunch._internal.core.system.paths import make_rank_directory
+from raylaunch._internal.core.system.run_folders import new_submission, remove_old_logs
 from raylaunch._internal.core.system.shared_folders import UntrustedPathError
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.coordinator import Activity
 from tests.helpers.specs import make_status
+from tests.helpers.submissions import submit
 
 OTHER = 65534
 #: The user of the tests in which root's privileges would hide a fault.
 ORDINARY = 65533
+SUBMISSION = new_submission()
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="becomes another user")
 
@@ -125,7 +128,7 @@ def test_a_runs_folder_is_private(shared):
         (shared / "ray" / "logs").symlink_to("../big-disk")
         journal = Journal(str(shared / "ray" / "logs" / "driver"), "driver")
         journal.close()
-        files = make_rank_directory(str(shared / "ray" / "logs"), "node", 1, 0)
+        files = make_rank_directory(f"{shared}/ray/logs/node/{SUBMISSION}", 1, 0)
         status_files.write(str(shared), make_status("job"))
         status = status_files.path_of(str(shared), "job")
     for path in (journal.path, files.stdout, status):
@@ -141,7 +144,7 @@ def test_an_administrators_link_works(shared):
     (shared / "data").mkdir()
     os.chown(shared / "data", OTHER, OTHER)
     assert other_user("mkdir -m 777 disk; ln -s disk scratch", shared / "data")
-    make_rank_directory(str(shared / "data" / "scratch"), "job", 1, 0)
+    make_rank_directory(f"{shared}/data/scratch/job/{SUBMISSION}", 1, 0)
     assert mode_of(shared / "data" / "disk" / "job") == 0o700
 
 
@@ -152,8 +155,8 @@ def test_a_file_system_may_show_another_owner(shared):
 import ctypes
 from raylaunch._internal.core.system import paths, shared_folders
 ctypes.CDLL(None).setfsuid({OTHER})
-for _ in range(2):
-    files = paths.make_rank_directory({str(shared)!r}, "job", 1, 0)
+for rank in range(2):
+    files = paths.make_rank_directory("{shared}/job/{SUBMISSION}", 1, rank)
     shared_folders.write_text(files.stdout, "step 1")
     assert shared_folders.read_bytes(files.stdout) == b"step 1"
 """
@@ -174,18 +177,18 @@ def test_a_planted_log_folder_is_refused(ray_session_dir, thesis, plant):
     assert other_user(plant.format(thesis=thesis), ray_session_dir / "logs")
     root = str(ray_session_dir / "logs" / "raylaunch")
     with pytest.raises(ConfigError, match=r"another user.*log_dir"):
-        prepare_log_directory(str(ray_session_dir), root, "job")
+        prepare_log_directory(str(ray_session_dir), f"{root}/job/{SUBMISSION}")
     with pytest.raises(UntrustedPathError):
-        make_rank_directory(root, "job", 1, 0)
+        make_rank_directory(f"{root}/job/{SUBMISSION}", 1, 0)
 
 
 @needs_root
 def test_old_logs_are_not_removed_through_a_link(shared, tmp_path):
-    (tmp_path / "generation_2").mkdir()
-    make_rank_directory(str(shared), "job", 1, 0)
+    (tmp_path / SUBMISSION / "generation_2").mkdir(parents=True)
+    make_rank_directory(f"{shared}/job/{SUBMISSION}", 1, 0)
     assert other_user(f"mv job moved; ln -s {tmp_path} job", shared)
-    remove_old_logs(str(shared), "job", generation=9, kept=1)
-    assert (tmp_path / "generation_2").exists()
+    remove_old_logs(f"{shared}/job/{SUBMISSION}", generation=9, kept=1)
+    assert (tmp_path / SUBMISSION / "generation_2").exists()
 
 
 @needs_root
@@ -193,12 +196,12 @@ def test_old_logs_are_not_removed_through_a_link(shared, tmp_path):
 def test_a_driver_shares_the_folder_with_rays_user(shared, driver, umask, mode):
     assert other_user("mkdir -m 777 session", shared)
     os.umask(umask)
-    root = str(shared / "logs")
+    folder = f"{shared}/logs/job/{SUBMISSION}"
     with as_user(driver):
-        folder = prepare_log_directory(str(shared / "session"), root, "job")
+        prepare_log_directory(str(shared / "session"), folder)
     shared_folders.trust(driver)  # as an agent does
     with as_user(OTHER):
-        files = make_rank_directory(root, "job", 1, 0)
+        files = make_rank_directory(folder, 1, 0)
     with as_user(driver):
         assert shared_folders.read_bytes(files.stdout) == b""
     assert mode_of(folder) == mode
@@ -250,6 +253,27 @@ def test_commands_ignore_planted_statuses_journals_and_logs(ray_session_dir, sha
         assert "another user" in shown.err
     assert cli.main(["report", "forged"]) == 2
     assert "neither a journal nor a run" in capsys.readouterr().err
+
+
+@needs_root
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_team_reads_only_the_runs_that_were_shared(shared, empty_machine, monkeypatch, capsys, is_shared):
+    team = os.getegid()  # Both users keep this group.
+    shared.chmod(0o1777)
+    monkeypatch.chdir(shared)
+    with as_user(ORDINARY):
+        submit(shared, "theirs", "their output", Activity.FINISHED, team_group=team if is_shared else None)
+    assert not other_user("cat theirs/latest/journal.jsonl", shared)  # This user isn't in the team.
+    monkeypatch.setenv("RAYLAUNCH_LOG_DIR", str(shared))
+    assert cli.main(["status", "theirs"]) == 2
+    assert "RAYLAUNCH_LOG_GROUP" in capsys.readouterr().err
+
+    monkeypatch.setenv("RAYLAUNCH_LOG_GROUP", str(team))
+    cli.main(["logs", "absent", "--log-dir", str(empty_machine)])  # Another user may be unable to import the modules.
+    with as_user(OTHER):
+        codes = [cli.main([command, "theirs"]) for command in ("status", "logs")]
+    assert codes == ([0, 0] if is_shared else [2, 2])
+    assert ("their output" in capsys.readouterr().out) == is_shared
 
 
 @needs_root

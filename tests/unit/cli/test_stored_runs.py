@@ -1,0 +1,128 @@
+"""The commands need nothing but the log directory, in which each submission has its own folder."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+import raylaunch
+from raylaunch._internal import cli
+from raylaunch._internal.cli.journals import journals_of
+from raylaunch._internal.core.system.run_folders import link_latest
+from raylaunch._internal.plugins.status.coordinator import Activity
+from tests.helpers.submissions import submit
+
+DAY = 24 * 3600
+
+
+@pytest.fixture
+def log_dir(empty_machine, tmp_path, monkeypatch):
+    monkeypatch.setenv("RAYLAUNCH_LOG_DIR", str(tmp_path / "runs"))
+    return tmp_path / "runs"
+
+
+@pytest.fixture
+def output(capsys):
+    def run(*arguments):
+        assert cli.main(arguments) == 0
+        return capsys.readouterr().out
+
+    return run
+
+
+def states(output):
+    return [(status["run"], status["state"]) for status in json.loads(output("status", "--json"))]
+
+
+def test_a_second_submission_leaves_the_first_alone(log_dir, output):
+    first = submit(log_dir, "job", "first", Activity.FAILED, generation=2)
+    second = submit(log_dir, "job", "second", Activity.FINISHED)
+    link_latest(str(first), 3)  # as a node of the first submission, which is late
+    run_folder = log_dir / "job"
+    assert (first / "generation_1/0/stdout.log").read_text() == "first\n"
+    assert (run_folder / "generation_1/0/stdout.log").read_text() == output("logs", "job") == "second\n"
+    assert [path.name for path in run_folder.glob("generation_*")] == ["generation_1"]
+    assert (run_folder / "latest").resolve() == second
+    assert (run_folder / "journal.jsonl").resolve().parent == first
+    assert states(output) == [("job", "failed"), ("job", "finished")]
+
+
+@pytest.mark.parametrize("links", ["kept", "followed", "dropped"])
+def test_a_copy_of_the_folder_is_enough(log_dir, tmp_path, output, links):
+    names = [submit(log_dir, "job", text, Activity.FAILED).name for text in ("first", "second")]
+    (log_dir / "job/journal.metrics.json").write_text("{}")
+    shutil.copytree(log_dir, tmp_path / "copy", symlinks=links != "followed")
+    shutil.rmtree(log_dir)
+    if links == "dropped":
+        for link in filter(Path.is_symlink, (tmp_path / "copy/job").iterdir()):
+            link.unlink()
+    assert output("logs", "job", "--log-dir", str(tmp_path / "copy")) == "second\n"
+
+    (tmp_path / "copy").rename(log_dir)
+    with journals_of("job") as journals:
+        assert journals == [str(log_dir / "job" / name / "journal.jsonl") for name in names]
+    with journals_of(journals[0]) as only:
+        assert only == journals[:1]
+
+
+def test_a_run_has_died_once_its_status_is_old(log_dir, output):
+    submit(log_dir, "vanished", "", Activity.TRAINING, age=100)
+    submit(log_dir, "alive", "", Activity.TRAINING, age=70)
+    assert states(output) == [("vanished", "died"), ("alive", "training")]
+    assert cli.main(["stop", "alive"]) == 2  # Its cluster is elsewhere.
+
+
+def test_a_driver_that_has_just_vanished_does_not_hide_its_successor(log_dir, output):
+    for text in ("killed", "successor"):
+        submit(log_dir, "job", text, Activity.TRAINING)
+    assert output("logs", "job") == "successor\n"
+
+
+def test_the_list_has_the_last_week(log_dir, output):
+    for days in range(10):
+        submit(log_dir, f"day-{days}", "", Activity.FINISHED, age=days * DAY + 60)
+    (log_dir / "notes.txt").touch()
+    table = output("status")
+    assert [days for days in range(10) if f"day-{days}" in table] == list(range(7))
+
+
+def test_an_earlier_releases_folder_stays_readable(log_dir, output):
+    folder = log_dir / "job"
+    (folder / "generation_1/1").mkdir(parents=True)
+    (folder / "generation_1/1/stdout.log").write_text("old\n")
+    cause = {"rank": 1, "generation": 1, "node": "a1"}
+    for number, (name, outcome) in enumerate([("journal.jsonl", "stopped"), ("journal-2.jsonl", "failed")]):
+        finish = {"command": "Finish", "outcome": outcome, "reason": "no luck", "root_cause": cause, "world_size": 2}
+        lines = [
+            {"header": {"run": "job", "time": 100.0 * number, "clock": 0.0, "host": "node", "user": "someone"}},
+            {"seq": 1, "event": "RunRequested", "at": 1.0, "spec": {"num_workers": [2, 2], "max_restarts": 0}},
+            {"seq": 1, "before": "running", "after": "done", "generation": 1, "commands": [finish]},
+        ]
+        (folder / name).write_text("".join(json.dumps(line, separators=(",", ":")) + "\n" for line in lines))
+    assert output("logs", "job") == "old\n"
+    assert "no luck" in output("status", "job")
+
+    before = set(os.listdir(folder))
+    new = submit(log_dir, "job", "new", Activity.FINISHED, generation=2)
+    assert set(os.listdir(folder)) == {*before, "latest", new.name}
+    assert (folder / "generation_1/1/stdout.log").read_text() == "old\n"
+    assert output("logs", "job") == "new\n"
+    assert output("logs", str(folder / "journal-2.jsonl")) == "old\n"
+    assert states(output) == [("job", "stopped"), ("job", "failed"), ("job", "finished")]
+
+
+@pytest.mark.parametrize(
+    ("variable", "message"),
+    [("RAYLAUNCH_LOG_DIR=s3://bucket/runs", "not a URL"), ("RAYLAUNCH_LOG_GROUP=no such", "no such group")],
+)
+def test_an_unusable_variable_is_refused(log_dir, monkeypatch, capsys, variable, message):
+    (log_dir / "job").mkdir(parents=True)
+    monkeypatch.setenv(*variable.split("="))
+    with pytest.raises(raylaunch.ConfigError, match=message):
+        raylaunch.run(print)
+    assert cli.main(["status"]) == 2
+    assert message in capsys.readouterr().err
