@@ -190,8 +190,8 @@ def run(
         run_id: The id of the run, which consists of up to 64 letters, digits, dots, underscores and hyphens. The
             default is a random id.
         log_dir: The directory in which raylaunch creates a subdirectory, named after the run id, for the journal and
-            the output of the ranks. By default the logs are stored with Ray's session logs. The driver also prints the
-            output of up to 16 ranks.
+            the output of the ranks. The default is RAYLAUNCH_LOG_DIR, or else the directory of Ray's session logs. The
+            driver also prints the output of up to 16 ranks.
 
     Returns:
         A `RunResult`, which contains the return value of each rank and information about the run.

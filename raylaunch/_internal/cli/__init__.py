@@ -6,6 +6,7 @@ The *journal* lists every event. Replaying the journal through the coordinator r
 
     commands.py                         parses the arguments, and calls the subcommand
     clusters.py, runs.py, journals.py   find clusters, runs and journals; implement `stop` and `replay`
+    stored_runs.py                      reads the runs in a log directory, without a cluster
     status.py, logs.py, stacks.py       implement the subcommands of the same names
     profile.py                          traces a few steps of a live run, with `plugins/profile`
     node_errors.py                      explains why a subcommand's task has failed on a node

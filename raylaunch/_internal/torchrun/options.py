@@ -193,7 +193,7 @@ PROGRAM = (
 LOGS = (
     Option(
         ("--log-dir",),
-        help="directory for the journal and the log files (default: Ray's session log directory)",
+        help="directory for the journal and the log files (default: RAYLAUNCH_LOG_DIR, or Ray's log directory)",
         metavar="DIR",
     ),
     Option(

@@ -512,6 +512,6 @@ def _resolve_log_dir(text: str | None, cwd: str, notes: list[str]) -> str | None
         return None
     if text == os.devnull:
         # torchrun writes no log files in this case, but raylaunch reads the console output from those files.
-        notes.append(f"--log-dir={text}: the console needs the log files, so they are in Ray's session log directory")
+        notes.append(f"--log-dir={text}: the console needs the log files, so they are in the default log directory")
         return None
     return os.path.join(cwd, local_path(text))
