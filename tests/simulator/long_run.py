@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from raylaunch._internal.core.coordinator.journal import Journal
-from raylaunch._internal.core.coordinator.machine import Coordinator
+from raylaunch._internal.core.coordinator.observer import ObservedCoordinator
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.failures.endings import Ending
@@ -97,7 +97,8 @@ def write_long_run(
     """Simulate a run, and return the path of its journal. `until`: when its driver is killed."""
     cluster = SteppingCluster(Schedule(spec, nodes, asks=True), steps, reports)
     happen = FakeFaults(cluster, tuple(faults))
-    coordinator, book, seq = Coordinator(), Journal(folder, spec.run_id), 0
+    coordinator, book, seq = ObservedCoordinator(), Journal(folder, spec.run_id), 0
+    book._queue.maxsize = 0  # Virtual time outruns the thread that writes the file.
     clock = cluster.clock
 
     def handle(event: Any) -> None:
@@ -105,8 +106,7 @@ def write_long_run(
         seq += 1
         decision = coordinator.handle(event)
         book.record(seq, [event])
-        if not decision.is_empty():
-            book.record(seq, [decision])
+        book.record(seq, [decision])
         for command in decision.commands:
             cluster.carry_out(command)
         happen.on_phase(coordinator.phase.name)

@@ -22,7 +22,7 @@ COORDINATOR_FILES = {*INTERNAL.glob("core/coordinator/**/*.py"), *INTERNAL.glob(
 COORDINATOR = sorted(COORDINATOR_FILES - IMPURE_FILES)
 #: The modules of raylaunch that the pure modules may import.
 PURE = re.compile(
-    r"raylaunch\.(_result|_internal\.(core\.coordinator|core\.protocol\.(events|commands)"
+    r"raylaunch\.(_result|_version|_internal\.(core\.coordinator|core\.protocol\.(events|commands|facts)"
     r"|core\.plugin_loader|failures\.(causes|endings|errors|signals)|options|text"
     r"|plugins\.[\w.]+\.(coordinator|events|commands)))\b"
 )

@@ -233,7 +233,7 @@ def _add_report(commands: Any) -> None:
     report = commands.add_parser(
         "report",
         help="write an HTML page about a run: its timeline, failures and costs",
-        description="Writes one HTML page about a run from its journal: timeline, failures, costs, nodes and settings. "
+        description="Writes one HTML page about a run's submissions: timeline, failures, costs, nodes and settings. "
         "Works while the run is active, or after its driver was killed. Exit code: 0, or 2 if there is no such run.",
     )
     report.add_argument("run", **_JOURNAL_ARGUMENT)
@@ -242,18 +242,19 @@ def _add_report(commands: Any) -> None:
 
 
 def _report(args: argparse.Namespace) -> int:
-    from raylaunch._internal.cli.journals import journal_of, status_of
+    from raylaunch._internal.cli.journals import journals_of, status_of
     from raylaunch._internal.cli.report.history import History
     from raylaunch._internal.cli.report.page import page
 
-    with journal_of(args.run) as path:
-        history = History(path)
+    with journals_of(args.run) as paths:
+        history = History(*paths)
+        path = history.run.path
         output = args.output or _default_report_name(history.header.run)
-        if os.path.exists(output) and os.path.samefile(output, path):
+        if os.path.exists(output) and any(os.path.samefile(output, journal_path) for journal_path in paths):
             raise ConfigError(f"{output} is the run's journal. Choose another file with --output")
         is_unfinished = history.run.finish is None
         status = status_of(history.header.run, journal=path if path == args.run else None) if is_unfinished else None
-        text = page(history, ask_cluster=True, activity=None if status is None else status.state)
+        text = page(history, ask_cluster=True, activity=None if status is None else status.state.value)
     try:
         shared_folders.write_text(output, text, named_by_user=bool(args.output))
     except shared_folders.UntrustedPathError as error:
@@ -280,7 +281,8 @@ def _add_replay(commands: Any) -> None:
         help="print a run's journal, and check that this version makes the same decisions",
         description="Prints every event of a run's journal with its decision, and checks that this version makes the "
         "same decisions. "
-        "Exit code: 0 when every recorded decision was reproduced, 1 when not, 2 when there is no such journal.",
+        "Exit code: 0 when every recorded decision was reproduced, 1 when not, 2 when there is no such journal or "
+        "another release has written it.",
     )
     replay.add_argument("run", **_JOURNAL_ARGUMENT)
     replay.set_defaults(handler=_replay)

@@ -18,11 +18,12 @@ from pathlib import Path
 from typing import Any
 
 from raylaunch._internal.cli.node_errors import describe_node_error
-from raylaunch._internal.core.coordinator.journal import read_header
+from raylaunch._internal.cli.report.old_formats import release_of
 from raylaunch._internal.core.coordinator.journal import replay as replayed_steps
 from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.protocol.commands import Promote
 from raylaunch._internal.core.protocol.events import Event
+from raylaunch._internal.core.protocol.record import FORMAT, read_header
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.paths import LOG_SUBDIRECTORY
 from raylaunch._internal.core.system.run_folders import journals_in, run_folder_of
@@ -31,6 +32,7 @@ from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.reports.curves import summary_path
 from raylaunch._internal.plugins.status.coordinator import RunStatus
 from raylaunch._internal.text import plural, printable, short_id
+from raylaunch._version import __version__
 
 #: Timeout for fetching a journal from the driver's node.
 NODE_TIMEOUT = 60.0
@@ -183,9 +185,15 @@ def _check_access(journal: str, owners: Sequence[int] = ()) -> None:
 def replay(path: str) -> int:
     """Print a journal, one line per event. Return 0 if every recorded decision was reproduced, otherwise 1.
 
-    This function raises OSError or ValueError for an unreadable or empty journal.
+    This function raises OSError or ValueError for an unreadable or empty journal, or for another release's journal.
     """
     header = read_header(path)
+    if header is not None and (header.format, header.version) != (FORMAT, __version__):
+        release = release_of(path) if header.format is None else f"{header.version} (format {header.format})"
+        raise ValueError(
+            f"{path} was written by raylaunch {release}, and this is {__version__} (format {FORMAT}), which may decide"
+            " differently. Replay the journal with the release that has written it, or use `raylaunch report`"
+        )
     mismatches: list[int] = []
     event_count = 0
     unrecorded = 0

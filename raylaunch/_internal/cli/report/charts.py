@@ -14,7 +14,6 @@ from dataclasses import dataclass
 
 from raylaunch._internal.cli.report.history import FailureRecord, GenerationRecord, History
 from raylaunch._internal.cli.report.plots import Json, marks, plot, tooltip
-from raylaunch._internal.failures.endings import EndKind
 from raylaunch._internal.plugins.reports.curves import Curve, Point
 from raylaunch._internal.text import plural
 
@@ -259,9 +258,9 @@ def _reached_positions(generation: GenerationRecord, curves: Sequence[Curve]) ->
 
 
 def _describe_failure(failure: FailureRecord) -> str:
-    if failure.root_cause.ending.kind is EndKind.NODE_LOST:
+    if failure.is_node_lost:
         return "node lost"
-    return "failure" if failure.root_cause.rank is None else f"rank {failure.root_cause.rank} failed"
+    return "failure" if failure.rank is None else f"rank {failure.rank} failed"
 
 
 def _describe_change(before: GenerationRecord, after: GenerationRecord | None) -> str:

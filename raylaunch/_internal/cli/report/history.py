@@ -1,58 +1,44 @@
-"""Reconstructs the history of a run from its journal, for the HTML report.
+"""Arranges the facts in a run's journals as one history, for the HTML report.
 
-The coordinator is deterministic. So this module feeds the journal's events to a new coordinator, and observes its state
-after each event. All points in time are in seconds since the epoch.
+Each submission of a run id has its own journal. The history numbers the generations of all submissions consecutively.
+All points in time are in seconds since the epoch.
 """
 
 from __future__ import annotations
 
-import enum
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from typing import Any
 
-from raylaunch._internal.core.coordinator import journal
-from raylaunch._internal.core.coordinator.cluster_state import Node
-from raylaunch._internal.core.coordinator.generation import Shortage
-from raylaunch._internal.core.coordinator.machine import Coordinator, Decision
-from raylaunch._internal.core.coordinator.root_cause import Incident
-from raylaunch._internal.core.coordinator.run import Saved
-from raylaunch._internal.core.coordinator.state import Phase
-from raylaunch._internal.core.protocol.commands import Finish, Promote
-from raylaunch._internal.core.protocol.events import (
-    Event,
-    FirstStep,
-    NodesFound,
-    RunRequested,
-    StepReached,
-    WorkerStarted,
-)
+from raylaunch._internal.cli.report import old_formats
+from raylaunch._internal.core.protocol import facts, record
+from raylaunch._internal.core.protocol.facts import Saved, Stage
+from raylaunch._internal.core.protocol.record import Header
 from raylaunch._internal.core.system import shared_folders
-from raylaunch._internal.failures.endings import Failure
-from raylaunch._internal.failures.errors import InternalError
-from raylaunch._internal.options.run_options import RunSpec
 from raylaunch._internal.plugins.reports.curves import Summary, decode_summary, summary_path
 from raylaunch._result import Costs, Recovery
 
 
-class Stage(str, enum.Enum):
-    """The stages into which the HTML report divides the time of a run."""
+@dataclass
+class Submission:
+    """The settings, the duration and the outcome of one submission."""
 
-    WAITING = "waiting for resources"
-    STARTING = "starting workers"
-    FORMING = "forming the group"
-    SETUP = "the program's set-up"
-    TRAINING = "training"
-    ENDING = "ending"
-
-
-_STAGES = {
-    Phase.RENDEZVOUS: Stage.STARTING,
-    Phase.FORMING: Stage.FORMING,
-    Phase.RUNNING: Stage.TRAINING,
-    Phase.STOPPING: Stage.ENDING,
-    Phase.SETTLING: Stage.ENDING,
-}
+    path: str
+    header: Header
+    began: float
+    ended: float
+    options: dict[str, Any] = field(default_factory=dict)
+    costs: Costs = field(default_factory=Costs)
+    #: None if the journal stops before the run's end.
+    finish: facts.RunEnded | None = None
+    #: The step from which the submission has resumed, or None if it has reported no step.
+    loaded: int | None = None
+    #: The highest step, or -1 if it is unknown. `total_steps` is 0 if it is unknown.
+    step: int = -1
+    total_steps: int = 0
+    #: The latest snapshot and checkpoint, or None if the program uses no `State`.
+    saved: Saved | None = None
 
 
 @dataclass
@@ -60,11 +46,13 @@ class GenerationRecord:
     """One generation, from the beginning of its rendezvous."""
 
     number: int
+    #: The name under which the logs know the generation, such as "submission 2, generation 1".
+    name: str
     began: float
     ended: float
     #: When all ranks had joined, or 0 if the generation never formed.
     formed: float = 0.0
-    #: When the program's set-up finished. This equals `formed` if raylaunch observed no step in the run.
+    #: When the program's set-up finished. This equals `formed` if raylaunch observed no step in the submission.
     training_began: float = 0.0
     #: The time in each stage, in seconds.
     spent: dict[Stage, float] = field(default_factory=lambda: dict.fromkeys(Stage, 0.0))
@@ -75,18 +63,12 @@ class GenerationRecord:
     planned: str = ""
 
 
-@dataclass
-class FailureRecord:
-    """An incident, with its root cause and its recoveries."""
+@dataclass(frozen=True, kw_only=True)
+class FailureRecord(facts.Failed):
+    """A failure with its recoveries. It usually has a single recovery, or none if the run didn't restart."""
 
-    at: float
-    #: The generation that failed, or 0 if no generation had formed yet.
-    generation: int
-    root_cause: Failure
-    #: A sentence about the root cause.
-    text: str
-    #: An incident usually has a single recovery. It has no recovery if the run didn't restart.
-    recoveries: Sequence[Recovery] = ()
+    submission: Submission
+    recoveries: Sequence[Recovery]
 
 
 @dataclass
@@ -99,209 +81,214 @@ class Exclusion:
     ended: float | None = None
 
 
-@dataclass
-class RunRecord:
-    """The settings, the duration and the outcome of the run."""
-
-    spec: RunSpec
-    began: float
-    ended: float
-    costs: Costs = field(default_factory=Costs)
-    #: The command that finished the run, or None if the journal stops before that.
-    finish: Finish | None = None
-    #: The highest step, or -1 if it is unknown. `total_steps` is 0 if it is unknown.
-    step: int = -1
-    total_steps: int = 0
-    #: The latest snapshot and checkpoint, or None if the program uses no `State`.
-    saved: Saved | None = None
-
-
 class History:
-    """The history of the run in a journal. The constructor raises OSError or ValueError for an unreadable journal."""
+    """The history in some journals, oldest first. An unreadable journal raises OSError or ValueError."""
 
-    #: The first event of the journal sets this attribute.
-    run: RunRecord
-
-    def __init__(self, path: str) -> None:
-        header = journal.read_header(path)
-        if header is None:
-            raise ValueError(f"{path}: the journal is empty")
-        self.path = path
-        self.header = header
+    def __init__(self, *paths: str) -> None:
+        self.submissions: list[Submission] = []
         self.generations: list[GenerationRecord] = []
         self.failures: list[FailureRecord] = []
         self.exclusions: list[Exclusion] = []
-        #: The nodes' names and addresses, by node id.
-        self.node_names: dict[str, str] = {}
-        self.hosts: dict[str, str] = {}
+        #: The last state of each node that the run has used, by node id.
+        self.nodes: dict[str, facts.NodeChanged] = {}
         #: The reported steps, as pairs of a time and a step.
         self.curve: list[tuple[float, int]] = []
         #: The metrics from `Context.report`.
         self.metrics = Summary()
-        #: The error message if the metrics file can't be read.
+        #: The error message if a metrics file can't be read.
         self.metrics_error = ""
-        self._read_metrics()
-        self.began = 0.0
-        #: The time of the last replayed event. During the replay, it therefore serves as the current time.
-        self.ended = 0.0
-        #: Adding this offset converts the time of an event to seconds since the epoch.
-        self._clock_offset = header.time - header.clock
-        self._coordinator = Coordinator()
-        self._stage: Stage | None = None
-        self._open_incidents: dict[int, Incident] = {}
-        self._open_exclusions: dict[str, Exclusion] = {}
-        #: Maps the number of each failed generation to the recoveries from that failure.
-        self._recoveries: dict[int, list[Recovery]] = {}
 
-        for entry in journal.read(path):
-            if entry.event is not None:
-                self._replay(entry.event)
-        if self._coordinator.phase is Phase.NEW:
-            raise ValueError(f"{path}: no run was requested")
+        for path in paths:
+            header = record.read_header(path)
+            if header is None:
+                continue
+            try:
+                stated = list(old_formats.convert(path) if header.format is None else record.read_facts(path))
+            except (AttributeError, KeyError, TypeError, ValueError) as error:
+                raise ValueError(f"{path}: the journal is damaged: {error!r}") from error
+            if stated:
+                reader = _SubmissionReader(self, Submission(path, header, began=header.time, ended=0.0))
+                reader.read(stated, prefix=f"submission {len(self.submissions) + 1}, " if len(paths) > 1 else "")
+        if not self.submissions:
+            raise ValueError(f"{paths[-1]}: the journal is empty, or no run was requested")
 
-        # The journal may stop in the middle of an incident or a run.
-        for incident in self._open_incidents.values():
-            self._add_failure(incident)
-        if self.run.finish is None:
-            self._end_run()
-        self.failures.sort(key=lambda failure: failure.at)
-        for failure in self.failures:
-            failure.recoveries = self._recoveries.pop(failure.generation, ())
-
-    @property
-    def nodes(self) -> list[Node]:
-        """All nodes that the run has used, in the order of their first use."""
-        return list(self._coordinator.cluster.nodes.values())
+        #: The latest submission.
+        self.run = self.submissions[-1]
+        self.header = self.run.header
+        self.began = self.submissions[0].began
+        self.ended = max(submission.ended for submission in self.submissions)
 
     @property
     def spent(self) -> dict[Stage, float]:
         """The time that the run was in each stage, in seconds."""
         return {stage: sum(generation.spent[stage] for generation in self.generations) for stage in Stage}
 
+    @property
+    def gaps(self) -> list[tuple[float, float]]:
+        """The beginning and the end of the time between each two submissions."""
+        pairs = zip(self.submissions, self.submissions[1:], strict=False)
+        return [(earlier.ended, max(earlier.ended, later.began)) for earlier, later in pairs]
+
+    @property
+    def costs(self) -> Costs:
+        """The costs of all submissions, without the time between them.
+
+        A step also counts as repeated if the previous submission had reached it. This assumes steps of equal length.
+        """
+        parts = [submission.costs for submission in self.submissions]
+        setups = [part.setup_seconds for part in parts]
+        costs = Costs(
+            elapsed_seconds=sum(part.elapsed_seconds for part in parts),
+            recovery_count=sum(part.recovery_count for part in parts),
+            recovery_seconds=sum(part.recovery_seconds for part in parts),
+            reforming_seconds=sum(part.reforming_seconds for part in parts),
+            setup_seconds=None if None in setups else sum(filter(None, setups)),
+            outage_seconds=sum(part.outage_seconds for part in parts),
+        )
+        trained = [submission for submission in self.submissions if submission.loaded is not None]
+        if not trained or any(submission.costs.goodput is None for submission in trained):
+            return costs
+
+        repeated_steps, repeated_seconds, new_seconds, reached = 0, 0.0, 0.0, 0
+        for submission in trained:
+            part, loaded = submission.costs, submission.loaded or 0
+            seconds = (part.goodput or 0.0) * part.elapsed_seconds
+            overlap = max(0, min(reached, submission.step) - loaded)
+            overlap_seconds = seconds * overlap / max(1, submission.step - loaded)
+            repeated_steps += (part.repeated_steps or 0) + overlap
+            repeated_seconds += (part.repeated_seconds or 0.0) + overlap_seconds
+            new_seconds += seconds - overlap_seconds
+            reached = submission.step
+        goodput = new_seconds / costs.elapsed_seconds
+        return replace(costs, repeated_steps=repeated_steps, repeated_seconds=repeated_seconds, goodput=goodput)
+
+
+class _SubmissionReader:
+    """Adds one submission to a history."""
+
+    def __init__(self, history: History, submission: Submission) -> None:
+        self._history = history
+        self._submission = submission
+        #: The number of generations in the earlier submissions.
+        self._offset = history.generations[-1].number if history.generations else 0
+        self._generations: dict[int, GenerationRecord] = {}
+        self._current: tuple[GenerationRecord, Stage] | None = None
+        self._ray_start_seconds = 0.0
+        self._failures: dict[int, facts.Failed] = {}
+        self._recoveries: dict[int, facts.Recovered] = {}
+        self._open_exclusions: dict[str, Exclusion] = {}
+
+    def read(self, stated: Sequence[facts.Fact], *, prefix: str) -> None:
+        """Add the facts. `prefix` precedes the names of the generations."""
+        history, submission = self._history, self._submission
+        for fact in stated:
+            at = fact.at + submission.header.time - submission.header.clock
+            submission.ended = max(submission.ended, at)
+            self._add(replace(fact, at=at), prefix)
+        self._end_stage(submission.ended)
+        for exclusion in self._open_exclusions.values():
+            exclusion.ended = submission.ended
+
+        makes_steps = any(generation.training_began for generation in self._generations.values())
+        for generation in self._generations.values():
+            if generation.formed:
+                _separate_setup(generation, makes_steps=makes_steps)
+        recoveries: dict[int, list[Recovery]] = {}
+        for item in self._recoveries.values():
+            recoveries.setdefault(item.failed_generation, []).append(item.recovery)
+        for failure in sorted(self._failures.values(), key=lambda failure: failure.at):
+            fields = vars(failure) | {"generation": failure.generation and failure.generation + self._offset}
+            own_recoveries = recoveries.pop(failure.generation, [])
+            history.failures.append(FailureRecord(**fields, submission=submission, recoveries=own_recoveries))
+        history.generations.extend(self._generations.values())
+        history.submissions.append(submission)
+        self._read_metrics()
+
+    def _add(self, fact: facts.Fact, prefix: str) -> None:
+        submission = self._submission
+        if isinstance(fact, facts.RunBegan):
+            submission.began = fact.at - fact.ray_start_seconds
+            submission.options = fact.options
+            self._ray_start_seconds = fact.ray_start_seconds
+        elif isinstance(fact, facts.StageBegan):
+            self._begin_stage(fact, prefix)
+        elif isinstance(fact, facts.TrainingBegan):
+            self._begin_training(fact)
+        elif isinstance(fact, facts.Stepped):
+            self._add_step(fact)
+        elif isinstance(fact, facts.Replanned):
+            self._generations[fact.generation].planned = fact.reason
+        elif isinstance(fact, facts.Failed):
+            self._failures[fact.number] = fact
+        elif isinstance(fact, facts.Recovered):
+            self._recoveries[fact.number] = fact
+        elif isinstance(fact, facts.NodeChanged):
+            self._change_node(fact)
+        elif isinstance(fact, facts.Totaled):
+            submission.costs = fact.costs
+        elif isinstance(fact, facts.RunEnded):
+            submission.finish = fact
+
+    def _end_stage(self, now: float) -> None:
+        if self._current is not None:
+            generation, stage = self._current
+            generation.spent[stage] += now - generation.ended
+            generation.ended = now
+
+    def _begin_stage(self, fact: facts.StageBegan, prefix: str) -> None:
+        self._end_stage(fact.at)
+        if fact.stage is Stage.ENDING and self._current is not None:  # A run may also end during a rendezvous.
+            self._current = self._current[0], fact.stage
+            return
+        if fact.generation not in self._generations:
+            # The time that Ray took to start counts toward the first generation's stage "starting workers".
+            head_start = 0.0 if self._generations else self._ray_start_seconds
+            name = f"{prefix}generation {fact.generation}"
+            generation = GenerationRecord(fact.generation + self._offset, name, fact.at - head_start, fact.at)
+            generation.spent[Stage.STARTING] = head_start
+            self._generations[fact.generation] = generation
+        generation = self._generations[fact.generation]
+        generation.world_size = fact.world_size or generation.world_size
+        if fact.stage is Stage.TRAINING:
+            generation.formed = fact.at
+        self._current = generation, fact.stage
+
+    def _begin_training(self, fact: facts.TrainingBegan) -> None:
+        generation = self._generations.get(fact.generation)
+        curve = self._history.curve
+        if generation is not None and not generation.training_began:
+            generation.training_began = fact.at
+            if curve and curve[-1][0] < fact.at:  # The curve stays flat during the restart.
+                curve.append((fact.at, curve[-1][1]))
+
+    def _add_step(self, fact: facts.Stepped) -> None:
+        submission = self._submission
+        submission.step, submission.total_steps, submission.saved = fact.highest, fact.total, fact.saved
+        if submission.loaded is None:
+            submission.loaded = fact.loaded
+        if fact.generation in self._generations:
+            self._generations[fact.generation].step = fact.step
+            self._history.curve.append((fact.at, fact.step))
+
+    def _change_node(self, fact: facts.NodeChanged) -> None:
+        self._history.nodes[fact.node] = fact
+        if fact.exclusion and fact.node not in self._open_exclusions:
+            self._open_exclusions[fact.node] = Exclusion(fact.node, fact.at, fact.exclusion)
+            self._history.exclusions.append(self._open_exclusions[fact.node])
+        elif not fact.exclusion and fact.node in self._open_exclusions:
+            self._open_exclusions.pop(fact.node).ended = fact.at
+
     def _read_metrics(self) -> None:
+        path = os.path.realpath(self._submission.path)
         try:
-            journal_owner = os.stat(self.path).st_uid
-            data = shared_folders.read_bytes(summary_path(self.path), owners=[journal_owner])
-            self.metrics = decode_summary(data, self.header.time)
+            data = shared_folders.read_bytes(summary_path(path), owners=[os.stat(path).st_uid])
+            summary = decode_summary(data, self._submission.header.time)
         except FileNotFoundError:  # The program has reported no metrics.
             return
         except (OSError, ValueError) as error:
-            self.metrics_error = f"{summary_path(self.path)} can't be read: {error}"
-
-    def _replay(self, event: Event) -> None:
-        coordinator = self._coordinator
-        exit_request = coordinator.generation.exit_request
-        try:
-            decision = coordinator.handle(event)
-        except InternalError:  # The original run also continued after this error.
+            self._history.metrics_error = f"{summary_path(path)} can't be read: {error}"
             return
-
-        # The time since the previous event belongs to the previous stage.
-        now = event.at + self._clock_offset
-        if self._stage is not None:
-            self.generations[-1].spent[self._stage] += now - self.ended
-            self.generations[-1].ended = now
-        self.ended = now
-
-        if isinstance(event, RunRequested):
-            self.began = now - event.ray_start_seconds
-            self.run = RunRecord(event.spec, self.began, now)
-        elif isinstance(event, NodesFound):
-            self.node_names.update(event.names)
-        elif isinstance(event, WorkerStarted):
-            self.hosts[event.node] = event.host
-        elif isinstance(event, StepReached):
-            self._add_steps(event)
-        self._update_generation(decision, "" if exit_request is None else exit_request.reason)
-        if isinstance(event, RunRequested) and self._stage is not None:
-            # The time that Ray took to start counts toward the stage "starting workers".
-            self.generations[-1].began -= event.ray_start_seconds
-            self.generations[-1].spent[Stage.STARTING] += event.ray_start_seconds
-        if isinstance(event, FirstStep):
-            self._add_first_step(event)
-
-        if self.run.finish is None:
-            self.run.ended = now
-        for command in decision.commands:
-            if isinstance(command, Finish):
-                self.run.finish = command
-                self._end_run()
-        self._watch_failures()
-        self._watch_exclusions()
-
-    def _update_generation(self, decision: Decision, exit_reason: str) -> None:
-        coordinator = self._coordinator
-        self._stage = _STAGES.get(coordinator.phase)
-        if self._stage is None:
-            return
-        if coordinator.phase is Phase.RENDEZVOUS and coordinator.rendezvous.shortage is Shortage.CAPACITY:
-            self._stage = Stage.WAITING
-        number = coordinator.generation.number
-        if coordinator.phase is Phase.RENDEZVOUS:
-            number += 1  # This phase prepares the next generation.
-        if not self.generations or self.generations[-1].number != number:
-            incident = coordinator.run.incidents.newest
-            failed = incident is not None and incident.generation == number - 1
-            if self.generations and exit_reason and not failed:
-                self.generations[-1].planned = exit_reason
-            self.generations.append(GenerationRecord(number, self.ended, self.ended))
-        generation = self.generations[-1]
-        for command in decision.commands:
-            if isinstance(command, Promote):
-                generation.world_size = coordinator.generation.world_size
-        if Phase.RUNNING in coordinator.output.phases:
-            generation.formed = self.ended
-
-    def _add_first_step(self, event: FirstStep) -> None:
-        generation = next((record for record in reversed(self.generations) if record.number == event.generation), None)
-        if generation is not None and not generation.training_began:
-            generation.training_began = self.ended - event.ago
-            if self.curve and self.curve[-1][0] < generation.training_began:  # The curve stays flat during the restart.
-                _, last_step = self.curve[-1]
-                self.curve.append((generation.training_began, last_step))
-
-    def _add_steps(self, event: StepReached) -> None:
-        progress = self._coordinator.run.progress
-        generation = self.generations[-1]
-        self.run.step = progress.steps.highest if progress.steps.known else -1
-        self.run.total_steps = progress.total_steps
-        self.run.saved = progress.steps.saved()
-        is_accepted = progress.steps.latest is event  # The coordinator ignores some events, such as outdated steps.
-        if event.generation == generation.number and is_accepted:
-            generation.step = event.step
-            self.curve.append((self.ended, event.step))
-
-    def _watch_failures(self) -> None:
-        """Record each incident as soon as its root cause is settled."""
-        for incident in self._coordinator.run.incidents.open:
-            self._open_incidents[id(incident)] = incident
-        for key, incident in list(self._open_incidents.items()):
-            if incident.settled:
-                self._add_failure(self._open_incidents.pop(key))
-
-    def _add_failure(self, incident: Incident) -> None:
-        at = incident.failed_at + self._clock_offset
-        _, root_cause = incident.root_cause()
-        self.failures.append(FailureRecord(at, incident.generation, root_cause, incident.describe()))
-
-    def _watch_exclusions(self) -> None:
-        cluster = self._coordinator.cluster
-        for node in cluster.unhealthy_nodes - self._open_exclusions.keys():
-            self._open_exclusions[node] = Exclusion(node, self.ended, cluster.nodes[node].unhealthy_reason or "")
-            self.exclusions.append(self._open_exclusions[node])
-        for node in self._open_exclusions.keys() - cluster.unhealthy_nodes:
-            self._open_exclusions.pop(node).ended = self.ended
-
-    def _end_run(self) -> None:
-        """Take the costs from the coordinator, and split each generation's time into set-up and training."""
-        run = self._coordinator.run
-        now = self._coordinator.now
-        self.run.costs = run.costs(now)
-        for record in (*run.incidents.recoveries, *run.incidents.pending_recoveries(now)):
-            self._recoveries.setdefault(record.failed_generation, []).append(run.recovery(record, now))
-        for generation in self.generations:
-            if generation.formed:
-                _separate_setup(generation, makes_steps=run.progress.makes_steps)
+        self._history.metrics.extend(summary, earlier_generations=self._offset)
 
 
 def _separate_setup(generation: GenerationRecord, *, makes_steps: bool) -> None:

@@ -6,7 +6,7 @@ This module computes the contents; the markup is in `templates/`.
 
 from __future__ import annotations
 
-import contextlib
+import json
 import os
 import re
 import time
@@ -18,19 +18,16 @@ from typing import Any
 
 import jinja2
 
-from raylaunch._internal.cli.report import charts
-from raylaunch._internal.cli.report.history import FailureRecord, GenerationRecord, History, RunRecord
+from raylaunch._internal.cli.report import charts, old_formats
+from raylaunch._internal.cli.report.history import FailureRecord, GenerationRecord, History, Submission
 from raylaunch._internal.cli.report.plots import plotly_script
 from raylaunch._internal.cli.report.timeline import timeline
-from raylaunch._internal.core.coordinator.run import Saved
 from raylaunch._internal.core.protocol.commands import Outcome
+from raylaunch._internal.core.protocol.facts import Saved
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.masking import find_secrets, fingerprints, without_secrets, without_url_passwords
-from raylaunch._internal.core.system.paths import MAX_CLOCK_SKEW, rank_folder
-from raylaunch._internal.failures.endings import EndKind
 from raylaunch._internal.options.run_options import Options, SharedOptions
 from raylaunch._internal.plugins.reports.curves import MAX_CURVES, MAX_NAME_LENGTH
-from raylaunch._internal.plugins.status.coordinator import ENDED, Activity
 from raylaunch._internal.text import describe_recovery_parts, duration, printable, short_id, shorten
 from raylaunch._result import Costs, Recovery
 
@@ -56,11 +53,11 @@ _NON_FAILURE_STATES = {
 }
 
 
-def page(history: History, *, ask_cluster: bool = False, activity: Activity | None = None) -> str:
+def page(history: History, *, ask_cluster: bool = False, activity: str | None = None) -> str:
     """Return the report as HTML.
 
-    With `ask_cluster`, the last failed rank's log is fetched from its node. `activity` comes from the status of a run
-    whose journal has no end.
+    With `ask_cluster`, the last failed rank's log is fetched from its node. `activity` is the state in the status of a
+    run whose latest journal has no end.
     """
     run = history.run
     templates = jinja2.Environment(
@@ -83,6 +80,7 @@ def page(history: History, *, ask_cluster: bool = False, activity: Activity | No
         state=state,
         is_state_known=run.finish is not None or activity is not None,
         failed=_has_failed(run),
+        submissions=_submission_rows(history),
         figures=_figures(history, world_sizes),
         section=charts.metrics_section(history),
         max_curves=MAX_CURVES,
@@ -100,34 +98,53 @@ def page(history: History, *, ask_cluster: bool = False, activity: Activity | No
     )
 
 
-def _has_failed(run: RunRecord) -> bool:
+def _has_failed(run: Submission) -> bool:
     return run.finish is not None and run.finish.outcome not in _NON_FAILURE_STATES
 
 
-def _state(run: RunRecord, activity: Activity | None) -> tuple[str, str]:
+def _state(run: Submission, activity: str | None) -> tuple[str, str]:
     """Return the state's CSS class and its name."""
-    if activity is Activity.DIED:
+    if activity == "died":
         return "bad", "The driver died"
     if activity is not None:
-        return "open", activity.value.capitalize() if activity in ENDED else f"Active ({activity.value})"
+        return "open", activity.capitalize() if activity in (
+            "finished",
+            "failed",
+            "stopped",
+        ) else f"Active ({activity})"
     return _NON_FAILURE_STATES.get(None if run.finish is None else run.finish.outcome, ("bad", "Failed"))
+
+
+def _submission_rows(history: History) -> list[Row]:
+    waits = [NONE, *(duration(ended - began) for began, ended in history.gaps)]
+    return [
+        {
+            "submission": str(number),
+            "gap before": wait,
+            "started": _format_time(run.began),
+            "ran for": duration(run.ended - run.began),
+            "steps": UNKNOWN if run.step < 0 else f"{run.loaded or 0:,} to {run.step:,}",
+            "outcome": _state(run, None)[1],
+            "reason": shorten(run.finish.reason, TEXT_LENGTH) if run.finish and _has_failed(run) else "",
+        }
+        for number, (run, wait) in enumerate(zip(history.submissions, waits, strict=True), 1)
+    ]
 
 
 def _figures(history: History, sizes: Sequence[int]) -> list[Figure]:
     """Return the key figures. `sizes` contains the world sizes that occurred, in ascending order."""
-    run = history.run
-    bounds = run.spec.bounds
+    run = next((run for run in reversed(history.submissions) if run.loaded is not None), history.run)
+    costs = history.costs
+    allowed = f"{_format_range(run.options['num_workers'])} allowed" if run.options else ""
+    gaps = f"{duration(sum(ended - began for began, ended in history.gaps))} between them"
     return [
-        _goodput_figure(run.costs),
+        _goodput_figure(costs),
         ("step", f"{run.step:,}" if run.step >= 0 else UNKNOWN, f"of {run.total_steps:,}" if run.total_steps else ""),
-        (
-            "ranks",
-            NONE if not sizes else _format_range(sizes),
-            f"{_format_range([bounds.min_workers, bounds.max_workers])} allowed",
-        ),
-        _recoveries_figure(run.costs),
-        _repeated_steps_figure(run.costs),
+        ("ranks", NONE if not sizes else _format_range(sizes), allowed),
+        _recoveries_figure(costs),
+        _repeated_steps_figure(costs),
         ("generations", f"{len([record for record in history.generations if record.formed]):,}", ""),
+        *([("submissions", f"{len(history.submissions):,}", gaps)] if history.gaps else []),
         *([] if run.saved is None else _saved_figures(run.saved)),
     ]
 
@@ -184,7 +201,7 @@ def _failure_rows(history: History) -> list[Row]:
         {
             "cause": (_describe_cause(group[-1]), group),
             "rank": _summarize_names([_describe_rank(record) for record in group]),
-            "node": _summarize_names([_node_name(history, record.root_cause.node_id) for record in group]),
+            "node": _summarize_names([_node_name(history, record.node) for record in group]),
             **_cost_cells([recovery for record in group for recovery in record.recoveries]),
         }
         for group in sorted(groups.values(), key=lambda group: -len(group))
@@ -211,15 +228,13 @@ def _mask_numbers(text: str) -> str:
 
 
 def _describe_cause(failure: FailureRecord) -> str:
-    ending = failure.root_cause.ending
-    return "the node was lost" if ending.kind is EndKind.NODE_LOST else shorten(ending.describe(), TEXT_LENGTH)
+    return "the node was lost" if failure.is_node_lost else shorten(failure.cause, TEXT_LENGTH)
 
 
 def _describe_rank(failure: FailureRecord) -> str:
-    rank = failure.root_cause.rank
-    if failure.root_cause.ending.kind is EndKind.NODE_LOST:
+    if failure.is_node_lost:
         return "all on the node"
-    return NONE if rank is None else str(rank)
+    return NONE if failure.rank is None else str(failure.rank)
 
 
 def _summarize_names(names: list[str]) -> str:
@@ -228,9 +243,10 @@ def _summarize_names(names: list[str]) -> str:
 
 
 def _node_name(history: History, node: str) -> str:
-    host = history.hosts.get(node)
-    name = history.node_names.get(node) or short_id(node)
-    return f"{name} ({host})" if host else name
+    known = history.nodes.get(node)
+    if known is None:
+        return short_id(node)
+    return f"{known.name} ({known.address})" if known.address else known.name
 
 
 def _last_failure(history: History, ask_cluster: bool) -> tuple[str, str, list[tuple[str, str]]]:
@@ -239,10 +255,11 @@ def _last_failure(history: History, ask_cluster: bool) -> tuple[str, str, list[t
     reason = ""
     traceback = ""
     logs = []
-    if history.failures:
+    # An earlier submission's failure doesn't explain why the latest submission has failed.
+    if history.failures and (history.failures[-1].submission is run or not _has_failed(run)):
         failure = history.failures[-1]
-        logs = [] if failure.root_cause.rank is None else _masked_log_tails(history, failure, ask_cluster)
-        traceback = failure.root_cause.ending.traceback[-LOG_BYTES:].strip()
+        logs = [] if failure.rank is None else _masked_log_tails(failure, ask_cluster and failure.submission is run)
+        traceback = failure.traceback[-LOG_BYTES:].strip()
         if any(traceback in text for _, text in logs):
             traceback = ""
         reason = failure.text if traceback or logs else ""
@@ -251,37 +268,35 @@ def _last_failure(history: History, ask_cluster: bool) -> tuple[str, str, list[t
     return reason, traceback, logs
 
 
-def _masked_log_tails(history: History, failure: FailureRecord, ask_cluster: bool) -> list[tuple[str, str]]:
+def _masked_log_tails(failure: FailureRecord, ask_cluster: bool) -> list[tuple[str, str]]:
     """Return `_log_tails` without the run's secrets, or an explanation if this process doesn't know the secrets."""
     secrets = find_secrets(os.environ)
-    unknown_secrets = set(history.header.secrets).difference(fingerprints(secrets))
+    unknown_secrets = set(failure.submission.header.secrets).difference(fingerprints(secrets))
     if unknown_secrets:
         names = ", ".join(sorted({fingerprint.rpartition(":")[0] for fingerprint in unknown_secrets}))
         explanation = (
             f"The logs are omitted, because they may contain the run's values of {names}.\n"
             "If you run `raylaunch report` with the same values, it masks them and includes the logs."
         )
-        return [(f"the logs of rank {failure.root_cause.rank}", explanation)]
-    return [(name, without_secrets(text, secrets)) for name, text in _log_tails(history, failure, ask_cluster)]
+        return [(f"the logs of rank {failure.rank}", explanation)]
+    return [(name, without_secrets(text, secrets)) for name, text in _log_tails(failure, ask_cluster)]
 
 
-def _log_tails(history: History, failure: FailureRecord, ask_cluster: bool) -> Iterator[tuple[str, str]]:
+def _log_tails(failure: FailureRecord, ask_cluster: bool) -> Iterator[tuple[str, str]]:
     """Yield the name and the last lines of each log of the failed rank, from this machine or else from the cluster."""
-    root = Path(history.path).absolute().parent.parent
-    root_cause = failure.root_cause
-    run = history.run
-    directory = Path(rank_folder(str(root), run.spec.run_id, root_cause.generation, root_cause.rank or 0))
+    run = failure.submission
+    journal = Path(run.path).resolve()
+    directory = journal.parent / f"generation_{failure.rank_generation}" / str(failure.rank)
     # The journal and its directory may belong to other users. Trust their files, because the user chose this journal.
-    owners = [os.stat(path).st_uid for path in (history.path, Path(history.path).absolute().parent)]
+    owners = [os.stat(path).st_uid for path in (journal, journal.parent)]
     if ask_cluster and not os.path.isdir(directory):
         from raylaunch._internal.cli.logs import fetch_log_tails
 
-        tails = fetch_log_tails(run.spec.run_id, root_cause.generation, root_cause.rank or 0, LOG_LINES)
+        tails = fetch_log_tails(run.header.run, failure.rank_generation, failure.rank or 0, LOG_LINES)
         for name, data in tails.items():
-            yield f"{name} of rank {root_cause.rank}", _last_lines(data[-LOG_BYTES:].decode(errors="replace"))
-    with contextlib.suppress(OSError):  # The directory is on another node, or was removed.
-        if directory.stat().st_mtime < run.began - MAX_CLOCK_SKEW:  # An earlier run with the same id wrote it.
-            return
+            yield f"{name} of rank {failure.rank}", _last_lines(data[-LOG_BYTES:].decode(errors="replace"))
+    if run.header.format is None and not old_formats.owns_logs(journal, directory, began=run.began):
+        return
     for name in ("stdout.log", "stderr.log"):
         text = _last_lines(shared_folders.read_tail(directory / name, max_bytes=LOG_BYTES, owners=owners))
         # If the rank ran in a terminal, one log contains both streams, and the other log is a link.
@@ -312,9 +327,9 @@ def _planned_change_rows(history: History) -> list[Row]:
 def _node_rows(history: History) -> list[Row]:
     """Return the nodes with failures or other events. Those with the most failures come first."""
     rows = []
-    for node in history.nodes:
-        failures = sum(record.root_cause.node_id == node.id for record in history.failures)
-        exclusions = [record for record in history.exclusions if record.node == node.id]
+    for node in history.nodes.values():
+        failures = sum(record.node == node.node for record in history.failures)
+        exclusions = [record for record in history.exclusions if record.node == node.node]
         seconds = sum((record.ended or history.ended) - record.began for record in exclusions)
         notes = []
         if node.lost:
@@ -324,26 +339,29 @@ def _node_rows(history: History) -> list[Row]:
         if exclusions:
             notes.append(f"excluded for {duration(seconds)}: {exclusions[-1].reason}")
         if failures or notes:
-            rows.append({"node": _node_name(history, node.id), "failures": str(failures), "notes": "; ".join(notes)})
+            rows.append({"node": _node_name(history, node.node), "failures": str(failures), "notes": "; ".join(notes)})
     return sorted(rows, key=lambda row: -int(row["failures"]))
 
 
-def _settings(run: RunRecord) -> dict[str, str]:
+def _settings(run: Submission) -> dict[str, str]:
     """Return the size, the resources, the restarts, the versions, and all options that differ from their defaults."""
-    spec = run.spec
-    defaults = Options(use_gpu=spec.use_gpu, num_workers=spec.num_workers).spec(spec.run_id)
+    options = run.options
+    if not options:
+        return {}
+    default_spec = Options(use_gpu=options["use_gpu"], num_workers=tuple(options["num_workers"])).spec(run.header.run)
+    defaults = json.loads(json.dumps(asdict(default_spec)))
     names = [option.name for option in fields(SharedOptions) if option.name not in ("max_restarts", "timeouts")]
     settings = {
-        "num_workers": _format_range(spec.num_workers),
-        "resources_per_worker": spec.resources_per_worker,
-        "max_restarts": "default" if spec.has_default_restarts else spec.max_restarts,
-        **{name: getattr(spec, name) for name in names if getattr(spec, name) != getattr(defaults, name)},
+        "num_workers": _format_range(options["num_workers"]),
+        "resources_per_worker": options["resources_per_worker"],
+        "max_restarts": "default" if options.get("has_default_restarts") else options["max_restarts"],
+        **{name: options[name] for name in names if name in options and options[name] != defaults[name]},
         **{
             f"timeouts.{name}": f"{value:g} s" if isinstance(value, float) else value
-            for name, value in asdict(spec.timeouts).items()
-            if value != getattr(defaults.timeouts, name)
+            for name, value in options["timeouts"].items()
+            if value != defaults["timeouts"].get(name)
         },
-        **spec.versions,
+        **options["versions"],
     }
     return {name: _format_value(value) for name, value in settings.items()}
 

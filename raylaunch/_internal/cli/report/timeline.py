@@ -9,8 +9,9 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime, tzinfo
 from typing import NamedTuple
 
-from raylaunch._internal.cli.report.history import GenerationRecord, History, Stage
+from raylaunch._internal.cli.report.history import GenerationRecord, History
 from raylaunch._internal.cli.report.plots import Json, marks, plot, tooltip
+from raylaunch._internal.core.protocol.facts import Stage
 from raylaunch._internal.text import duration, plural
 
 #: A longer curve of steps is thinned to about this number of points.
@@ -34,6 +35,7 @@ def timeline(history: History) -> Json:
     steps = _thin(history.curve)
     traces = [
         *(_stage_trace(history, stage, zone=zone, max_ranks=max_ranks) for stage in Stage),
+        _gap_trace(history.gaps, zone=zone, max_ranks=max_ranks),
         {
             "uid": "steps",
             "name": "steps",
@@ -91,6 +93,21 @@ def _stage_trace(history: History, stage: Stage, *, zone: tzinfo | None, max_ran
     }
 
 
+def _gap_trace(gaps: Sequence[tuple[float, float]], *, zone: tzinfo | None, max_ranks: int) -> Json:
+    return {
+        "uid": "gaps",
+        "name": f"between submissions <b>{duration(sum(ended - began for began, ended in gaps))}</b>",
+        "type": "bar",
+        "x": [_date(began, zone) for began, _ in gaps],
+        "y": [max_ranks] * len(gaps),
+        "offset": 0,
+        "width": [1000 * (ended - began) for began, ended in gaps],
+        "marker": {"color": "var(--line)", "opacity": 0.99},
+        "hovertext": [f"between submissions for {duration(ended - began)}" for began, ended in gaps],
+        "hoverinfo": "text",
+    }
+
+
 def _bars(record: GenerationRecord) -> Iterator[Bar]:
     """Yield a generation's bars. The first stages can alternate, so their bars show only the total durations."""
     began = record.began
@@ -106,9 +123,9 @@ def _describe(bar: Bar) -> str:
     record = bar.generation
     length = duration(bar.ended - bar.began)
     if bar.stage is not Stage.TRAINING:
-        return f"generation {record.number}: {bar.stage.value} for {length}"
+        return f"{record.name}: {bar.stage.value} for {length}"
     steps = f", up to step {record.step:,}" if record.step >= 0 else ""
-    return f"generation {record.number}: {plural(record.world_size, 'rank')} for {length}{steps}"
+    return f"{record.name}: {plural(record.world_size, 'rank')} for {length}{steps}"
 
 
 def _thin(curve: Sequence[tuple[float, int]]) -> list[tuple[float, int]]:

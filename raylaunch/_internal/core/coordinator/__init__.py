@@ -38,5 +38,6 @@ Around the state machine:
     hooks.py              the interface for plugins
     actor.py              the Ray actor
     liveness.py           heartbeats and network probes
-    journal.py            the file that records events and decisions
+    observer.py           the facts about a run, for its report
+    journal.py            the file that records events, decisions and facts
 """

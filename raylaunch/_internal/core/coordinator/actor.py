@@ -35,6 +35,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from raylaunch._internal.core.coordinator.cluster_state import WorkerState
 from raylaunch._internal.core.coordinator.liveness import HeartbeatMonitor, Reachability
 from raylaunch._internal.core.coordinator.machine import Coordinator, Decision
+from raylaunch._internal.core.coordinator.observer import ObservedCoordinator
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.events import Event, NodesProbed
 from raylaunch._internal.core.system.linux import open_pidfd
@@ -116,7 +117,7 @@ class CoordinatorActor:
         gc.freeze()  # Later collections needn't scan the objects that the imports have created.
         self._run_id = run_id
         self._launch_identity = identity
-        self._machine = Coordinator()
+        self._machine = ObservedCoordinator()
         #: The sequence number of the last event that was handled.
         self._seq = 0
         #: The decisions of the latest batch by sequence number, in case the driver retries the call.
@@ -296,10 +297,10 @@ class CoordinatorActor:
 
 
 def _decide(machine: Coordinator, event: Event) -> Decision | None:
-    """Return the state machine's decision for an event, or None if the decision is empty."""
+    """Return the state machine's decision for an event, or None if the decision is empty and has no facts."""
     try:
         decision = machine.handle(event)
-        return None if decision.is_empty() else decision
+        return None if decision.is_empty() and not decision.facts else decision
     except InternalError as error:  # the machine's state is unchanged
         return machine.refuse(error)
 

@@ -1,16 +1,17 @@
 """Writes, reads and replays the journal, the file that records the coordinator's events and decisions.
 
 The driver writes the journal, and subcommands such as `raylaunch report` read it. Each line is a JSON object. The first
-line is a header. The other lines contain an event, a decision or a note. A decision has the same sequence number as
-its event, and empty decisions are omitted:
+line is a header. The other lines contain an event, a decision, a fact or a note. A decision has the same sequence
+number as its event, and empty decisions are omitted:
 
     {"header": {"run": "a1b2", "time": 1766000000.0, "clock": 1.5, "host": "node7", ...}}
     {"seq": 7, "run": "a1b2", "event": "WorkerReady", "at": 3.2, ...}
     {"seq": 7, "before": "rendezvous", "after": "forming", "generation": 1, "reason": "...", "commands": [...]}
+    {"fact": "StageBegan", "at": 3.2, "generation": 1, "stage": "forming the group", "world_size": 4}
 
 The coordinator is a pure state machine, so the events are enough to reproduce all of its decisions. `raylaunch replay`
 does that on any machine. A dataclass is written as a JSON object of its fields, and is read back with the help of its
-type annotations.
+type annotations. Later releases read only the header and the facts, with `protocol/record.py`.
 """
 
 from __future__ import annotations
@@ -27,21 +28,23 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 from raylaunch._internal.core.coordinator.hooks import load_hooks
 from raylaunch._internal.core.coordinator.machine import HANDLERS, Coordinator, Decision
 from raylaunch._internal.core.protocol.events import Event, RunRequested, WorkerFailed, WorkerLost
+from raylaunch._internal.core.protocol.facts import Fact
+from raylaunch._internal.core.protocol.record import FORMAT, Header
+from raylaunch._internal.core.protocol.record import decode as decode  # noqa: PLC0414 - the inverse of `encode`
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.env import JOB_DIRECTORY
 from raylaunch._internal.core.system.masking import Secrets, fingerprints, without_secrets
 from raylaunch._internal.core.system.run_folders import JOURNAL_FILE, run_folder_of
 from raylaunch._internal.core.system.shared_folders import make_log_folder, opener
 from raylaunch._internal.failures.errors import InternalError
+from raylaunch._version import __version__
 
 logger = logging.getLogger("raylaunch")
-
-T = TypeVar("T")
 
 #: The maximum number of batches in the write queue. This is enough for several minutes of failures in a large run.
 MAX_QUEUE_SIZE = 20_000
@@ -49,34 +52,19 @@ MAX_QUEUE_SIZE = 20_000
 CLOSE_TIMEOUT = 5.0
 
 
-@dataclasses.dataclass(frozen=True)
-class Header:
-    """The first line of a journal: when and where the run began."""
-
-    run: str
-    #: The start time in seconds since the epoch.
-    time: float
-    #: The start time on the driver's monotonic clock, which `Event.at` uses too.
-    clock: float
-    host: str
-    user: str
-    #: The script that the ranks run, or else the driver's script. Arguments are omitted, as they may contain secrets.
-    program: str
-    #: The fingerprints of the run's secret variables. See `system/masking.py`.
-    secrets: Sequence[str] = ()
-
-    @classmethod
-    def for_new_run(cls, run_id: str, program: str, secrets: Secrets) -> Header:
-        """Return the header of a run that starts now. If `program` is empty, this process's script is recorded."""
-        return cls(
-            run=run_id,
-            time=time.time(),
-            clock=time.monotonic(),
-            host=socket.gethostname(),
-            user=user_name(),
-            program=program or sys.argv[0],
-            secrets=fingerprints(secrets),
-        )
+def _new_header(run_id: str, program: str, secrets: Secrets) -> Header:
+    """Return the header of a run that starts now. If `program` is empty, this process's script is recorded."""
+    return Header(
+        run=run_id,
+        time=time.time(),
+        clock=time.monotonic(),
+        host=socket.gethostname(),
+        user=user_name(),
+        program=program or sys.argv[0],
+        secrets=fingerprints(secrets),
+        format=FORMAT,
+        version=__version__,
+    )
 
 
 def user_name() -> str:
@@ -86,8 +74,8 @@ def user_name() -> str:
         return str(os.geteuid())
 
 
-#: Items to write to the journal, one per line, with their sequence numbers. Headers and notes have no number.
-_Batch = list[tuple[int | None, Event | Decision | Header | str]]
+#: Items to write to the journal, one per line, with their sequence numbers. Headers, facts and notes have no number.
+_Batch = list[tuple[int | None, Event | Decision | Fact | Header | str]]
 
 
 class Journal:
@@ -109,7 +97,7 @@ class Journal:
             self._file = open(self.path, "xb", buffering=0, opener=opener)  # noqa: SIM115 - closed by close()
         except OSError as error:
             self._disable(error)
-        self.header = Header.for_new_run(run_id, program, secrets)
+        self.header = _new_header(run_id, program, secrets)
         self._put([(None, self.header)])
         self._thread = threading.Thread(target=self._write_all, name="raylaunch-journal", daemon=True)
         self._thread.start()
@@ -125,7 +113,18 @@ class Journal:
 
     def record(self, first: int, items: Sequence[Event | Decision | None]) -> None:
         """Record events or decisions, numbered consecutively from `first`. None stands for an empty decision."""
-        self._put([(seq, item) for seq, item in enumerate(items, first) if item is not None])
+        batch: _Batch = []
+        for seq, item in enumerate(items, first):
+            if isinstance(item, Event) or (item is not None and not item.is_empty()):
+                batch.append((seq, item))
+            if isinstance(item, Decision):
+                batch.extend((None, fact) for fact in item.facts)
+        if batch:
+            self._put(batch)
+
+    def state(self, fact: Fact) -> None:
+        """Record a fact that the coordinator doesn't know."""
+        self._put([(None, fact)])
 
     def note(self, text: str) -> None:
         """Record a free-form note. `read` skips it."""
@@ -149,11 +148,13 @@ class Journal:
         if self._file is not None:
             self._file.close()
 
-    def _format_line(self, seq: int | None, item: Event | Decision | Header | str) -> str:
+    def _format_line(self, seq: int | None, item: Event | Decision | Fact | Header | str) -> str:
         if isinstance(item, str):
             return encode({"note": item})
         if isinstance(item, Header):
             return encode({"header": item})
+        if isinstance(item, Fact):
+            return encode({"fact": type(item).__name__, **vars(item)})
         if isinstance(item, Decision):
             return encode({"seq": seq, **encoded_decision(item)})
         return encode({"seq": seq, "run": self._run_id, "event": type(item).__name__, **vars(item)})
@@ -194,17 +195,6 @@ def encoded_decision(decision: Decision) -> dict[str, Any]:
 _ENCODER = json.JSONEncoder(separators=(",", ":"), default=vars, check_circular=False)
 
 
-def decode(cls: type[T], data: object) -> T:
-    """Decode the parsed output of `encode`. Unknown keys are ignored, and missing fields take their defaults.
-
-    Raises:
-        ValueError: A required field is missing, or a value doesn't match the annotation of its field.
-    """
-    import msgspec  # A launch only encodes, and shouldn't wait for this import.
-
-    return msgspec.convert(data, cls)
-
-
 @dataclasses.dataclass(frozen=True)
 class JournalEntry:
     """One line of a journal. Exactly one of `event` and `decision` is set."""
@@ -232,23 +222,6 @@ def short_name(path: str) -> str:
     return shlex.quote(run_id if is_default_location else path)
 
 
-def read_header(path: str) -> Header | None:
-    """Return a journal's header, or None if the header hasn't been written yet.
-
-    Raises:
-        OSError: The file can't be read.
-        ValueError: The first line isn't a valid header.
-    """
-    with open(path, "rb") as file:
-        line = file.readline()
-    if not line.endswith(b"\n"):
-        return None
-    try:
-        return Header(**json.loads(line)["header"])
-    except (KeyError, TypeError, ValueError) as error:
-        raise ValueError(f"{path}: not a journal of this version of raylaunch: {error}") from error
-
-
 def _event_types(plugins: Sequence[str]) -> dict[str, type[Event]]:
     event_types = list(HANDLERS)
     for hooks in load_hooks(plugins):
@@ -270,7 +243,7 @@ def read(path: str) -> Iterator[JournalEntry]:
                 return
             try:
                 data = json.loads(line)
-                if "note" in data or "header" in data:
+                if "note" in data or "header" in data or "fact" in data:
                     continue
                 seq = data.pop("seq")
                 if "event" in data:

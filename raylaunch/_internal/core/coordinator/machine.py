@@ -67,6 +67,7 @@ from raylaunch._internal.core.coordinator.hooks import Handler
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Output, Phase
 from raylaunch._internal.core.protocol import events
 from raylaunch._internal.core.protocol.commands import Command, WakeAt
+from raylaunch._internal.core.protocol.facts import Fact
 from raylaunch._internal.failures.errors import InternalError
 
 
@@ -84,6 +85,8 @@ class Decision:
     generation: int
     #: Whether the event was rejected as invalid, which indicates a bug in raylaunch.
     refused: bool = False
+    #: What `observer.py` has noticed after the event. An empty decision can have facts too.
+    facts: tuple[Fact, ...] = ()
 
     def is_empty(self) -> bool:
         return not self.commands and not self.reason and self.before is self.after

@@ -26,6 +26,7 @@ from raylaunch._internal.core.coordinator.restart_policy import RestartPolicy
 from raylaunch._internal.core.coordinator.root_cause import Incident, Incidents, RecoveryRecord
 from raylaunch._internal.core.coordinator.state_history import StateHistory
 from raylaunch._internal.core.protocol.events import Match, StepReached, StepSource, StopSource
+from raylaunch._internal.core.protocol.facts import Saved as Saved  # noqa: PLC0414 - the status uses it
 from raylaunch._result import Costs, Recovery
 
 #: A save request expires this many seconds after its first delivery. Until then, it is sent to every new generation,
@@ -33,23 +34,6 @@ from raylaunch._result import Costs, Recovery
 SAVE_SECONDS = 600.0
 #: The highest step of a run that hasn't made any step. It compares lower than every real step.
 NO_STEP = -1
-
-
-@dataclass(frozen=True)
-class Saved:
-    """Describes how much of a run's progress `raylaunch.State` had saved at the last reported step."""
-
-    #: The step of the last committed snapshot, or None if there is no snapshot.
-    snapshot_step: int | None
-    #: The step of the last committed checkpoint, or None if there is no checkpoint.
-    checkpoint_step: int | None
-    #: The number of completed steps that would have to be repeated after a failure.
-    steps_at_risk: int
-    #: The number of completed steps that would have to be repeated if the snapshots were lost too.
-    steps_since_checkpoint: int
-    #: The measured fraction of the training loop's time that was blocked by saving, over all generations. None before
-    #: the first step.
-    overhead: float | None
 
 
 class StepTotals(NamedTuple):

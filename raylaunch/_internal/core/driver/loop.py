@@ -50,7 +50,7 @@ from raylaunch._internal.core.driver.executor import Executor
 from raylaunch._internal.core.driver.hooks import Driver, driver_functions
 from raylaunch._internal.core.driver.nodes import DELETION_TIMEOUT, EXCEPTION_TIMEOUT
 from raylaunch._internal.core.driver.outcome import build_error, build_result, record_shown_traceback
-from raylaunch._internal.core.protocol import commands, events
+from raylaunch._internal.core.protocol import commands, events, facts
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.background import Background, restart_after_errors
@@ -58,7 +58,7 @@ from raylaunch._internal.failures.endings import EndKind
 from raylaunch._internal.failures.errors import ConfigError, InternalError
 from raylaunch._internal.failures.signals import SIGTERM
 from raylaunch._internal.options.run_options import MIN_LEASE_SECONDS, OUTAGE_ADVICE, Options
-from raylaunch._result import RunResult
+from raylaunch._result import Costs, RunResult
 
 logger = logging.getLogger("raylaunch")
 
@@ -156,6 +156,9 @@ class DriverLoop:
         self._shortage: str | None = None
 
         self._phase = Phase.NEW
+        #: The latest figures from the coordinator, in case the driver has to end the run itself.
+        self._costs = Costs()
+        self._world_size = 0
         #: When the coordinator last made a decision about a run that hasn't ended. The user's thread reads this time.
         self.last_decision_at = 0.0
         self._error: BaseException | None = None
@@ -347,8 +350,30 @@ class DriverLoop:
                 await asyncio.sleep(batching_delay)
 
             await self._deliveries.finish(self._delivery_timeout)
+        except (Exception, asyncio.CancelledError) as error:
+            self._error = error
+            if self._phase is not Phase.DONE:
+                await self._record_early_exit()
+            raise
         finally:
             await self._shut_down()
+
+    async def _record_early_exit(self) -> None:
+        """Tell the journal and the plugins that the driver has ended the run, or it would seem to have died."""
+        outcome = commands.Outcome.FAILED
+        reason = self._executor.without_secrets(str(self._explain_early_exit()))
+        is_abandoned = isinstance(self._error, asyncio.CancelledError)
+        if is_abandoned:
+            reason = "the driver has killed the run's workers, after an interrupt, an error or ray.shutdown()"
+            outcome = commands.Outcome.STOPPED if self._phase is Phase.STOPPING else outcome
+        self._journal.state(facts.RunEnded(at=time.monotonic(), outcome=outcome, reason=reason))
+
+        if ray.is_initialized() and self._link.is_local_raylet_alive():
+            finish = commands.Finish(outcome=outcome, reason=reason, world_size=self._world_size, costs=self._costs)
+            for hooks in self.hooks:
+                if commands.Finish in hooks.commands:
+                    hooks.commands[commands.Finish](finish)
+            await self._deliveries.finish(CANCEL_TIMEOUT if is_abandoned else self._delivery_timeout)
 
     async def _start_up(self) -> None:
         """Wait for the run's request and for the coordinator, and then start the tasks that produce events."""
@@ -425,6 +450,11 @@ class DriverLoop:
                 self._shortage = await self._describe_shortage()
 
             self._phase = decision.after
+            for fact in decision.facts:
+                if isinstance(fact, facts.Totaled):
+                    self._costs = fact.costs
+                elif isinstance(fact, facts.StageBegan):
+                    self._world_size = fact.world_size or self._world_size
 
             if decision.commands:
                 self._executor.carry_out(decision.commands)

@@ -14,6 +14,8 @@ Between the coordinator and the driver:
 
     events.py            the coordinator's input: facts about the cluster, the workers and the user's requests
     commands.py          the coordinator's output: actions for the driver and the agents
+    facts.py             what the coordinator has observed, which the driver records for the report
+    record.py            the journal's header, and the reading of the facts
 
 Between the driver and the agents:
 

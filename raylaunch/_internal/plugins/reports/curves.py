@@ -14,7 +14,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterator, Mapping
-from dataclasses import astuple, dataclass, field
+from dataclasses import astuple, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +49,9 @@ class Point:
         if not math.isfinite(value):
             return cls(first=position, last=position, non_finite=1)
         return cls(first=position, last=position, finite=1, mean=value, low=value, high=value)
+
+    def shifted(self, positions: int) -> Point:
+        return replace(self, first=self.first + positions, last=self.last + positions)
 
     def merge(self, point: Point) -> None:
         self.first = min(self.first, point.first)
@@ -158,6 +161,20 @@ class Summary:
                 self.texts[name] = _shorten(value)
             else:
                 self.lacks_metrics = True
+
+    def extend(self, later: Summary, *, earlier_generations: int) -> None:
+        """Append the summary of a later submission, whose generations count on from `earlier_generations`."""
+        self.texts.update(later.texts)
+        self.lacks_metrics |= later.lacks_metrics
+        self.lacks_reports |= later.lacks_reports
+        for key, addition in later.curves.items():
+            curve = self.curves.setdefault(key, Curve(addition.name, has_steps=addition.has_steps))
+            shift = 0 if curve.has_steps else curve.latest.last + 1  # Each submission numbers its reports from 0.
+            for generation, segment in addition.segments.items():
+                points = {index: point.shifted(shift) for index, point in segment.items()}
+                curve.segments[earlier_generations + generation] = points
+            curve.latest = addition.latest.shifted(shift)
+            curve.width = max(curve.width, addition.width)
 
     def _add_number(self, name: str, report: Report, value: float) -> None:
         """Add a value to its curve. If a new curve doesn't fit, leave the metric out."""

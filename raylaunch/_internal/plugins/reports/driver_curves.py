@@ -10,7 +10,8 @@ import os
 import threading
 import time
 
-from raylaunch._internal.core.coordinator.journal import CLOSE_TIMEOUT, Header
+from raylaunch._internal.core.coordinator.journal import CLOSE_TIMEOUT
+from raylaunch._internal.core.protocol.record import Header
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.background import restart_thread_after_errors
 from raylaunch._internal.plugins.reports.curves import Summary, encode_summary, summary_path

@@ -20,12 +20,13 @@ from plotly.offline import get_plotlyjs
 
 from raylaunch._internal import cli
 from raylaunch._internal.cli.journals import journal_of
-from raylaunch._internal.cli.report.history import History, Stage
+from raylaunch._internal.cli.report.history import History
 from raylaunch._internal.cli.report.page import page
 from raylaunch._internal.core.coordinator.journal import Journal
-from raylaunch._internal.core.coordinator.run import Saved
-from raylaunch._internal.core.protocol.commands import Outcome
+from raylaunch._internal.core.coordinator.observer import ObservedCoordinator
+from raylaunch._internal.core.protocol.commands import Finish, Outcome
 from raylaunch._internal.core.protocol.events import RunRequested
+from raylaunch._internal.core.protocol.facts import Saved, Stage
 from raylaunch._internal.core.system.masking import find_secrets, fingerprints
 from raylaunch._internal.job_cluster.journal_copy import copying_journals
 from raylaunch._internal.options.run_options import Timeouts
@@ -75,23 +76,22 @@ def test_a_journal_tells_the_whole_run(path: str):
     assert [one.world_size for one in history.generations] == [4, 4, 2, 4]
     assert [bool(one.planned) for one in history.generations] == [False, False, True, False]
     raised, lost = history.failures
-    assert (raised.generation, raised.root_cause.rank, raised.root_cause.ending.error_type) == (1, 3, "ValueError")
+    assert (raised.generation, raised.rank, raised.cause) == (1, 3, "raised ValueError: no such column")
     (recovery,) = raised.recoveries
     assert recovery.repeated_steps == pytest.approx(1100 - 20 - 1000, abs=3)  # the checkpoint is at step 1000
     assert 0 < recovery.reforming_seconds < 1
     assert recovery.setup_seconds == pytest.approx(LOAD_SECONDS, abs=0.1)
     assert history.spent[Stage.SETUP] == pytest.approx(4 * LOAD_SECONDS, abs=1)
-    assert [one.id for one in history.nodes if one.lost] == [lost.root_cause.node_id]
+    assert [one.node for one in history.nodes.values() if one.lost] == [lost.node]
     run = history.run
     assert run.finish is not None
     assert (run.finish.outcome, run.step) == (Outcome.SUCCEEDED, 10_000)
-    assert run.finish.recoveries == (recovery, *lost.recoveries)
-    assert run.costs.repeated_steps == sum(one.repeated_steps for one in run.finish.recoveries)
+    assert run.costs.repeated_steps == sum(one.repeated_steps for one in (recovery, *lost.recoveries))
     seen = Page(page(history)).text
     for fact in (
         "scenario",
         "ValueError: no such column",
-        lost.root_cause.node_id,
+        lost.node,
         "10,000",
         duration(run.costs.elapsed_seconds),
     ):
@@ -117,7 +117,7 @@ def test_the_curve_of_steps_is_flat_during_a_restart(path: str):
 
 def test_the_start_of_ray_is_part_of_the_timeline(tmp_path: Path):
     journal = Journal(str(tmp_path), "scenario")
-    journal.record(1, [RunRequested(at=100.0, spec=SPEC, ray_start_seconds=7.0)])
+    journal.record(1, [ObservedCoordinator().handle(RunRequested(at=100.0, spec=SPEC, ray_start_seconds=7.0))])
     journal.close()
     history = History(journal.path)
     assert history.generations[0].began == history.began
@@ -174,14 +174,18 @@ def test_plotly_is_not_imported_before_a_page_is_written():
 def test_a_report_of_every_kind_of_run(tmp_path: Path):
     for seed in range(30):
         book = Journal(str(tmp_path / str(seed)), "simulated")
-        book.record(1, [event for event, _ in simulate(seed).trace])
+        decisions = [decision for _, decision in simulate(seed, coordinator=ObservedCoordinator).trace]
+        book.record(1, decisions)
         book.close()
         history = History(book.path)
         recoveries = [one for failure in history.failures for one in failure.recoveries]
         assert all(0 <= one.reforming_seconds <= one.total_seconds for one in recoveries)
         assert sum(one.total_seconds for one in recoveries) == pytest.approx(history.run.costs.recovery_seconds)
         run = history.run
-        assert run.costs == (run.finish or run).costs
+        (finish,) = [command for one in decisions for command in one.commands if isinstance(command, Finish)]
+        assert (run.costs, run.finish.reason) == (finish.costs, finish.reason)
+        assert set(finish.recoveries) <= set(recoveries)
+        assert sum(history.spent.values()) == pytest.approx(run.costs.elapsed_seconds)
         assert run.costs.recovery_seconds <= run.costs.elapsed_seconds
         assert "simulated" in Page(page(history)).text
 
@@ -213,7 +217,7 @@ def test_a_log_is_quoted_only_if_its_secrets_can_be_masked(tmp_path: Path, monke
     journal = Path(write_long_run(str(tmp_path / "scenario"), SPEC, (4,), [Fault(100, "raise_error", 3)], 200))
     (fingerprint,) = fingerprints(find_secrets({"DB_PASSWORD": "hunter<2>"}))
     history = History(str(journal))
-    history.header = dataclasses.replace(history.header, secrets=[fingerprint])
+    history.run.header = dataclasses.replace(history.header, secrets=[fingerprint])
     log = journal.parent / "generation_1" / "3" / "stderr.log"
     log.parent.mkdir(parents=True)
     log.write_text("can't log in with hunter<2>\n")
@@ -339,6 +343,8 @@ def test_a_urls_password_in_a_journal_does_not_reach_the_report(path, tmp_path):
     for line in lines:
         if line.get("event") == "WorkerFailed":
             line["ending"]["message"] = line["ending"]["traceback"] = "OSError: db://me:hunter2@host"
+        if line.get("fact") == "Failed":
+            line["cause"] = line["text"] = line["traceback"] = "OSError: db://me:hunter2@host"
         if line.get("reason"):
             line["reason"] += " db://me:hunter2@host"
     journal = tmp_path / "journal.jsonl"

@@ -8,8 +8,9 @@ import time
 
 import pytest
 
-from raylaunch._internal.core.coordinator.journal import Journal, read, read_header
+from raylaunch._internal.core.coordinator.journal import Journal, read
 from raylaunch._internal.core.protocol.events import Tick
+from raylaunch._internal.core.protocol.record import read_header
 
 
 def test_a_slow_file_delays_nothing(tmp_path, monkeypatch):
