@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import dataclasses
+import json
 import os
 import shlex
 import sys
@@ -96,7 +96,7 @@ def _add_status(commands: Any) -> None:
         "even after a run has ended. Without RAY_ADDRESS it shows all clusters on this machine, even those that have "
         "ended. Exit code: 0, or 2 if there is no such run.",
     )
-    status.add_argument("run", metavar="RUN", nargs="?", help=_RUN_HELP)
+    status.add_argument("run", metavar="RUN", nargs="?", help=f"{_RUN_HELP}, or a submission's folder")
     status.add_argument("--json", action="store_true", help="print JSON: one object with RUN, otherwise a list")
     status.set_defaults(handler=_status)
 
@@ -112,14 +112,17 @@ def _status(args: argparse.Namespace) -> int:
         _print_stderr(f"raylaunch status: {doubt}")
 
     if args.json:
-        # `encode` alone would omit the fields that an older status lacks: msgspec 0.23 leaves defaults in the class.
-        records = [dataclasses.asdict(status) for status in statuses]
-        _print(journal.encode(records[0] if args.run else records))
+        _print(json.dumps(statuses[0] if args.run else statuses, separators=(",", ":"), default=_all_fields))
     elif args.run:
         _print(format_details(statuses[0], time.time()))
     else:
         _print(format_table(statuses, time.time(), whole_week=bool(default_log_dir())))
     return 0
+
+
+def _all_fields(record: Any) -> dict[str, Any]:
+    # `vars` would omit the fields that an older status lacks: msgspec 0.23 leaves defaults in the class.
+    return {name: getattr(record, name) for name in record.__dataclass_fields__}
 
 
 def _add_stop(commands: Any) -> None:
@@ -151,7 +154,10 @@ def _add_logs(commands: Any) -> None:
         "output.",
     )
     logs.add_argument(
-        "run", metavar="RUN", nargs="?", help=f"{_RUN_HELP}; default: the only active run, or the one that ended last"
+        "run",
+        metavar="RUN",
+        nargs="?",
+        help=f"{_RUN_HELP}, or a submission's folder; default: the only active run, or the one that ended last",
     )
     logs.add_argument("--rank", metavar="RANKS", help="ranks and ranges of ranks, such as 3,8-15")
     logs.add_argument("--generation", metavar="N", type=int, help="the generation's number; default: the newest")

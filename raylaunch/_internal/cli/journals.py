@@ -52,7 +52,7 @@ def journal_of(run: str | None) -> Iterator[str]:
         yield run
     else:
         with tempfile.TemporaryDirectory() as directory:
-            yield _find_journal(run, copy_path=os.path.join(directory, "journal.jsonl"))
+            yield _find_journal(run, copy_directory=directory)
 
 
 @contextlib.contextmanager
@@ -80,8 +80,8 @@ def status_of(run: str, *, journal: str | None) -> RunStatus | None:
     return None
 
 
-def _find_journal(run: str | None, *, copy_path: str) -> str:
-    """Return a local path to a run's journal. A journal on another node is copied to `copy_path`, with its metrics."""
+def _find_journal(run: str | None, *, copy_directory: str) -> str:
+    """Return a local path to a run's journal. One on another node is copied to `copy_directory`, with its metrics."""
     from raylaunch._internal.cli.runs import RunFinder, WhichRunError  # Imported late, because importing Ray is slow.
 
     with RunFinder() as finder:
@@ -96,6 +96,9 @@ def _find_journal(run: str | None, *, copy_path: str) -> str:
         try:
             _check_access(status.journal, _trusted_owners(status))
         except OSError as error:
+            # The copy keeps the name of its folder, which identifies the submission.
+            original = Path(os.path.abspath(status.journal))
+            copy_path = os.path.join(copy_directory, original.parent.name, original.name)
             problem = "it was removed, or it is on another machine"
             if not target.cluster.reads_from_disk:
                 finder.connect(target.cluster.address)
@@ -154,6 +157,7 @@ def _fetch(run: RunStatus, path: str, copy_path: str) -> str:
     strategy = NodeAffinitySchedulingStrategy(run.driver_node_id, soft=False)
     try:
         data_ref = read.options(num_cpus=0, max_retries=0, scheduling_strategy=strategy).remote(run, path)
+        Path(copy_path).parent.mkdir(exist_ok=True)
         Path(copy_path).write_bytes(ray.get(data_ref, timeout=NODE_TIMEOUT))
     except ray.exceptions.RayError as error:
         return describe_node_error(error)

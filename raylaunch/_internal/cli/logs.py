@@ -177,8 +177,8 @@ def _log_outcome(status: RunStatus, generation: int, shown_ranks: Sequence[int],
         log(last_event(status, time.time()))  # A training function's exception isn't in the log files.
 
 
-def fetch_log_tails(run: str, generation: int, rank: int, lines: int) -> dict[str, bytes]:
-    """Return the last lines of a rank's stdout and stderr. The result is empty if the logs can't be reached."""
+def fetch_log_tails(journal: str, generation: int, rank: int, lines: int) -> dict[str, bytes]:
+    """Return the last lines of a rank's streams in a journal's submission, or nothing if they can't be reached."""
     tails: dict[str, bytes] = defaultdict(bytes)
 
     def add(source: Source, data: bytes) -> None:
@@ -186,7 +186,7 @@ def fetch_log_tails(run: str, generation: int, rank: int, lines: int) -> dict[st
 
     # Ray raises RuntimeError if the cluster runs a different version of Ray than this process.
     with contextlib.suppress(ConfigError, ConnectionError, RuntimeError, ray.exceptions.RayError):
-        show_logs(run, LogSelection([rank], generation, lines), follow=False, show=add, log=lambda _: None)
+        show_logs(journal, LogSelection([rank], generation, lines), follow=False, show=add, log=lambda _: None)
     return tails
 
 

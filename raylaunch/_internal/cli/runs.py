@@ -115,12 +115,11 @@ class RunFinder(contextlib.ExitStack):
             self.doubts.append(f"{log_dir} has no such run that you can read. For a team's, set RAYLAUNCH_LOG_GROUP")
 
         unknown_cluster = FoundCluster(is_unknown=True)
-        stored = {_submission_key(status): FoundRun(status, unknown_cluster) for status in statuses}
+        stored = {(one.run, _submission_of(one.journal)): FoundRun(one, unknown_cluster) for one in statuses}
         merged = []
         for run in runs:
-            copy = stored.pop(_submission_key(run.status), None)
-            journal = copy.status.journal if copy and run.cluster.reads_from_disk else run.status.journal
-            merged.append(replace(run, status=replace(run.status, journal=journal)))
+            copy = stored.pop((run.status.run, _submission_of(run.status.journal)), None)
+            merged.append(_with_local_journal(run, copy.status.journal) if copy else run)
         return [*stored.values(), *merged]
 
     def find(self, run: str | None, *, ended: bool = False) -> FoundRun:
@@ -146,8 +145,8 @@ class RunFinder(contextlib.ExitStack):
         journal = os.path.join(path, JOURNAL_FILE) if os.path.isdir(path) else path
         with contextlib.suppress(ConfigError, ConnectionError):
             for run in self.known():
-                if os.path.realpath(run.status.journal) == journal:
-                    return run
+                if _submission_of(run.status.journal) == _submission_of(journal):
+                    return _with_local_journal(run, journal)
         trust_team(os.path.dirname(journal))
         status = status_beside(journal)
         if status is None:
@@ -201,9 +200,14 @@ class RunFinder(contextlib.ExitStack):
             self.doubts.append(f"run {run_id} has no status yet, and is probably still starting, so try again shortly")
 
 
-def _submission_key(status: RunStatus) -> tuple[str, ...]:
-    """Identify a submission, wherever its folder is mounted."""
-    return status.run, *status.journal.rsplit("/", 2)[1:]
+def _submission_of(journal: str) -> tuple[str, ...]:
+    """Identify a journal's submission, wherever its folder is mounted or copied."""
+    return tuple(journal.rsplit("/", 2)[1:])
+
+
+def _with_local_journal(run: FoundRun, journal: str) -> FoundRun:
+    """Use this machine's path of a run's journal, unless the nodes of the cluster will read the logs."""
+    return replace(run, status=replace(run.status, journal=journal)) if run.cluster.reads_from_disk else run
 
 
 def choose(known: Sequence[FoundRun], run: str | None, *, ended: bool = False) -> FoundRun:

@@ -292,7 +292,7 @@ def _log_tails(failure: FailureRecord, ask_cluster: bool) -> Iterator[tuple[str,
     if ask_cluster and not os.path.isdir(directory):
         from raylaunch._internal.cli.logs import fetch_log_tails
 
-        tails = fetch_log_tails(run.header.run, failure.rank_generation, failure.rank or 0, LOG_LINES)
+        tails = fetch_log_tails(str(journal), failure.rank_generation, failure.rank or 0, LOG_LINES)
         for name, data in tails.items():
             yield f"{name} of rank {failure.rank}", _last_lines(data[-LOG_BYTES:].decode(errors="replace"))
     if run.header.format is None and not old_formats.owns_logs(journal, directory, began=run.began):

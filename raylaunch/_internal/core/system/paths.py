@@ -21,8 +21,6 @@ from raylaunch._internal.core.system import run_folders, shared_folders
 
 #: The default root of the runs' log directories, relative to Ray's session directory or to a job's copy of it.
 LOG_SUBDIRECTORY = "logs/raylaunch"
-#: The tolerated clock skew between nodes, in seconds.
-MAX_CLOCK_SKEW = 10.0
 AGENT_DIRECTORY_PREFIX = "raylaunch-"
 
 
@@ -132,10 +130,6 @@ def make_rank_directory(folder: str, generation: int, rank: int) -> RankFiles:
     for path in (files.stdout, files.stderr):
         open(path, "ab", opener=shared_folders.opener).close()
     return files
-
-
-def rank_folder(root: str, run_id: str, generation: int, rank: int) -> str:
-    return run_folders.rank_folder(os.path.join(root, run_id), generation, rank)
 
 
 def describe_log_error(root: str, error: OSError) -> str:
