@@ -88,18 +88,18 @@ class ChecksumWriter:
         if not view.nbytes:
             return 0
         view = view.cast("B")
-        try:
-            self._file.write(view)
-        except Exception as error:  # The exception types depend on the file system.
-            self.error = self.error or error
-            raise
 
         remaining = view
         while remaining:
             offset_in_block = self._size % BLOCK_BYTES
+            piece = remaining[: BLOCK_BYTES - offset_in_block]
+            try:
+                self._file.write(piece)  # A remote file copies all that it gets, so it never gets a whole tensor.
+            except Exception as error:  # The exception types depend on the file system.
+                self.error = self.error or error
+                raise
             if not offset_in_block:
                 self._blocks.append(0)
-            piece = remaining[: BLOCK_BYTES - offset_in_block]
             self._blocks[-1] = zlib.crc32(piece, self._blocks[-1])
             self._size += len(piece)
             remaining = remaining[len(piece) :]

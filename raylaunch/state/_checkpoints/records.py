@@ -42,19 +42,17 @@ class RecordWriter:
 
     def write(self, tensor: torch.Tensor) -> None:
         """Write a tensor that is in host memory."""
-        if tensor.untyped_storage().nbytes() > tensor.nbytes:  # `torch.save` would write the whole storage of a view.
-            can_share = tensor.nbytes > SMALL_TENSOR_BYTES and _is_dense(tensor)
-            self.write(_with_own_storage(tensor) if can_share else tensor.clone())
-            return
-        if 0 < tensor.nbytes <= SMALL_TENSOR_BYTES and tensor.untyped_storage().nbytes() == tensor.nbytes:
-            layout = (*_layout(tensor), tensor.storage_offset())
+        if not (tensor.nbytes and _is_dense(tensor)):
+            tensor = tensor.clone()
+        if 0 < tensor.nbytes <= SMALL_TENSOR_BYTES:
+            layout = _layout(tensor)
             self._counts[layout] += 1
             if self._counts[layout] == SAVES_BEFORE_TEMPLATE + 1:
-                self._templates[layout] = _Template(tensor)
+                self._templates[layout] = _Template(_borrow(tensor))
             if layout in self._templates and self._templates[layout].is_correct:
                 self._stream.write(self._templates[layout].record(memory_of(tensor)))
                 return
-        torch.save(tensor, self._stream)
+        torch.save(_borrow(tensor) if tensor.nbytes else tensor, self._stream)
 
 
 class _Template:
@@ -166,9 +164,13 @@ def _is_dense(tensor: torch.Tensor) -> bool:
     return is_plain and dense_strides(tensor.shape, tensor.stride()) == tensor.stride()
 
 
-def _with_own_storage(view: torch.Tensor) -> torch.Tensor:
-    """Return a tensor that shares a dense view's memory, and has a storage of that size. Keep the view alive."""
-    return torch.frombuffer(memory_of(view), dtype=view.dtype).as_strided(view.shape, view.stride())
+def _borrow(tensor: torch.Tensor) -> torch.Tensor:
+    """Return an alias of a dense tensor, with a storage that covers just its memory. Keep the original alive.
+
+    `torch.save` writes the whole storage of a view. It also holds that storage in a reference cycle (torch 2.9), so the
+    host copies of a GPU's tensors would pile up if the storage owned the memory.
+    """
+    return torch.frombuffer(memory_of(tensor), dtype=tensor.dtype).as_strided(tensor.shape, tensor.stride())
 
 
 def _find_values(record: Any) -> tuple[int, zipfile.ZipInfo]:

@@ -9,10 +9,11 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from fsspec.spec import AbstractBufferedFile
 
 import raylaunch
 from raylaunch._internal.failures.errors import CheckpointError
-from raylaunch.state._checkpoints import checksums, root, storage
+from raylaunch.state._checkpoints import checksums, records, root, storage
 from raylaunch.state._entries.contents import StateContents
 from raylaunch.state._messages import Messages
 from raylaunch.state._tensors import Chunk, TensorLayout
@@ -93,17 +94,38 @@ def test_the_plan_follows_the_changes_of_one_rank_and_survives_failures(cluster,
 
 def test_a_checkpoint_of_live_tensors_holds_one_copy_at_a_time(tmp_path, monkeypatch):
     storages = []
+    saved_values = []
     save = torch.save
 
-    def checked_save(value, *args, **kwargs):
-        if isinstance(value, torch.Tensor):
-            assert all(reference() is None for reference in storages)
-            storages.append(weakref.ref(value.untyped_storage()))
+    def copy_from_gpu(tensor):
+        assert all(reference() is None for reference in storages)
+        copy = tensor.clone()
+        storages.append(weakref.ref(copy.untyped_storage()))
+        return copy
+
+    def save_and_hold(value, *args, **kwargs):
+        saved_values.append(value)  # As torch 2.9 does until the garbage collector runs.
         save(value, *args, **kwargs)
 
-    monkeypatch.setattr(torch, "save", checked_save)
-    raylaunch.State({"views": torch.ones(50).chunk(5)}, path=tmp_path).save()  # A view is copied, as a GPU's tensor is.
-    assert len(storages) == 5
+    state = raylaunch.State({"tensors": [torch.ones(10) for _ in range(7)]}, path=tmp_path)
+    monkeypatch.setattr(torch, "save", save_and_hold)
+    monkeypatch.setattr(torch.Tensor, "cpu", copy_from_gpu)
+    state.save()
+    assert len(storages) == 7
+
+
+def test_an_upload_buffers_one_part_instead_of_a_whole_tensor():
+    sizes = []
+
+    class Upload(AbstractBufferedFile):
+        def _upload_chunk(self, final=False):
+            sizes.append(self.buffer.tell())
+
+    part_bytes = 2 * checksums.BLOCK_BYTES
+    with Upload(mock.Mock(), "bucket/file", mode="wb", block_size=part_bytes) as file:
+        records.RecordWriter(checksums.ChecksumWriter(file)).write(torch.ones(5 * part_bytes, dtype=torch.uint8))
+    assert sum(sizes) > 5 * part_bytes
+    assert max(sizes) <= part_bytes + checksums.BLOCK_BYTES
 
 
 @pytest.mark.parametrize(
