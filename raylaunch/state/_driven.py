@@ -105,6 +105,10 @@ class DrivenState(State):
         """Write a checkpoint in a step that the framework has abandoned before the optimizer's update."""
         self._loop.save_before_update()
 
+    def expect_continuation(self) -> None:
+        """Let the checkpoint of `close` expire. A chain of stopped jobs would otherwise keep one for each job."""
+        self._loop.expect_continuation()
+
     def free_snapshots(self) -> None:
         """Free the snapshots of a training run that the framework has stopped, if its last step has a checkpoint."""
         self._loop.free_snapshots()

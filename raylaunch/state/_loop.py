@@ -771,6 +771,9 @@ class TrainingLoop:
         self._saver.request("requested")
         self._save_outside_loop(must_succeed=True)
 
+    def expect_continuation(self) -> None:
+        self._saver.final_kind = "requested"
+
     def _describe_save(self) -> str:
         return "call state.pause()" if self._is_pausing else "call state.save()"
 

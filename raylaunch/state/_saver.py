@@ -173,8 +173,11 @@ class Saver:
         self._checkpoint_position: Any = None
         #: The kind of the next checkpoint. See `request`.
         self._next_kind: Kind = "regular"
-        #: The kind of the last checkpoint that was started.
-        self._checkpoint_kind: Kind = "regular"
+        #: The position and the kind of the last checkpoint that was started, even if it has failed.
+        self._attempted_position: Any = None
+        self._attempted_kind: Kind = "regular"
+        #: The kind of the checkpoint that completes the loop.
+        self.final_kind: Kind = "permanent"
         #: The copy that `save_if_due` has made at the boundary of a request, until that request is carried out.
         self._requested_copy: CopiedState | None = None
         #: The step of the pending checkpoint, if `save_in_background` has begun that checkpoint.
@@ -495,9 +498,7 @@ class Saver:
             self._messages.warn_once(text, topic=f"outage at step {step}")
             with self._meter.writing():
                 wait_until(lambda: False, REPEAT_SECONDS)
-            self._next_kind = self._checkpoint_kind
             self._begin_checkpoint(step, position, copy_tensors=False)
-            self._next_kind = "regular"
 
     def save_in_background(self, step: int, position: Any) -> None:
         """Begin the requested checkpoint from a copy of the state. Call this method after `save_if_due`."""
@@ -754,8 +755,9 @@ class Saver:
             except NoMemoryError:
                 lacks_memory = True
 
-        if position != self._checkpoint_position:  # A repeated attempt has the kind of the first attempt.
-            self._checkpoint_kind = self._kind_of(position)
+        if position != self._attempted_position:  # A repeated attempt has the kind of the first attempt.
+            self._attempted_position = position
+            self._attempted_kind = self._kind_of(position)
         self._checkpoint_position = position
         self._checkpoint_started_at = time.time()
         self._schedule.checkpoint_at = time.monotonic() + self.save_interval_seconds
@@ -766,7 +768,7 @@ class Saver:
             self._checkpoint_store,
             capture,
             chunks,
-            kind=self._checkpoint_kind,
+            kind=self._attempted_kind,
             is_finite=not copy_tensors and copied is not None,
             deferred_copies=deferred_copies,
             disabled_snapshot_store=self._disabled_snapshot_store,
@@ -779,7 +781,7 @@ class Saver:
         # A finished program may run again and again, and save after its skipped loop. That must not fill the disk.
         last = self._checkpoint_position
         has_final_checkpoint = last is not None and last.completed_total is not None and last.step == position.step
-        return "permanent" if position.completed_total is not None and not has_final_checkpoint else self._next_kind
+        return self.final_kind if position.completed_total is not None and not has_final_checkpoint else self._next_kind
 
     def _write(
         self,

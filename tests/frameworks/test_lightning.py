@@ -124,6 +124,21 @@ def test_early_stopping_is_final_but_a_limit_on_time_is_not(trainings, tmp_path)
     assert resumed_steps(trainings, "Model", tmp_path, max_time={"hours": 2})[0] == 2
 
 
+def test_a_chain_of_stopped_jobs_leaves_a_bounded_number_of_checkpoints(trainings, tmp_path):
+    from lightning.pytorch.callbacks import LambdaCallback
+
+    from raylaunch import State
+
+    def stop(trainer, *_):
+        trainer.should_stop = True
+
+    for callbacks in [[LambdaCallback(on_train_batch_end=stop)]] * 3 + [[]]:
+        trainings.train("Model", tmp_path, options={"keep": 1}, callbacks=list(callbacks))
+    (path,) = {marker.parent.parent for marker in tmp_path.rglob(".committed")}
+    kinds = [checkpoint.kind for checkpoint in State.checkpoints(path)]
+    assert [kind for kind in kinds if kind != "regular"] == ["requested", "permanent"]
+
+
 def test_a_sweep_may_use_one_relative_path_in_several_directories(trainings, tmp_path, monkeypatch):
     snapshots = trainings.Snapshots("state")
     for folder in (tmp_path / "one", tmp_path / "two"):

@@ -38,8 +38,8 @@ class Snapshots(Callback):  # type: ignore[misc]
     `fit` resumes from the latest snapshot (in memory) or checkpoint (in `path`), and continues with the next sample. If
     the world size has changed, the callback adjusts `accumulate_grad_batches` to keep the global batch size.
 
-    If a new run goes back to an earlier `ckpt_path`, State's checkpoints in `path` are deleted as new checkpoints
-    replace them, even checkpoints of later steps. To keep them, choose another `path`.
+    If a new run goes back to an earlier `ckpt_path`, new checkpoints displace State's checkpoints in `path`, even
+    those of later steps, except that of a finished training. To keep them all, choose another `path`.
 
     Before a planned change, such as growth or the drain of a node, `fit` saves and raises `PlannedExit`. The code after
     `fit` therefore runs only when training is complete.
@@ -57,7 +57,8 @@ class Snapshots(Callback):  # type: ignore[misc]
         save_interval_seconds: The interval between periodic checkpoints, or None for no periodic checkpoints. "auto"
             means ten minutes. If training falls back to Lightning's own checkpoints, "auto" instead selects an interval
             that depends on how long a save takes and on how long training has run without a failure.
-        keep: The number of checkpoints to keep in `path`.
+        keep: How many of the latest regular checkpoints stay in `path`, and how many of those that `should_stop` or
+            `max_time` has caused. State's checkpoint of a finished training stays in addition.
         overhead: The largest fraction of the training time that may be spent on snapshots. The values "every_step" and
             "no_regular_snapshots" are also allowed. See `State`.
         skip_frozen: The names of modules whose frozen parameters never change and needn't be saved. "model" is the

@@ -594,6 +594,8 @@ class FitHandler:
             self.loaders.data_digest = without_changed_parts(self.loaders.data_digest, self.loaders.dataset)
             # Rank 0 may be slow at the end of an epoch, and `close` waits only briefly for the other ranks.
             self._trainer.strategy.barrier()
+            if self._trainer.should_stop and not _support.has_stopped_early(self._trainer):
+                self._state.expect_continuation()
             self._state.close()
             self._state = None
 

@@ -73,7 +73,8 @@ def train(
         save_interval_seconds: The interval between periodic checkpoints, or None for no periodic checkpoints. "auto"
             means ten minutes. If training falls back to Trainer's own checkpoints, "auto" instead selects an interval
             that depends on how long a save takes and on how long training has run without a failure.
-        keep: The number of these checkpoints to keep. The checkpoints of `save_strategy` aren't affected.
+        keep: How many of the latest regular checkpoints stay, and how many of those that a callback's stop has caused.
+            State's checkpoint of a finished training stays in addition. Those of `save_strategy` aren't affected.
         overhead: The largest fraction of the training time that may be spent on snapshots. The values "every_step" and
             "no_regular_snapshots" are also allowed. See `State`.
         hyperparameter_policy: What happens if the optimizer or the schedule differs from the saved training run.

@@ -19,6 +19,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 import raylaunch
 from raylaunch.state._checkpoints.storage import CheckpointStore
 from raylaunch.state._entries.contents import StateContents
+from raylaunch.state._schedule import Schedule
 from tests.helpers.recipes import Training, recipe, run_recipe, values_of
 from tests.helpers.trainings import InjectedError
 from tests.unit.state.counters import new_state, resumed_step, train
@@ -241,6 +242,26 @@ def test_a_failed_write_in_the_background_is_reported(tmp_path, caplog, ending):
     assert caplog.text.count("the disk is full") == 1
 
 
+def test_a_stop_that_repeats_a_failed_checkpoint_keeps_its_kind(tmp_path):
+    write = CheckpointStore.write
+    errors = [raylaunch.CheckpointError("the store is down")]
+
+    def fail_once(*args):
+        if errors:
+            raise errors.pop()
+        write(*args)
+
+    def stop_at_step_1(_schedule, step, _total, *, save):
+        if step == 1:
+            save()
+        return step != 1
+
+    with mock.patch.object(CheckpointStore, "write", fail_once), pytest.raises(raylaunch.PlannedExit):
+        with mock.patch.object(Schedule, "between_steps", stop_at_step_1):
+            run(tmp_path, 3, {1: {"keep": True, "wait": False}})
+    assert kinds(tmp_path) == [(1, "permanent")]
+
+
 def test_a_save_captures_the_state_once(tmp_path):
     state = new_state(tmp_path)
     with mock.patch.object(StateContents, "capture", autospec=True, side_effect=StateContents.capture) as capture:
@@ -271,6 +292,27 @@ def test_another_job_evaluates_each_kept_checkpoint_while_the_training_runs(tmp_
             time=mock.Mock(sleep=train_one_step),
         )
     assert scores == [2, 4, 5]
+
+
+def test_the_evaluation_ends_if_the_training_finishes_at_a_step_that_it_has_evaluated(tmp_path):
+    def training():
+        with raylaunch.State({"model": torch.nn.Linear(1, 1)}, path=tmp_path) as state:
+            for step in state.steps(9):
+                if step == 1:
+                    yield
+                    break
+                state.save(keep=True)
+        yield
+
+    phases = training()
+    run_recipe(
+        recipe("Evaluate checkpoints in another job").replace("s3://bucket/run-7", str(tmp_path)),
+        Training(),
+        model=torch.nn.Linear(1, 1),
+        validate=lambda _model: None,
+        time=mock.Mock(sleep=lambda _seconds: next(phases)),  # A third wait raises.
+    )
+    assert kinds(tmp_path) == [(1, "permanent"), (1, "permanent")]
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled", "ignore:TypedStorage is deprecated")
