@@ -237,8 +237,8 @@ def describe_job_stop(status: RunStatus) -> str:
     if status.saved is None or not status.saved.steps_since_checkpoint:
         return "by `ray job stop`"
     return (
-        f"by `ray job stop`, which lost {plural(status.saved.steps_since_checkpoint, 'step')}. To allow more than"
-        f" {status.job_stop_seconds:g} s for the save, raise RAY_JOB_STOP_WAIT_TIME_S"
+        f"by `ray job stop`, which lost {plural(status.saved.steps_since_checkpoint, 'step')}. If a save needs more"
+        f" than {status.job_stop_seconds:g} s, raise RAY_JOB_STOP_WAIT_TIME_S"
     )
 
 
