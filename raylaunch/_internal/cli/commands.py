@@ -19,7 +19,7 @@ from typing import Any
 import raylaunch
 from raylaunch._internal.core.coordinator import journal
 from raylaunch._internal.core.system import shared_folders
-from raylaunch._internal.core.system.run_folders import LOG_DIR, default_log_dir
+from raylaunch._internal.core.system.run_folders import LOG_DIR, ONLY_LOG_DIR, default_log_dir
 from raylaunch._internal.core.system.temporary_env import environment
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import RUN_ID
@@ -60,7 +60,7 @@ def parse_subcommand(arguments: Sequence[str]) -> argparse.Namespace:
             "--log-dir",
             "--log_dir",
             metavar="DIR",
-            help=f"also find the runs that had this log directory, even without a cluster; default: {LOG_DIR}",
+            help=f"look only in this log directory, which needs no cluster; default: the clusters and {LOG_DIR}",
         )
 
     first = arguments[0] if arguments else ""
@@ -74,7 +74,7 @@ def run_subcommand(arguments: Sequence[str]) -> int:
     """Run the subcommand that the first argument names, and return its exit code."""
     args = parse_subcommand(arguments)
     try:
-        with environment({LOG_DIR: args.log_dir} if getattr(args, "log_dir", None) else {}):
+        with environment({LOG_DIR: args.log_dir, ONLY_LOG_DIR: "1"} if getattr(args, "log_dir", None) else {}):
             code: int = args.handler(args)
         sys.stdout.flush()
     except BrokenPipeError:  # This happens with `raylaunch replay JOURNAL | head`, for example.

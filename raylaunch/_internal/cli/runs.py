@@ -21,7 +21,7 @@ from raylaunch._internal.cli.stored_runs import status_beside, statuses_in, trus
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name, coordinated_runs
 from raylaunch._internal.core.coordinator.journal import user_name
 from raylaunch._internal.core.driver.discovery import NO_CLUSTER, with_other_users_clusters
-from raylaunch._internal.core.system.run_folders import JOURNAL_FILE, default_log_dir
+from raylaunch._internal.core.system.run_folders import JOURNAL_FILE, ONLY_LOG_DIR, default_log_dir
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, RunStatus
 from raylaunch._internal.plugins.status.driver import published_statuses
@@ -110,16 +110,19 @@ class RunFinder(contextlib.ExitStack):
             statuses = statuses_in(log_dir, wanted)
         except OSError as error:
             self.doubts.append(f"the log directory {log_dir} can't be read: {error.strerror}")
-            return runs
-        if not statuses and not runs:
-            self.doubts.append(f"{log_dir} has no such run that you can read. For a team's, set RAYLAUNCH_LOG_GROUP")
+            statuses = []
 
         unknown_cluster = FoundCluster(is_unknown=True)
         stored = {(one.run, _submission_of(one.journal)): FoundRun(one, unknown_cluster) for one in statuses}
         merged = []
         for run in runs:
             copy = stored.pop((run.status.run, _submission_of(run.status.journal)), None)
-            merged.append(_with_local_journal(run, copy.status.journal) if copy else run)
+            if copy is not None:
+                merged.append(_with_local_journal(run, copy.status.journal))
+            elif ONLY_LOG_DIR not in os.environ:
+                merged.append(run)
+        if not stored and not merged and os.path.isdir(log_dir):
+            self.doubts.append(f"{log_dir} has no such run that you can read. For a team's, set RAYLAUNCH_LOG_GROUP")
         return [*stored.values(), *merged]
 
     def find(self, run: str | None, *, ended: bool = False) -> FoundRun:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import time
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,9 @@ import raylaunch
 from raylaunch._internal import cli
 from raylaunch._internal.cli.journals import journals_of
 from raylaunch._internal.core.system.run_folders import link_latest
+from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.coordinator import Activity
+from tests.helpers.specs import make_status
 from tests.helpers.submissions import submit
 
 DAY = 24 * 3600
@@ -80,6 +83,15 @@ def test_a_driver_that_has_just_vanished_does_not_hide_its_successor(log_dir, ou
     for text in ("killed", "successor"):
         submit(log_dir, "job", text, Activity.TRAINING)
     assert output("logs", "job") == "successor\n"
+
+
+def test_the_option_hides_other_runs_with_the_same_id(log_dir, empty_machine, output):
+    submit(log_dir, "job", "", Activity.FAILED, age=DAY)
+    ray_session_dir = empty_machine / "ray" / "session_2026-01-01_1"
+    ray_session_dir.mkdir(parents=True)
+    status_files.write(str(ray_session_dir), make_status("job", Activity.FINISHED, written=time.time()))
+    assert "job: finished" in output("status", "job")
+    assert "job: failed" in output("status", "job", "--log-dir", str(log_dir))
 
 
 def test_the_list_has_the_last_week(log_dir, output):

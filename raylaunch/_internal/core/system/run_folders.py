@@ -25,6 +25,8 @@ from raylaunch._user_paths import local_path
 
 #: The variable with the default of `log_dir`.
 LOG_DIR = "RAYLAUNCH_LOG_DIR"
+#: A subcommand sets this variable for its --log-dir, which hides the runs outside that directory.
+ONLY_LOG_DIR = "RAYLAUNCH_ONLY_LOG_DIR"
 #: The variable that names the Unix group whose members read each other's runs.
 LOG_GROUP = "RAYLAUNCH_LOG_GROUP"
 
