@@ -69,7 +69,7 @@ def test_a_script_has_torchruns_environment_and_output(one_node, command, tmp_pa
     assert run.stdout == f"{prefix}hello from 1\n"
     assert [text for text in run.stderr.splitlines() if "complaint" in text] == [f"{prefix}complaint 1"]
     assert (tmp_path / "runs/job-7/latest/filtered_stdout.log").read_text().endswith("hello from 1\n")
-    assert (tmp_path / "runs/job-7/filtered_stderr.log").read_text().endswith("complaint 1\n")
+    assert (tmp_path / "runs/job-7/latest/filtered_stderr.log").read_text().endswith("complaint 1\n")
     told = [text for text in run.stderr.splitlines() if "torchelastic.worker.status.SUCCEEDED" in text]
     assert len(told) == 4  # of each rank, and of the agent
 
