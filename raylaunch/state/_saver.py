@@ -453,7 +453,7 @@ class Saver:
 
         `is_final` means that this run trains the state no further. The snapshots are then about to be freed, so a
         snapshot is taken only if no checkpoint can be written. `precedes_exit` means that the ranks exit next, as for a
-        planned change. In both cases, no later checkpoint makes up for this one, so it is repeated during an outage.
+        planned change. No later checkpoint makes up for these two, or for a permanent one, so an outage repeats them.
 
         Raises:
             CheckpointError: The checkpoint can't be written. If `must_succeed` is False, or in a `DrivenState`,
@@ -477,10 +477,11 @@ class Saver:
             if snapshot_goes_first:
                 self._begin_blocking_checkpoint(capture, position)
 
+        is_permanent = self._peers.is_true_on_any_rank(self._next_kind == "permanent")
         self._next_kind = "regular"
         if with_snapshot:
             self._wait_for_vote()
-        if is_final or precedes_exit:
+        if is_final or precedes_exit or is_permanent:
             self._repeat_during_outage(step, position)
         self._wait_for_checkpoint(must_succeed=must_succeed)
 

@@ -112,6 +112,15 @@ def test_the_training_does_not_wait_for_an_outage_at_a_save_in_the_loop(tmp_path
     assert "State tries again" not in caplog.text
 
 
+def test_a_checkpoint_that_should_stay_outlasts_an_outage(tmp_path, monkeypatch):
+    fail_commits(monkeypatch, [errno.EIO, errno.EIO])
+    with new_state(tmp_path) as state:
+        for step in state.steps(3):
+            if step == 0:
+                state.save(keep=True)
+    assert [checkpoint.step for checkpoint in State.checkpoints(tmp_path) if checkpoint.kind == "permanent"] == [1, 3]
+
+
 @pytest.mark.parametrize(("leaves", "steps"), [(True, 1), (False, 0)])
 def test_a_notice_waits_for_an_outage_only_if_the_ranks_exit(cluster, tmp_path, leaves, steps):
     def run():
