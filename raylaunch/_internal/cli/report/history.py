@@ -149,7 +149,8 @@ class History:
         if not trained or any(submission.costs.goodput is None for submission in trained):
             return costs
 
-        repeated_steps, repeated_seconds, new_seconds, reached = 0, 0.0, 0.0, 0
+        repeated_steps = reached = 0
+        repeated_seconds = new_seconds = 0.0
         for submission in trained:
             part, loaded = submission.costs, submission.loaded or 0
             seconds = (part.goodput or 0.0) * part.elapsed_seconds

@@ -94,7 +94,8 @@ class ObservedCoordinator(Coordinator):
         """State each phase that the event has led through, because a generation may form and end in one event."""
         for phase in self.output.phases or [self.phase]:
             stage = _STAGES.get(phase, Stage.ENDING)
-            generation, world_size = self.generation.number, self.generation.world_size
+            generation = self.generation.number
+            world_size = self.generation.world_size
             if phase is Phase.RENDEZVOUS:
                 if self.phase is Phase.FORMING:  # The rendezvous took no time, and its generation has its number.
                     continue

@@ -186,7 +186,8 @@ def status_of(state: CoordinatorState, epoch: float) -> RunStatus:
         steps_per_second = (steps.step - steps.first) / steps.seconds
 
     bounds = state.spec.bounds
-    is_stopped_by_job = state.run.stop is not None and any(is_job_stop(state, one) for one in state.run.stop.sources)
+    stop = state.run.stop
+    is_stopped_by_job = stop is not None and any(is_job_stop(state, source) for source in stop.sources)
     return RunStatus(
         run=state.spec.run_id,
         state=_activity(state),
