@@ -24,4 +24,5 @@ def test_a_refusal_by_the_driver_is_recorded_as_a_failure(one_node, tmp_path, mo
     folder = Path(tmp_path, "refused", "latest")
     finish = History(str(folder / "journal.jsonl")).run.finish
     assert (finish.outcome, finish.reason) == (Outcome.FAILED, "these GPUs are someone else's")
-    assert json.loads((folder / "status.json").read_text())["state"] == "failed"
+    status = json.loads((folder / "status.json").read_text())
+    assert (status["state"], status["messages"][-1]["text"]) == ("failed", finish.reason)

@@ -28,10 +28,18 @@ from raylaunch._internal.core.system.paths import ray_session_directory
 from raylaunch._internal.plugins.reports.driver import LatestMetrics
 from raylaunch._internal.plugins.reports.messages import ReportBatch
 from raylaunch._internal.plugins.status import driver_files as status_files
-from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, RunStatus, without_driver
+from raylaunch._internal.plugins.status.coordinator import (
+    ENDED,
+    MAX_MESSAGE_BYTES,
+    Activity,
+    RunStatus,
+    StatusMessage,
+    without_driver,
+)
 from raylaunch._internal.plugins.status.driver_metrics import set_gauges
 from raylaunch._internal.plugins.status.releases import parse_status
 from raylaunch._internal.private_apis import ray_private
+from raylaunch._internal.text import shorten_for_json
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
@@ -161,6 +169,9 @@ class StatusPublisher:
             if self._metrics.rank is not None:
                 status = replace(status, metrics=self._metrics.values, metrics_rank=self._metrics.rank)
             if finish is not None:
+                if status.state not in ENDED and finish.reason:  # The driver has ended the run, or has no answer.
+                    message = StatusMessage(status.written, shorten_for_json(finish.reason, MAX_MESSAGE_BYTES))
+                    status = replace(status, messages=(*status.messages, message))
                 state = _FINAL_STATES.get(finish.outcome, Activity.FAILED)
                 status = replace(status, state=state, ranks=finish.world_size, costs=finish.costs)
 
