@@ -114,7 +114,9 @@ def _status(args: argparse.Namespace) -> int:
     if args.json:
         _print(json.dumps(statuses[0] if args.run else statuses, separators=(",", ":"), default=_all_fields))
     elif args.run:
-        _print(format_details(statuses[0], time.time()))
+        selection = [args.run if "/" in args.run else statuses[0].run]
+        selection += ["--log-dir", args.log_dir] if args.log_dir else []
+        _print(format_details(statuses[0], time.time(), selection=shlex.join(selection)))
     else:
         _print(format_table(statuses, time.time(), whole_week=bool(default_log_dir())))
     return 0
@@ -255,11 +257,13 @@ def _report(args: argparse.Namespace) -> int:
     with journals_of(args.run) as paths:
         history = History(*paths)
         path = history.run.path
+        for skipped in sorted(set(paths) - {submission.path for submission in history.submissions}):
+            _print_stderr(f"raylaunch report: {skipped} is skipped, because it has no events")
         output = args.output or _default_report_name(history.header.run)
         if os.path.exists(output) and any(os.path.samefile(output, journal_path) for journal_path in paths):
             raise ConfigError(f"{output} is the run's journal. Choose another file with --output")
         is_unfinished = history.run.finish is None
-        status = status_of(history.header.run, journal=path if path == args.run else None) if is_unfinished else None
+        status = status_of(history.header.run, journal=path, is_named=path == args.run) if is_unfinished else None
         text = page(history, ask_cluster=True, activity=None if status is None else status.state.value)
     try:
         shared_folders.write_text(output, text, named_by_user=bool(args.output))

@@ -8,14 +8,15 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import glob
+import logging
 import os
 import pwd
 import shlex
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from raylaunch._internal.cli.node_errors import describe_node_error
 from raylaunch._internal.cli.report.old_formats import release_of
@@ -26,13 +27,17 @@ from raylaunch._internal.core.protocol.events import Event
 from raylaunch._internal.core.protocol.record import FORMAT, read_header
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.paths import LOG_SUBDIRECTORY
-from raylaunch._internal.core.system.run_folders import journals_in, run_folder_of
+from raylaunch._internal.core.system.run_folders import ONLY_LOG_DIR, is_in_submission, journals_in, run_folder_of
 from raylaunch._internal.failures.endings import Ending
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.reports.curves import summary_path
 from raylaunch._internal.plugins.status.coordinator import RunStatus
 from raylaunch._internal.text import plural, printable, short_id
 from raylaunch._version import __version__
+
+logger = logging.getLogger("raylaunch")
+
+T = TypeVar("T")
 
 #: Timeout for fetching a journal from the driver's node.
 NODE_TIMEOUT = 60.0
@@ -60,22 +65,24 @@ def journals_of(run: str | None) -> Iterator[list[str]]:
     """Yield the journals of all submissions of a run, oldest first. A journal's path yields only that journal."""
     with journal_of(run) as latest:
         run_folder = run_folder_of(latest)
-        if latest == run:
-            journals = []
-        elif os.path.dirname(run_folder).endswith(f"/{LOG_SUBDIRECTORY}"):  # Each job has its own session directory.
-            journals = _journals_in_sessions(os.path.basename(run_folder))
-        else:
-            journals = list(filter(_is_readable, journals_in(run_folder)))
-        yield journals if os.path.realpath(latest) in map(os.path.realpath, journals) else [latest]
+        candidates = []
+        if latest != run:
+            if os.path.dirname(run_folder).endswith(f"/{LOG_SUBDIRECTORY}"):  # Each job has its own session directory.
+                candidates.append(_journals_in_sessions(os.path.basename(run_folder)))
+            candidates.append([path for path in journals_in(run_folder) if path == latest or _is_readable(path)])
+        original = os.path.realpath(latest)
+        yield next((paths for paths in candidates if original in map(os.path.realpath, paths)), [latest])
 
 
-def status_of(run: str, *, journal: str | None) -> RunStatus | None:
-    """Return a run's status, or None if it is unknown. If a `journal` is given, the status must belong to it."""
+def status_of(run: str, *, journal: str, is_named: bool) -> RunStatus | None:
+    """Return the status of a journal's submission, or None. Unless the user has named it, the journal may be a copy."""
     from raylaunch._internal.cli.runs import RunFinder
 
     with contextlib.suppress(ConfigError, OSError), RunFinder() as finder:
         status = finder.find(run, ended=True).status
-        if journal is None or os.path.samefile(journal, status.journal):
+        if is_named:
+            return status if os.path.samefile(journal, status.journal) else None
+        if Path(journal).parts[-2:] == Path(status.journal).parts[-2:]:
             return status
     return None
 
@@ -106,6 +113,7 @@ def _find_journal(run: str | None, *, copy_directory: str) -> str:
             if not os.path.exists(copy_path):
                 raise ConfigError(_describe_access_error(status, error, problem=problem)) from None
             _fetch(status, summary_path(status.journal), summary_path(copy_path))
+            _fetch_other_submissions(status, copy_directory)
             return copy_path
         return status.journal
 
@@ -121,6 +129,8 @@ def _journal_without_status(run: str | None, lookup_error: Exception) -> str:
 
 def _journals_in_sessions(run: str | None) -> list[str]:
     """Return this user's journals in Ray's session directories and in their copies. A run's oldest comes first."""
+    if ONLY_LOG_DIR in os.environ:
+        return []
     pattern = os.path.join(LOG_SUBDIRECTORY, "*" if run is None else glob.escape(run))
     copied_sessions = glob.glob(f"{glob.escape(discovery.kept_journals_directory())}/*")
     # On a job's first node, a journal and its copy both exist. The original comes later, and replaces the copy.
@@ -149,19 +159,46 @@ def _describe_access_error(status: RunStatus, error: OSError, *, problem: str) -
 
 def _fetch(run: RunStatus, path: str, copy_path: str) -> str:
     """Copy a file from the driver's node. Return why that has failed, or an empty string."""
-    import ray
     import ray.exceptions
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    read: Any = ray.remote(_read)
-    strategy = NodeAffinitySchedulingStrategy(run.driver_node_id, soft=False)
     try:
-        data_ref = read.options(num_cpus=0, max_retries=0, scheduling_strategy=strategy).remote(run, path)
-        Path(copy_path).parent.mkdir(exist_ok=True)
-        Path(copy_path).write_bytes(ray.get(data_ref, timeout=NODE_TIMEOUT))
+        data = _on_drivers_node(run, _read, run, path)
     except ray.exceptions.RayError as error:
         return describe_node_error(error)
+    Path(copy_path).parent.mkdir(exist_ok=True)
+    Path(copy_path).write_bytes(data)
     return ""
+
+
+def _fetch_other_submissions(run: RunStatus, copy_directory: str) -> None:
+    """Copy the journals and metrics of a run's other submissions from the driver's node, into a run's layout."""
+    import ray.exceptions
+
+    if not is_in_submission(run.journal):  # The nodes of an earlier release can't list submissions.
+        return
+    run_folder = run_folder_of(run.journal)
+    try:
+        journals = _on_drivers_node(run, journals_in, run_folder)
+    except ray.exceptions.RayError as error:
+        logger.warning("the earlier submissions in %s are skipped: %s", run_folder, describe_node_error(error))
+        return
+    for journal in journals:
+        if journal != run.journal:
+            copy_path = os.path.join(copy_directory, os.path.relpath(journal, run_folder))
+            if problem := _fetch(run, journal, copy_path):
+                logger.warning("%s is skipped: %s", journal, problem)
+            _fetch(run, summary_path(journal), summary_path(copy_path))
+
+
+def _on_drivers_node(run: RunStatus, function: Callable[..., T], *arguments: Any) -> T:
+    import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    task: Any = ray.remote(function)
+    strategy = NodeAffinitySchedulingStrategy(run.driver_node_id, soft=False)
+    answer = task.options(num_cpus=0, max_retries=0, scheduling_strategy=strategy).remote(*arguments)
+    result: T = ray.get(answer, timeout=NODE_TIMEOUT)
+    return result
 
 
 def _read(run: RunStatus, path: str) -> bytes:

@@ -21,7 +21,7 @@ from raylaunch._internal.cli.stored_runs import status_beside, statuses_in, trus
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name, coordinated_runs
 from raylaunch._internal.core.coordinator.journal import user_name
 from raylaunch._internal.core.driver.discovery import NO_CLUSTER, with_other_users_clusters
-from raylaunch._internal.core.system.run_folders import JOURNAL_FILE, ONLY_LOG_DIR, default_log_dir
+from raylaunch._internal.core.system.run_folders import JOURNAL_FILE, ONLY_LOG_DIR, default_log_dir, journals_in
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, RunStatus
 from raylaunch._internal.plugins.status.driver import published_statuses
@@ -145,7 +145,9 @@ class RunFinder(contextlib.ExitStack):
             raise type(error)(message) from None
 
     def _find_submission(self, path: str) -> FoundRun:
-        journal = os.path.join(path, JOURNAL_FILE) if os.path.isdir(path) else path
+        journal = path
+        if os.path.isdir(path):  # A run's folder stands for its latest submission, but its link leads to the first.
+            journal = [os.path.join(path, JOURNAL_FILE), *journals_in(path)][-1]
         with contextlib.suppress(ConfigError, ConnectionError):
             for run in self.known():
                 if _submission_of(run.status.journal) == _submission_of(journal):
@@ -262,7 +264,10 @@ def stop(run: str | None, *, at_once: bool, log: Callable[[str], None]) -> RunSt
     driver doesn't acknowledge the request within `DRIVER_TIMEOUT`.
     """
     with RunFinder() as finder:
-        target = only_run(finder.known(), finder.doubts) if run is None else finder.find(run)
+        try:
+            target = only_run(finder.known(), finder.doubts) if run is None else finder.find(run)
+        except ConfigError as error:
+            raise type(error)(_describe_outside_run(finder, run) or str(error)) from None
         status = target.status
         finder.ask_coordinator(target, "request_stop", at_once=at_once)
         log(f"run {status.run} is being stopped{'' if at_once else '; its ranks may save a checkpoint'}")
@@ -281,6 +286,21 @@ def stop(run: str | None, *, at_once: bool, log: Callable[[str], None]) -> RunSt
                 )
             time.sleep(POLL_INTERVAL)
         return latest_status
+
+
+def _describe_outside_run(finder: RunFinder, run: str | None) -> str:
+    """Say how to stop a run that only the log directory knows, or return "" if there is no such run."""
+    with contextlib.suppress(ConfigError, ConnectionError):
+        target = finder.find(run, ended=True) if run and default_log_dir() else None
+        if target is not None and target.cluster.is_unknown:
+            status = target.status
+            if status.state in ENDED:
+                return f"run {status.run!r} has already ended: {status.state.value}"
+            return (
+                f"run {status.run} is known here only from its log directory. Run `raylaunch stop {status.run}` on a"
+                f" node of its cluster, such as {status.driver_address}"
+            )
+    return ""
 
 
 def only_run(known: Sequence[FoundRun], doubts: Sequence[str]) -> FoundRun:

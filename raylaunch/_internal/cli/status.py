@@ -55,8 +55,8 @@ def format_table(runs: Sequence[RunStatus], now: float, *, whole_week: bool = Fa
     return "\n".join(map(_truncate, lines))
 
 
-def format_details(status: RunStatus, now: float) -> str:
-    """Return the details of a run, in at most 28 lines."""
+def format_details(status: RunStatus, now: float, *, selection: str = "") -> str:
+    """Return the details of a run, in at most 28 lines. `selection` has the arguments by which commands find it."""
     ended = status.state in ENDED
     lines = [("run", f"{status.run}: {_format_state(status, now)}")]
     if job_stop := describe_job_stop(status):
@@ -97,7 +97,8 @@ def format_details(status: RunStatus, now: float) -> str:
     if release := other_release(status):
         driver += f", with {release}"
     lines.append(("driver", f"{driver}, in Ray job {status.ray_job}" if status.ray_job else driver))
-    more = f"raylaunch {'report' if ended else 'stacks'} {status.run}, raylaunch logs {status.run}"
+    selection = selection or status.run
+    more = f"raylaunch {f'report {selection}' if ended else f'stacks {status.run}'}, raylaunch logs {selection}"
     formatted_lines = [_truncate(f"{title:10}{text}") for title, text in lines]
     return "\n".join([*formatted_lines, f"journal   {status.journal}", f"more      {more}"])
 

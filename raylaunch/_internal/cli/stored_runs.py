@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
 import time
 from dataclasses import replace
@@ -16,7 +17,9 @@ from typing import Any
 from raylaunch._internal.core.system import run_folders, shared_folders
 from raylaunch._internal.plugins.status.coordinator import ENDED, NO_STEP, RunStatus, without_driver
 from raylaunch._internal.plugins.status.releases import parse_status
-from raylaunch._version import __version__
+from raylaunch._internal.text import printable
+
+logger = logging.getLogger("raylaunch")
 
 #: A driver counts as dead once its status is this many seconds old. NFS may hide a new file for 60 s, and the rest
 #: allows for the driver's `MAX_PUBLISH_INTERVAL` and for clock skew.
@@ -45,12 +48,26 @@ def status_beside(journal: str) -> RunStatus | None:
     """Return the status of a journal's submission, or None if the submission is unreadable or untrusted."""
     try:
         status = _read_status(journal)
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError:
+        return None
+    except (AttributeError, LookupError, TypeError, ValueError):
+        # Otherwise the user would take an earlier submission for the latest one.
+        logger.warning("%s is skipped, because it is empty or damaged, and has no valid status", printable(journal))
         return None
     if status.journal != journal:  # This machine mounts the folder elsewhere.
         status = replace(status, journal=journal)
     is_silent = status.state not in ENDED and time.time() - status.written > MAX_SILENCE
-    return without_driver(status) if is_silent else status
+    return _final_status(status) if is_silent else status
+
+
+def _final_status(status: RunStatus) -> RunStatus:
+    """Return the status of a silent run. On a full disk, its journal may have an end that its status has missed."""
+    with contextlib.suppress(OSError, AttributeError, LookupError, TypeError, ValueError):
+        end = _status_from_journal(status.journal)
+        if end.state in ENDED:
+            known = ("state", "generation", "failed", "restart_count", "costs", "messages", "written")
+            return replace(status, **{name: getattr(end, name) for name in known})
+    return without_driver(status)
 
 
 def _read_status(journal: str) -> RunStatus:
@@ -100,7 +117,7 @@ def _status_from_journal(journal: str) -> RunStatus:
         "written": written,
         "driver_host": header["host"],  # This older name makes `parse_status` translate the names in the journal too.
         "driver_user": header["user"],
-        "version": __version__ if run_folders.is_in_submission(journal) else "",
+        "version": header.get("version", ""),
     }
     return parse_status(json.dumps(fields))
 

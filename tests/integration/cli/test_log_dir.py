@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 
 import pytest
 
+import raylaunch
+from raylaunch._internal.cli import journals, runs
+from raylaunch._internal.cli.report.history import History
 from raylaunch._internal.cli.stored_runs import statuses_in
 from raylaunch._internal.core.driver.hooks import RunHooks
 from raylaunch._internal.plugins.status import driver
@@ -35,3 +39,23 @@ def test_a_quiet_run_keeps_its_status_fresh(one_node, tmp_path, monkeypatch):
         (tmp_path / "enough").touch()
     result = run.result()
     assert [(status.state, status.journal) for status in statuses()] == [(Activity.FINISHED, result.journal)]
+
+
+@pytest.mark.nightly
+def test_all_submissions_are_fetched_from_the_drivers_node(two_nodes, tmp_path, monkeypatch):
+    def train(loss):
+        raylaunch.get_context().report({"loss": loss})
+
+    def hide_log_dir(journal, owners=()):
+        if journal.startswith(str(tmp_path)):
+            raise FileNotFoundError(journal)
+
+    for loss in (2.0, 1.0):
+        raylaunch.run(train, args=(loss,), log_dir=tmp_path, run_id="far", spares=0, backend=None, preload=None)
+    monkeypatch.setattr(journals, "_check_access", hide_log_dir)
+    monkeypatch.setattr(runs, "connected", contextlib.nullcontext)  # This process is already connected.
+    with journals.journals_of("far") as paths:
+        assert not any(path.startswith(str(tmp_path)) for path in paths)
+        history = History(*paths)
+    assert len(history.submissions) == 2
+    assert [len(curve.segments) for curve in history.metrics.curves.values()] == [2]

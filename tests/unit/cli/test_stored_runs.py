@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import shutil
 import time
 from pathlib import Path
@@ -12,7 +13,7 @@ import pytest
 
 import raylaunch
 from raylaunch._internal import cli
-from raylaunch._internal.cli.journals import journals_of
+from raylaunch._internal.cli.journals import journals_of, status_of
 from raylaunch._internal.core.system.run_folders import link_latest
 from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.coordinator import Activity
@@ -76,7 +77,80 @@ def test_a_run_has_died_once_its_status_is_old(log_dir, output):
     submit(log_dir, "vanished", "", Activity.TRAINING, age=100)
     submit(log_dir, "alive", "", Activity.TRAINING, age=70)
     assert states(output) == [("vanished", "died"), ("alive", "training")]
-    assert cli.main(["stop", "alive"]) == 2  # Its cluster is elsewhere.
+
+
+@pytest.mark.parametrize(
+    ("age", "message"), [(0, "Run `raylaunch stop job` on a node of its cluster"), (100, "has already ended: died")]
+)
+def test_stop_explains_a_run_of_another_cluster(log_dir, capsys, age, message):
+    submit(log_dir, "job", "", Activity.TRAINING, age=age)
+    assert cli.main(["stop", "job"]) == 2
+    assert message in capsys.readouterr().err
+
+
+def test_the_journals_end_counts_if_the_status_has_missed_it(log_dir, output):
+    folder = submit(log_dir, "job", "", Activity.TRAINING, age=100)
+    stored = Path(__file__).parents[2] / "stored/0e62da7c/runs/format-1/journal.jsonl"
+    shutil.copy(stored, folder)
+    assert states(output) == [("job", "finished")]
+
+
+def test_a_runs_folder_stands_for_its_latest_submission(log_dir, output):
+    submit(log_dir, "job", "first", Activity.FAILED, generation=2)
+    submit(log_dir, "job", "second", Activity.FINISHED)
+    assert "job: finished" in output("status", f"{log_dir}/job/")
+    assert output("logs", f"{log_dir}/job/") == "second\n"
+
+
+def test_the_suggested_command_shows_the_same_submission(empty_machine, tmp_path, output):
+    runs = tmp_path / "my runs"
+    first = submit(runs, "job", "first", Activity.FAILED)
+    submit(runs, "job", "second", Activity.FINISHED)
+    for arguments, text in [([str(first)], "first\n"), (["job", "--log-dir", str(runs)], "second\n")]:
+        command = output("status", *arguments).rpartition(", raylaunch ")[2]
+        assert output(*shlex.split(command)) == text
+
+
+def test_a_damaged_submission_is_named(log_dir, output, caplog):
+    submit(log_dir, "job", "first", Activity.FAILED)
+    second = submit(log_dir, "job", "second", Activity.FINISHED)
+    for name in ("status.json", "journal.jsonl"):
+        os.truncate(second / name, 0)
+    assert output("logs", "job") == "first\n"
+    assert f"{second}/journal.jsonl is skipped" in caplog.text
+
+
+def test_a_later_journal_without_a_status_names_its_release(log_dir, output):
+    folder = submit(log_dir, "job", "", Activity.TRAINING)
+    (folder / "status.json").unlink()
+    journal = folder / "journal.jsonl"
+    journal.write_text(journal.read_text().replace(f'"{raylaunch.__version__}"', '"9.0"'))
+    assert "raylaunch 9.0" in output("status")
+
+
+def test_an_empty_journal_hides_no_earlier_submission_and_lends_it_no_status(log_dir):
+    first, second = (submit(log_dir, "job", "", Activity.TRAINING) / "journal.jsonl" for _ in range(2))
+    os.truncate(second, 0)
+    with journals_of("job") as journals:
+        assert journals == [str(first), str(second)]
+    assert status_of("job", journal=str(first), is_named=False) is None
+    assert status_of("job", journal=str(second), is_named=False).state is Activity.TRAINING
+
+
+def test_a_copy_of_rays_session_directory_has_all_submissions(empty_machine, tmp_path, monkeypatch):
+    copy = tmp_path / "backup/logs/raylaunch"
+    folders = [submit(copy, "job", "", Activity.FAILED) for _ in range(2)]
+    monkeypatch.setenv("RAYLAUNCH_LOG_DIR", str(copy))
+    with journals_of("job") as journals:
+        assert journals == [str(folder / "journal.jsonl") for folder in folders]
+
+
+def test_the_option_hides_the_journals_in_rays_session_directories(empty_machine, tmp_path, capsys):
+    submit(empty_machine / "ray/session_2026-01-01_1/logs/raylaunch", "job", "", Activity.FAILED)
+    with journals_of("job") as journals:
+        assert len(journals) == 1
+    assert cli.main(["report", "job", "--log-dir", str(tmp_path)]) == 2
+    assert "neither a journal nor a run" in capsys.readouterr().err
 
 
 def test_a_driver_that_has_just_vanished_does_not_hide_its_successor(log_dir, output):
