@@ -46,7 +46,7 @@ def agent(tmp_path):
     return agent
 
 
-def test_a_spare_may_die_before_its_promotion(agent, caplog):
+def test_a_spare_may_die_before_its_promotion(agent, caplog, tmp_path):
     """Worker 6 has died before the order arrives, worker 7 dies right after that."""
 
     async def join(*_, **__):
@@ -56,6 +56,7 @@ def test_a_spare_may_die_before_its_promotion(agent, caplog):
         agent._background, agent._function, agent._failed_ranks = Background(), None, {}
         agent._deaths = NoDeaths()
         agent._config.command = SimpleNamespace(visible_gpus=0)
+        agent._config.log_folder = str(tmp_path / "run" / "submission")
         agent._initial_env = {}
         agent._workers = {7: SimpleNamespace(join=join)}
         promote = Promote(

@@ -219,6 +219,7 @@ def case_the_drivers_change_reaches_only_the_function():
 
 def case_an_argument_has_the_drivers_values_and_changes_no_module():
     def train(copy):
+        from config import cfg as _  # noqa: F401 - accepts the rank's own values
 
         return copy.pretrained, config.cfg.pretrained
 
