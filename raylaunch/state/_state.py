@@ -403,7 +403,7 @@ class State:
         Example:
             ::
 
-                scheduler = OneCycleLR(optimizer, 0.1, epochs=90, steps_per_epoch=len(loader))
+                scheduler = OneCycleLR(optimizer, 0.1, epochs=90, steps_per_epoch=len(loader.steps()))
                 state["scheduler"] = scheduler
                 for epoch in state.epochs(90):
                     ...

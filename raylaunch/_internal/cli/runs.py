@@ -113,7 +113,9 @@ class RunFinder(contextlib.ExitStack):
             statuses = []
 
         unknown_cluster = FoundCluster(is_unknown=True)
-        stored = {(one.run, _submission_of(one.journal)): FoundRun(one, unknown_cluster) for one in statuses}
+        stored = {
+            (status.run, _submission_of(status.journal)): FoundRun(status, unknown_cluster) for status in statuses
+        }
         merged = []
         for run in runs:
             copy = stored.pop((run.status.run, _submission_of(run.status.journal)), None)
@@ -135,7 +137,7 @@ class RunFinder(contextlib.ExitStack):
         known = self.known(stored=ended, wanted=run)
         # A submission whose driver has just vanished still looks active, and must not hide its successor.
         latest = {candidate.status.run: candidate for candidate in known}
-        known = [one for one in known if not one.cluster.is_unknown or one is latest[one.status.run]]
+        known = [found for found in known if not found.cluster.is_unknown or found is latest[found.status.run]]
         try:
             return choose(known, run, ended=ended)
         except ConfigError as error:

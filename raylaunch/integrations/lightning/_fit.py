@@ -211,7 +211,9 @@ class FitHandler:
         elif checkpoint:
             if progress is not None and is_state_newer:
                 _common.announce_abandoned_copy(
-                    user_path, path=self._path, consequence="will be deleted as new checkpoints replace them"
+                    user_path,
+                    path=self._path,
+                    consequence="will be deleted as new checkpoints replace them, unless permanent",
                 )
             self._saved_progress = None
             self._prepare_user_checkpoint(checkpoint)
