@@ -38,6 +38,8 @@ class StatefulLoaders:
         self.states: dict[str, Any] = {}
         #: The states of the Hugging Face streams before their first read.
         self._unread_states: list[Any] = []
+        #: The Hugging Face streams that this process reads itself, until their first read.
+        self._unread_streams: list[Any] = []
         self._rank = rank
         self._messages = messages
         self._generator: torch.Generator | None = None
@@ -49,6 +51,7 @@ class StatefulLoaders:
                 continue
             streams = [attribute for _, attribute in nested_attributes(value) if _is_hugging_face_stream(attribute)]
             self._unread_states += [stream.state_dict() for stream in streams]
+            self._unread_streams += [] if getattr(value, "num_workers", 0) else streams
             if any(map(_has_shuffle_buffer, streams)):
                 self._messages.refuse_mistake(
                     "shuffle_buffer",
@@ -97,6 +100,16 @@ class StatefulLoaders:
         if "examples_iterable" in state:
             return loaded_state if state in self._unread_states else state
         return {name: self._with_loaded_positions(item, loaded_state.get(name)) for name, item in state.items()}
+
+    def forget_loaded_positions(self) -> None:
+        """Make the streams that have been read begin their next epoch at the beginning.
+
+        Without `set_epoch`, a stream of datasets 5.2 returns to its loaded position in each iteration.
+        """
+        for stream in list(self._unread_streams):
+            if stream.state_dict() not in self._unread_states:
+                stream.load_state_dict({})
+                self._unread_streams.remove(stream)
 
     def seed(self, step: int) -> None:
         """Make the seed that a loader draws for a new epoch depend only on the step and on torch's saved seed."""
