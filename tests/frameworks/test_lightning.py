@@ -463,6 +463,7 @@ def test_a_compiled_module_resumes(trainings, tmp_path):
 
 def test_the_package_pytorch_lightning_works_too(tmp_path):
     import pytorch_lightning
+    import torch
     from pytorch_lightning.demos.boring_classes import BoringModel
 
     from raylaunch.integrations.lightning import Snapshots
@@ -474,7 +475,7 @@ def test_the_package_pytorch_lightning_works_too(tmp_path):
             accelerator="cpu", max_steps=2, limit_val_batches=0, default_root_dir=tmp_path, callbacks=[callback]
         )
         model = BoringModel()
-        trainer.fit(model)
+        trainer.fit(model, torch.utils.data.DataLoader(torch.ones(4, 32)))
         return model.layer.weight.tolist()
 
     assert train() == train()

@@ -226,13 +226,15 @@ def test_a_slow_connection_names_the_clusters_address(one_node):
 
 
 STARTS_RUN = """
+import os
 import raylaunch
 
+os.environ["RAYLAUNCH_ALLOW"] = "copies"
 raylaunch.run(say, args=(f"trained-{RANK}",), spares=0)
 """
 
 
-def test_the_command_says_once_that_each_rank_starts_a_run(machine, tmp_path):
+def test_each_rank_of_the_command_may_start_a_run_if_copies_are_allowed(machine, tmp_path):
     (tmp_path / "train.py").write_text(PRELUDE + STARTS_RUN)
     line = ["--standalone", "--spares=0", "--nproc-per-node=3", "--resources-per-worker=CPU=0.1", "train.py"]
     run = CommandLine(None, tmp_path, line)
@@ -240,6 +242,4 @@ def test_the_command_says_once_that_each_rank_starts_a_run(machine, tmp_path):
         assert run.exit_code() == 0, run.stderr
     finally:
         run.end()
-    (message,) = (text for text in run.stderr.splitlines() if "raylaunch.run" in text)
-    assert "python" in message
     assert len(list(run.out.glob("trained-*"))) == 3
