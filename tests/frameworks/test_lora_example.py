@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -58,7 +59,13 @@ def test_the_example_survives_a_killed_rank_and_a_lost_node(changing_nodes, tmp_
         command.end()
 
     assert "with 1 instead of 2 ranks" in command.stderr
-    assert STEPS <= steps_made() <= STEPS + 6, "a failure costs only the steps since the last snapshot"
+    # Snapshots are paced by the clock, so the number of repeated steps depends on the machine's speed.
+    first_snapshot, second_snapshot = map(
+        int, re.findall(r"continuing from the snapshot of step (\d+)", command.stderr)
+    )
+    assert 0 < first_snapshot <= second_snapshot
+    last_log = tmp_path / "runs/lora/generation_3/0/stdout.log"
+    assert last_log.read_text().count("'grad_norm'") == STEPS - second_snapshot
     assert logged(disturbed, "learning_rate") == logged(undisturbed, "learning_rate")
     assert logged(disturbed, "loss") == pytest.approx(logged(undisturbed, "loss"), abs=1e-3)
     expected = load_file(undisturbed / "adapter_model.safetensors")
