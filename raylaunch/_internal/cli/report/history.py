@@ -152,7 +152,8 @@ class History:
         repeated_steps = reached = 0
         repeated_seconds = new_seconds = 0.0
         for submission in trained:
-            part, loaded = submission.costs, submission.loaded or 0
+            part = submission.costs
+            loaded = submission.loaded or 0
             seconds = (part.goodput or 0.0) * part.elapsed_seconds
             overlap = max(0, min(reached, submission.step) - loaded)
             overlap_seconds = seconds * overlap / max(1, submission.step - loaded)
@@ -264,7 +265,9 @@ class _SubmissionReader:
 
     def _add_step(self, fact: facts.Stepped) -> None:
         submission = self._submission
-        submission.step, submission.total_steps, submission.saved = fact.highest, fact.total, fact.saved
+        submission.step = fact.highest
+        submission.total_steps = fact.total
+        submission.saved = fact.saved
         if submission.loaded is None:
             submission.loaded = fact.loaded
         if fact.generation in self._generations:
