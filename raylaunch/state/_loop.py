@@ -530,7 +530,6 @@ class TrainingLoop:
         self.is_left_by_exception = None  # The program may continue with the same iterator.
         try:
             self._contents.loaders.seed(self.position.step)
-            self._contents.loaders.forget_loaded_positions()
             self._saver.save_if_due(
                 self.position.step, self.position, is_requested=self._has_deferred_save, refuse=self._refuse_mistakes
             )

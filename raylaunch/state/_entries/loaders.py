@@ -1,8 +1,8 @@
 """Seeds and checks the loaders that are entries, such as torchdata's `StatefulDataLoader`.
 
 Unlike `State.loader`, such a loader saves its own position. That position is incomplete in three cases. A random
-sampler without a state is refused, the shuffle buffer of a Hugging Face stream is refused too, and the position that
-such a stream omits just after a resume is filled in.
+sampler without a state is refused, the shuffle buffer of a Hugging Face stream is refused too, and `streams.py`
+corrects the position that such a stream reports and loads.
 
 The loaders of litdata and Mosaic have one position for all ranks, so they are ordinary entries.
 """
@@ -36,10 +36,6 @@ class StatefulLoaders:
 
     def __init__(self, *, rank: int, messages: Messages) -> None:
         self.states: dict[str, Any] = {}
-        #: The states of the Hugging Face streams before their first read.
-        self._unread_states: list[Any] = []
-        #: The Hugging Face streams that this process reads itself, until their first read.
-        self._unread_streams: list[Any] = []
         self._rank = rank
         self._messages = messages
         self._generator: torch.Generator | None = None
@@ -50,8 +46,10 @@ class StatefulLoaders:
             if not (objects.is_loader(value) and _tree.belongs_to(key, names)):
                 continue
             streams = [attribute for _, attribute in nested_attributes(value) if _is_hugging_face_stream(attribute)]
-            self._unread_states += [stream.state_dict() for stream in streams]
-            self._unread_streams += [] if getattr(value, "num_workers", 0) else streams
+            for stream in streams:
+                from raylaunch.state._entries.streams import make_resumable  # This module needs datasets.
+
+                make_resumable(stream)
             if any(map(_has_shuffle_buffer, streams)):
                 self._messages.refuse_mistake(
                     "shuffle_buffer",
@@ -76,40 +74,9 @@ class StatefulLoaders:
 
     def state_dict(self, key: str, loader: Any, *, has_stepped: bool) -> Any:
         """Return the state to save for a loader."""
-        loaded_state = self.states.get(key)
         # The `state_dict` of a StatefulDataLoader (torchdata 0.11) starts its iterator. Before the first step, that
         # would lock in the order of the samples before the program has called `set_epoch`.
-        if not has_stepped:
-            return loaded_state
-        state = loader.state_dict()
-        if not self._unread_states:
-            return state
-        is_later_epoch = _batch_count(state) < _batch_count(loaded_state)
-        return state if is_later_epoch else self._with_loaded_positions(state, loaded_state)
-
-    def _with_loaded_positions(self, state: Any, loaded_state: Any) -> Any:
-        """Return a state in which each unread stream has the position that the stream has loaded.
-
-        Until its first read, a stream of datasets 5.2 reports its beginning. A loader's workers deliver in turns, so
-        some of their streams haven't been read in the first steps after a resume.
-        """
-        if type(state) is list and type(loaded_state) is list and len(state) == len(loaded_state):
-            return list(map(self._with_loaded_positions, state, loaded_state))
-        if type(state) is not dict or type(loaded_state) is not dict:
-            return state
-        if "examples_iterable" in state:
-            return loaded_state if state in self._unread_states else state
-        return {name: self._with_loaded_positions(item, loaded_state.get(name)) for name, item in state.items()}
-
-    def forget_loaded_positions(self) -> None:
-        """Make the streams that have been read begin their next epoch at the beginning.
-
-        Without `set_epoch`, a stream of datasets 5.2 returns to its loaded position in each iteration.
-        """
-        for stream in list(self._unread_streams):
-            if stream.state_dict() not in self._unread_states:
-                stream.load_state_dict({})
-                self._unread_streams.remove(stream)
+        return loader.state_dict() if has_stepped else self.states.get(key)
 
     def seed(self, step: int) -> None:
         """Make the seed that a loader draws for a new epoch depend only on the step and on torch's saved seed."""
@@ -147,14 +114,6 @@ def load_state(loader: Any, state: Any) -> None:
     if "current_epoch" in position:
         # litdata gives the epoch only to the workers' copies, so its next state would name the first epoch.
         loader.dataset.current_epoch = position["current_epoch"]
-
-
-def _batch_count(state: Any) -> int:
-    """Return how many batches of the current epoch a loader of torchdata 0.11 has delivered, or 0 for other states."""
-    if not isinstance(state, dict):
-        return 0
-    count_with_workers = state.get("_snapshot", {}).get("_snapshot_step", 0)
-    return int(state.get("_num_yielded", count_with_workers))
 
 
 def _has_unsaved_random_order(loader: DataLoader[Any]) -> bool:

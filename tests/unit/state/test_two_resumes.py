@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import pickle
 
 import pytest
 import torch
@@ -32,11 +33,14 @@ def stateful_loader(kind, workers):
     import datasets
 
     stream = datasets.Dataset.from_dict({"id": range(SAMPLES)}).to_iterable_dataset(num_shards=4)
-    return StatefulDataLoader(stream, batch_size=2, num_workers=workers)
+    if kind == "pickled_stream":  # A spawned worker receives such a copy.
+        with raylaunch.State({}, per_rank={"loader": StatefulDataLoader(stream)}):
+            stream = pickle.loads(pickle.dumps(stream))
+    return StatefulDataLoader(stream, batch_size=2, num_workers=workers, persistent_workers=kind == "persistent_stream")
 
 
 def repeat(loader):
-    while True:
+    for _ in range(STEPS):  # A loader whose epochs are empty must not hang the test.
         yield from loader
 
 
@@ -53,7 +57,7 @@ def read(path, kind, *, workers, fails_at=None):
             if step == fails_at:
                 raise InjectedError
             batch = next(batches)
-            seen.append((batch["id"] if kind == "stream" else batch).tolist())
+            seen.append((batch["id"] if kind.endswith("stream") else batch).tolist())
             if step + 1 == fails_at:
                 state.save()
     return seen
@@ -61,10 +65,22 @@ def read(path, kind, *, workers, fails_at=None):
 
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("failures", [(10, 13), pytest.param((9, 10), marks=pytest.mark.nightly)])
-@pytest.mark.parametrize(
-    "kind", [*OPTIONS, "stateful", pytest.param("stream", marks=[pytest.mark.frameworks, pytest.mark.nightly])]
-)
+@pytest.mark.parametrize("kind", [*OPTIONS, "stateful"])
 def test_two_resumes_in_the_second_epoch_change_nothing(tmp_path, kind, failures, workers):
+    assert_resumes_change_nothing(tmp_path, kind, failures, workers)
+
+
+@pytest.mark.frameworks
+@pytest.mark.nightly
+@pytest.mark.parametrize("failures", [(10, 13), (9, 10), (8, 16), (15, 17)], ids=str)
+@pytest.mark.parametrize(
+    ("kind", "workers"), [("stream", 0), ("stream", 2), ("persistent_stream", 2), ("pickled_stream", 0)]
+)
+def test_a_stream_resumes_without_set_epoch(tmp_path, kind, failures, workers):
+    assert_resumes_change_nothing(tmp_path, kind, failures, workers)
+
+
+def assert_resumes_change_nothing(tmp_path, kind, failures, workers):
     seen = []
     for fails_at in (*failures, None):
         seen += read(tmp_path, kind, workers=workers, fails_at=fails_at)
