@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import functools
 import importlib
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, NamedTuple
 
 import torch
@@ -206,6 +206,8 @@ class Position(_Record):
     saves: int = 0
     #: The random generators at the beginning of the current epoch.
     epoch_generators: dict[str, Any] | None = field(default=None, compare=False)
+    #: The pickled random generators of the entries at the beginning of the current epoch, by key.
+    epoch_entry_generators: dict[str, bytes] | None = field(default=None, compare=False)
 
 
 @dataclass(kw_only=True)
@@ -238,6 +240,12 @@ class Structure(_Record):
     changed_requires_grad: dict[str, bool] = field(default_factory=dict)
     #: The keys of the optimizers of which each rank has saved its own state (see `_entries/divided.py`).
     divided_optimizers: frozenset[str] = frozenset()
+
+    def select(self, names: Collection[str]) -> Structure:
+        """Return a structure that has only the entries with the given names."""
+        entries = {name: node for name, node in self.entries.items() if name in names}
+        per_rank = {name: node for name, node in self.per_rank.items() if name in names}
+        return replace(self, entries=entries, per_rank=per_rank)
 
 
 def find_definition(module: str, qualname: str, known: Definitions | None = None) -> Any:

@@ -35,7 +35,7 @@ import logging
 import sys
 import time
 import weakref
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -55,7 +55,7 @@ from raylaunch.state._entries.generators import (
     set_generator_states,
 )
 from raylaunch.state._entries.omissions import OmissionCheck
-from raylaunch.state._entries.replay import remember_entries
+from raylaunch.state._entries.replay import EntryBackup, get_entry_generators, set_entry_generators
 from raylaunch.state._format import NO_LOOP, LoaderPosition, Position, Structure
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_long_wait, announce_wait_between_steps
 from raylaunch.state._peers import GROUP_TIMEOUT, PeerGroup
@@ -185,11 +185,8 @@ class TrainingLoop:
         #: The `batches` of `Steps` that the program has begun to iterate, but whose last batch it hasn't taken.
         self.unfinished_batches: set[object] = set()
         self._epoch_section = EpochSection.EPILOGUE
-        #: While an epoch's prologue is replayed, these hold the generator states and the value fingerprints from before
-        #: the replay.
-        self._generators_before_replay: dict[str, Any] | None = None
-        self._fingerprints_before_replay: dict[str, Any] = {}
-        self._undo_replay: Callable[[set[str]], None] | None = None
+        #: While an epoch's prologue is replayed, this holds the global generators and the entries from before that.
+        self._before_replay: tuple[dict[str, Any], EntryBackup] | None = None
         self._optimizer_hook: RemovableHandle | None = None
         self.omission_check = OmissionCheck(
             [contents.entries, contents.per_rank],
@@ -480,7 +477,11 @@ class TrainingLoop:
             if self.position.samples:
                 self._begin_prologue_replay()
             else:
-                self.position = replace(self.position, epoch_generators=get_generator_states())
+                self.position = replace(
+                    self.position,
+                    epoch_generators=get_generator_states(),
+                    epoch_entry_generators=get_entry_generators(self._contents.entries | self._contents.per_rank),
+                )
             self._epoch_section = EpochSection.PROLOGUE
             self.sources[0].announce_epoch(self.position.epoch)
             yield self.position.epoch
@@ -496,33 +497,22 @@ class TrainingLoop:
 
     def _begin_prologue_replay(self) -> None:
         """Prepare to run an epoch's prologue a second time, after a resume in the middle of the epoch."""
-        self._generators_before_replay = get_generator_states()
-        self._fingerprints_before_replay = self._contents.value_fingerprints()
-        self._undo_replay = remember_entries([self._contents.entries, self._contents.per_rank])
+        contents = self._contents
+        backup = EntryBackup(contents, peers=self._peers, local_world_size=self._context.local_world_size)
+        self._before_replay = (get_generator_states(), backup)
         if self.position.epoch_generators is not None:
             set_generator_states(self.position.epoch_generators)
+        restored_entries = contents.entries if self._is_resized else contents.entries | contents.per_rank
+        set_entry_generators(restored_entries, self.position.epoch_entry_generators or {})
 
     def _end_prologue_replay(self) -> None:
         """If a prologue was replayed, undo its effect on the global generators and on the entries."""
-        if self._generators_before_replay is None or self._undo_replay is None:
+        if self._before_replay is None:
             return
-        self._undo_replay(self._keys_changed_by_replay())
-        self._undo_replay = None
-        set_generator_states(self._generators_before_replay)
-        self._generators_before_replay = None
-        changed_keys = self._keys_changed_by_replay()
-        if changed_keys:
-            key = min(changed_keys)
-            self._messages.refuse_mistake(
-                "epoch_start",
-                f"the code above the loop over the loader has run again after the resume, and has changed {key}."
-                " State can't undo that, so move this code to the end of the epoch",
-                harmless_if="the value doesn't affect the training, like a time or a sum that is only logged",
-            )
-
-    def _keys_changed_by_replay(self) -> set[str]:
-        changes = self._contents.value_fingerprints().items() ^ self._fingerprints_before_replay.items()
-        return {key for key, _ in changes}
+        generators, backup = self._before_replay
+        self._before_replay = None
+        backup.undo_changes(self._messages)
+        set_generator_states(generators)
 
     def _handle_boundary(self) -> None:
         """Save the state if a save is due, and raise `PlannedExit` if a notice asks the ranks to exit."""
@@ -638,7 +628,7 @@ class TrainingLoop:
         self.sources[0].move_to_epoch(self.position.epoch + 1)
         self._record_loader_positions()
         self._iterated_sources.clear()
-        self.position = replace(self.position, epoch_generators=None)
+        self.position = replace(self.position, epoch_generators=None, epoch_entry_generators=None)
         self._epoch_section = EpochSection.PROLOGUE
 
     def _record_loader_positions(self) -> None:
@@ -690,6 +680,7 @@ class TrainingLoop:
         if self._kind == "epochs" and self._epoch_section is not EpochSection.PROLOGUE:
             self._finish_epoch()
         self._require_same_step("leave the loop", timeout)
+        self._end_prologue_replay()  # The program may have left a replayed prologue.
         if self._is_pausing:
             self._messages.warn(
                 "after a break, the resume may not be exact: the last step counts only if an optimizer has stepped, and"

@@ -18,11 +18,10 @@ from __future__ import annotations
 import contextlib
 import functools
 import gc
-import pickle
 import time
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -31,7 +30,7 @@ from raylaunch._client import can_resize
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _tree
 from raylaunch.state._entries import objects
-from raylaunch.state._entries.capture import EntryTraversal, InitialInventory, is_array, is_random_generator
+from raylaunch.state._entries.capture import EntryTraversal, InitialInventory
 from raylaunch.state._entries.captured import CapturedState
 from raylaunch.state._entries.differing import find_differing_keys
 from raylaunch.state._entries.divided import DividedOptimizers
@@ -40,7 +39,7 @@ from raylaunch.state._entries.generators import get_generator_states
 from raylaunch.state._entries.hyperparameters import Hyperparameters, Policy
 from raylaunch.state._entries.loaders import StatefulLoaders
 from raylaunch.state._entries.parameters import ParameterChanges
-from raylaunch.state._entries.restore import Restoration, is_comparable
+from raylaunch.state._entries.restore import Restoration
 from raylaunch.state._entries.stages import Stages
 from raylaunch.state._format import NO_LOOP, Definitions, Leaf, Property, Structure
 from raylaunch.state._messages import Messages, summarize
@@ -48,10 +47,8 @@ from raylaunch.state._peers import PeerGroup
 from raylaunch.state._run_link import raise_not_finite
 from raylaunch.state._snapshots.gpus import wait_for_gpus
 from raylaunch.state._tensors import (
-    PLAIN_TYPES,
     Chunk,
     TensorDescriber,
-    digest,
     digest_all,
     first_non_finite,
     local_shard,
@@ -70,8 +67,6 @@ _FRAMEWORK_LOSS = (
     ". The framework's own checkpoints have only the part of rank 0, so a training that has begun at such a checkpoint"
     " has lost the other parts"
 )
-#: `StateContents.value_fingerprints` reads about this many elements of a tensor or an array.
-FINGERPRINT_ELEMENTS = 4096
 #: The number of steps in which a process reads the gradients. Reading waits for the GPU, and under a CUDA graph every
 #: step seems to lack an update, because the optimizer's hooks don't run.
 MAX_GRADIENT_CHECKS = 3
@@ -225,7 +220,7 @@ class StateContents:
     def _restore_late_entry(self, name: str, initial: EntryTraversal, *, has_objects: bool) -> None:
         assert self._loaded is not None
         structure = self._loaded.structure
-        selection = _select(structure, names=[name])
+        selection = structure.select([name])
         self._check_same_entries(structure)
         restoration = Restoration(
             selection,
@@ -322,25 +317,19 @@ class StateContents:
                 values[key] = local_shard(traversal.tensors[key])
         return values
 
-    def value_fingerprints(self) -> dict[str, Any]:
-        """Return fingerprints of the values, so that the loop can detect changes. Large tensors are sampled."""
-        summaries: dict[str, Any] = {}
-        for key, value in self.values().items():
-            if isinstance(value, torch.Tensor):
-                stride = value.numel() // FINGERPRINT_ELEMENTS + 1
-                if stride == 1:
-                    summaries[key] = digest(value)
-                elif type(value) in PLAIN_TYPES and value.layout is torch.strided:
-                    summaries[key] = digest(value.detach().flatten()[::stride].contiguous())
-            elif is_comparable(value):
-                summaries[key] = repr(value)
-            elif isinstance(value, torch.Generator):
-                summaries[key] = digest(value.get_state())
-            elif is_array(value):
-                summaries[key] = pickle.dumps(value.flat[:: value.size // FINGERPRINT_ELEMENTS + 1])
-            elif is_random_generator(value):
-                summaries[key] = pickle.dumps(value)
-        return summaries
+    def traverse_afresh(self) -> EntryTraversal:
+        """Return a traversal in which each object's origin is its present key, as if the set-up had just ended."""
+        wait_for_gpus(self.gpus)
+        first = self._traverse(uses_inventory=False)
+        inventory = InitialInventory(first)
+        inventory.add(first, self.entries | self.per_rank)
+        traversal = self._traverse_with(inventory)
+        traversal.definitions = first.definitions
+        return traversal
+
+    @property
+    def skipped_checksums(self) -> dict[str, int]:
+        return self._skipped.checksums
 
     # -- saving ------------------------------------------------------------------------------------------------------
 
@@ -511,13 +500,16 @@ class StateContents:
             )
 
     def _traverse(self, *, uses_inventory: bool = True) -> EntryTraversal:
+        return self._traverse_with(self._inventory if uses_inventory else None)
+
+    def _traverse_with(self, inventory: InitialInventory | None) -> EntryTraversal:
         """Traverse the entries, record which GPUs they use, and return the finished traversal."""
         self.describer.trim_cache()
         traversal = EntryTraversal(
             rank=self._peers.rank,
             stage=self.stages.first_rank,
             describer=self.describer,
-            inventory=self._inventory if uses_inventory else None,
+            inventory=inventory,
             skipped=self._skipped.checksums,
             differing=self._differing_keys,
             read_loader=functools.partial(self.loaders.state_dict, has_stepped=self.has_stepped),
@@ -594,7 +586,7 @@ class StateContents:
         nodes = structure.entries | structure.per_rank
         late_nodes = {name: nodes[name] for name in sorted(self._late_names(structure))}
         restoration = Restoration(
-            _select(structure, names=nodes.keys() - late_nodes.keys()),
+            structure.select(nodes.keys() - late_nodes.keys()),
             self._initial_traversal,
             self.describer,
             late_leaves=_tree.leaves(late_nodes),
@@ -680,12 +672,6 @@ def replica_mismatch_error(key: str, ranks: str, *, advice: str) -> StateError:
         f"{key} differs between {ranks}, but State would save only one of them. Synchronize the tensor, as DDP does"
         f" for parameters{advice}{_ROUNDING_ADVICE}"
     )
-
-
-def _select(structure: Structure, *, names: Collection[str]) -> Structure:
-    entries = {name: node for name, node in structure.entries.items() if name in names}
-    per_rank = {name: node for name, node in structure.per_rank.items() if name in names}
-    return replace(structure, entries=entries, per_rank=per_rank)
 
 
 def _require_savable(nodes: Mapping[str, Any], definitions: Definitions) -> None:

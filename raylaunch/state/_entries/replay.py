@@ -1,92 +1,194 @@
-"""Undoes the changes that an epoch's prologue makes to the entries when a resume runs it a second time."""
+"""Makes an epoch's prologue take effect only once, although a resume in the middle of the epoch runs it a second time.
+
+The entries are copied before the replay. Those that the replay has changed on any rank are then loaded from that copy,
+by the code that loads a checkpoint. The snapshot or checkpoint itself can't serve as the copy, because the set-up may
+have changed the entries since then, and because a newer save may have freed it.
+"""
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable
+import pickle
+import tempfile
+from collections.abc import Hashable, Mapping
+from dataclasses import replace
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _tree
 from raylaunch.state._entries import objects
-from raylaunch.state._entries.capture import is_array
-
-#: A larger tensor isn't copied, because the host may have no room for each rank's copy of a whole model.
-MAX_COPIED_ELEMENTS = 2**20
-
-
-def remember_entries(entry_dicts: list[dict[str, Any]]) -> Callable[[set[str]], None]:
-    """Return a function that resets the entries to which the given keys belong to their present contents."""
-    records = [(entries, name, _remember(value)) for entries in entry_dicts for name, value in entries.items()]
-
-    def undo(changed_keys: set[str]) -> None:
-        for entries, name, undo_entry in records:
-            if any(_tree.belongs_to(key, [name]) for key in changed_keys):
-                entries[name] = undo_entry(entries[name])
-
-    return undo
+from raylaunch.state._entries.capture import EntryTraversal, is_array, is_random_generator
+from raylaunch.state._entries.contents import StateContents, garbage_collector_paused
+from raylaunch.state._entries.restore import Restoration, restore_value
+from raylaunch.state._format import Structure
+from raylaunch.state._messages import Messages
+from raylaunch.state._peers import PeerGroup
+from raylaunch.state._snapshots.memory import NoMemoryError, require_memory
+from raylaunch.state._tensors import Chunk, digest_all, local_shard, memory_key, raw_bytes, text_digest
 
 
-def _parts_of(value: Any) -> dict[Any, Any] | None:
-    """Return the parts of a value that `_remember` follows, or None for a value without such parts."""
-    if objects.is_loader(value) or (isinstance(value, torch.nn.Module) and not _is_small_statistic(value)):
-        return None
-    if isinstance(value, torch.optim.Optimizer):
-        return dict(enumerate(value.param_groups))
-    if objects.is_stateful(value):
-        return {"state": value.state_dict()}
-    if isinstance(value, list | deque):
-        return dict(enumerate(value))
-    if isinstance(value, dict):
-        return value
-    return getattr(value, "__dict__", None) if _tree.is_container(value) else None
+class EntryBackup:
+    """A copy of the entries in host memory. All ranks must create it together, and call `undo_changes` together."""
 
+    @garbage_collector_paused()
+    def __init__(self, contents: StateContents, *, peers: PeerGroup, local_world_size: int) -> None:
+        self._contents = contents
+        self._peers = peers
+        traversal = contents.traverse_afresh()
+        digests = _digests(traversal)
+        self._fingerprints = _fingerprints(traversal, digests)
+        self._forms = _forms(traversal)
+        self._requires_grad = {key: tensor.requires_grad for key, tensor in traversal.trainable.items()}
+        self._definitions = traversal.definitions
+        structure = Structure(
+            step=0,
+            world_size=peers.size,
+            entries=traversal.entries,
+            per_rank=traversal.per_rank,
+            object_keys=frozenset(),
+            generators={},
+            saved_at=0,
+            position=None,
+            settings={},
+            properties=traversal.properties,
+            frozen=contents.skipped_checksums,
+        )
+        self._structure = _tree.dumps(structure, self._definitions)
 
-def _is_small_statistic(module: torch.nn.Module) -> bool:
-    """Return whether a module, like a metric of torchmetrics, has no parameters and can be copied as a whole."""
-    if next(module.parameters(), None) is not None:
-        return False
-    tensors = [value for value in module.state_dict().values() if isinstance(value, torch.Tensor)]
-    return all(tensor.numel() <= MAX_COPIED_ELEMENTS for tensor in tensors)
+        # If the ranks have equal replicas, each rank copies only a share of them.
+        replicated = sorted(traversal.replicated, key=lambda chunk: chunk.tensor.nbytes)
+        summary = text_digest([(chunk.leaf, digests[chunk.leaf.key]) for chunk in replicated])
+        shared = replicated if len(set(peers.gather(summary))) == 1 else []
+        self._owners = {chunk.leaf.key: (index % peers.size, chunk.leaf) for index, chunk in enumerate(shared)}
+        others_keys = {key for key, (owner, _) in self._owners.items() if owner != peers.rank}
+        own_chunks = [chunk for chunk in _chunks(traversal) if chunk.leaf.key not in others_keys]
+        self._copies = _copy(own_chunks, local_world_size=local_world_size)
 
+    @garbage_collector_paused()
+    def undo_changes(self, messages: Messages) -> None:
+        """Load the copy into the entries that have changed. An object that has replaced another one keeps its place."""
+        contents = self._contents
+        traversal = contents.traverse_afresh()
+        for key in self._requires_grad.keys() & traversal.trainable.keys():
+            traversal.trainable[key].requires_grad_(self._requires_grad[key])
+        fingerprints = _fingerprints(traversal, _digests(traversal))
+        # A `load_state_dict` may be a collective, so all ranks load the same entries.
+        names = set[str]().union(*self._peers.gather({name for name, _ in self._fingerprints - fingerprints}))
+        if not names:
+            return
 
-def _remember(value: Any) -> Callable[[Any], Any]:
-    """Return a function that gives the present contents of `value` to the object that has its place by then.
-
-    The function works in place if possible, because the program may refer to that object, and returns the object.
-    """
-    parts = dict(_parts_of(value) or {})
-    undo_parts = {key: _remember(part) for key, part in parts.items()}
-    is_small_tensor = type(value) is torch.Tensor and value.numel() <= MAX_COPIED_ELEMENTS
-    saved = value.detach().to("cpu", copy=True) if is_small_tensor else value
-    saved_array = value.copy() if is_array(value) and value.size <= MAX_COPIED_ELEMENTS else None
-
-    def undo(current: Any) -> Any:
-        if saved_array is not None:
-            if value.flags.writeable:
-                value[...] = saved_array
-            return value
-        if is_small_tensor and isinstance(current, torch.Tensor) and current.shape == saved.shape:
-            current.data.copy_(saved)
-            return current
-        current_parts = _parts_of(current) if type(current) is type(value) else None
-        if current_parts is None:
-            if is_small_tensor:
-                return saved.to(value.device)
-            return value if _tree.is_immutable(value) else current
-
-        restored = {key: undo_part(current_parts.get(key, parts[key])) for key, undo_part in undo_parts.items()}
-        if isinstance(current, list | deque):
-            current.clear()
-            current.extend(restored.values())
-        elif objects.is_stateful(current) and not isinstance(current, torch.optim.Optimizer):
-            current.load_state_dict(restored["state"])
+        forms = _forms(traversal)
+        traversal.mutable = {key: item for key, item in traversal.mutable.items() if forms[key] == self._forms.get(key)}
+        # With these settings, a buffer regains its shape and dtype.
+        structure = replace(_tree.loads(self._structure, self._definitions), settings=traversal.buffer_layouts())
+        try:
+            restoration = Restoration(
+                structure.select(names), traversal, contents.describer, keys_by_memory=_keys_by_memory(traversal)
+            )
+        except StateError as error:
+            messages.refuse_mistake(
+                "epoch_start",
+                "the code above the loop over the loader has run again after the resume, and has changed the structure"
+                f" of an entry, so the saved state doesn't fit: {error}. Make this change before you create the State",
+                harmless_if="this code may take effect twice",
+            )
+            self._fill({})
         else:
-            for key in current_parts.keys() - restored.keys():
-                del current_parts[key]
-            for key, part in restored.items():  # The `update` of a Counter would add.
-                current_parts[key] = part
-        return current
+            self._fill(restoration.targets)
+            restoration.apply(contents.entries, contents.per_rank)
 
-    return undo
+    @torch.no_grad()
+    def _fill(self, targets: Mapping[str, torch.Tensor]) -> None:
+        """Give the targets the copied values. All ranks must call this method."""
+        for key in targets.keys() - self._owners.keys():
+            local_shard(targets[key]).copy_(self._copies[key])
+        for key in sorted(set[str]().union(*self._peers.gather(targets.keys() & self._owners.keys()))):
+            owner, leaf = self._owners[key]
+            if owner == self._peers.rank:
+                values = self._copies[key].contiguous()
+            else:
+                values = torch.empty(leaf.shape, dtype=leaf.dtype, device="cpu")
+            if self._peers.size > 1 and values.numel():
+                dist.broadcast(raw_bytes(values), owner, group=self._peers.group)
+            if key in targets:
+                targets[key].copy_(values)
+
+
+def get_entry_generators(entries: Mapping[str, Any]) -> dict[str, bytes]:
+    """Return a pickled copy of each random generator in the entries, by key."""
+    return {key: pickle.dumps(generator) for key, generator in _find_generators(entries).items()}
+
+
+def set_entry_generators(entries: Mapping[str, Any], copies: Mapping[str, bytes]) -> None:
+    for key, generator in _find_generators(entries).items():
+        if key in copies:
+            restore_value(generator, pickle.loads(copies[key]))  # noqa: S301 - checkpoints are trusted
+
+
+def _find_generators(entries: Mapping[str, Any]) -> dict[str, Any]:
+    """Search the containers. Unlike a traversal, this calls no `state_dict`, so it is cheap enough for each epoch."""
+    generators = {}
+    seen_ids = set()
+    pending = list(entries.items())
+    while pending:
+        key, value = pending.pop()
+        if is_random_generator(value):
+            generators[key] = value
+        elif _tree.is_container(value) and not objects.is_stateful(value) and id(value) not in seen_ids:
+            seen_ids.add(id(value))
+            items = _tree.items_of(value)
+            pairs = items.items() if isinstance(items, dict) else enumerate(items)
+            for name, child in (*pairs, *_tree.attributes_of(value).items()):
+                if type(child) not in _tree.SCALAR_TYPES:
+                    pending.append((f"{key}.{name}", child))
+    return generators
+
+
+def _chunks(traversal: EntryTraversal) -> list[Chunk]:
+    return [*traversal.replicated, *traversal.rank_local]
+
+
+def _digests(traversal: EntryTraversal) -> dict[str, int]:
+    return digest_all({chunk.leaf.key: chunk.tensor for chunk in _chunks(traversal)})
+
+
+def _fingerprints(traversal: EntryTraversal, digests: Mapping[str, int]) -> set[tuple[str, Hashable]]:
+    """Return each entry's name with a value that changes if the entry does. A needless change costs only time."""
+    fingerprints: set[tuple[str, Hashable]] = set()
+    for name, node in (traversal.entries | traversal.per_rank).items():
+        tensor_digests = tuple(digests[leaf.key] for leaf in _tree.leaves({name: node}))
+        fingerprints.add((name, (_tree.dumps(node, traversal.definitions), tensor_digests)))
+    return fingerprints
+
+
+def _keys_by_memory(traversal: EntryTraversal) -> dict[Any, str]:
+    """Return the key under which each tensor's memory is stored. Another saved tensor must not be loaded into it."""
+    leaves = _tree.flatten(traversal.entries | traversal.per_rank)
+    return {memory_key(traversal.tensors[key]): leaf.key for key, leaf in leaves if key in traversal.tensors}
+
+
+def _forms(traversal: EntryTraversal) -> dict[str, Any]:
+    """Describe, by key, what must be unchanged for an object to be restored in place."""
+    keys_by_memory = _keys_by_memory(traversal)
+    forms: dict[str, Any] = {}
+    for key, value in traversal.mutable.items():
+        if isinstance(value, torch.Tensor):  # The prologue may have assigned another entry's tensor.
+            forms[key] = keys_by_memory.get(memory_key(value)) if value.numel() else key
+        else:
+            forms[key] = (value.dtype, value.shape) if is_array(value) else type(value)
+    return forms
+
+
+def _copy(chunks: list[Chunk], *, local_world_size: int) -> dict[str, torch.Tensor]:
+    """Copy tensors into host memory or, if the node has no room, into a temporary file that has no name."""
+    tensors = {chunk.leaf.key: chunk.tensor for chunk in chunks}
+    try:
+        require_memory(sum(tensor.nbytes for tensor in tensors.values()) * local_world_size)
+    except NoMemoryError:
+        with tempfile.TemporaryFile() as file:
+            torch.save(tensors, file)
+            file.flush()
+            return dict(torch.load(f"/proc/self/fd/{file.fileno()}", map_location="cpu", mmap=True, weights_only=True))
+    return {key: tensor.to("cpu", copy=True) for key, tensor in tensors.items()}

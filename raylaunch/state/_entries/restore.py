@@ -310,7 +310,7 @@ class Restoration:
             elif isinstance(node, SavedContainer):
                 self._restored_objects[id(node)] = self._restore_container(node)
             elif isinstance(node, SavedValue):
-                self._restored_objects[id(node)] = _restore_value(self._live_object(node), node.copy)
+                self._restored_objects[id(node)] = restore_value(self._live_object(node), node.copy)
         return self._restored_objects[id(node)]
 
     def _restore_object(self, node: SavedObject) -> Any:
@@ -453,7 +453,7 @@ def _empty_container(node: SavedContainer) -> Any:
     return container
 
 
-def _restore_value(live_object: Any, saved: Any) -> Any:
+def restore_value(live_object: Any, saved: Any) -> Any:
     """Copy the saved contents into a live set, array or random generator, and return the restored object."""
     if live_object is None:
         return saved
