@@ -673,7 +673,7 @@ class State:
         already complete is skipped.
 
         The code after the inner loop takes effect exactly once per epoch. The code before the inner loop runs again
-        after a resume in the middle of an epoch. State undoes its repeated changes of schedulers and small values.
+        after a resume in the middle of an epoch. State undoes its repeated changes of the entries.
 
         Example:
             ::

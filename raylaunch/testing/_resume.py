@@ -52,7 +52,7 @@ _USUAL_CAUSES = """The usual causes are:
 - An object that changes during training, such as a scheduler or a gradient scaler, isn't in the State.
 - The data doesn't come from state.loader, so it begins again after a resume.
 - A DataLoader with persistent workers draws a seed at its first use. Give it generator=torch.Generator().
-- The code above the loop over the loader changes an entry. That code runs again after a resume.
+- The code above the loop over the loader derives a variable from an entry. That code runs again after a resume.
 - DDP with three or more ranks rounds differently after a restart. This needs a larger tolerance."""
 
 
