@@ -1,6 +1,7 @@
 """A hyperparameter sweep with Ray Tune's ASHA scheduler. Each trial is an elastic run that reads from Ray Data.
 
-A rank is killed in one of the trials, and that trial recovers. The example needs `pip install "ray[data,train,tune]"`.
+A rank is killed in one of the trials, and that trial recovers. The example needs `pip install "ray[data,train,tune]"`,
+and `pip install pyroaring`.
 """
 
 from __future__ import annotations
@@ -8,7 +9,6 @@ from __future__ import annotations
 import os
 import signal
 import tempfile
-from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -29,20 +29,16 @@ REPORT_EVERY = 10
 def make_points(batch: dict[str, Any]) -> dict[str, Any]:
     """Turn a batch of row numbers into points on the line y = 3x + 1."""
     x = np.sin(batch["id"], dtype=np.float32)[:, None]
-    return {"x": x, "y": 3 * x + 1}
+    return {"id": batch["id"], "x": x, "y": 3 * x + 1}
 
 
 def train(lr: float) -> None:
     context = raylaunch.get_context()
-
-    def endless_batches() -> Iterator[dict[str, torch.Tensor]]:
-        while True:  # Each iteration is one epoch.
-            yield from context.get_dataset_shard("train").iter_torch_batches(batch_size=64 // context.world_size)
-
     model = DistributedDataParallel(nn.Linear(1, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
     with raylaunch.State({"model": model, "optimizer": optimizer}, overhead="every_step") as state:
-        for step, batch in zip(state.steps(STEPS), endless_batches(), strict=False):
+        loader = state.loader(context.get_dataset_shard("train"), global_batch_size=64, id_column="id")
+        for step, batch in zip(state.steps(STEPS), loader.endless(), strict=False):
             # Simulate one failure in the trial with the higher learning rate.
             is_victim = lr == 0.1 and context.rank == 0 and context.restart_count == 0
             if is_victim and step == 15:

@@ -170,6 +170,10 @@ class Client:
         shards = current.shards
         return [] if shards is None else sorted((shards.fetched.keys() & shards.resumable_names) - shards.claimed_names)
 
+    def half_read_shards(self) -> list[str]:
+        """Return the names of the `plain_shards` over which the program is in the middle of a loop."""
+        return [name for name in self.plain_shards() if current.shards.is_within_epoch(name)]
+
     def show_message(self, text: str, *, topic: str | None = None) -> bool:
         """Show a message on the driver's console, and return whether the run has accepted the message.
 

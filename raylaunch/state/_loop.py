@@ -587,6 +587,8 @@ class TrainingLoop:
         self.omission_check.finish_step()
         if self.position.step == self._resumed_step > 0:  # The program may have asked for its shard during this step.
             self._warn_about_plain_shards()
+        if self.position.step == 0 and not (is_restart() or self._contents.is_driven):
+            self._refuse_half_read_shards()
 
         self.position = replace(self.position, step=self.position.step + 1)
         self._record_loader_positions()
@@ -604,6 +606,16 @@ class TrainingLoop:
         self._messages.warn_once_per_run(
             f"without a path, {consequence}. To write checkpoints, pass path", topic="path"
         )
+
+    def _refuse_half_read_shards(self) -> None:
+        """Refuse a plain shard whose loop continues in the next step. A validation ends its loop within the step."""
+        for name in Client().half_read_shards():
+            self._messages.refuse_mistake(
+                "plain_shard",
+                f"the steps read the dataset {name!r} without state.loader, so each resume would begin its epoch again,"
+                " repeating some rows and missing others. Use state.loader(shard, global_batch_size, id_column=...)",
+                harmless_if="rows may repeat after a resume",
+            )
 
     def _warn_about_plain_shards(self) -> None:
         advice = (

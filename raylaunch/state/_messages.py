@@ -23,6 +23,7 @@ MISTAKES = (
     "epoch_start",
     "break",
     "save",
+    "plain_shard",
     "missing_rows",
     "data",
     "resize",

@@ -45,7 +45,8 @@ def test_every_generation_gets_equal_shards(one_node, start, caplog):
             while True:
                 yield from shard.iter_torch_batches(batch_size=10, device=context.device)
 
-        with raylaunch.State({"model": torch.nn.ParameterList([torch.ones(1)])}) as state:
+        model = torch.nn.ParameterList([torch.ones(1)])
+        with raylaunch.State({"model": model}, ignore_warnings=["plain_shard"]) as state:
             began_at = state.step
             for step, batch in zip(state.steps(12), batches(), strict=False):
                 rows += batch["id"].tolist()
@@ -67,6 +68,25 @@ def test_every_generation_gets_equal_shards(one_node, start, caplog):
     assert caplog.text.count("'train' begins again") == 1
     assert len(first) == len(second) == len(set(first + second)) / 2 >= 40
     eventually(lambda: not readers(), "the reading has ended")
+
+
+def test_only_a_plain_shard_that_is_read_across_steps_is_refused(one_node, start):
+    import ray.data
+
+    def train():
+        shard = raylaunch.get_context().get_dataset_shard("train")
+        with raylaunch.State({}) as state:  # These steps read the shard as a validation does.
+            for _ in state.steps(3):
+                list(shard.iter_batches(batch_size=10))
+                next(iter(shard.iter_batches(batch_size=10)))
+        with pytest.raises(raylaunch.StateError) as refusal, raylaunch.State({}) as state:
+            list(zip(state.steps(9), shard.iter_torch_batches(batch_size=10), strict=False))
+        return state.step, str(refusal.value)
+
+    ((step, message),) = start(train, datasets={"train": ray.data.range(100)}, num_workers=1).result()
+    assert step <= 3
+    assert "'train'" in message
+    assert 'ignore_warnings=["plain_shard"]' in message
 
 
 def test_the_next_generations_splits_are_prepared_without_reading(one_node, start, tmp_path):

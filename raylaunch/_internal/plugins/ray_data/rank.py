@@ -48,6 +48,11 @@ class DatasetShards:
         self.fetched[name] = self._shards[name][rank]
         return self.fetched[name]
 
+    def is_within_epoch(self, name: str) -> bool:
+        from raylaunch._internal.private_apis import ray_private  # This module imports Ray.
+
+        return ray_private.is_within_epoch(self.fetched[name])
+
     def ask_splitter(self, method: str, *arguments: Any) -> Any:
         import ray
 
