@@ -110,7 +110,7 @@ def train(
     # This callback stays installed, because `evaluate` often follows training. Remove any earlier instance first.
     trainer.pop_callback(_EvaluationProgress)
     progress = _EvaluationProgress()
-    trainer.add_callback(progress)
+    trainer.callback_handler.callbacks.insert(0, progress)  # Programs find their own callbacks from the list's end.
 
     state_options = check_state_options(
         path,
