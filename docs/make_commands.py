@@ -53,7 +53,8 @@ def row(action: argparse.Action) -> str:
     return f"| {' | '.join(cells)} |"
 
 
-def section(command: str) -> str:
+def section(command: str, described: dict[str, str]) -> str:
+    """Return a command's section. `described` has the command of each earlier row, which isn't repeated."""
     parser = parser_of(command, "--help-all" if command == "run" else "--help")
     blocks = [f"## `raylaunch {command}`"]
     if parser.usage:
@@ -63,10 +64,22 @@ def section(command: str) -> str:
     positionals, options, *named_groups = parser._action_groups
     tables = {"Argument": positionals._group_actions + options._group_actions}
     tables |= {f"Option ({group.title})": group._group_actions for group in named_groups}
+    shared: dict[str, list[str]] = {}
     for title, actions in tables.items():
-        rows = [row(action) for action in actions if action.help != argparse.SUPPRESS and action.dest != "help"]
+        rows = []
+        for action in actions:
+            if action.help == argparse.SUPPRESS or action.dest == "help":
+                continue
+            first_command = described.setdefault(row(action), command)
+            if first_command == command:
+                rows.append(row(action))
+            else:
+                name = action.option_strings[0] if action.option_strings else action.metavar
+                shared.setdefault(first_command, []).append(f"`{name}`")
         if rows:
             blocks.append("\n".join([f"| {title} | Meaning |", "|---|---|", *rows]))
+    for other, names in shared.items():
+        blocks.append(f"Like [`{other}`](#raylaunch-{other}), this command takes {', '.join(names)}.")
     return "\n\n".join(blocks)
 
 
@@ -74,7 +87,8 @@ def page() -> str:
     (commands,) = [action for action in parser_of("--help")._actions if isinstance(action, argparse._SubParsersAction)]
     purposes = {choice.dest: as_markdown(choice.help or "") for choice in commands._choices_actions}
     overview = "".join(f"| [`{name}`](#raylaunch-{name}) | {purpose} |\n" for name, purpose in purposes.items())
-    return INTRODUCTION + overview + "".join(f"\n{section(name)}\n" for name in purposes)
+    described: dict[str, str] = {}
+    return INTRODUCTION + overview + "".join(f"\n{section(name, described)}\n" for name in purposes)
 
 
 if __name__ == "__main__":

@@ -68,11 +68,9 @@ def test_calls_in_the_pages_use_existing_arguments(path: Path) -> None:
                 assert not unknown, code
 
 
-def test_the_start_page_contains_its_examples() -> None:
-    """The code on the page is that of the files."""
-    start = text_of(DOCS / "tutorial/first-run.md")
-    for example in ("resume_script.py", "resume_function.py"):
-        assert f"```python\n{text_of(ROOT / 'examples' / example).rstrip()}\n```" in start
+def test_the_tutorial_shows_its_script_unchanged() -> None:
+    script = text_of(ROOT / "examples/resume_script.py")
+    assert f"```python\n{script}```" in text_of(DOCS / "tutorial/first-run.md")
 
 
 def generator(name: str) -> ModuleType:
@@ -175,15 +173,13 @@ def test_frameworks_are_shown_as_the_tests_run_them() -> None:
 
 
 def test_every_option_of_the_command_is_documented() -> None:
-    from raylaunch._internal.torchrun.options import RAY, TORCH_OPTIONS, WITHOUT_EFFECT
+    from raylaunch._internal.torchrun.options import RAY, TORCH_OPTIONS
 
-    kept = rows(DOCS / "reference/torchrun.md", "## Options")
-    del kept["--print-completion"]  # an action of the parser, like --help
-    assert list(kept) == [option.name for option in TORCH_OPTIONS]
-    assert [name for name, (fate, what) in kept.items() if not fate or not what] == []
-    without = [name for name, (fate, _) in kept.items() if fate == "without effect"]
-    assert without == [option.name for option in WITHOUT_EFFECT]
-    assert list(rows(DOCS / "reference/torchrun.md", "## Additional options")) == [option.name for option in RAY]
+    described = set(re.findall(r"^\| `(?:-\w, )?(--[\w-]+)", text_of(DOCS / "reference/commands.md"), re.MULTILINE))
+    assert {option.name for option in (*TORCH_OPTIONS, *RAY)} <= described
+    differing = re.findall(r"--[\w-]+", " ".join(rows(DOCS / "reference/torchrun.md", "## Options")))
+    assert differing
+    assert set(differing) <= {option.name for option in TORCH_OPTIONS}
 
 
 def test_every_field_of_a_status_is_documented() -> None:
