@@ -22,6 +22,7 @@ from raylaunch.state._arguments import check_arguments, check_ignore_warnings, i
 from raylaunch.state._checkpoints.room import require_room_for_program
 from raylaunch.state._checkpoints.root import is_outage
 from raylaunch.state._checkpoints.urls import describe_error, without_password
+from raylaunch.state._data.samples import SAME_DATA_ADVICE, find_other_part
 from raylaunch.state._entries.settings import check_changes, find_changes
 from raylaunch.state._loop import PEER_TIMEOUT
 from raylaunch.state._messages import Messages
@@ -151,14 +152,14 @@ def check_same_data(
 ) -> None:
     """Refuse, or else warn, if two results of `data_digest` show that the saved training run had other data.
 
-    Pass rank 0's digests on all ranks. The ranks may have different data, but must all raise or all continue.
+    Pass rank 0's digests on all ranks, `without_caches`. The ranks may have different data, but must decide alike.
 
     Raises:
         StateError: The program was restarted, and the saved training run is finished or follows another call. Or
             the training run is finished and `is_temporary`, which means that `--resume-trainer` has saved it. Or the
             run is new, and `accepts_change` is false.
     """
-    part = next((key for key in digest if saved_digest.get(key, digest[key]) != digest[key]), None)
+    part = find_other_part(digest, saved=saved_digest)
     if part is None:
         return
     if is_restart() and (is_finished or follows_other_call(path)):
@@ -166,26 +167,24 @@ def check_same_data(
             f"the training run in {path} was saved with other data than this call has after the restart ({part!r}"
             " differs), so its weights may belong to another training run. Calls that share a path are identified by"
             " their order. If the program skips finished training runs, such as folds, give each training run its own"
-            " path or output_dir. If the program creates, shuffles or splits its data randomly, seed that step. If the"
-            " attribute is a cache, keep it in a types.SimpleNamespace"
+            f" path or output_dir. {SAME_DATA_ADVICE}"
         )
     if is_finished and is_temporary:
         raise StateError(
             f"an earlier run has finished a training run with other data ({part!r} differs), and --resume-trainer has"
             f" kept it in {path}, because that run didn't succeed. To train with the current data, delete that"
-            " directory, and the numbered directories beside it that belong to later calls of train. If the program"
-            " creates, shuffles or splits its data randomly, seed that step"
+            " directory, and the numbered directories beside it that belong to later calls"
+            f" of train. {SAME_DATA_ADVICE}"
         )
     if not (is_restart() or accepts_change):
         raise StateError(
             f"the training run in {path} was saved with other data ({part!r} differs). Give each experiment its own"
-            " directory. If the program creates, shuffles or splits its data randomly, seed that step. To continue the"
-            ' saved run with this data, pass hyperparameter_policy="saved" or "program"'
+            f" directory. {SAME_DATA_ADVICE}. To continue the saved run with this data, pass"
+            ' hyperparameter_policy="saved" or "program"'
         )
     warn_once(
         f"the training data has changed since the training run in {path} was saved ({part!r} differs), but that"
-        " training run is resumed. Give each experiment its own directory. If the program creates, shuffles or splits"
-        " its data randomly, seed that step",
+        f" training run is resumed. Give each experiment its own directory. {SAME_DATA_ADVICE}",
         topic=f"data {path}",
     )
 

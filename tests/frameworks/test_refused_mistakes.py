@@ -8,6 +8,7 @@ import types
 import pytest
 
 from raylaunch import StateError
+from raylaunch.integrations import _calls
 
 pytestmark = [pytest.mark.nightly, pytest.mark.frameworks, pytest.mark.filterwarnings("ignore")]
 
@@ -54,3 +55,72 @@ def test_a_reference_model_that_trainers_checkpoints_omit_is_refused():
     with pytest.raises(StateError, match=r'sync_ref_model.*ignore_warnings=\["reference_model"\]'):
         refuse_moving_reference(trainer, ignored=())
     refuse_moving_reference(trainer, ignored=["reference_model"])
+
+
+@pytest.mark.parametrize("framework", ["lightning", "trainer", "fallback"])
+def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_path, framework):
+    import lightning
+    import torch
+    import transformers
+
+    from raylaunch.integrations.lightning import Snapshots
+    from raylaunch.integrations.transformers import train
+
+    class Cached(torch.utils.data.Dataset):
+        def __init__(self, *, value, garbage):
+            self.values = [value] * 8
+            self.cache = torch.full([8, 1], garbage)
+
+        def __len__(self):
+            return 8
+
+        def __getitem__(self, index):
+            self.cache[index] = self.values[index]
+            return {"x": self.cache[index]}
+
+    class Model(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.weight = torch.nn.Parameter(torch.ones(1))
+
+        def forward(self, x):
+            return {"loss": (self.weight * x).mean()}
+
+        def training_step(self, batch):
+            if self.global_step == self.failing_step:
+                raise InterruptedError
+            return self(**batch)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), lr=0.1)
+
+    class Failure(transformers.TrainerCallback):
+        def on_step_begin(self, _args, state, _control, *, model, **_):
+            if state.global_step == model.failing_step:
+                raise InterruptedError
+
+    def new_run(*, failing_step=None, **contents):
+        _calls.outcomes_by_path.clear()
+        model = Model()
+        model.failing_step = failing_step
+        data = Cached(**contents)
+        options = {"save_interval_seconds": 1e-6}
+        if framework == "lightning":
+            callbacks = [Snapshots(tmp_path, **options)]
+            trainer = lightning.Trainer(max_epochs=1, logger=False, enable_checkpointing=False, callbacks=callbacks)
+            trainer.fit(model, torch.utils.data.DataLoader(data, batch_size=2))
+            return trainer.global_step
+        arguments = transformers.TrainingArguments(
+            str(tmp_path), max_steps=4, per_device_train_batch_size=2, auto_find_batch_size=framework == "fallback"
+        )
+        trainer = transformers.Trainer(model, arguments, train_dataset=data, callbacks=[Failure()])
+        last_callback = trainer.callback_handler.callbacks[-1]
+        step = train(trainer, **options).global_step
+        assert trainer.callback_handler.callbacks[-1] is last_callback
+        return step
+
+    with pytest.raises(InterruptedError):
+        new_run(value=1.0, garbage=-1.0, failing_step=3)
+    with pytest.raises(StateError, match=r"other data.*\.values"):
+        new_run(value=2.0, garbage=-1.0)
+    assert new_run(value=1.0, garbage=-2.0) == 4

@@ -41,7 +41,7 @@ from raylaunch.integrations.lightning._resizing import WorldSizeAdapter
 from raylaunch.integrations.lightning._resume import FitProgress, PendingResume, reopened_loop
 from raylaunch.integrations.lightning._support import find_callbacks, wrap_method
 from raylaunch.state import SavedState
-from raylaunch.state._data.samples import without_changed_parts
+from raylaunch.state._data.samples import without_caches, without_changed_parts
 from raylaunch.state._driven import DrivenState
 from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
 from raylaunch.state._entries.settings import read_settings
@@ -351,7 +351,10 @@ class FitHandler:
             self._resume.on_train_start()
             progress = self._resume.progress
             if progress.loader_epoch == self.loaders.creation_epoch:  # The data may depend on the epoch.
-                saved_digest, digest = trainer.strategy.broadcast((progress.data_digest, self.loaders.data_digest))
+                digest = self.loaders.data_digest
+                if trainer.is_global_zero:
+                    digest = without_caches(digest, self.loaders.dataset, saved=progress.data_digest)
+                saved_digest, digest = trainer.strategy.broadcast((progress.data_digest, digest))
                 is_finished = not progress.is_in_epoch and not trainer.reload_dataloaders_every_n_epochs
                 has_policy = self._state_options["hyperparameter_policy"] != "error"
                 accepts_change = has_policy or bool(trainer.reload_dataloaders_every_n_epochs)

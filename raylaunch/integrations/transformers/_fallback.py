@@ -75,7 +75,7 @@ from raylaunch.integrations.transformers._support import (
     skip_training_if_finished,
 )
 from raylaunch.state._arguments import integer
-from raylaunch.state._data.samples import data_digest
+from raylaunch.state._data.samples import data_digest, without_caches
 from raylaunch.state._entries.settings import CODE_SUFFIX, read_settings
 from raylaunch.state._pacing import FallbackTimer, SaveInterval
 from raylaunch.state._peers import PeerGroup
@@ -116,7 +116,11 @@ def train_with_checkpoints(
     refuse_moving_reference(trainer, ignored=state_options["ignore_warnings"])
 
     # The program may shard its data itself, so the digests of different world sizes have no key in common.
-    (digest,) = broadcast_object_list([data_digest(trainer.train_dataset, name=f"data of {args.world_size} ranks")])
+    name = f"data of {args.world_size} ranks"
+    digest = data_digest(trainer.train_dataset, name=name)
+    if args.process_index == 0 and checkpoint is not None and checkpoint != requested_checkpoint:
+        digest = without_caches(digest, trainer.train_dataset, saved=checkpoint.data_digest, name=name)
+    (digest,) = broadcast_object_list([digest])
     is_stopped = False
     if checkpoint is not None:
         is_stopped = checkpoint.is_stopped_early and checkpoint == newest_checkpoint

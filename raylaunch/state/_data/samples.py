@@ -1,9 +1,9 @@
-"""Lets State and the integrations notice that a saved training run had other data, without loading any sample.
+"""Lets State and the integrations notice that a saved training run had other data.
 
 `__getitem__` may be slow, random or have side effects, so this module reads the containers in which a data set keeps
 its data. A data set may also keep a cache there. The digest therefore has one part for each container, omits the parts
-that are seen to change, and is compared only in the parts that both digests have. A change is seen only at the start or
-the end of a call, so an unfinished training run may still seem to have other data.
+that are seen to change, and is compared only in the parts that both digests have. Samples are loaded only if a part
+differs, to see whether that part is a cache.
 """
 
 from __future__ import annotations
@@ -11,18 +11,20 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import inspect
-import os
 import sys
 import weakref
+from collections.abc import Mapping
 from pathlib import PurePath
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import ConcatDataset
+from torch.utils.data import ConcatDataset, Dataset, IterableDataset
 from xxhash import xxh3_64_hexdigest
 
 from raylaunch.state._data.digest import dataset_digest
+from raylaunch.state._data.files import FileName, digest_of_files
+from raylaunch.state._entries.generators import preserve_cpu_generators
 from raylaunch.state._entries.objects import is_instance
 from raylaunch.state._tensors import text_digest
 
@@ -41,6 +43,14 @@ _MAX_DEPTH = 6
 _ARROW = "datasets.arrow_dataset"
 _GROUPS = (dict, list, tuple)
 _NUMBERS = (int, float, np.number, np.bool_)
+#: The number of samples that are loaded to find a cache. It is odd, so that the middle row is among them.
+_PROBED_SAMPLES = 5
+
+#: What to do if the data differs although the program should have the same samples.
+SAME_DATA_ADVICE = (
+    "The order of the samples counts too, so sort any list of files, and seed the split, the shuffle or the creation of"
+    " random data. If that attribute doesn't affect the samples, keep it in a types.SimpleNamespace"
+)
 
 #: The parts that each living object had when this process first saw it, by the object's ID.
 _first_parts: dict[int, dict[str, str]] = {}
@@ -48,7 +58,7 @@ _first_parts: dict[int, dict[str, str]] = {}
 
 def data_digest(dataset: Any, *, name: str = "data", reads_contents: bool = True) -> dict[str, str]:
     """Return the digests of a data set's parts, under keys that begin with `name`. Unreadable parts are omitted."""
-    parts = _digest_parts(dataset, budget=_BUDGET, seen=set()) if reads_contents else {}
+    parts = _digest_parts(dataset, budget=_BUDGET, seen={}) if reads_contents else {}
     with contextlib.suppress(Exception):  # The `__len__` of a stream may raise.
         parts[" split"] = dataset_digest(dataset)
     return {name + key: digest for key, digest in parts.items()}
@@ -56,9 +66,9 @@ def data_digest(dataset: Any, *, name: str = "data", reads_contents: bool = True
 
 def digest_outside_entries(dataset: Any, entries: list[Any]) -> dict[str, str]:
     """Return the digests of the parts of a data set that aren't among a State's `entries`, which a resume changes."""
-    seen: set[int] = set()
+    seen: dict[int, Any] = {}
     for _ in range(_MAX_DEPTH):
-        seen |= set(map(id, entries))
+        seen |= {id(entry): entry for entry in entries}
         groups = [entry.values() if isinstance(entry, dict) else entry for entry in entries if type(entry) in _GROUPS]
         entries = [item for group in groups if len(group) <= _MAX_FIELDS for item in group]
     is_restored = id(dataset) in seen or id(getattr(dataset, "indices", dataset)) in seen
@@ -66,12 +76,41 @@ def digest_outside_entries(dataset: Any, entries: list[Any]) -> dict[str, str]:
     return parts if is_restored else parts | {" split": dataset_digest(dataset)}
 
 
-def without_changed_parts(digest: dict[str, str], dataset: Any) -> dict[str, str]:
+def without_changed_parts(digest: dict[str, str], dataset: Any, *, name: str = "data") -> dict[str, str]:
     """Return a digest without the parts that training has changed. A restart may see their old or new contents."""
-    return dict(digest.items() & data_digest(dataset).items())
+    return dict(digest.items() & data_digest(dataset, name=name).items())
 
 
-def _digest_parts(value: Any, *, budget: int, seen: set[int]) -> dict[str, str]:
+def find_other_part(digest: Mapping[str, str], *, saved: Mapping[str, str | None]) -> str | None:
+    """Return the key of a part that differs. A list of files has two digests, and one of them must match."""
+    for key, part in digest.items():
+        if key in saved and set(part.split()).isdisjoint(str(saved[key]).split()):
+            return key
+    return None
+
+
+def without_caches(
+    digest: dict[str, str], dataset: Any, *, saved: Mapping[str, str | None], name: str = "data"
+) -> dict[str, str]:
+    """If a digest differs from the saved one, load a few samples, and omit the parts that this changes.
+
+    A cache from `torch.empty` begins with other contents in each process.
+    """
+    if find_other_part(digest, saved=saved) is None:
+        return digest
+    owners: dict[int, Any] = {}
+    _digest_parts(dataset, budget=_BUDGET, seen=owners)
+    # Only some rows of a large cache are read, and a `Subset` would fill other rows. So each nested data set is asked.
+    for owner in owners.values():
+        is_indexed = (owner is dataset or isinstance(owner, Dataset)) and not isinstance(owner, IterableDataset)
+        if is_indexed:
+            with preserve_cpu_generators(), contextlib.suppress(Exception):  # It may accept only other keys.
+                for position in _positions(len(owner), count=_PROBED_SAMPLES):
+                    owner[position]
+    return without_changed_parts(digest, dataset, name=name)
+
+
+def _digest_parts(value: Any, *, budget: int, seen: dict[int, Any]) -> dict[str, str]:
     """Return the digests of a container, or of the containers among an object's attributes.
 
     Single numbers and strings are ignored, because they may be counters or temporary paths.
@@ -86,17 +125,18 @@ def _digest_parts(value: Any, *, budget: int, seen: set[int]) -> dict[str, str]:
             # A cache grows, or has None for its missing samples. It then has another key, or no part.
             has_gaps = isinstance(summary, list) and None in summary
             key = f" {type(value).__name__} {len(value)}"
-            return _keep_first_parts(value, {} if has_gaps else {key: text_digest(summary)})
-        if hasattr(type(value), "__getitem__") or isinstance(value, torch.utils.data.Dataset):
+            digests = filter(None, [text_digest(summary), digest_of_files(summary)])
+            return _keep_first_parts(value, {} if has_gaps else {key: " ".join(digests)})
+        if hasattr(type(value), "__getitem__") or isinstance(value, Dataset):
             return _digest_fields(value, budget=budget, seen=seen)
     return {}
 
 
-def _digest_fields(owner: Any, *, budget: int, seen: set[int]) -> dict[str, str]:
+def _digest_fields(owner: Any, *, budget: int, seen: dict[int, Any]) -> dict[str, str]:
     """Return the parts of an object's attributes or a dict's values."""
     if id(owner) in seen:
         return {}
-    seen.add(id(owner))
+    seen[id(owner)] = owner
 
     fields = dict(dict.items(owner) if isinstance(owner, dict) else vars(owner))
     if isinstance(owner, ConcatDataset):
@@ -129,7 +169,7 @@ def _summarize(value: Any, *, budget: int, depth: int) -> object:
     if isinstance(value, _NUMBERS):
         return value
     if isinstance(value, PurePath) or (isinstance(value, str) and value.startswith("/") and " " not in value):
-        return os.path.basename(value)  # The directory may be temporary.
+        return FileName(str(value))
     if isinstance(value, str | bytes):
         return value[:: len(value) // (_ELEMENTS_PER_VALUE * budget + _ROW_COST) + 1]
     if depth > _MAX_DEPTH or budget == 0:

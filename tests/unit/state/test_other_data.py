@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
+from pathlib import Path
+
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
@@ -22,6 +26,30 @@ class Transformed(Dataset):
         return -self.samples[index]
 
 
+class Cached(Dataset):
+    """Fills a cache whose first contents are `garbage`, as they may be with `torch.empty`."""
+
+    def __init__(self, samples, *, garbage, full=torch.full, width=1):
+        self.samples = samples
+        self.cache = full([len(samples), width], garbage)
+        self.loaded = set()
+
+    def __len__(self):
+        return len(self.samples)
+
+    def __getitem__(self, index):
+        if index not in self.loaded:
+            self.cache[index] = self.samples[index]
+            self.loaded.add(index)
+        return self.cache[index][0]
+
+
+class Files(Transformed):
+    def __getitem__(self, index):
+        path, label = self.samples[index]
+        return Path(path).read_text(), label
+
+
 def train(path, dataset, *, total=2, batch_size=2, entries=None, **options):
     with raylaunch.State(entries or {}, path=path, **options) as state:
         batches = state.loader(dataset, batch_size).endless()
@@ -40,6 +68,45 @@ def test_another_experiment_is_refused_unless_it_is_accepted(tmp_path, value, ro
         train(tmp_path, other, batch_size=batch_size)
     assert train(tmp_path, other, total=3, batch_size=batch_size, ignore_warnings=["data"]) == 3
     assert train(tmp_path, other, total=4, batch_size=batch_size) == 4
+
+
+@pytest.mark.parametrize(("full", "width"), [(torch.full, 1), (np.full, 1), (np.full, 1100)])
+def test_an_uninitialized_cache_is_not_other_data(tmp_path, full, width):
+    def create(*, garbage, first=0):
+        return Subset(Cached(range(first, first + 2000), garbage=garbage, full=full, width=width), range(8))
+
+    train(tmp_path, create(garbage=-1))
+    with pytest.raises(StateError, match=r"data\.dataset\.samples"):
+        train(tmp_path, create(garbage=-2, first=1))
+    assert train(tmp_path, create(garbage=-2), total=3) == 3
+    assert train(tmp_path, create(garbage=-3), total=4) == 4
+
+
+@pytest.mark.parametrize("moved", ["copy/images", "{}/my images", "{}/images"])
+def test_the_same_files_in_another_directory_are_not_other_data(tmp_path, monkeypatch, moved):
+    def list_files(directory):
+        return [(str(path), 0) for path in sorted(Path(directory).glob("*/*"))]
+
+    monkeypatch.chdir(tmp_path)
+    moved = moved.format(tmp_path)
+    for number in range(40):
+        path = Path(f"data/{number % 2}/{number}.txt")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("a")
+    run = tmp_path / "run"
+    train(run, Files(list_files("data")))
+    shutil.copytree("data", moved)
+
+    files = list_files(moved)
+    relabeled = [*files[:20], (files[20][0], 1), *files[21:]]
+    for other in (files[::-1], relabeled):
+        with pytest.raises(StateError, match="order of the samples counts"):
+            train(run, Files(other))
+    Path(files[0][0]).write_text("b")
+    with pytest.raises(StateError, match="other data"):
+        train(run, Files(files))
+    Path(files[0][0]).write_text("a")
+    assert train(run, Files(files), total=3) == 3
 
 
 def test_data_that_is_an_entry_may_change(tmp_path):
