@@ -63,7 +63,7 @@ from raylaunch.state._retention import Kind
 from raylaunch.state._run_link import RunLink, is_first_generation, is_restart
 from raylaunch.state._saver import Saver
 from raylaunch.state._unused import UnusedStateCheck, cancel_all_checks
-from raylaunch.state._unwinding import is_unwinding
+from raylaunch.state._unwinding import is_in_comprehension, is_unwinding
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
@@ -119,12 +119,14 @@ class _SizedIterator:
 
     def __iter__(self) -> Iterator[int]:
         # This generator ends with the `for` statement, even if a variable or a progress bar keeps the loop's alive.
+        has_begun_in_comprehension = is_in_comprehension()
         try:
             for number in self._numbers:  # noqa: UP028 - `yield from` would close the loop's generator too
                 yield number
         except GeneratorExit:
             if not self._loop.is_finalizing():
-                self._loop.is_left_by_exception = is_unwinding()
+                has_outlived_comprehension = has_begun_in_comprehension and not is_in_comprehension()
+                self._loop.is_left_by_exception = is_unwinding() or (None if has_outlived_comprehension else False)
             raise
 
     def __next__(self) -> int:
@@ -194,6 +196,8 @@ class TrainingLoop:
             finds_schedulers=peers.rank == 0 and is_first_generation(),
         )
         self.unused_check = UnusedStateCheck(contents, messages=messages)
+        if has_saved_loop and is_restart():  # The program has used the loop, and may now skip it.
+            cancel_all_checks()
         #: Whether a call of `save` is deferred to the next boundary.
         self._has_deferred_save = False
         #: Whether training waits for the write of the deferred save.
@@ -381,8 +385,9 @@ class TrainingLoop:
                     self._messages.refuse_mistake(
                         "break",
                         f"the saved loop was left after {progress} {self._kind}, and State couldn't see whether by a"
-                        " break or by an exception, because a variable held its iterator. To continue the training,"
-                        f" pass a larger total than {max(progress, self._total)} to state.{self._kind}",
+                        " break or by an exception, because a variable or a comprehension held its iterator. To"
+                        f" continue the training, pass a larger total than {max(progress, self._total)} to"
+                        f" state.{self._kind}",
                         harmless_if="the training is complete and the loop should be skipped",
                     )
                     self._refuse_mistakes()

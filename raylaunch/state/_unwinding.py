@@ -16,6 +16,20 @@ from types import FrameType, TracebackType
 _RAISING = ("RERAISE", "RAISE_VARARGS")
 #: The instructions at which `GeneratorExit` passes through a generator that is being closed.
 _CLOSING = ("YIELD_VALUE", "YIELD_FROM", "RESUME", "RERAISE", "CLEANUP_THROW")
+_COMPREHENSIONS = ("<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>")
+
+
+def is_in_comprehension() -> bool:
+    """Return whether the frame of a comprehension is running the calling generator, directly or through wrappers.
+
+    Such a frame has the iterator in a variable, which a traceback keeps alive until the exception has been handled.
+    """
+    frame = sys._getframe(1)  # noqa: SLF001
+    while frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_back is not None:
+        frame = frame.f_back
+        if frame.f_code.co_name in _COMPREHENSIONS:
+            return True
+    return False
 
 
 def is_unwinding() -> bool:

@@ -61,6 +61,43 @@ def test_a_caught_exception_saves_no_half_step_and_leaves_the_loop_incomplete(tm
         assert list(state.steps(9)) == list(range(9))
 
 
+@pytest.mark.parametrize(
+    "loop",
+    [
+        lambda steps: [interrupt(step) for step in steps],
+        lambda steps: {step: interrupt(step) for step in progress_bar(steps)},
+        lambda steps: any(interrupt(step) for step in steps),
+    ],
+)
+def test_a_new_run_does_not_skip_a_comprehension_that_an_exception_has_left(tmp_path, loop):
+    with raylaunch.State({}, path=tmp_path) as state, contextlib.suppress(KeyboardInterrupt):
+        loop(state.steps(9))
+    try:
+        with raylaunch.State({}, path=tmp_path) as state:
+            outcome = str(list(state.steps(9)))
+    except StateError as error:  # Before Python 3.12, each comprehension has its own frame, which hides the exception.
+        outcome = str(error)
+    assert outcome == str(list(range(9))) or "larger total than 9" in outcome
+
+
+def test_a_restart_may_skip_the_finished_loop_and_go_on_updating(tmp_path, monkeypatch):
+    def run():
+        weight = torch.nn.Parameter(torch.zeros(()))
+        weight.grad = torch.ones(())
+        optimizer = torch.optim.SGD([weight], lr=1.0)
+        with raylaunch.State({"weight": weight, "optimizer": optimizer}, path=tmp_path) as state:
+            if state.step < 2:
+                for _ in state.steps(2):
+                    optimizer.step()
+            for _ in range(30):
+                optimizer.step()
+        return weight.item()
+
+    assert run() == -32
+    monkeypatch.setattr("raylaunch.state._loop.is_restart", lambda: True)
+    assert run() == -32
+
+
 def test_a_break_after_a_handled_exception_completes_the_loop(tmp_path):
     errors = []
     with raylaunch.State({}, path=tmp_path) as state:
