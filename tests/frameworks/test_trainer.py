@@ -832,6 +832,12 @@ def test_more_steps_extend_the_schedule_and_another_warm_up_is_refused(cluster):
 def test_a_scheduler_without_a_state(cluster, kind):
     expected = run(cluster, "a", "plain", plain=True, kind=kind, max_steps=4)
     saving = {"save_strategy": "steps", "save_steps": 2} if kind.endswith("_in_fallback") else {}
+    if kind == "no_state_dict":
+        begin_another_run(cluster)
+        with pytest.raises(StateError, match=r'Halving lacks state_dict.*ignore_warnings=\["scheduler"\]'):
+            run(cluster, "a", "refused", kind=kind, max_steps=4)
+        begin_another_run(cluster)
+        saving["options"] = {"ignore_warnings": ["scheduler"]}
     result = run_through(cluster, "a", [(IN_STEP, 2)], kind=kind, max_steps=4, **saving)
     assert 0 not in result["steps"]
     assert result["weights"] == expected["weights"]

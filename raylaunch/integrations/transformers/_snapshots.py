@@ -19,7 +19,7 @@ from transformers import TrainerCallback
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.integrations._calls import cleanup_directories
-from raylaunch.integrations._common import check_same_data, missing_attributes, warn_once
+from raylaunch.integrations._common import check_same_data, missing_attributes, refuse_mistake, warn_once
 from raylaunch.integrations._counts import Counts
 from raylaunch.integrations._metrics import find_metrics, load_metrics, save_metrics
 from raylaunch.integrations._pretrained import pretrained_keys
@@ -34,7 +34,7 @@ from raylaunch.integrations.transformers._contents import (
     schedule_settings,
 )
 from raylaunch.integrations.transformers._data import RepeatableSampler, StepLayout
-from raylaunch.state._data.samples import data_digest, without_changed_parts
+from raylaunch.state._data.samples import data_digest, without_caches, without_changed_parts
 from raylaunch.state._driven import DrivenState, compute_state_dict
 from raylaunch.state._entries.generators import get_generator_states, set_generator_states
 from raylaunch.state._entries.objects import is_stateful
@@ -222,11 +222,22 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         start = self._start
         self.has_begun = True
+        scheduler = objects["lr_scheduler"]
+        if scheduler is not None and not is_stateful(scheduler):
+            refuse_mistake(
+                "scheduler",
+                f"the scheduler {type(scheduler).__name__} lacks state_dict or load_state_dict, so a resume would"
+                " restore only the optimizer's rates, and not the scheduler's count of steps. Add both methods",
+                ignored=self._state_options["ignore_warnings"],
+            )
         if start.progress is not None:
             path = self._state_options["path"] or args.output_dir
             is_finished = start.progress.final_generators is not None
             is_temporary = getattr(trainer, _support.UNMODIFIED_FLAG, False)
-            saved_digest, digest = broadcast_object_list([start.progress.data_digest, self._data_digest])
+            digest = self._data_digest
+            if args.process_index == 0:
+                digest = without_caches(digest, self._dataset, saved=start.progress.data_digest)
+            saved_digest, digest = broadcast_object_list([start.progress.data_digest, digest])
             check_same_data(
                 saved_digest,
                 digest,
@@ -283,11 +294,6 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         entries = {"model": model, **owners}
         if not is_stateful(entries["scheduler"]):
             del entries["scheduler"]
-            warn_once(
-                "the scheduler lacks state_dict or load_state_dict, so a resume restores only the optimizer's rates. If"
-                " the scheduler counts its steps, add both methods",
-                topic="scheduler",
-            )
         if self._trainer.accelerator.scaler is not None:
             entries["scaler"] = self._trainer.accelerator.scaler
         reference_model = moving_reference(self._trainer)
