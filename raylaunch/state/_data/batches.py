@@ -28,9 +28,10 @@ import torch
 from torch.utils.data import DataLoader, Dataset, default_collate, get_worker_info
 
 from raylaunch._internal.failures.errors import StateError
+from raylaunch._internal.private_apis import torch_private
 from raylaunch.state._data.digest import dataset_digest, find_subsets, subset_indices
 from raylaunch.state._data.permutation import MAX_STORED_PERMUTATION
-from raylaunch.state._data.samples import digest_outside_entries
+from raylaunch.state._data.samples import SAME_DATA_ADVICE, digest_outside_entries, find_other_part, without_caches
 from raylaunch.state._data.sampling import EpochOrder, sampler_length, set_sampler_epoch
 from raylaunch.state._data.seeding import seed_from_generators, seeded_sampler
 from raylaunch.state._data.step_size import record_step_size
@@ -185,7 +186,16 @@ class BatchSource:
 
     def _compare_data(self) -> None:
         """Refuse other data than the previous run began with, and record the present data for the next run."""
+        saved = self.position
+        saved_length, saved_split = saved.initial_data or (None, None)
+        saved_parts: Mapping[str, str | None] = {" split": saved_split}
+        if saved.initial_parts is not None:
+            saved_parts = saved.initial_parts
+        may_refuse = saved_split is not None and not is_restart() and "data" not in self._messages.ignored
+
         parts = digest_outside_entries(self.dataset, self.entries) if self._peers.rank == 0 else {}
+        if may_refuse and self.order.length == saved_length:
+            parts = without_caches(parts, self.dataset, saved=saved_parts, name="")
         subsets = find_subsets(self.dataset)
         (splits, parts), *others = self._peers.gather(([*map(dataset_digest, [self.dataset, *subsets])], parts))
         split, *subset_splits = splits
@@ -193,21 +203,15 @@ class BatchSource:
         if is_sharded and not is_restart():
             self._require_disjoint_subsets(subsets, rank_0_splits=subset_splits)
 
-        saved = self.position
         length = self.order.length
-        saved_length, saved_split = saved.initial_data or (None, None)
-        saved_parts: Mapping[str, str | None] = {" split": saved_split}
-        if saved.initial_parts is not None:
-            saved_parts = saved.initial_parts
-        changed_parts = [key for key in parts if saved_parts.get(key, parts[key]) != parts[key]]
+        other_part = find_other_part(parts, saved=saved_parts)
         # Rank 0's shard depends on the world size, so it says nothing about the whole data.
-        if saved_split is not None and not is_sharded and not is_restart():
+        if may_refuse and not is_sharded:
             if length not in (saved_length, saved.last_length):
                 self._refuse_change(f"the data set has {length} samples, but had {saved_length}")
-            elif length == saved_length and changed_parts:
+            elif length == saved_length and other_part is not None:
                 self._refuse_change(
-                    f"the saved training run had other data ('data{changed_parts[0]}' differs). If the program"
-                    " creates or splits its data randomly, seed the split or the creation"
+                    f"the saved training run had other data ('data{other_part}' differs). {SAME_DATA_ADVICE}"
                 )
         self.position = replace(saved, initial_data=(length, None if is_sharded else split), initial_parts=parts)
 
@@ -294,9 +298,9 @@ class BatchSource:
         if self._batches is None:
             self._requests.start(self._epoch_order, position, leftover, smallest=self._smallest_step)
             self._generator.manual_seed(derive_seed(self.order.seed, position.epoch, position.items, self._rank))
-            self._batches = iter(self._loader)
             if self._loader.persistent_workers:
-                self._warn_about_outdated_workers()
+                self._end_outdated_workers()
+            self._batches = iter(self._loader)
         # Count the items first, because a batch that fails to load is consumed too.
         items = self._epoch_order.get(position.items, self.order.global_batch_size - len(leftover))
         self.position = replace(position, items=position.items + len(items))
@@ -425,15 +429,12 @@ class BatchSource:
         differences = _describe_differences(saved, current)
         self._messages.warn(f"the loader differs from the saved one: {differences}. {consequence}")
 
-    def _warn_about_outdated_workers(self) -> None:
+    def _end_outdated_workers(self) -> None:
+        """End persistent workers whose copy of the data set is outdated, because a resume would see the change."""
         digest = dataset_digest(self.dataset)
-        self._copied_digest = self._copied_digest or digest
         if digest != self._copied_digest:
-            self._messages.warn_once(
-                "the data set's length or indices have changed, but persistent workers keep their copy of the data set"
-                " until a resume. Remove persistent_workers=True",
-                topic="persistent workers",
-            )
+            torch_private.forget_persistent_workers(self._loader)
+            self._copied_digest = digest
 
     def _warn_about_changed_length(self) -> None:
         length = len(self.dataset)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import itertools
+import os
 import random
 import sys
 import threading
@@ -17,7 +18,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+from torch.utils.data import DataLoader, IterableDataset, Subset, get_worker_info
 
 import raylaunch
 from raylaunch import StateError
@@ -116,6 +117,27 @@ def test_a_loop_that_ends_by_itself_is_saved_without_close(tmp_path):
     assert saved_step(tmp_path) == 3
 
 
+def test_a_break_without_close_costs_only_repeated_steps(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("raylaunch._context._context", raylaunch.Context())  # A rank's context outlives its States.
+
+    def train():
+        torch.manual_seed(0)
+        state = raylaunch.State({"sum": 0.0}, path=tmp_path)
+        first_step = state.step
+        for step in state.steps(9):
+            state["sum"] += torch.rand(()).item()
+            if step == 2:
+                state.save()
+            if step == 5:
+                break
+        return first_step, state["sum"]
+
+    _, result = train()
+    assert train() == (3, result)
+    gc.collect()
+    assert caplog.text.count("state.close()") == 2
+
+
 @pytest.mark.parametrize("has_handler", [False, True], ids=["uncaught", "handled with an exit"])
 def test_a_failed_function_gets_no_advice_about_break(tmp_path, caplog, monkeypatch, has_handler):
     def train():
@@ -194,6 +216,20 @@ def test_save_writes_at_the_end_of_the_step_and_after_the_loop(tmp_path):
         state.save()
     with raylaunch.State({}, path=tmp_path) as state:
         assert state["accuracy"] == 0.9
+
+
+def test_persistent_workers_are_replaced_only_when_the_subset_changes():
+    subset = Subset(range(99), [0, 1])
+    seen = []
+    with raylaunch.State({}) as state:
+        options = {"num_workers": 1, "persistent_workers": True, "collate_fn": lambda rows: (sorted(rows), os.getpid())}
+        loader = state.loader(subset, global_batch_size=2, **options)
+        for epoch in state.epochs(3):
+            subset.indices[:] = [5, 6] if epoch else [0, 1]
+            seen += [batch for _, batch in loader]
+    rows, workers = zip(*seen, strict=True)
+    assert rows == ([0, 1], [5, 6], [5, 6])
+    assert workers[0] != workers[1] == workers[2]
 
 
 def test_close_ends_the_threads_and_the_workers(tmp_path):

@@ -15,7 +15,7 @@ import pytest
 import torch
 from torch import nn
 from torch.optim.lr_scheduler import ExponentialLR, LambdaLR
-from torch.utils.data import Subset, WeightedRandomSampler
+from torch.utils.data import WeightedRandomSampler
 
 import raylaunch
 from raylaunch import StateError
@@ -128,17 +128,6 @@ def keep_an_infinity_in_a_buffer_or_set_it_before_the_loop(training, follows_adv
     model.early_mask = nn.Parameter(torch.tensor([-math.inf]))
     model.late_mask = nn.Buffer(torch.zeros(1)) if follows_advice else nn.Parameter(torch.zeros(1))
     train(training, after_step=lambda: model.late_mask.data.fill_(-math.inf))
-
-
-@mistake("persistent_workers")
-def remove_persistent_workers(training, follows_advice):
-    subset = Subset(range(99), list(range(6)))
-    with training.state() as state:
-        loader = state.loader(subset, global_batch_size=2, num_workers=1, persistent_workers=not follows_advice)
-        for epoch in state.epochs(3):
-            subset.indices[:] = range(epoch, epoch + 6)
-            for _, batch in loader:
-                training.step(batch)
 
 
 @mistake("state.loader")
