@@ -42,7 +42,8 @@ class _ResumableStream(IterableDataset):  # type: ignore[misc]
 def make_resumable(stream: Any) -> None:
     """Let a loaded position apply only to the stream's next iteration."""
     if not isinstance(stream, _ResumableStream):
-        stream.__class__ = _resumable_class(type(stream))
+        original: type = type(stream)
+        stream.__class__ = _resumable_class(original)
 
 
 @functools.cache
