@@ -175,7 +175,9 @@ def test_frameworks_are_shown_as_the_tests_run_them() -> None:
 def test_every_option_of_the_command_is_documented() -> None:
     from raylaunch._internal.torchrun.options import RAY, TORCH_OPTIONS
 
-    described = set(re.findall(r"^\| `(?:-\w, )?(--[\w-]+)", text_of(DOCS / "reference/commands.md"), re.MULTILINE))
+    # Other commands have options with the same names, so only this command's section counts.
+    section = text_of(DOCS / "reference/commands.md").partition("\n## `raylaunch run`\n")[2].partition("\n## ")[0]
+    described = set(re.findall(r"^\| `(?:-\w, )?(--[\w-]+)", section, re.MULTILINE))
     assert {option.name for option in (*TORCH_OPTIONS, *RAY)} <= described
     differing = re.findall(r"--[\w-]+", " ".join(rows(DOCS / "reference/torchrun.md", "## Options")))
     assert differing
