@@ -99,19 +99,23 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
             if state.global_step == model.failing_step:
                 raise InterruptedError
 
-    def new_run(*, failing_step=None, **contents):
+    def new_run(*, failing_step=None, seed=42, policy="error", **contents):
         _calls.outcomes_by_path.clear()
         model = Model()
         model.failing_step = failing_step
         data = Cached(**contents)
-        options = {"save_interval_seconds": 1e-6}
+        options = {"save_interval_seconds": 1e-6, "hyperparameter_policy": policy}
         if framework == "lightning":
             callbacks = [Snapshots(tmp_path, **options)]
             trainer = lightning.Trainer(max_epochs=1, logger=False, enable_checkpointing=False, callbacks=callbacks)
             trainer.fit(model, torch.utils.data.DataLoader(data, batch_size=2))
             return trainer.global_step
         arguments = transformers.TrainingArguments(
-            str(tmp_path), max_steps=4, per_device_train_batch_size=2, auto_find_batch_size=framework == "fallback"
+            str(tmp_path),
+            max_steps=4,
+            seed=seed,
+            per_device_train_batch_size=2,
+            auto_find_batch_size=framework == "fallback",
         )
         trainer = transformers.Trainer(model, arguments, train_dataset=data, callbacks=[Failure()])
         last_callback = trainer.callback_handler.callbacks[-1]
@@ -123,4 +127,8 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
         new_run(value=1.0, garbage=-1.0, failing_step=3)
     with pytest.raises(StateError, match=r"other data.*\.values"):
         new_run(value=2.0, garbage=-1.0)
-    assert new_run(value=1.0, garbage=-2.0) == 4
+    assert new_run(value=1.0, garbage=-2.0, seed=1) == 4
+    if framework == "trainer":  # Another seed may continue a training, but doesn't get a finished training's weights.
+        with pytest.raises(StateError, match=r'seed.*hyperparameter_policy="saved"'):
+            new_run(value=1.0, garbage=-2.0, seed=2)
+        assert new_run(value=1.0, garbage=-2.0, seed=2, policy="saved") == 4

@@ -14,11 +14,13 @@ from typing import Any
 from transformers import EarlyStoppingCallback
 from transformers.trainer_callback import ExportableState
 
+from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._common import is_restart_of, refuse_mistake
 from raylaunch.integrations._counts import Counts, keep_counts
 from raylaunch.integrations.transformers._checkpoints import COUNTS_KEY, TrainerCheckpoint
 from raylaunch.integrations.transformers._data import StepLayout
 from raylaunch.state._entries.settings import CODE_SUFFIX, read_settings
+from raylaunch.state._run_link import is_restart
 
 #: The key of the pickled `TrainerProgress` in `SavedState.values`.
 PROGRESS_KEY = "progress._pickled"
@@ -65,6 +67,8 @@ class TrainerProgress:
     data_digest: dict[str, str] = field(default_factory=dict)
     #: See `RepeatableSampler.order_seed`.
     order_seed: int | None = None
+    #: The arguments `seed` and `data_seed`, or None in a checkpoint of an earlier release.
+    seeds: tuple[int, int | None] | None = None
     #: See `calls.cleanup_directories`.
     cleanup_directories: tuple[str, ...] = ()
     #: The number of steps by which the position in the data lags, because `ignore_data_skip` has begun an epoch anew.
@@ -168,6 +172,21 @@ def moving_reference(trainer: Any) -> Any:
         if any(cls.__name__ == "SyncRefModelCallback" for cls in type(callback).__mro__):
             return callback.ref_model
     return None
+
+
+def refuse_other_seeds(progress: TrainerProgress, args: Any, *, policy: str) -> None:
+    """Raise `StateError` if a new run with other seeds would get the result of a finished training run.
+
+    An unfinished training run continues, because a requeued program may choose another seed at each start.
+    """
+    is_finished = progress.final_generators is not None
+    is_other = args.process_index == 0 and progress.seeds not in (None, (args.seed, args.data_seed))
+    if is_finished and is_other and policy == "error" and not is_restart():
+        raise StateError(
+            f"the training run in {args.output_dir} has finished with (seed, data_seed) = {progress.seeds}, so the"
+            f" program's {(args.seed, args.data_seed)} would have no effect. For a new experiment, choose another"
+            ' output_dir, and another path if you pass one. For the saved result, pass hyperparameter_policy="saved"'
+        )
 
 
 def refuse_moving_reference(trainer: Any, *, ignored: Collection[str]) -> None:

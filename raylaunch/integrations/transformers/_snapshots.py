@@ -30,6 +30,7 @@ from raylaunch.integrations.transformers._contents import (
     TrainerProgress,
     export_callbacks,
     moving_reference,
+    refuse_other_seeds,
     restore_callbacks,
     schedule_settings,
 )
@@ -149,6 +150,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             request=self._start.request,
             data_digest=self._data_digest,
             order_seed=self._sampler.order_seed(),
+            seeds=(trainer.args.seed, trainer.args.data_seed),
             cleanup_directories=tuple(sorted(cleanup_directories)),
             repeated_steps=self._repeated_steps,
             metrics=save_metrics(self._find_metrics()),
@@ -232,6 +234,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             )
         if start.progress is not None:
             path = self._state_options["path"] or args.output_dir
+            refuse_other_seeds(start.progress, args, policy=self._state_options["hyperparameter_policy"])
             is_finished = start.progress.final_generators is not None
             is_temporary = getattr(trainer, _support.UNMODIFIED_FLAG, False)
             digest = self._data_digest
