@@ -82,21 +82,25 @@ def accumulation_steps(batches_per_step: int, *, option: str) -> int:
     return steps
 
 
-def warn_about_world_sizes(batches_per_step: int, *, option: str) -> None:
-    """Warn, once per run, if the run can reach a world size that doesn't divide `batches_per_step`."""
+def check_world_sizes(batches_per_step: int, *, option: str, ignored: Collection[str]) -> None:
+    """Refuse a run that can shrink to a world size that doesn't divide `batches_per_step`.
+
+    A size above all valid sizes costs only time, because the coordinator takes back a growth that fails.
+    """
     sizes = world_sizes()
     valid_sizes = [size for size in _divisors(batches_per_step) if size in sizes]
     if len(valid_sizes) == len(sizes):
         return
 
     invalid_size = next(size for size in sizes if batches_per_step % size)
-    warn_once(
-        f"the run will fail if its world size becomes {invalid_size}, or any other size that isn't one of"
-        f" {_format_sizes(valid_sizes)}: {_describe_step(batches_per_step, option)}, and the world size must divide"
-        f" that number. To prevent the failure, pass {_world_sizes_option(valid_sizes)}. For more valid sizes, begin"
-        f" the training with a larger {option}",
-        topic="world sizes",
+    reason = (
+        f"{_describe_step(batches_per_step, option)}, and the world size must divide that number. Pass"
+        f" {_world_sizes_option(valid_sizes)}. For more valid sizes, begin the training with a larger {option}"
     )
+    if invalid_size < max(valid_sizes, default=0):
+        refuse_mistake("resize", f"the run would fail if it shrank to {invalid_size} ranks: {reason}", ignored=ignored)
+    else:
+        warn_once(f"the run can't grow to {invalid_size} ranks: {reason}", topic="world sizes")
 
 
 def is_restart_of(run_id: str | None) -> bool:
@@ -307,10 +311,7 @@ def _describe_step(batches_per_step: int, option: str) -> str:
     return f"a step has {batches_per_step} batches (the first world size times {option})"
 
 
-def _format_sizes(sizes: Sequence[int], separator: str = ", ") -> str:
-    return separator.join(str(size) for size in sizes[-_MAX_LISTED_SIZES:])
-
-
 def _world_sizes_option(sizes: Sequence[int]) -> str:
     """Return the argument and the command-line flag that restrict a run to the given world sizes."""
-    return f"world_sizes={tuple(sizes[-_MAX_LISTED_SIZES:])} or --world-sizes {_format_sizes(sizes, separator=',')}"
+    listed_sizes = tuple(sizes[-_MAX_LISTED_SIZES:])
+    return f"world_sizes={listed_sizes} or --world-sizes {','.join(map(str, listed_sizes))}"

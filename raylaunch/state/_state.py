@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import torch.distributed as dist
 from torch import nn
 
-from raylaunch._client import Client, CostMeter, NodeMemory, ResumableShard, can_resize
+from raylaunch._client import Client, CostMeter, NodeMemory, ResumableShard, can_resize, world_sizes
 from raylaunch._context import Context, get_context
 from raylaunch._internal.failures.errors import ConfigError, StateError
 from raylaunch._public import set_public_module
@@ -560,7 +560,7 @@ class State:
         )
         items_per_batch = 1
         if batch_sampler is None:
-            items_per_batch = integer("global_batch_size", global_batch_size, minimum=world_size)
+            items_per_batch = self._check_global_batch_size(global_batch_size, world_size=world_size)
         elif micro_batch_size is not None:
             raise StateError(
                 "a batch_sampler chooses the size of each batch, so omit micro_batch_size. To accumulate gradients,"
@@ -599,6 +599,19 @@ class State:
         self._loop.attach(source)
         return Loader(source, self._loop, is_pipeline=self._contents.stages.first_rank is not None)
 
+    def _check_global_batch_size(self, value: Any, *, world_size: int) -> int:
+        """Return `global_batch_size`, which must give a sample to each data-parallel rank at any size of the run."""
+        size = integer("global_batch_size", value, minimum=world_size)
+        # With model parallelism, the later numbers of data-parallel ranks are unknown.
+        if size < world_sizes()[-1] and can_resize() and world_size == self._peers.size and not is_restart():
+            self._messages.refuse_mistake(
+                "resize",
+                f"this run can grow to {world_sizes()[-1]} ranks, but global_batch_size={size} has a sample for only"
+                f" {size} of them. Raise global_batch_size, or lower the maximum of num_workers (--nnodes)",
+                harmless_if="a growth beyond that size may fail",
+            )
+        return size
+
     def _count_batches_per_step(self, global_batch_size: int, micro_batch_size: Any, *, world_size: int) -> int:
         """Return the smallest number of batches that respects the limit, and that keeps pace with the first loader."""
         count = self._loop.sources[0].batches_per_step if self._loop.sources else 1
@@ -616,7 +629,7 @@ class State:
             raise StateError("Ray Data would give other rows to each stage of a pipeline. Use a map-style data set")
         order = DataOrder(
             length=0,
-            global_batch_size=integer("global_batch_size", global_batch_size, minimum=self._peers.size),
+            global_batch_size=self._check_global_batch_size(global_batch_size, world_size=self._peers.size),
             shuffle=False,
             seed=0,
             id_column=shard.id_column,

@@ -168,6 +168,21 @@ def test_fsdp2_resumes_beside_its_own_checkpoints(cluster, tmp_path, agents):
     assert outcome["weights"] == expected["weights"]
 
 
+def test_a_batch_size_that_is_rounded_from_a_total_survives_a_resize(cluster, tmp_path):
+    def run(folder, **arguments):
+        from tests.frameworks.programs import lightning_trainings
+
+        lightning_trainings.Resizable.batch_size = 5 // raylaunch.get_context().world_size
+        return train("Resizable", folder, **arguments)
+
+    expected = cluster.run("ab", run, tmp_path / "plain", options=None, agents=False)[0]
+    assert isinstance(cluster.run("ab", run, tmp_path, leaves_at=2)[0], int)
+    outcome = cluster.run("a", run, tmp_path)[0]
+
+    assert samples_by_step(tmp_path) == samples_by_step(tmp_path / "plain")
+    assert outcome["weights"] == pytest.approx(expected["weights"], abs=1e-5)
+
+
 def test_a_size_that_does_not_divide_a_step_is_announced_and_refused(cluster, tmp_path):
     cluster.elastic = True
     cluster.run("a", train, "Model", tmp_path, leaves_at=0)

@@ -27,6 +27,16 @@ def test_lightning_refuses_a_size_that_would_change_the_global_batch(train, tmp_
     assert accepted["weights"] == train(name, tmp_path / "plain", options=None)["weights"]
 
 
+def test_lightning_refuses_a_run_that_can_shrink_to_a_size_that_does_not_divide_a_step(train, tmp_path, monkeypatch):
+    def run(folder, sizes, **options):
+        monkeypatch.setattr("raylaunch.integrations._common.world_sizes", lambda: sizes)
+        return train("Model", tmp_path / folder, options=options, accumulate_grad_batches=3)["weights"]
+
+    with pytest.raises(StateError, match=r'2 ranks.*world_sizes=\(1, 3\).*ignore_warnings=\["resize"\]'):
+        run("refused", (1, 2, 3))
+    assert run("accepted", (1, 2, 3), ignore_warnings=["resize"]) == run("advised", (1, 3)) == run("grows", (1, 3, 4))
+
+
 def test_lightning_refuses_a_finder_with_which_nothing_is_saved(train, tmp_path):
     from lightning.pytorch.callbacks import LearningRateFinder
 

@@ -429,8 +429,13 @@ def test_half_an_epoch_on_two_ranks_and_half_on_one(cluster, plain):
 
 def test_other_sizes_and_batches_are_refused_or_reported(cluster):
     cluster.elastic = True
+    with pytest.raises(StateError, match=r"shrank to 2 ranks.*world_sizes=\(1, 3\) or --world-sizes 1,3"):
+        run(cluster, "a", "line", gradient_accumulation_steps=3)
+    assert not (cluster.folder / "line" / "samples").exists()
+
+    cluster.elastic = False
+    begin_another_run(cluster)
     assert run(cluster, "a", "line", failures=[(IN_STEP, 2)], gradient_accumulation_steps=3) is None
-    assert any("world_sizes=(1, 3)" in message for message in cluster.messages)
     with pytest.raises(StateError, match="2 ranks"):
         run(cluster, "ab", "line", gradient_accumulation_steps=3)
     with pytest.raises(StateError, match="per_device_train_batch_size=2"):

@@ -36,6 +36,7 @@ from raylaunch._internal.private_apis import torch_private
 from raylaunch.integrations._common import warn_once
 from raylaunch.integrations.lightning._support import WRAPPED_SAMPLER
 from raylaunch.state._entries.generators import derive_seed
+from raylaunch.state._run_link import is_restart
 
 #: These samplers shuffle when their first index is requested, using either torch's global generator or their own.
 _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
@@ -177,8 +178,10 @@ class ResumableBatchSampler:
         """Switch to the order with which training began, keeping the current length of the data set."""
         batch_size = self.batch_size
         has_size_changed = initial_order.ranks != self._world_size
-        has_same_total = batch_size * self._world_size == initial_order.batch_size * initial_order.ranks
-        if has_size_changed and has_same_total:
+        difference = abs(batch_size * self._world_size - initial_order.batch_size * initial_order.ranks)
+        # `total // world_size` rounds. In a new run, such a small difference may be an edit of the program instead.
+        is_rounded = batch_size != initial_order.batch_size and difference < max(self._world_size, initial_order.ranks)
+        if has_size_changed and (difference == 0 or (is_rounded and is_restart())):
             batch_size = initial_order.batch_size
             warn_once(
                 f"the program has adapted its batch size to the world size, but Snapshots keeps the batch size"

@@ -88,8 +88,10 @@ class WorldSizeAdapter:
         trainer = self._trainer
         conflicting_feature = self._conflicting_feature()
         if not conflicting_feature:
-            _common.warn_about_world_sizes(
-                trainer.accumulate_grad_batches * trainer.world_size, option=_ACCUMULATION_OPTION
+            _common.check_world_sizes(
+                trainer.accumulate_grad_batches * trainer.world_size,
+                option=_ACCUMULATION_OPTION,
+                ignored=self._options["ignore_warnings"],
             )
         elif can_resize():
             _common.refuse_mistake(

@@ -9,12 +9,12 @@ size, and `RepeatableSampler`, which preserves the order and the length of an ep
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import Any
 
 from raylaunch._internal.failures.errors import StateError
-from raylaunch.integrations._common import accumulation_steps, warn_about_world_sizes, warn_once
+from raylaunch.integrations._common import accumulation_steps, check_world_sizes, warn_once
 from raylaunch.integrations.transformers._support import global_batch_sampler
 from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
 from raylaunch.state._run_link import is_restart
@@ -81,11 +81,12 @@ def requested_layout(saved: StepLayout, current: StepLayout) -> StepLayout:
     return current
 
 
-def adapted_accumulation(initial: StepLayout, current: StepLayout) -> int:
+def adapted_accumulation(initial: StepLayout, current: StepLayout, *, ignored: Collection[str]) -> int:
     """Return the value of `gradient_accumulation_steps` that preserves the initial global batch size.
 
     Raises:
-        StateError: The global batch can't be divided evenly at the current batch size and world size.
+        StateError: The global batch can't be divided evenly at the current batch size and world size, or at a size
+            to which the run can shrink.
     """
     batches_per_step, remainder = divmod(initial.global_batch_size, current.batch_size)
     if remainder:
@@ -96,7 +97,7 @@ def adapted_accumulation(initial: StepLayout, current: StepLayout) -> int:
         )
 
     accumulation = accumulation_steps(batches_per_step, option=_ACCUMULATION_OPTION)
-    warn_about_world_sizes(batches_per_step, option=_ACCUMULATION_OPTION)
+    check_world_sizes(batches_per_step, option=_ACCUMULATION_OPTION, ignored=ignored)
 
     has_batch_size_changed = current.batch_size != initial.batch_size
     has_unexpected_accumulation = current.accumulation not in (initial.accumulation, accumulation)

@@ -13,7 +13,7 @@ import math
 import os
 import shutil
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from accelerate.utils import broadcast_object_list
@@ -109,7 +109,9 @@ def train_with_checkpoints(
     if branch.request is not None and checkpoint is not None and checkpoint != requested_checkpoint:
         warn_if_request_is_superseded(requested, step=checkpoint.step, path=directory)
     policy = state_options["hyperparameter_policy"]
-    initial_layout, accumulation = _choose_layout(trainer, checkpoint, requested=requested, policy=policy)
+    initial_layout, accumulation = _choose_layout(
+        trainer, checkpoint, requested=requested, policy=policy, ignored=state_options["ignore_warnings"]
+    )
     counts = StartingPoint(layout=initial_layout, checkpoint=checkpoint).counts(args, policy=policy)
     with override_attributes(args, **counts["values"]):
         settings = _initial_settings(trainer, checkpoint, requested=requested, policy=policy)
@@ -216,7 +218,7 @@ def _choose_checkpoint(
 
 
 def _choose_layout(
-    trainer: Any, checkpoint: TrainerCheckpoint | None, *, requested: Any, policy: str
+    trainer: Any, checkpoint: TrainerCheckpoint | None, *, requested: Any, policy: str, ignored: Collection[str]
 ) -> tuple[StepLayout, int]:
     """Return the layout with which the training began, and the accumulation for the current world size."""
     args = trainer.args
@@ -237,7 +239,7 @@ def _choose_layout(
             initial_layout = requested_layout(initial_layout, current_layout)
         elif not args.auto_find_batch_size:
             refuse_other_layout(initial_layout, current_layout, policy=policy)
-        accumulation = adapted_accumulation(initial_layout, current_layout)
+        accumulation = adapted_accumulation(initial_layout, current_layout, ignored=ignored)
     return initial_layout, accumulation
 
 

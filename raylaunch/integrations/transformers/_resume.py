@@ -89,7 +89,7 @@ def train_with_state(
     if start.progress is None and start.checkpoint is None:
         reject_missing_checkpoint(requested, args.output_dir)
 
-    accumulation = adapted_accumulation(initial_layout, current_layout)
+    accumulation = adapted_accumulation(initial_layout, current_layout, ignored=state_options["ignore_warnings"])
 
     with contextlib.ExitStack() as stack:
         stack.enter_context(override_attributes(args, gradient_accumulation_steps=accumulation, **counts["values"]))

@@ -223,6 +223,17 @@ def test_a_zero_optimizer_is_refused_until_it_is_in_per_rank(cluster):
     assert cluster.run("aa", run, 5) == expected
 
 
+def test_a_run_that_can_outgrow_its_global_batch_is_refused_only_at_its_start(cluster):
+    def run(size):
+        with raylaunch.State({}) as state:
+            batches = state.loader(range(40), global_batch_size=size).endless()
+            return [len(next(batches)) for _ in state.steps(1)]
+
+    cluster.elastic = True
+    assert "can grow to 8 ranks" in error_of(cluster.run("a", run, 7))
+    assert cluster.run("a", run, 7) == [[7]]  # This is the run's second generation.
+
+
 def test_per_rank_in_an_elastic_run_is_announced_at_the_start_and_reset_at_a_resize(cluster):
     def run(total, ignored=("resize",)):
         with raylaunch.State({"shared": 0}, per_rank={"own": 0}, ignore_warnings=ignored) as state:

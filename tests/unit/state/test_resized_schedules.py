@@ -118,3 +118,11 @@ def test_only_a_changed_function_is_refused_after_a_resize(cluster, tmp_path):
     for name, build in CORRECT.items():
         assert len(train(tmp_path / name, build, hyperparameter_policy="saved")) == 4, name
     assert len(train(tmp_path / "base", CORRECT["fixed"], edits_base=True)) == 4
+
+
+def test_a_function_of_a_plain_variable_is_not_refused_at_the_same_size(tmp_path):
+    factor = [0.5]
+    build = of(lambda **_: lambda step: factor[0] / (1 + step))
+    train(tmp_path, build, stops_at=4)
+    factor[0] = 1.0  # A new process has the variable's initial value.
+    assert train(tmp_path, build) == [1 / (1 + step) for step in range(5, 9)]
