@@ -326,7 +326,7 @@ def _context_from_environment(environ: Mapping[str, str]) -> Context:
     if "RAYLAUNCH_AGENT" not in environ:
         return Context(**torchrun_fields, run_id=environ["TORCHELASTIC_RUN_ID"], _device_name=None)
     # The late import keeps `import raylaunch` fast.
-    from raylaunch._internal.core.protocol.control_page import control_page_path
+    from raylaunch._internal.core.protocol.rank_link import control_page_path
 
     generation = int(environ["RAYLAUNCH_GENERATION"])
     lease = float(environ["RAYLAUNCH_LEASE"])

@@ -36,7 +36,7 @@ from raylaunch._internal.core.driver.loop import abandon_all_runs
 from raylaunch._internal.core.driver.signals import replace_handlers
 from raylaunch._internal.core.node.processes import environ_of, find_marked, find_tree, kill_tree
 from raylaunch._internal.core.protocol.commands import Process
-from raylaunch._internal.core.protocol.exit_record import exit_record_path
+from raylaunch._internal.core.protocol.rank_link import exit_record_path
 from raylaunch._internal.core.rank.progress import wait_until
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.cuda_driver import gpu_uuids

@@ -17,8 +17,9 @@ import psutil
 from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.node.helper_process import HelperError, read_log_tail
 from raylaunch._internal.core.node.processes import ProcessHandle
-from raylaunch._internal.core.protocol.control_page import CONTROL_PAGE_SUFFIX, RankSteps, read_steps
+from raylaunch._internal.core.protocol.control_page import RankSteps, read_steps
 from raylaunch._internal.core.protocol.rank_command import NODE_COMMAND_FILE
+from raylaunch._internal.core.protocol.rank_link import CONTROL_PAGE_SUFFIX
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.env import JOB_DIRECTORY, NODE_RANK_REQUEST
 from raylaunch._internal.core.system.linux import own_process, usable_cpus

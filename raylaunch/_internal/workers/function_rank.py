@@ -120,7 +120,6 @@ class FunctionRank(WorkerProcess):
         self._early_imports = EarlyImports()
         set_import_path(config.import_path())
         kept_sources.install(config.directory)
-        self._exit_record.serve_exit_requests(self._pending_error)
 
         #: train_fn with its arguments bound, or None until the worker has joined the process group.
         self._call: Callable[[], Any] | None = None
@@ -157,7 +156,8 @@ class FunctionRank(WorkerProcess):
 
         with gc_paused():
             port = self._open_store()  # This imports torch if `preload` hasn't done so.
-        rank_setup.publish_progress(self._exit_record.path, self._hooks)
+        on_exit = functools.partial(self._exit_record.exit_on_request, self._pending_error)
+        rank_setup.publish_progress(self._exit_record.path, self._hooks, on_exit=on_exit)
         after_each_step(self._keep_process_group_alive)
         after_each_step(self._check_seed)
         return port

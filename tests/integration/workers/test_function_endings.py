@@ -154,6 +154,17 @@ def test_by_default_a_bug_ends_the_run_at_once(forks):
     assert failed.value.root_cause.generation == 1
 
 
+@pytest.mark.parametrize("workers", [pytest.param("actors", marks=pytest.mark.nightly), "forks"])
+def test_a_function_can_join_all_threads(one_node, request, workers):
+    def train():
+        total()
+        for thread in set(threading.enumerate()) - {threading.current_thread()}:
+            thread.join(20)
+        return [thread.name for thread in threading.enumerate()]
+
+    assert list(request.getfixturevalue(workers)(train)) == [["MainThread"]] * 2
+
+
 @pytest.mark.nightly
 @pytest.mark.parametrize("workers", ["actors", "forks"])
 def test_a_thread_or_an_exit_handler_that_never_ends_is_killed_with_a_warning(one_node, request, workers, caplog):

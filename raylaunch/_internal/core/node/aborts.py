@@ -32,7 +32,7 @@ _CALLERS = ("/workers/function_rank.py", "/workers/forks/rank_fork.py")
 def explain_abort(ending: Ending, stderr_path: str, crash_dump: str) -> Ending | None:
     """Return a copy of `ending` that says why torch has aborted the process, or None if torch hasn't done so.
 
-    `crash_dump` is the text that faulthandler has written to raylaunch's file.
+    `crash_dump` is the text that faulthandler has written to the exit record.
     """
     if ending.signal != SIGABRT:
         return None

@@ -86,7 +86,7 @@ from raylaunch._internal.core.protocol.commands import (
     StopWorkers,
 )
 from raylaunch._internal.core.protocol.config import WorkerConfig
-from raylaunch._internal.core.protocol.control_page import control_page_path, write_notice
+from raylaunch._internal.core.protocol.control_page import write_notice
 from raylaunch._internal.core.protocol.events import (
     CudaDelayed,
     MemoryExhausted,
@@ -102,6 +102,7 @@ from raylaunch._internal.core.protocol.exit_record import REPLACED
 from raylaunch._internal.core.protocol.inline import from_pieces
 from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReply, CommandBatch, UserMessage
 from raylaunch._internal.core.protocol.rank_command import NODE_COMMAND_FILE
+from raylaunch._internal.core.protocol.rank_link import control_page_path
 from raylaunch._internal.core.protocol.worker_calls import describe_exit_timeout
 from raylaunch._internal.core.system import cuda_driver, host_names, shared_folders
 from raylaunch._internal.core.system.background import Background, forward_errors, restart_thread_after_errors
@@ -668,7 +669,8 @@ class NodeAgent:
     async def _kill_processes(self, workers: list[int], *, collect_errors: bool) -> None:
         """Send SIGKILL to the workers' processes, and later release the resources of any actor that survives."""
         self._dismiss(workers)
-        await self._deaths.kill(workers, collect_errors=collect_errors)
+        # A script's rank is terminated instead, and reports its error by exiting.
+        await self._deaths.kill(workers, collect_errors=collect_errors and self._config.calls_function)
 
         # A process that is stuck in the kernel (state D) survives SIGKILL, and Ray would keep its resources reserved.
         await asyncio.sleep(RAY_KILL_DELAY)

@@ -55,16 +55,8 @@ from raylaunch._internal.core.node.processes import (
 )
 from raylaunch._internal.core.node.worker import WorkerKind
 from raylaunch._internal.core.protocol.commands import Process
-from raylaunch._internal.core.protocol.control_page import remove_progress_files
-from raylaunch._internal.core.protocol.exit_record import (
-    REPLACED,
-    exit_record_path,
-    read_exit_record,
-    recorded_stderr,
-    remove_exit_record,
-    request_exit,
-    write_exit_record,
-)
+from raylaunch._internal.core.protocol.exit_record import REPLACED, Recorded, record_kill
+from raylaunch._internal.core.protocol.rank_link import connect_to_rank, exit_record_path, remove_worker_files
 from raylaunch._internal.core.system.background import Background, restart_after_errors
 from raylaunch._internal.core.system.linux import may_signal
 from raylaunch._internal.failures.endings import Ending, EndKind
@@ -166,8 +158,7 @@ class DeathMonitor:
     def kill_with_reason(self, worker: int, reason: str) -> None:
         """Kill a worker, and write `reason` to its exit record, so that it is reported as the cause."""
         if worker in self._handles:
-            with contextlib.suppress(OSError):  # A full disk must not prevent the kill.
-                write_exit_record(self._directory, self._handles[worker].process, reason)
+            record_kill(exit_record_path(self._directory, self._handles[worker].process), reason)
             self._handles[worker].kill()
 
     def kill_all_with_reason(self, reason: str) -> None:
@@ -214,9 +205,12 @@ class DeathMonitor:
         running_workers = [
             worker for worker in workers if worker in self._handles and not self._handles[worker].exiting()
         ]
-        asked_workers = [
-            worker for worker in running_workers if request_exit(self._directory, self._handles[worker].process)
-        ]
+        asked_workers = []
+        for worker in running_workers:
+            exit_record = exit_record_path(self._directory, self._handles[worker].process)
+            with contextlib.suppress(OSError), connect_to_rank(exit_record) as rank:  # The worker may be starting.
+                rank.request_exit()
+                asked_workers.append(worker)
         await self.wait_for_exits(asked_workers, seconds=OWN_ERROR_TIMEOUT)
 
     async def wait_for_exits(self, workers: Sequence[int], *, seconds: float) -> None:
@@ -258,9 +252,10 @@ class DeathMonitor:
 
     async def _determine_ending(self, worker: int, process: Process, status: int | None) -> Ending | None:
         """Return the cause of a worker's exit, or None if it is unknown. `status` is the wait status, if available."""
-        ending = read_exit_record(self._directory, process)
+        recorded = Recorded(exit_record_path(self._directory, process))
+        ending = recorded.ending()
         if ending is not None:
-            return await self._add_abort_reason(ending, process)
+            return await self._add_abort_reason(ending, recorded.stderr) if recorded.stderr else ending
 
         ending = self._worker_kind.explain_death()
         if ending is not None:
@@ -278,10 +273,9 @@ class DeathMonitor:
         message = f"its process exited unexpectedly with code {code}"
         return Ending(EndKind.KILLED, message=message, traceback=output)
 
-    async def _add_abort_reason(self, ending: Ending, process: Process) -> Ending:
+    async def _add_abort_reason(self, ending: Ending, stderr_path: str) -> Ending:
         """Return `ending`, extended by torch's reason if torch has aborted the process."""
         await wait_for_relays(self._directory)
-        stderr_path = recorded_stderr(self._directory, process)
         search = asyncio.get_running_loop().run_in_executor(
             self._log_reader, explain_abort, ending, stderr_path, ending.traceback
         )
@@ -302,9 +296,7 @@ class DeathMonitor:
             # The tasks that report the deaths still need the files.
             await asyncio.wait(dead_workers.values())
             for process in dead_workers:
-                remove_progress_files(exit_record_path(self._directory, process))
-                # The exit record is removed last, because `find_descendants` recognizes the worker's forks by it.
-                remove_exit_record(self._directory, process)
+                remove_worker_files(self._directory, process)
                 del self._awaiting_cleanup[process]
             if not self._awaiting_cleanup:
                 return

@@ -22,7 +22,8 @@ from types import TracebackType
 import psutil
 
 from raylaunch._internal.core.protocol.commands import Process
-from raylaunch._internal.core.protocol.exit_record import exit_record_path, recorded_sessions
+from raylaunch._internal.core.protocol.exit_record import Recorded
+from raylaunch._internal.core.protocol.rank_link import exit_record_path
 from raylaunch._internal.core.rank.output_relay import MARKER_SUFFIX
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.linux import (
@@ -319,7 +320,9 @@ def find_descendants(token: str, directory: str) -> list[tuple[Process, Process]
     """
     descendants = []
     sessions = {
-        session: worker for worker in recorded_workers(directory) for session in recorded_sessions(directory, worker)
+        session: worker
+        for worker in recorded_workers(directory)
+        for session in Recorded(exit_record_path(directory, worker)).sessions
     }
     for pid in psutil.pids():
         started = start_time(pid)

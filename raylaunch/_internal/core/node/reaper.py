@@ -38,7 +38,7 @@ from raylaunch._internal.core.node.processes import (
     wait_for_exit,
 )
 from raylaunch._internal.core.protocol.commands import Process
-from raylaunch._internal.core.protocol.exit_record import remove_exit_record
+from raylaunch._internal.core.protocol.rank_link import remove_worker_files
 from raylaunch._internal.core.system import shared_folders
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ def reap(token: str, directory: str, raylet: Process) -> None:
             dead_workers = [worker for worker, handle in handles.items() if not handle.alive()]
             kill_tree(lambda: _find_orphans(token, directory))
             for worker in dead_workers:
-                remove_exit_record(directory, worker)
+                remove_worker_files(directory, worker)
                 handles.pop(worker).close()
 
             if not handles:

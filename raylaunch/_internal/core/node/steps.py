@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from raylaunch._internal.core.protocol.control_page import RankSteps, control_page_path, read_steps
+from raylaunch._internal.core.protocol.control_page import RankSteps, read_steps
 from raylaunch._internal.core.protocol.events import (
     Event,
     FirstStep,
@@ -23,6 +23,7 @@ from raylaunch._internal.core.protocol.events import (
     StepReached,
     StepSource,
 )
+from raylaunch._internal.core.protocol.rank_link import control_page_path
 from raylaunch._internal.core.system.background import restart_after_errors
 
 #: The longest interval between two polls, in seconds.

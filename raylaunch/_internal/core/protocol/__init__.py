@@ -26,6 +26,7 @@ Between the driver and the agents:
 
 Between an agent and its workers:
 
+    rank_link.py         every path and message between them, and the requests to a live rank; begin here
     worker_calls.py      the arguments and results of the agent's calls to a worker
     agent_socket.py      a worker's requests to the agent, over a Unix socket
     control_page.py      shared memory for a rank's step count and for notices

@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
 #: `longest_pause` ignores this many initial progress updates, because they include warm-up work such as compilation.
 FIRST_STEPS = 5
-CONTROL_PAGE_SUFFIX = ".steps"
 
 
 class SaveStatistics(NamedTuple):
@@ -248,17 +247,3 @@ def open_control_page(path: Path) -> ControlPage:
     if address == map_failed:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return ControlPage.from_address(address)
-
-
-def control_page_path(exit_record: Path) -> Path:
-    return exit_record.with_suffix(CONTROL_PAGE_SUFFIX)
-
-
-def inspector_path(exit_record: Path) -> Path:
-    """Return the path of the socket on which a rank answers the hang detector's questions about its state."""
-    return exit_record.with_suffix(".inspector")
-
-
-def remove_progress_files(exit_record: Path) -> None:
-    for path in (inspector_path(exit_record), control_page_path(exit_record)):
-        path.unlink(missing_ok=True)

@@ -24,6 +24,7 @@ The other modules can be read in any order:
 - `network_interface.py` chooses the network interface for gloo.
 - `output_relay.py` writes a rank's log files, so that a full disk can't fail the rank.
 - `preload.py` imports modules ahead of the promotion.
+- `server.py` answers the node's requests while the program runs.
 - `seeds.py` seeds the global random generators.
 - `stop_warning.py` warns if a stop would leave too little time to save.
 - `hooks.py` lists the points at which a worker calls plugins.

@@ -10,13 +10,15 @@ Every rank imports the plugin's `rank.py` before the user's program starts. A sc
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from raylaunch._internal.core.plugin_loader import do_nothing, plugin_modules
+from raylaunch._internal.core.protocol.rank_link import Request
+from raylaunch._internal.core.rank.server import Handler
 
 #: Returns a rank's shard, given the name of the dataset and the rank.
 ShardGetter = Callable[[str, int], Any]
@@ -24,11 +26,13 @@ ShardGetter = Callable[[str, int], Any]
 
 @dataclass(frozen=True, kw_only=True)
 class RankHooks:
-    """The callbacks that one plugin registers in a worker's process. All of them are called on the main thread."""
+    """The callbacks that one plugin registers in a worker's process. All but `handlers` run on the main thread."""
 
     #: Called with the path of the worker's exit record when the process begins to publish its progress. For a function,
     #: this happens before the promotion. For a script, it happens just before the script starts.
     progress_published: Callable[[Path], None] = do_nothing
+    #: The plugin's part of the rank's server, which starts after `progress_published`. Each call has a hidden thread.
+    handlers: Mapping[Request, Handler] = field(default_factory=dict)
     #: Called with `CommandBatch.shards` when an actor becomes a rank of a run that has datasets. Returns the function
     #: behind `Context.get_dataset_shard`. At most one plugin has this hook.
     open_shards: Callable[[Any], ShardGetter] | None = None

@@ -14,17 +14,19 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from raylaunch._internal.core.plugin_loader import do_nothing
 from raylaunch._internal.core.protocol.agent_socket import MESSAGE_TIMEOUT, show_message
 from raylaunch._internal.core.protocol.config import WorkerConfig
-from raylaunch._internal.core.protocol.control_page import control_page_path
+from raylaunch._internal.core.protocol.rank_link import Request, control_page_path
 from raylaunch._internal.core.protocol.worker_calls import RankSettings
 from raylaunch._internal.core.rank import kept_configs, output_relay
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.rank.hooks import RankHooks
 from raylaunch._internal.core.rank.progress import after_each_step, count_steps
+from raylaunch._internal.core.rank.server import Handler, start_server
 from raylaunch._internal.core.rank.step_loop import step_listeners
 from raylaunch._internal.core.system import env, host_names, shared_folders
 from raylaunch._internal.core.system.import_hooks import when_imported
@@ -147,14 +149,20 @@ def enter_driver_directory(config: WorkerConfig, directory: str, *, fallback: st
         os.environ["PWD"] = current_directory
 
 
-def publish_progress(exit_record: Path, hooks: Sequence[RankHooks]) -> None:
-    """Make this process's step count available to the agent, and let the plugins publish their data too.
+def publish_progress(
+    exit_record: Path, hooks: Sequence[RankHooks], *, on_exit: Callable[[], None] = do_nothing
+) -> None:
+    """Make this process's step count available to the agent, and start the server for the node's requests.
 
-    The data is exchanged through files next to the worker's `exit_record`. This function doesn't import torch. Step
-    counting begins when the program imports it.
+    `on_exit` carries out the request to exit. This function doesn't import torch. Step counting begins when the program
+    imports it.
     """
+    handlers: dict[Request, Handler] = {}
     for plugin in hooks:
         plugin.progress_published(exit_record)
+        handlers.update(plugin.handlers)
+    with contextlib.suppress(OSError):  # The disk may be full, for example. The rank can train anyway.
+        start_server(exit_record, handlers, on_exit=on_exit)
 
     path = control_page_path(exit_record)
     # Create the StepLoop now, so that it records this process as the rank, and not a child that is forked later.

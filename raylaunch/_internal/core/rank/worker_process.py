@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-import threading
 import time
 from typing import TYPE_CHECKING
 
@@ -24,6 +23,7 @@ from raylaunch._internal.core.protocol.worker_calls import RankSettings
 from raylaunch._internal.core.rank import process_group, rank_setup
 from raylaunch._internal.core.rank.network_interface import gloo_interface
 from raylaunch._internal.core.system import shared_folders
+from raylaunch._internal.core.system.hidden_threads import start_hidden_thread
 from raylaunch._internal.core.system.linux import own_process
 from raylaunch._internal.core.system.paths import RankFiles
 from raylaunch._internal.options.run_options import LEASE_RETRY_SECONDS
@@ -90,4 +90,4 @@ def start_heartbeat(worker: int, directory: str, lease: float, exit_record: Exit
                 exit_record.exit(1, reason)
             time.sleep(RECONNECT_DELAY)
 
-    threading.Thread(target=send_heartbeats, name="raylaunch-heartbeat", daemon=True).start()
+    start_hidden_thread(send_heartbeats)

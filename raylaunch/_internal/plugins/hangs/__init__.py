@@ -13,8 +13,8 @@ would also interrupt a long compilation, evaluation or upload. This plugin there
    forever. By default, the coordinator only warns at first. It restarts the generation once it has proof that the
    ranks cannot continue, or once the process group's timeout has expired.
 
-To *inspect* a rank is to ask it for its stacks and its incomplete collectives. A thread in the rank, the *inspector*,
-answers on a Unix socket. The rank's *place* is a short form of the answer, such as `all_reduce (train.py:40)`.
+To *inspect* a rank is to ask it for its stacks and its incomplete collectives. The *inspector*, a part of the
+rank's server, answers. The rank's *place* is a short form of the answer, such as `all_reduce (train.py:40)`.
 `raylaunch stacks` and the search for a failure's root cause use inspections too. The inspector cannot answer while C
 code holds the GIL. Just before such a rank is killed, the agent sends it a signal that makes it dump its stacks.
 
@@ -24,7 +24,7 @@ code holds the GIL. Just before such a rank is killed, the agent sends it a sign
     agent_survivors.py        kills a script's ranks that are blocked after a peer has failed
     coordinator.py            decides whether the generation hangs, and whether to kill its ranks
     driver.py                 writes the stacks of a hung generation to a file
-    rank.py                   runs the inspector thread
+    rank.py                   is the inspector
     rank_flight_recorder.py   reads a rank's incomplete collectives from torch's flight recorder
     messages.py               defines the inspector's answer, and the function that requests it
     events.py, commands.py    define the coordinator's input and output

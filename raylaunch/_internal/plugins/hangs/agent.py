@@ -32,8 +32,9 @@ from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices, Joine
 from raylaunch._internal.core.node.processes import ProcessHandle
 from raylaunch._internal.core.node.steps import POLL_INTERVAL
 from raylaunch._internal.core.protocol.commands import KillWorkers, Process
-from raylaunch._internal.core.protocol.control_page import RankSteps, control_page_path, read_steps
+from raylaunch._internal.core.protocol.control_page import RankSteps, read_steps
 from raylaunch._internal.core.protocol.events import Event
+from raylaunch._internal.core.protocol.rank_link import control_page_path
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.background import Background
 from raylaunch._internal.core.system.linux import STATE, start_time, stat_fields
@@ -116,7 +117,7 @@ class MonitoredRank:
     generation: int
     #: A function that returns the pid of the rank's process, or 0 if the pid is unknown.
     pid: Callable[[], int]
-    #: The path of the worker's exit record. The control page and the inspector's socket are named after this path.
+    #: The path of the worker's exit record. The control page and the rank's socket are named after this path.
     exit_record: Path
     #: The file that receives the rank's stacks when the rank is reported as idle.
     stacks_path: Path

@@ -51,7 +51,7 @@ def _save(directory: Path, exit_records: Mapping[int, Path]) -> None:
 
 
 def _save_traces(directory: Path, rank: int, exit_record: Path) -> None:
-    with contextlib.suppress(OSError, ValueError):  # The rank may not answer, or the disk may be full.
+    with contextlib.suppress(OSError):  # The rank may not answer, or the disk may be full.
         for backend, trace in request_traces(exit_record, timeout=MAX_DELAY).items():
             path = directory / f"flight_recorder_{backend}" / f"rank_{rank}"
             shared_folders.make_folder(path.parent, mode=0o777)

@@ -17,9 +17,9 @@ from pathlib import Path
 
 from raylaunch._internal.core.node.processes import ProcessHandle
 from raylaunch._internal.core.protocol.commands import Process
-from raylaunch._internal.core.protocol.control_page import inspector_path
+from raylaunch._internal.core.protocol.rank_link import RankClient, connect_to_rank
 from raylaunch._internal.plugins.hangs.agent_activity import measure_usage
-from raylaunch._internal.plugins.hangs.messages import inspect_rank
+from raylaunch._internal.plugins.hangs.messages import Inspection, ask_inspector
 
 #: Most survivors exit within this many seconds, and are never inspected.
 EXIT_SECONDS = 0.25
@@ -31,28 +31,31 @@ MAX_BLOCKED_BYTES = 100_000
 
 async def kill_if_blocked(survivor: Process, exit_record: Path) -> None:
     """Watch a surviving rank until the rank exits, and kill the rank as soon as it is blocked."""
-    # The agent is about to remove the worker's files. A hard link keeps the inspector's socket reachable.
-    alias = exit_record.with_stem(f"survivor-{exit_record.stem}")
-    # OSError means that the program has no inspector, or that the agent has removed its directory.
-    with contextlib.suppress(OSError), ProcessHandle(survivor) as handle:
-        inspector_path(alias).hardlink_to(inspector_path(exit_record))
+    # The connection outlasts the worker's files, which the agent is about to remove. A program may have no server.
+    with contextlib.suppress(OSError), ProcessHandle(survivor) as handle, connect_to_rank(exit_record) as rank:
         await asyncio.sleep(EXIT_SECONDS)
         while handle.alive():
-            if await _stays_blocked(survivor.pid, alias):
+            if await _stays_blocked(survivor.pid, rank):
                 handle.kill()
             await asyncio.sleep(EXIT_SECONDS)
-        inspector_path(alias).unlink()
 
 
-async def _stays_blocked(pid: int, exit_record: Path) -> bool:
-    before = await asyncio.to_thread(inspect_rank, pid, exit_record)
+async def _inspect(rank: RankClient) -> Inspection | None:
+    try:
+        return await asyncio.to_thread(ask_inspector, rank, is_survivor=True)
+    except OSError:  # The rank is exiting, or holds the GIL, as it may while it saves.
+        return None
+
+
+async def _stays_blocked(pid: int, rank: RankClient) -> bool:
+    before = await _inspect(rank)
     if before is None or not before.waits_for_peers:
         return False
 
     usage_before = await asyncio.to_thread(measure_usage, pid, store_port=0)
     await asyncio.sleep(BLOCKED_SECONDS)
     usage_after = await asyncio.to_thread(measure_usage, pid, store_port=0)
-    after = await asyncio.to_thread(inspect_rank, pid, exit_record)
+    after = await _inspect(rank)
 
     stands_still = after is not None and after.stack == before.stack and after.counters == before.counters
     return stands_still and usage_after.transferred_since(usage_before) <= MAX_BLOCKED_BYTES

@@ -1,24 +1,17 @@
-"""Asks a rank for its stacks and its incomplete collectives.
-
-The agent and `raylaunch stacks` call `inspect_rank` on the rank's node. Connecting to the rank's Unix socket is the
-whole request. The rank's inspector thread (`rank.py`) answers with an `Inspection`, encoded as one line of JSON.
-If the client then sends a byte instead of closing the connection, a second line follows with the flight recorder.
-"""
+"""Asks a rank for its stacks and its incomplete collectives. The agent and `raylaunch stacks` do so on its node."""
 
 from __future__ import annotations
 
-import contextlib
-import json
 import re
 import signal
-import socket
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
-from raylaunch._internal.core.protocol.control_page import inspector_path
-from raylaunch._internal.core.system.linux import STATE, short_path, stat_fields
+import psutil
+
+from raylaunch._internal.core.protocol.rank_link import RankClient, Request, connect_to_rank, socket_path
+from raylaunch._internal.core.system.linux import STATE, stat_fields
 from raylaunch._internal.plugins.hangs.events import Collective
 
 #: Timeout for a rank's answer, in seconds.
@@ -58,15 +51,9 @@ class Inspection:
 
 
 def inspect_rank(pid: int, exit_record: Path) -> Inspection | None:
-    """Inspect a rank on this node. The call blocks for at most `ANSWER_TIMEOUT`.
+    """Inspect a rank on this node, and wait up to `ANSWER_TIMEOUT` for its answer.
 
-    Args:
-        pid: The pid of the rank's process.
-        exit_record: The path of the worker's exit record. The path of the inspector's socket is derived from it.
-
-    Returns:
-        The inspection, or None if the process is exiting, has exited, or has no inspector thread. For example, a
-        program that isn't written in Python has no inspector.
+    Return None if the process is exiting, has exited, or has no server, like a program that isn't written in Python.
     """
     fields = stat_fields(pid)
     is_stopped = bool(fields) and fields[STATE] in (b"T", b"t")
@@ -75,45 +62,46 @@ def inspect_rank(pid: int, exit_record: Path) -> Inspection | None:
             return Inspection(place="a native debugger", waits_on_purpose=True)
         return Inspection(place="a stopped process (SIGSTOP)", stopped=True)
 
-    socket_path = inspector_path(exit_record)
     try:
-        with _connect(socket_path) as (_, reply):
-            answer = json.loads(reply.readline())
-    except (TimeoutError, BlockingIOError):  # BlockingIOError means that unanswered requests have filled the backlog.
-        return _explain_silence(pid, socket_path)
-    except (OSError, ValueError):
-        return None
+        with connect_to_rank(exit_record) as rank:
+            return ask_inspector(rank, is_survivor=False)
+    except TimeoutError:
+        return _explain_silence(pid, exit_record)
+    except OSError:
+        return Inspection(place="a process that has no free file descriptor") if _lacks_descriptors(pid) else None
 
+
+def ask_inspector(rank: RankClient, *, is_survivor: bool) -> Inspection:
+    """Return a rank's own answer. `is_survivor` says that a peer has failed. Raises OSError."""
+    with rank.ask(Request.INSPECT, is_survivor, timeout=ANSWER_TIMEOUT) as channel:
+        answer = channel.receive()
     answer["collectives"] = tuple(Collective(**collective) for collective in answer["collectives"])
     return Inspection(**answer)
 
 
 def request_traces(exit_record: Path, timeout: float) -> dict[str, Any]:
-    """Return the result of `export_traces` in a rank. Raise OSError or ValueError if the rank doesn't answer."""
-    with _connect(inspector_path(exit_record)) as (connection, reply):
-        reply.readline()
-        connection.settimeout(timeout)
-        connection.sendall(b"\n", socket.MSG_NOSIGNAL)
-        return dict(json.loads(reply.readline()))
+    """Return the result of `export_traces` in a rank. Raise OSError if the rank doesn't answer."""
+    with connect_to_rank(exit_record) as rank, rank.ask(Request.FLIGHT_RECORDER, timeout=timeout) as channel:
+        return dict(channel.receive())
 
 
-@contextlib.contextmanager
-def _connect(socket_path: Path) -> Iterator[tuple[socket.socket, BinaryIO]]:
-    with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as reply:
-        connection.settimeout(ANSWER_TIMEOUT)
-        with short_path(socket_path) as address:
-            connection.connect(address)
-        yield connection, reply
-
-
-def _explain_silence(pid: int, socket_path: Path) -> Inspection | None:
+def _explain_silence(pid: int, exit_record: Path) -> Inspection | None:
     """Infer from /proc why a rank's inspector doesn't answer. Return None if the rank is exiting or has exited."""
     fields = stat_fields(pid)
-    if not fields or not socket_path.exists():
+    if not fields or not socket_path(exit_record).exists():
         return None
     if fields[STATE] == b"D":  # The process is in an uninterruptible sleep.
         return Inspection(place="a system call that doesn't return, as when a file system doesn't answer")
     return Inspection(place="a C function that holds the GIL")
+
+
+def _lacks_descriptors(pid: int) -> bool:
+    """Return whether a process can't receive a request's channel. A DataLoader may hang in that state."""
+    try:
+        process = psutil.Process(pid)
+        return pid > 0 and process.num_fds() >= process.rlimit(psutil.RLIMIT_NOFILE)[0]
+    except psutil.Error:  # The process has exited.
+        return False
 
 
 def _is_traced(pid: int) -> bool:

@@ -1,7 +1,7 @@
-"""The inspector thread, which runs in every rank and reports the rank's stacks and collectives on request.
+"""The inspector, which reports a rank's stacks and collectives when the rank's server receives such a request.
 
-The agent and `raylaunch stacks` send the requests (`messages.py`). Between requests the thread sleeps in `poll`, so it
-doesn't slow down training. To answer, it takes the GIL and, briefly, the mutex of torch's flight recorder.
+The agent and `raylaunch stacks` send the requests (`messages.py`). To answer, the inspector takes the GIL and, briefly,
+the mutex of torch's flight recorder.
 
 faulthandler could dump the stacks without a thread. But it reads them without the GIL, which can crash a process in
 which another thread is running Python code.
@@ -9,32 +9,27 @@ which another thread is running Python code.
 
 from __future__ import annotations
 
-import _thread
 import atexit
 import contextlib
 import faulthandler
 import functools
 import gc
-import json
 import os
 import re
-import select
 import signal
-import socket
 import sys
 import threading
-import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from pathlib import Path
 from traceback import walk_stack
 from types import FrameType
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
-from raylaunch._internal.core.protocol.control_page import inspector_path
+from raylaunch._internal.core.protocol.rank_link import Channel, Request
 from raylaunch._internal.core.rank.hooks import RankHooks
 from raylaunch._internal.core.rank.progress import wait_until
-from raylaunch._internal.core.system.linux import high_descriptor, short_path
+from raylaunch._internal.core.system import hidden_threads
 from raylaunch._internal.failures.classification import is_collateral
 from raylaunch._internal.own_code import is_own_code
 from raylaunch._internal.plugins.hangs.messages import ANSWER_TIMEOUT, STACKS_SIGNAL, Inspection
@@ -49,6 +44,8 @@ from raylaunch._internal.plugins.hangs.rank_flight_recorder import (
 _DEBUGGER_MODULE = re.compile(r"(bdb|pdb|ray\.util\.rpdb)$|.*pydevd")
 _TRAINING_MODULES = ("torch.distributed.", "torch.utils.data.")
 
+T = TypeVar("T")
+
 
 class Frame(NamedTuple):
     """A frame of a stack. Unlike a frame object, it keeps none of the program's variables alive."""
@@ -60,86 +57,44 @@ class Frame(NamedTuple):
 
 
 def hooks() -> RankHooks:
-    """Return the hook that starts the inspector thread. The core calls this hook before the user's program starts."""
-    return RankHooks(progress_published=_publish_stacks)
+    inspector = _Inspector()
+    return RankHooks(
+        progress_published=inspector.start,
+        handlers={Request.INSPECT: inspector.inspect, Request.FLIGHT_RECORDER: inspector.export_flight_recorder},
+    )
 
 
-def _publish_stacks(exit_record: Path) -> None:
-    # The signal is the agent's last resort, for a rank whose inspector can't take the GIL.
-    faulthandler.register(STACKS_SIGNAL, file=2, all_threads=True)
-    with contextlib.suppress(OSError):  # The disk may be full, for example. The rank can train anyway.
-        start_inspector(inspector_path(exit_record))
+class _Inspector:
+    """Answers one request at a time, and none once the interpreter begins to shut down."""
 
+    def __init__(self) -> None:
+        self._recorder = FlightRecorder()
+        self._lock = threading.Lock()
 
-def start_inspector(path: Path) -> None:
-    """Start the inspector thread on a Unix socket at `path`. Raise OSError if the socket can't be created."""
-    with socket.socket(socket.AF_UNIX) as sock, short_path(path) as address:
-        sock.bind(address)
-        sock.listen()
-        listener = socket.socket(fileno=high_descriptor(sock.detach()))
-    inspection_lock = threading.Lock()
-    atexit.register(_stop, path, os.getpid(), inspection_lock)
+    def start(self, _exit_record: Path) -> None:
+        # The signal is the agent's last resort, for a rank whose inspector can't take the GIL.
+        faulthandler.register(STACKS_SIGNAL, file=2, all_threads=True)
+        atexit.register(self._stop, os.getpid())
 
-    # The new thread inherits the blocked signals, so it never receives a signal that the program is waiting for.
-    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    try:
-        # A `threading.Thread` would block programs that join every thread in `threading.enumerate()`.
-        _thread.start_new_thread(_serve, (listener, path, inspection_lock))
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+    def inspect(self, channel: Channel, is_survivor: bool) -> None:
+        channel.send(asdict(self._call(lambda: _inspect(self._recorder, is_survivor=is_survivor))))
 
+    def export_flight_recorder(self, channel: Channel, _arguments: None) -> None:
+        channel.send(self._call(export_traces))
 
-def _stop(path: Path, pid: int, inspection_lock: threading.Lock) -> None:
-    """Stop answering requests before the interpreter shuts down.
-
-    The shutdown would abort the process if the inspector thread were inside torch's C++ code, so this function takes
-    the lock and never releases it. Removing the socket file tells clients that the rank is exiting rather than stuck.
-    """
-    if os.getpid() == pid:  # Forked children inherit this exit handler.
-        with contextlib.suppress(OSError):
-            path.unlink()
-        inspection_lock.acquire(timeout=ANSWER_TIMEOUT)
-
-
-def _serve(listener: socket.socket, path: Path, inspection_lock: threading.Lock) -> None:
-    """Answer requests until the program closes the listener's file descriptor."""
-    recorder = FlightRecorder()
-    inode = _inode(listener)
-
-    # Wait in `poll`, because a blocked `accept` would reserve the lowest free descriptor, which the program may expect
-    # to be available. The program may also close all descriptors and reuse their numbers, so check that the listener's
-    # descriptor still refers to the same socket.
-    while _is_readable(listener, timeout_ms=None) and _inode(listener) == inode:
+    def _call(self, function: Callable[[], T]) -> T:
+        # Waiting threads must not pile up behind a stuck one. The client has given up by the end of this wait.
+        if not self._lock.acquire(timeout=2 * ANSWER_TIMEOUT):
+            raise TimeoutError
         try:
-            connection, _ = listener.accept()
-        except OSError:  # The process has run out of file descriptors.
-            time.sleep(ANSWER_TIMEOUT)
-            continue
-        # After an error, the client sees the connection close without an answer.
-        with connection, inspection_lock, contextlib.suppress(Exception):
-            connection.settimeout(ANSWER_TIMEOUT)
-            # Clients send no data before the answer, so the connection is readable only if the client has closed it.
-            client_has_left = _is_readable(connection, timeout_ms=0)
-            if not client_has_left:
-                # When the generation ends, the agent removes this path, and uses a link (`agent_survivors.py`).
-                answer = json.dumps(asdict(_inspect(recorder, is_survivor=not path.exists())))
-                connection.sendall(f"{answer}\n".encode(), socket.MSG_NOSIGNAL)
-                if connection.recv(1):
-                    connection.sendall(f"{json.dumps(export_traces())}\n".encode(), socket.MSG_NOSIGNAL)
-    listener.detach()
+            return function()
+        finally:
+            self._lock.release()
 
-
-def _inode(listener: socket.socket) -> int | None:
-    try:
-        return os.fstat(listener.fileno()).st_ino
-    except OSError:
-        return None
-
-
-def _is_readable(sock: socket.socket, timeout_ms: int | None) -> bool:
-    poll = select.poll()
-    poll.register(sock, select.POLLIN)
-    return bool(poll.poll(timeout_ms))
+    def _stop(self, pid: int) -> None:
+        """Take the lock for good, because the shutdown would abort the process if a thread were in torch's C++ code."""
+        if os.getpid() == pid:  # Forked children inherit this exit handler.
+            self._lock.acquire(timeout=ANSWER_TIMEOUT)
 
 
 def _inspect(recorder: FlightRecorder, *, is_survivor: bool) -> Inspection:
@@ -149,7 +104,7 @@ def _inspect(recorder: FlightRecorder, *, is_survivor: bool) -> Inspection:
         # Both functions of `sys` are documented, despite their underscores.
         stacks = {thread_id: _copy_stack(frame) for thread_id, frame in sys._current_frames().items()}  # noqa: SLF001
         exc_info = sys._current_exceptions().get(main_thread_id)  # noqa: SLF001
-    del stacks[_thread.get_ident()]
+    stacks = {thread_id: frames for thread_id, frames in stacks.items() if frames[-1].module != hidden_threads.__name__}
     # Before Python 3.12, the value is a tuple of the type, the exception and the traceback.
     current_error = exc_info[1] if isinstance(exc_info, tuple) else exc_info
 

@@ -1,4 +1,4 @@
-"""Finds a rank's incomplete collectives in torch's flight recorder. The inspector thread calls this module.
+"""Finds a rank's incomplete collectives in torch's flight recorder. The inspector calls this module.
 
 A rank with an incomplete collective is waiting for its peers. The stack alone doesn't show this, because NCCL's
 collectives are asynchronous: the rank blocks later, on whichever line next waits for the GPU.

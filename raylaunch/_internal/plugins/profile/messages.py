@@ -1,24 +1,20 @@
-"""The messages between a rank and `node.py`. Each message is a JSON array in one packet of a Unix socket."""
+"""The messages between a rank and `node.py`."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import NamedTuple
 
-MAX_MESSAGE_BYTES = 8192
 #: Fewer steps can't tell a trend from chance.
 MIN_STEPS = 4
 #: The name of the event that marks the boundary between two steps in a trace.
 STEP_MARKER = "raylaunch: step boundary"
 
 
-class Request(NamedTuple):
+class TraceRequest(NamedTuple):
     """Asks a rank to start the profiler at `first_step`, and to trace one step of warm-up and then `steps` steps."""
 
     first_step: int
     steps: int
-    #: The file for the trace.
-    path: str
 
 
 class Reply(NamedTuple):
@@ -30,10 +26,6 @@ class Reply(NamedTuple):
     has_written_trace: bool = False
     #: Why the rank has given up, as a clause whose subject may be "the program".
     error: str = ""
-
-
-def socket_path(exit_record: Path) -> Path:
-    return exit_record.with_suffix(".profile")
 
 
 def step_number(*, optimizer_steps: int, optimizer_steps_at_loop_end: int, reported_step: int) -> int:

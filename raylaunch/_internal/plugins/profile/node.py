@@ -6,17 +6,16 @@ import contextlib
 import fcntl
 import gzip
 import json
-import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from raylaunch._internal.core.protocol.commands import Process
-from raylaunch._internal.core.protocol.control_page import control_page_path, read_steps
+from raylaunch._internal.core.protocol.control_page import read_steps
 from raylaunch._internal.core.protocol.exit_record import locate_ranks
-from raylaunch._internal.core.system.linux import short_path
+from raylaunch._internal.core.protocol.rank_link import Channel, Request, connect_to_rank, control_page_path, trace_path
 from raylaunch._internal.plugins.profile.analysis import MissingKernelsError, StepTimes, measure_steps
-from raylaunch._internal.plugins.profile.messages import MAX_MESSAGE_BYTES, Reply, Request, socket_path, step_number
+from raylaunch._internal.plugins.profile.messages import Reply, TraceRequest, step_number
 
 RANK_HAS_ENDED = "the process has ended, so the run has failed, stopped or restarted. See `raylaunch status`"
 
@@ -62,14 +61,12 @@ class _RankLink:
     def __init__(self, exit_record: Path) -> None:
         self._exit_record = exit_record
         self._progress = RankProgress()
-        self._request: Request | None = None
-        self._listener: socket.socket | None = None
-        self._connection: socket.socket | None = None
+        self._channel: Channel | None = None
         self.compressed_trace = b""
         self.cleanup = contextlib.ExitStack()
 
     def request(self, *, first_step: int, steps: int) -> None:
-        """Offer the rank a socket, unless another command is tracing the rank."""
+        """Send the rank a request, unless another command is tracing the rank."""
         # The exit record can't be the lock, because a process that has that file open is killed with the worker.
         lock_file = self.cleanup.enter_context(control_page_path(self._exit_record).open("rb"))
         try:
@@ -78,18 +75,17 @@ class _RankLink:
             self._progress.reply = Reply(error="another `raylaunch profile` is active. Try again when it has finished")
             return
 
-        path = socket_path(self._exit_record)
-        trace_path = self._exit_record.with_suffix(".trace")
-        self._request = Request(first_step=first_step, steps=steps, path=str(trace_path))
-        for file in (path, trace_path, f"{trace_path}.tmp"):  # The profiler first writes to the last of these files.
-            self.cleanup.callback(Path(file).unlink, missing_ok=True)
-
-        self._listener = self.cleanup.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
-        self._listener.setblocking(False)
-        path.unlink(missing_ok=True)
-        with short_path(path) as address:
-            self._listener.bind(address)
-        self._listener.listen()
+        path = trace_path(self._exit_record)
+        for file in (path, Path(f"{path}.tmp")):  # The profiler first writes to the second of these files.
+            self.cleanup.callback(file.unlink, missing_ok=True)
+        request = TraceRequest(first_step=first_step, steps=steps)
+        try:
+            with connect_to_rank(self._exit_record) as rank:
+                self._channel = self.cleanup.enter_context(rank.ask(Request.PROFILE, request, timeout=0))
+        except BlockingIOError:
+            self._progress.reply = Reply(error="the process doesn't answer. `raylaunch stacks` shows what it is doing")
+        except OSError:
+            self._progress.reply = Reply(error=RANK_HAS_ENDED)
 
     def poll(self) -> RankProgress:
         progress = self._progress
@@ -117,19 +113,11 @@ class _RankLink:
 
     def _receive_replies(self) -> None:
         """Read the rank's replies up to the last one. Raise `BlockingIOError` if that reply hasn't arrived yet."""
-        if self._listener is None:
-            return
-        if self._connection is None:
-            self._connection = self.cleanup.enter_context(self._listener.accept()[0])
-            socket_path(self._exit_record).unlink(missing_ok=True)
-            self._connection.send(json.dumps(self._request).encode())
-        while not (self._progress.reply.error or self._progress.reply.has_written_trace):
-            message = self._connection.recv(MAX_MESSAGE_BYTES, socket.MSG_DONTWAIT)
-            self._progress.reply = Reply(*json.loads(message)) if message else Reply(error=RANK_HAS_ENDED)
+        while self._channel and not (self._progress.reply.error or self._progress.reply.has_written_trace):
+            self._progress.reply = Reply(*self._channel.receive())
 
     def _read_trace(self) -> None:
-        assert self._request is not None
-        path = Path(self._request.path)
+        path = trace_path(self._exit_record)
         try:
             data = path.read_bytes()
             self._progress.times = measure_steps(json.loads(data.decode(errors="replace"), strict=False))

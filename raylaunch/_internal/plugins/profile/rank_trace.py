@@ -7,7 +7,7 @@ The training thread starts and stops the profiler at a step's boundary. Three da
   asynchronous collective, still writes to its freed event. A profiler for all threads does that only while the next
   such profiler is running. So no trace begins while a `record_function` of an earlier trace is open.
 - The next boundary may be an hour away, as during an evaluation, and the events would fill the memory. The command then
-  closes the socket, and a thread that waits for this moment pauses the recording.
+  closes the channel, and a thread that waits for this moment pauses the recording.
 
 The trace has no operators, because a deep model runs 200,000 of them in a step. A GPU's kernels can still be many, so
 the trace also ends early if the process grows too much.
@@ -15,11 +15,9 @@ the trace also ends early if the process grows too much.
 
 from __future__ import annotations
 
-import _thread
 import atexit
 import contextlib
 import itertools
-import json
 import os
 import socket
 import threading
@@ -34,16 +32,14 @@ import psutil
 import torch
 from torch.profiler import ProfilerActivity, profile, record_function
 
-from raylaunch._internal.core.protocol.control_page import control_page_path
+from raylaunch._internal.core.protocol.rank_link import Channel, control_page_path, trace_path
 from raylaunch._internal.core.rank.current import step_loop
-from raylaunch._internal.core.system.linux import release_free_memory, short_path
+from raylaunch._internal.core.system.linux import release_free_memory
 from raylaunch._internal.plugins.profile.messages import (
-    MAX_MESSAGE_BYTES,
     MIN_STEPS,
     STEP_MARKER,
     Reply,
-    Request,
-    socket_path,
+    TraceRequest,
     step_number,
 )
 from raylaunch._internal.private_apis import torch_private
@@ -64,12 +60,14 @@ _unfinished_ranges: weakref.WeakKeyDictionary[record_function, object] = weakref
 
 
 class Trace:
-    """One request, from the connection to the written file. Only the constructor raises exceptions."""
+    """One request, from its arrival to the written file. Only the constructor raises exceptions."""
 
-    def __init__(self, exit_record: Path) -> None:
+    def __init__(self, exit_record: Path, channel: Channel, request: TraceRequest) -> None:
         self.has_ended = False
+        self.channel = channel
         self._page = step_loop(control_page_path(exit_record)).page
-        self._request: Request | None = None
+        self._request = request
+        self._path = trace_path(exit_record)
         self._profiler: profile | None = None
         self._last_step = self._current_step()
         self._marker_count = 0
@@ -79,15 +77,7 @@ class Trace:
         self._lock = threading.RLock()
         #: Undoes the changes to the process.
         self._undo = contextlib.ExitStack()
-
-        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
-            with short_path(socket_path(exit_record)) as address:
-                connection.connect(address)
-            self._connection = connection.dup()
-        self._connection.settimeout(None)  # The program may have set a default timeout.
         os.register_at_fork(after_in_child=self._abandon)
-        # A `threading.Thread` would block programs that join every thread in `threading.enumerate()`.
-        _thread.start_new_thread(self._listen, ())
 
     def after_step(self) -> None:
         """Start the profiler, mark a boundary, or write the trace."""
@@ -100,11 +90,11 @@ class Trace:
             return
         with self._lock:
             try:
-                if self._is_paused:
+                if self._is_paused or self.channel.is_closed():
                     self._end()
-                elif self._request is not None and self._profiler is not None:
-                    self._mark_boundary(self._request, self._profiler)
-                elif self._request is not None and step >= self._request.first_step:
+                elif self._profiler is not None:
+                    self._mark_boundary(self._profiler)
+                elif step >= self._request.first_step:
                     self._start()
             except Exception as error:
                 self._end(error=f"the profiler has raised {type(error).__name__}: {str(error)[:500]}")
@@ -139,25 +129,25 @@ class Trace:
         self._profiler = profiler
         self._undo.callback(_note_unfinished_ranges, earlier_ranges)
         self._undo.callback(profiler.stop)
-        self._undo.callback(self._pause)
+        self._undo.callback(self.pause)
         self._undo.enter_context(torch_private.before_profiler_starts(lambda: self._end(error=_OWN_PROFILER)))
         atexit.register(self._end, error="the program has ended, or is about to restart")
         self._undo.callback(atexit.unregister, self._end)
 
-    def _mark_boundary(self, request: Request, profiler: profile) -> None:
+    def _mark_boundary(self, profiler: profile) -> None:
         """Mark the end of a step. The first step isn't counted, because the ranks start their profilers during it."""
         with record_function(STEP_MARKER):
             traced_steps = self._marker_count
         self._marker_count += 1
-        is_last_step = traced_steps == request.steps or self._is_memory_used_up(traced_steps)
+        is_last_step = traced_steps == self._request.steps or self._is_memory_used_up(traced_steps)
         self._send(Reply(traced_steps=traced_steps, is_writing=is_last_step))
         if is_last_step:
             self._undo.close()
             # torch 2.16 raises if the disk is full, whereas torch 2.13 only logs. The reader of the file reports both.
             with contextlib.suppress(RuntimeError, OSError):
-                profiler.export_chrome_trace(request.path)
+                profiler.export_chrome_trace(str(self._path))
             if not self._send(Reply(traced_steps=traced_steps, has_written_trace=True)):
-                Path(request.path).unlink(missing_ok=True)
+                self._path.unlink(missing_ok=True)
             self._end()
 
     def _is_memory_used_up(self, traced_steps: int) -> bool:
@@ -173,11 +163,11 @@ class Trace:
 
     def _send(self, reply: Reply) -> bool:
         with contextlib.suppress(OSError):  # The command has ended.
-            self._connection.send(json.dumps(reply).encode(), socket.MSG_NOSIGNAL | socket.MSG_DONTWAIT)
+            self.channel.send(reply)
             return True
         return False
 
-    def _pause(self) -> None:
+    def pause(self) -> None:
         """Record no further operations, so that no thread adds an event while the profiler stops."""
         with self._lock:
             if self._profiler is not None and not self._is_paused:
@@ -199,21 +189,13 @@ class Trace:
             if error:
                 self._send(Reply(error=error))
             with contextlib.suppress(OSError):
-                self._connection.shutdown(socket.SHUT_RDWR)
-
-    def _listen(self) -> None:
-        """Receive the request, and pause the recording when the socket is closed. This method has its own thread."""
-        with self._connection:
-            with contextlib.suppress(OSError, ValueError):
-                self._request = Request(*json.loads(self._connection.recv(MAX_MESSAGE_BYTES)))
-                self._connection.recv(1)
-            self._pause()
+                self.channel.socket.shutdown(socket.SHUT_RDWR)
 
     def _abandon(self) -> None:
         """Keep a forked process, such as a loader's worker, from recording events for the rest of its life."""
         if self._profiler is not None and not self.has_ended:
             self._undo.pop_all()
-            self._connection.close()
+            self.channel.socket.close()
             torch_private.stop_recording_in_thread()
         self.has_ended = True
 

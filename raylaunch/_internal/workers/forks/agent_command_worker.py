@@ -27,7 +27,7 @@ from raylaunch._internal.core.node.worker import WorkerFailedError, WorkerGoneEr
 from raylaunch._internal.core.protocol.commands import Assignment, Process
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.events import Match
-from raylaunch._internal.core.protocol.exit_record import crash_dump_path, worker_token
+from raylaunch._internal.core.protocol.exit_record import Recorded, worker_token
 from raylaunch._internal.core.protocol.rank_command import Entry
 from raylaunch._internal.core.system.background import Background
 from raylaunch._internal.failures.causes import Cause
@@ -227,18 +227,16 @@ class CommandWorker(ForkWorker):
             await self._rank_client.keep_file_open(self._terminal.output.master)
 
     async def _build_ending(self, status: int) -> Ending:
-        """Build an `Ending` from the rank's wait status, its error file and its stderr."""
-        # Read the dump before any wait, because the file is removed soon after the generation has ended.
-        crash_dump = ""
-        with contextlib.suppress(OSError):
-            crash_dump = crash_dump_path(self._rank_request.exit_record).read_text(errors="replace")
+        """Build an `Ending` from the rank's wait status, its exit record, its error file and its stderr."""
+        # Read the record before any wait, because the file is removed soon after the generation has ended.
+        recorded = Recorded(self._rank_request.exit_record)
         if self._terminal.output is not None:
             await self._in_thread(self._terminal.output.flush)
         await wait_for_relays(self._directory)
         ending = replace(ending_from_status(status), pid=self._rank_process.pid)
         error_file = self._rank_request.env["TORCHELASTIC_ERROR_FILE"]
         is_script = self._rank_request.entry is not Entry.PROGRAM
-        explain = functools.partial(explain_ending, is_script=is_script, crash_dump=crash_dump)
+        explain = functools.partial(explain_ending, is_script=is_script, recorded=recorded)
         return await self._in_thread(explain, ending, error_file, self._rank_request.stderr)
 
     async def _emit_exiting(self, status: int) -> None:

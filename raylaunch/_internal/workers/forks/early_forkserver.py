@@ -24,7 +24,7 @@ from typing import IO
 from raylaunch._internal.core.node.processes import ProcessHandle
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.config import WorkerConfig
-from raylaunch._internal.core.protocol.exit_record import exit_record_path
+from raylaunch._internal.core.protocol.rank_link import exit_record_path
 from raylaunch._internal.core.system.env import THREADS
 from raylaunch._internal.core.system.linux import short_path
 

@@ -1,18 +1,18 @@
 """Determines why the user's script or executable failed, so that the user sees more than an exit code.
 
-The best source is the rank's error file (TORCHELASTIC_ERROR_FILE). When a forked script raises an exception, the rank
-calls `write_error_file`, which writes the same format as torch's `@record` decorator. After the rank has exited, the
-node agent calls `explain_ending`, which reads the file. Other programs may write no error file, so `explain_ending`
-then quotes the end of the rank's stderr. That text is only shown, and never interpreted: a traceback in stderr may come
-from an exception that the program has handled.
+The best source is the exit record, in which a forked script records its uncaught exception. Another program may have
+written torch's error file (TORCHELASTIC_ERROR_FILE), as the decorator `@record` does. Otherwise `explain_ending` quotes
+the end of the rank's stderr. That text is only shown, and never interpreted: a traceback in stderr may come from an
+exception that the program has handled.
 
 Hydra prints a program's exception, adds a footer, and calls `sys.exit(1)` in its `except` clause. The rank records such
-an exception in a second file. That exception explains the exit only if the program has printed it, because libraries
-such as click also use exceptions for their control flow.
+an exception as handled. That exception explains the exit only if the program has printed it, because libraries such as
+click also use exceptions for their control flow.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -22,62 +22,47 @@ import time
 from dataclasses import replace
 
 from raylaunch._internal.core.node.aborts import explain_abort
+from raylaunch._internal.core.protocol.exit_record import Recorded
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.failures.causes import Cause
-from raylaunch._internal.failures.classification import (
-    cause_of_text,
-    ending_of,
-)
+from raylaunch._internal.failures.classification import cause_of_text
 from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.failures.tracebacks import TRACEBACK_LIMIT
 
-#: The suffix of the error file for the exception that a script was handling when it called `sys.exit`.
-HANDLED_SUFFIX = ".handled"
 #: The number of lines to show from the end of stderr.
 _TAIL_LINES = 40
 
 
-def write_error_file(error: BaseException, path: str, *, skip_frames: int) -> None:
-    """Write the exception that has ended a script to an error file.
-
-    This replaces a record of torch's `@record`, which may describe an exception that the program has handled since.
-
-    Args:
-        error: the exception.
-        path: the error file.
-        skip_frames: how many frames at the beginning of the traceback belong to raylaunch.
-    """
-    ending = ending_of(error, skip_frames=skip_frames)
-    extra = {
-        "py_callstack": ending.traceback,
-        "timestamp": str(int(time.time())),
-        "uncaught": ending._cause.name,
-    }
+def write_error_file(ending: Ending, path: str) -> None:
+    """Write the exception that has ended a script in the format of torch's `@record`, for other tools."""
+    extra = {"py_callstack": ending.traceback, "timestamp": str(int(time.time()))}
     entry = {"message": f"{ending.error_type}: {ending.message}", "extraInfo": extra}
-    try:
-        with open(path, "w", encoding="utf-8", opener=shared_folders.opener) as file:
-            json.dump({"message": entry}, file)
-    except OSError:  # the disk is full; the exception is also printed to stderr
-        return
+    with contextlib.suppress(OSError):  # The disk may be full. The exception is also printed to stderr.
+        shared_folders.write_text(path, json.dumps({"message": entry}))
 
 
-def explain_ending(
-    ending: Ending, error_file: str, stderr: str, is_script: bool = False, crash_dump: str = ""
-) -> Ending:
-    """Return `ending` with the error message and traceback from the rank's error file or stderr file.
+def explain_ending(ending: Ending, error_file: str, stderr: str, *, recorded: Recorded, is_script: bool) -> Ending:
+    """Return `ending` with the error message and traceback from the rank's exit record, error file or stderr file.
 
     If the rank succeeded or was killed from outside, `ending` is returned unchanged. This function never raises.
-    `is_script` says that the rank calls `write_error_file`, so that any other record describes a handled exception.
+    `is_script` says that the rank records an uncaught exception, so that the error file describes a handled one.
     """
     crashed = ending.kind is EndKind.SIGNALED and ending.signal not in (signal.SIGKILL, signal.SIGTERM)
     if ending.kind is not EndKind.EXITED and not crashed:
         return ending
-    handled = _explain_from_error_file(ending, error_file + HANDLED_SUFFIX, is_script=is_script)
     return (
-        explain_abort(ending, stderr, crash_dump)
+        explain_abort(ending, stderr, recorded.crash_dump)
+        or _with_exception(ending, recorded.exception())
         or _explain_from_error_file(ending, error_file, is_script=is_script)
-        or _quote_stderr(ending, stderr, handled=handled)
+        or _quote_stderr(ending, stderr, handled=_with_exception(ending, recorded.exception("handled")))
     )
+
+
+def _with_exception(ending: Ending, exception: Ending | None) -> Ending | None:
+    """Return a recorded exception with the exit status and the pid of `ending`."""
+    if exception is None:
+        return None
+    return replace(exception, kind=EndKind.RAISED, exit_code=ending.exit_code, signal=ending.signal, pid=ending.pid)
 
 
 def _explain_from_error_file(ending: Ending, error_file: str, *, is_script: bool) -> Ending | None:
@@ -100,9 +85,6 @@ def _explain_from_error_file(ending: Ending, error_file: str, *, is_script: bool
         extra = {}
     traceback = str(extra.get("py_callstack", ""))
     type_name, separator, message = text.partition(": ")
-    raised = replace(ending, kind=EndKind.RAISED, error_type=type_name, message=message, traceback=traceback)
-    if "uncaught" in extra:
-        return replace(raised, _cause=Cause[extra["uncaught"]])
     if ending.kind is EndKind.SIGNALED:  # The program may have handled the recorded exception, and crashed later.
         return None
     if not separator or not re.fullmatch(r"[\w.]+", type_name):
@@ -113,7 +95,9 @@ def _explain_from_error_file(ending: Ending, error_file: str, *, is_script: bool
     module_prefix = before_message.rpartition("\n")[2].rpartition(" ")[2]
     error_type = module_prefix + type_name
     cause = cause_of_text(error_type, message, default=Cause.EXCEPTION)
-    recorded = replace(raised, error_type=error_type, _cause=cause)
+    recorded = replace(
+        ending, kind=EndKind.RAISED, error_type=error_type, message=message, traceback=traceback, _cause=cause
+    )
     return _as_handled(recorded) if is_script else recorded
 
 

@@ -37,17 +37,18 @@ from types import TracebackType
 from typing import Any, NoReturn
 
 from raylaunch._internal.core.protocol.agent_socket import show_message
-from raylaunch._internal.core.protocol.exit_record import crash_dump_path, record_session
+from raylaunch._internal.core.protocol.exit_record import record_ending, record_session
 from raylaunch._internal.core.protocol.rank_command import Entry
 from raylaunch._internal.core.rank import kept_sources, rank_setup, seeds
 from raylaunch._internal.core.rank.hooks import load_rank_hooks
 from raylaunch._internal.core.rank.preload import forget_modules, shadowed_modules
 from raylaunch._internal.core.system.linux import high_descriptor, open_memory_file, own_process, set_title
 from raylaunch._internal.core.system.temporary_env import set_environment
+from raylaunch._internal.failures.classification import ending_of
 from raylaunch._internal.workers.early_imports.forkserver import ScriptPreamble
 from raylaunch._internal.workers.early_imports.forkserver_reader import script_directory
 from raylaunch._internal.workers.early_imports.rank import EarlyImports
-from raylaunch._internal.workers.forks.failure_details import HANDLED_SUFFIX, write_error_file
+from raylaunch._internal.workers.forks.failure_details import write_error_file
 from raylaunch._internal.workers.forks.messages import SIZE_BYTES, ForkRequest, ImportRequest, encode_message
 from raylaunch._internal.workers.forks.rank_function import ForkedRank
 from raylaunch._internal.workers.forks.rank_store import StoreProcess
@@ -149,8 +150,7 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
     if request.title:
         set_title(request.title)
     if connection is None:
-        with contextlib.suppress(OSError), crash_dump_path(request.exit_record).open("wb") as crash_dump:
-            os.dup2(crash_dump.fileno(), _enable_faulthandler(), inheritable=False)
+        _open_exit_record(request.exit_record)
     if os.environ.get("PYTHONFAULTHANDLER"):  # Python reads this variable only at startup
         faulthandler.enable()
     if request.gloo_interface:
@@ -162,12 +162,10 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
     python_flags = ["-u", "-m"] if request.entry is Entry.MODULE else ["-u"]
     sys.orig_argv = [sys.executable, *python_flags, *sys.argv]
 
-    error_file = request.env.get("TORCHELASTIC_ERROR_FILE")
     try:
         if connection is not None:
             set_environment(early_imports.env_changes)
             serve(connection)  # never returns
-        _keep_exit_record_open(request.exit_record)
         # Do this before changing `sys.path`, because it imports modules that the user's files could shadow.
         rank_setup.publish_progress(Path(request.exit_record), load_rank_hooks(request.plugins))
         seeds.seed_rank()
@@ -182,12 +180,13 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
         handled_error = system_exit.__context__
         if system_exit.code and isinstance(handled_error, Exception):
             sys.last_type = type(handled_error)  # State reads this name, which Python sets only for an uncaught error.
-            if error_file:
-                write_error_file(handled_error, error_file + HANDLED_SUFFIX, skip_frames=0)
+            record_ending(request.exit_record, ending_of(handled_error), "handled")
         raise
     except BaseException as error:
-        if error_file:
-            write_error_file(error, error_file, skip_frames=_count_raylaunch_frames(error.__traceback__))
+        ending = ending_of(error, skip_frames=_count_raylaunch_frames(error.__traceback__))
+        record_ending(request.exit_record, ending)
+        if error_file := request.env.get("TORCHELASTIC_ERROR_FILE"):
+            write_error_file(ending, error_file)
         # Let the interpreter print the exception, through the script's own hook if the script has set one.
         sys.excepthook = _hide_raylaunch_frames(sys.excepthook)
         raise
@@ -195,7 +194,7 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
 
 @functools.cache
 def _enable_faulthandler() -> int:
-    """Enable faulthandler once, and return its file descriptor, which `_run` redirects to the crash dump.
+    """Enable faulthandler once, and return its file descriptor, which `_run` redirects to the exit record.
 
     This must precede the early imports, so that a library's own signal handlers take precedence. A Java runtime, for
     example, receives SIGSEGV in normal operation.
@@ -303,10 +302,12 @@ def _execute(argv: list[str]) -> NoReturn:
         os._exit(_EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else _EXIT_NOT_EXECUTABLE)
 
 
-def _keep_exit_record_open(exit_record: str) -> None:
-    """Keep the worker's exit record open. The agent recognizes the rank's forked children by this open file."""
+def _open_exit_record(exit_record: str) -> None:
+    """Direct faulthandler to the exit record. The agent also recognizes the rank's forks by this open file."""
     with contextlib.suppress(OSError):  # the worker is gone, so this process is about to be killed
-        high_descriptor(os.open(exit_record, os.O_RDONLY))
+        descriptor = os.open(exit_record, os.O_WRONLY | os.O_APPEND)
+        os.dup2(descriptor, _enable_faulthandler(), inheritable=False)
+        os.close(descriptor)
 
 
 def _reseed(preamble: ScriptPreamble) -> None:

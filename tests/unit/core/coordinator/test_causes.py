@@ -13,8 +13,8 @@ from raylaunch._internal.core.protocol.commands import ImportEarly
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.classification import ending_of, watchdog_ending
 from raylaunch._internal.failures.endings import Ending, EndKind
-from raylaunch._internal.workers.forks.failure_details import explain_ending, write_error_file
 from tests.helpers.documentation import ROOT
+from tests.helpers.endings import explain, record_uncaught
 from tests.helpers.scenario import CLOSED, SIGABRT, SIGKILL, Scenario
 
 
@@ -183,8 +183,8 @@ def test_other_restarts_do_not_wait_for_an_outage(error, trained_seconds, failur
 
 
 def script_ending(error, folder):
-    write_error_file(error, str(folder / "error.json"), skip_frames=0)
-    return explain_ending(Ending(EndKind.EXITED, exit_code=1), str(folder / "error.json"), "", is_script=True)
+    record_uncaught(error, folder)
+    return explain(Ending(EndKind.EXITED, exit_code=1), folder, is_script=True)
 
 
 def test_the_failed_save_of_a_script_causes_a_warning(tmp_path):

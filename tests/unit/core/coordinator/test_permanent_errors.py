@@ -10,7 +10,7 @@ from raylaunch._internal.failures import errors
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.classification import ending_of
 from raylaunch._internal.failures.endings import Ending, EndKind
-from raylaunch._internal.workers.forks.failure_details import explain_ending, write_error_file
+from tests.helpers.endings import explain, record_uncaught
 from tests.helpers.scenario import CLOSED, Scenario, is_fatal
 
 EXITED = Ending(EndKind.EXITED, exit_code=1)
@@ -33,9 +33,9 @@ def from_a_function(error, folder):
     return ending_of(error)
 
 
-def from_our_error_file(error, folder):
-    write_error_file(error, str(folder / "error.json"), skip_frames=0)
-    return explain_ending(EXITED, str(folder / "error.json"), str(folder / "stderr.log"))
+def from_the_exit_record(error, folder):
+    record_uncaught(error, folder)
+    return explain(EXITED, folder)
 
 
 def from_torchs_error_file(error, folder):
@@ -52,12 +52,12 @@ def from_torchs_error_file(error, folder):
         patch.setenv("TORCHELASTIC_ERROR_FILE", str(folder / "error.json"))
         with pytest.raises(type(error)):
             torch_errors.record(main, Handler())()
-    return explain_ending(EXITED, str(folder / "error.json"), str(folder / "stderr.log"))
+    return explain(EXITED, folder)
 
 
 @pytest.mark.parametrize(
     "report",
-    [from_a_function, from_our_error_file, pytest.param(from_torchs_error_file, marks=pytest.mark.nightly)],
+    [from_a_function, from_the_exit_record, pytest.param(from_torchs_error_file, marks=pytest.mark.nightly)],
 )
 def test_only_errors_that_would_recur_are_fatal(report, tmp_path):
     permanent = {
@@ -86,17 +86,17 @@ def test_only_errors_that_would_recur_are_fatal(report, tmp_path):
 @pytest.mark.nightly
 def test_a_script_is_restarted_if_it_has_handled_the_recorded_error(tmp_path):
     from_torchs_error_file(raised(errors.StateError("there are no earlier weights")), tmp_path)
-    ending = explain_ending(EXITED, str(tmp_path / "error.json"), str(tmp_path / "stderr.log"), is_script=True)
+    ending = explain(EXITED, tmp_path, is_script=True)
     assert not is_fatal(ending)
 
 
-@pytest.mark.parametrize("report", [from_a_function, from_our_error_file])
+@pytest.mark.parametrize("report", [from_a_function, from_the_exit_record])
 def test_a_subclass_is_as_permanent_as_its_base(report, tmp_path):
     assert is_fatal(report(raised(type("Refused", (errors.StateError,), {})()), tmp_path))
     assert not is_fatal(report(raised(type("Outage", (errors.CheckpointError,), {})()), tmp_path))
 
 
-@pytest.mark.parametrize("report", [from_a_function, from_our_error_file])
+@pytest.mark.parametrize("report", [from_a_function, from_the_exit_record])
 def test_the_run_ends_without_a_restart(report, tmp_path):
     ending = report(raised(errors.StateError("an entry is refused")), tmp_path)
     scenario = Scenario(2, max_restarts=-1).run("a", "b").warm()
@@ -112,7 +112,7 @@ def test_the_run_ends_without_a_restart(report, tmp_path):
 
 
 def test_the_run_ends_although_a_peers_error_arrives_first(tmp_path):
-    ending = from_our_error_file(raised(errors.StateError("an entry is refused")), tmp_path)
+    ending = from_the_exit_record(raised(errors.StateError("an entry is refused")), tmp_path)
     scenario = Scenario(2, max_restarts=-1).run("a", "b").warm()
     script = scenario.rank(1)
     scenario.probes_at_once = False

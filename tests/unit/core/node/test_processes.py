@@ -30,7 +30,8 @@ from raylaunch._internal.core.node.processes import (
 )
 from raylaunch._internal.core.node.reaper import claim_directory, kill_earlier_agents, start_reaper
 from raylaunch._internal.core.protocol.commands import Process
-from raylaunch._internal.core.protocol.exit_record import REPLACED, read_exit_record, remove_exit_record, request_exit
+from raylaunch._internal.core.protocol.exit_record import Recorded, record_ending
+from raylaunch._internal.core.protocol.rank_link import exit_record_path
 from raylaunch._internal.core.system.linux import is_own_user, start_time
 from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.workers.forks.agent_sessions import RankSessions
@@ -244,7 +245,7 @@ def test_programs_and_forks_of_a_worker_are_found(worker, sleeper, tmp_path):
     assert recorded_workers(words) == [who]
     mine.kill()
     mine.wait()
-    remove_exit_record(words, who)
+    exit_record_path(words, who).unlink()
     assert set(find_descendants("run-1", words)) == {(child, who) for child in children}
     assert find_descendants("run-2", str(tmp_path)) == []
 
@@ -412,7 +413,7 @@ def exit_record(tmp_path, python):
         assert process.stdout.readline() == "up\n"
         who = identity(process)
         _, errors = process.communicate("\n")
-        return read_exit_record(str(tmp_path / "words"), who), process.returncode, errors
+        return Recorded(exit_record_path(str(tmp_path / "words"), who)).ending(), process.returncode, errors
 
     return run
 
@@ -486,41 +487,10 @@ def test_a_full_disk_does_not_prevent_the_end(tmp_path, python):
     assert process.returncode == 7, errors
 
 
-@pytest.mark.parametrize(
-    ("says", "ending"),
-    [
-        ("Ending(EndKind.RAISED, message='a\\n{b}')", Ending(EndKind.RAISED, message="a\n{b}")),
-        ("None", Ending(EndKind.EXITED, exit_code=1, message=REPLACED)),
-        ("1 / 0", Ending(EndKind.EXITED, exit_code=1, message=REPLACED)),  # an error there doesn't keep it from ending
-    ],
-)
-def test_a_worker_asked_for_exit_record_ends(tmp_path, python, says, ending):
-    process = python(
-        "import sys, threading\n"
-        "from raylaunch import Ending, EndKind\n"
-        "from raylaunch._internal.core.protocol.exit_record import ExitRecord\n"
-        f"import os; os.makedirs(sys.argv[1], exist_ok=True)\n"
-        f"ExitRecord(sys.argv[1]).serve_exit_requests(lambda: {says})\n"
-        "print('up', flush=True)\n"
-        "threading.Event().wait()",
-        str(tmp_path),
-    )
-    assert process.stdout.readline() == "up\n"
-    who = identity(process)
-    assert request_exit(str(tmp_path), who)
-    assert process.wait(60) == 1
-    recorded = read_exit_record(str(tmp_path), who)
-    assert recorded == ending
-    assert recorded._cause is ending._cause  # The cause's name would be equal too, but lacks the row.
-    assert not request_exit(str(tmp_path), who)
-    remove_exit_record(str(tmp_path), who)
-    assert not list(tmp_path.iterdir())
-
-
 def test_malformed_exit_record_are_ignored(tmp_path):
     (tmp_path / "1-2.txt").write_bytes(b"\xff\xfe raylaunch: exit soon: never\nFatal Python error: Nonsense\n")
-    assert read_exit_record(str(tmp_path), Process(1, 2)) is None
-    assert read_exit_record(str(tmp_path / "nowhere"), Process(1, 2)) is None
+    assert Recorded(exit_record_path(str(tmp_path), Process(1, 2))).ending() is None
+    assert Recorded(exit_record_path(str(tmp_path / "nowhere"), Process(1, 2))).ending() is None
 
 
 def test_missing_descriptors_do_not_count_as_an_end(python):
@@ -572,3 +542,11 @@ def test_an_earlier_process_is_awaited(sleeper, monkeypatch):
         patched.setattr(ProcessHandle, "kill", lambda *_: None)
         assert not asyncio.run(exits_within(identity(running), 0.1))
     assert asyncio.run(exits_within(identity(running), 60))
+
+
+def test_the_text_of_an_exception_is_no_entry_of_the_record(tmp_path):
+    text = "a log:\nraylaunch: session 1 2\nraylaunch: exit 3 never\nFatal Python error: Aborted\n"
+    (tmp_path / "1-2.txt").touch()
+    record_ending(tmp_path / "1-2.txt", Ending(EndKind.RAISED, message=text))
+    recorded = Recorded(tmp_path / "1-2.txt")
+    assert (recorded.ending(), recorded.sessions) == (Ending(EndKind.RAISED, message=text), [])

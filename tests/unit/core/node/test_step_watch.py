@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from raylaunch._internal.core.node.steps import POLL_INTERVAL, StepMonitor
-from raylaunch._internal.core.protocol.control_page import control_page_path, read_steps
+from raylaunch._internal.core.protocol.control_page import read_steps
 from raylaunch._internal.core.protocol.events import Event, FirstStep, StepReached
+from raylaunch._internal.core.protocol.rank_link import control_page_path
 from raylaunch._internal.core.rank.current import step_loop
 
 

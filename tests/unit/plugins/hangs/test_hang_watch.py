@@ -18,8 +18,8 @@ from pathlib import Path
 import pytest
 
 from raylaunch._internal.core.node.steps import StepMonitor
-from raylaunch._internal.core.protocol.control_page import control_page_path
 from raylaunch._internal.core.protocol.events import Event
+from raylaunch._internal.core.protocol.rank_link import control_page_path
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.plugins.hangs.agent import IdleMonitor, MonitoredRank, hang_timeout
 from raylaunch._internal.plugins.hangs.agent_activity import Usage, measure_usage

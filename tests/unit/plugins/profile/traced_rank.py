@@ -26,8 +26,8 @@ from torch.profiler import profile, record_function, schedule
 import raylaunch
 from raylaunch._context import Context, _enter_context
 from raylaunch._internal.core.node.processes import find_descendants
-from raylaunch._internal.core.protocol.control_page import control_page_path
 from raylaunch._internal.core.protocol.exit_record import ExitRecord
+from raylaunch._internal.core.protocol.rank_link import control_page_path
 from raylaunch._internal.core.rank.rank_setup import publish_progress
 from raylaunch._internal.core.system.linux import own_process
 from raylaunch._internal.plugins.profile import rank
@@ -76,7 +76,9 @@ def case_a_step_with_two_optimizers_counts_once():
     assert len([event for event in events if event.get("name") == "a decorated step"]) in (STEPS, 1 + STEPS)
     assert not [event for event in events if event.get("name") == "aten::sum"]
     assert not is_recording()
-    assert set(os.listdir(sys.argv[1])) == {record.path.name, record.path.with_suffix(".steps").name}
+    assert set(os.listdir(sys.argv[1])) == {
+        record.path.with_suffix(suffix).name for suffix in (".txt", ".steps", ".sock")
+    }
 
 
 def case_the_weights_stay_identical_and_nothing_recompiles():
@@ -230,7 +232,7 @@ def case_an_inference_after_the_training_is_traced():
                 context.progress(number)
                 if times := node.poll()[0].times:
                     break
-                time.sleep(rank.LOOK_INTERVAL / 4)
+                time.sleep(0.05)
         assert len(times or []) == STEPS
 
 
@@ -282,7 +284,7 @@ def case_a_full_disk_costs_only_the_trace():
         error = train_until_result(node).reply.error
     resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert "disk" in error
-    assert len(os.listdir(sys.argv[1])) == 2
+    assert len(os.listdir(sys.argv[1])) == 3
 
 
 def case_a_forked_worker_records_nothing():

@@ -12,7 +12,7 @@ from raylaunch._internal.failures.causes import Cause, Origin
 from raylaunch._internal.failures.classification import is_collateral
 from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.workers.forks import failure_details
-from raylaunch._internal.workers.forks.failure_details import explain_ending
+from tests.helpers.endings import explain, record_uncaught
 from tests.helpers.scenario import is_fatal
 
 EXITED = Ending(EndKind.EXITED, exit_code=1)
@@ -28,7 +28,7 @@ def told(tmp_path):
             (tmp_path / "error.json").write_text(recorded if isinstance(recorded, str) else json.dumps(recorded))
         if printed is not None:
             (tmp_path / "stderr.log").write_bytes(printed.encode() if isinstance(printed, str) else printed)
-        return explain_ending(ending, str(tmp_path / "error.json"), str(tmp_path / "stderr.log"))
+        return explain(ending, tmp_path)
 
     return tell
 
@@ -50,7 +50,7 @@ def test_what_torch_records_comes_first(told):
     [(OSError(), Cause.EXCEPTION), (RuntimeError("CUDA driver error: unknown error"), Cause.DEVICE_ERROR)],
 )
 def test_a_script_records_the_cause_of_its_exception(told, tmp_path, error, cause):
-    failure_details.write_error_file(error, str(tmp_path / "error.json"), skip_frames=0)
+    record_uncaught(error, tmp_path)
     assert told()._cause is cause
 
 
@@ -61,7 +61,7 @@ def test_a_fork_records_its_exception(told, tmp_path):
         except RuntimeError as lost:
             raise ValueError("no more training") from lost
     except ValueError as error:
-        failure_details.write_error_file(error, str(tmp_path / "error.json"), skip_frames=0)
+        record_uncaught(error, tmp_path)
     ending = told(printed="Traceback (most recent call last):\nKeyError: later\n")
     assert (ending.error_type, ending.message) == ("ValueError", "no more training")
     assert "Connection closed by peer" in ending.traceback
@@ -80,7 +80,7 @@ def test_a_traceback_in_stderr_is_shown_and_decides_nothing(told, ending, error)
 def test_a_recorded_exception_explains_a_crash_only_if_it_was_uncaught(told, tmp_path):
     aborted = Ending(EndKind.SIGNALED, signal=6)
     assert told(aborted, recorded=record("KeyError: 'handled'")) == aborted
-    failure_details.write_error_file(ValueError("uncaught"), str(tmp_path / "error.json"), skip_frames=0)
+    record_uncaught(ValueError("uncaught"), tmp_path)
     assert told(aborted).error_type == "ValueError"
 
 

@@ -28,8 +28,8 @@ from raylaunch._internal.core.node.processes import (
 )
 from raylaunch._internal.core.node.worker import WorkerFailedError, WorkerGoneError
 from raylaunch._internal.core.protocol.commands import Process
-from raylaunch._internal.core.protocol.exit_record import exit_record_path
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
+from raylaunch._internal.core.protocol.rank_link import exit_record_path
 from raylaunch._internal.core.system.linux import start_time
 from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.options.run_options import RunSpec
