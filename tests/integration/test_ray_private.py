@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -13,6 +15,7 @@ import pytest
 import ray
 
 from raylaunch._internal.core.driver import discovery
+from raylaunch._internal.core.system.hidden_threads import start_hidden_thread
 from raylaunch._internal.core.system.paths import log_root
 from raylaunch._internal.private_apis import ray_private
 from tests.helpers.harness import LONGEST, eventually
@@ -32,6 +35,19 @@ def test_only_tasks_and_actors_are_in_a_worker(one_node):
     assert not ray_private.in_worker()
     assert ray.get(ray.remote(num_cpus=0)(ray_private.in_worker).remote())
     assert ray.get(start_actor(num_cpus=0).in_worker.remote())
+
+
+def test_a_worker_collects_garbage_at_rays_request_without_a_visible_thread(one_node):
+    def collect():
+        threads = [thread for thread in threading.enumerate() if thread is not threading.current_thread()]
+        ray_private.restart_collector_thread(start_hidden_thread)
+        collected = threading.Event()
+        gc.disable()
+        gc.callbacks.append(lambda *_: collected.set())
+        threads[0].trigger_gc()
+        return collected.wait(LONGEST), threading.active_count()
+
+    assert ray.get(ray.remote(num_cpus=0, max_calls=1)(collect).remote()) == (True, 1)
 
 
 def test_the_starter_of_the_cluster_is_known(one_node):

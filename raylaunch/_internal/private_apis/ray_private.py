@@ -21,6 +21,7 @@ import re
 import socket
 import subprocess
 import tempfile
+import threading
 import time
 import weakref
 from collections import deque
@@ -198,6 +199,16 @@ def group_details(group_id: str) -> tuple[int, str, dict[int, dict[str, str]]]:
     group = gcs_pb2.PlacementGroupTableData.FromString(row or b"")
     selectors = {bundle.bundle_id.bundle_index: dict(bundle.label_selector) for bundle in group.bundles}
     return group.stats.creation_request_received_ns, group.creator_job_id.hex(), selectors
+
+
+def restart_collector_thread(start_thread: Callable[[Callable[[], None]], None]) -> None:
+    """End the thread in which a worker collects garbage at Ray's request, and let `start_thread` continue its loop."""
+    with _tolerate_api_change("hide Ray's thread from the program"):
+        for thread in threading.enumerate():
+            if thread.name == "PythonGCThread":
+                thread.stop()
+                thread._should_exit = False
+                start_thread(thread.run)
 
 
 @_optional_feature("tell whether the driver is a task", fallback=bool)

@@ -154,7 +154,7 @@ def test_by_default_a_bug_ends_the_run_at_once(forks):
     assert failed.value.root_cause.generation == 1
 
 
-@pytest.mark.parametrize("workers", [pytest.param("actors", marks=pytest.mark.nightly), "forks"])
+@pytest.mark.parametrize("workers", ["actors", pytest.param("forks", marks=pytest.mark.nightly)])
 def test_a_function_can_join_all_threads(one_node, request, workers):
     def train():
         total()

@@ -28,6 +28,7 @@ from raylaunch._internal.core.protocol.worker_calls import RankSettings
 from raylaunch._internal.core.rank import current
 from raylaunch._internal.core.rank.rank_setup import replace_environ
 from raylaunch._internal.core.system.env import ray_variables
+from raylaunch._internal.core.system.hidden_threads import start_hidden_thread
 from raylaunch._internal.core.system.linux import own_process, start_time
 from raylaunch._internal.failures.endings import Ending
 from raylaunch._internal.options.user_env import is_rays_debugger
@@ -62,6 +63,7 @@ class WorkerActor(FunctionRank):
         leader = _enter_new_unix_process_group()
         # `finish` runs the exit handlers, but afterwards it still needs Ray to send its reply.
         atexit.unregister(ray.shutdown)
+        ray_private.restart_collector_thread(start_hidden_thread)
 
         super().__init__(worker_id, config, ray.cloudpickle)
         record_session(self._exit_record.path, leader)
