@@ -1,4 +1,8 @@
-"""The requests that the node agent sends to a fork, and the encoding of all messages on a fork's connection."""
+"""The requests that the node agent sends to a fork, and the encoding of all messages on a fork's connection.
+
+A message is a pickle with its length in front. `multiprocessing.connection` has the same framing, but can only block,
+so a fork that is stopped in the middle of a message would stop the agent's event loop, and with it the whole node.
+"""
 
 from __future__ import annotations
 
