@@ -34,8 +34,9 @@ from raylaunch._internal.core.rank.current import STEPS_LIMIT
 from raylaunch._internal.core.rank.progress import wait_until
 from raylaunch._internal.core.rank.step_loop import AGREEMENT_GROUP
 from raylaunch._internal.core.system import env
+from raylaunch._internal.core.system.cgroups import free_memory
+from raylaunch._internal.core.system.descriptors import open_memory_file
 from raylaunch._internal.core.system.import_hooks import when_imported
-from raylaunch._internal.core.system.linux import free_memory, open_memory_file
 from raylaunch._internal.core.system.own_ray import import_ray
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import check_integer, refuse_other_accelerators, require_linux

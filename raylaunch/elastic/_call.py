@@ -84,7 +84,7 @@ def _to_json(value: Any) -> int | str:
 
 def node_indices(devices: Iterable[str]) -> list[int]:
     """Convert Ray's ids of GPUs to indices, which count the node's visible GPUs. Call this in a worker of Ray."""
-    from raylaunch._internal.core.system.linux import initial_environ  # The eager mode also works on other systems.
+    from raylaunch._internal.core.system.procfs import initial_environ  # The eager mode also works on other systems.
 
     mask = device_order(initial_environ())  # Ray has since replaced the node's mask with the worker's own GPUs.
     return [mask.index(device) if device in mask else int(device) for device in map(str.strip, devices)]

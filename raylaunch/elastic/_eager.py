@@ -11,8 +11,8 @@ from typing import Any
 from raylaunch._context import Context, _enter_context
 from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.rank import process_group
+from raylaunch._internal.core.system.cgroups import usable_cpus
 from raylaunch._internal.core.system.env import rank_env
-from raylaunch._internal.core.system.linux import usable_cpus
 from raylaunch._internal.core.system.temporary_env import environment
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch.elastic._call import activate_launcher

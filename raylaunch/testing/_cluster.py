@@ -41,8 +41,8 @@ from raylaunch._internal.core.rank.progress import wait_until
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.cuda_driver import gpu_uuids
 from raylaunch._internal.core.system.env import CUDA, FAKE_GPUS, NCCL_HOST_ID, NO_GPU_MASKS, device_order
-from raylaunch._internal.core.system.linux import open_files, own_process
 from raylaunch._internal.core.system.paths import log_root
+from raylaunch._internal.core.system.procfs import open_files, own_process
 from raylaunch._internal.core.system.ray_limits import object_store_bytes, save_address_space
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
 from raylaunch._internal.failures.errors import ConfigError

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raylaunch._internal.core.system.env import FAKE_GPUS
-from raylaunch._internal.core.system.linux import open_files
+from raylaunch._internal.core.system.procfs import open_files
 from raylaunch._internal.core.system.temporary_env import environment
 from raylaunch.testing import LocalCluster
 

@@ -9,7 +9,7 @@ from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.core.system.inheritance import Inheritance
-from raylaunch._internal.core.system.linux import start_time
+from raylaunch._internal.core.system.procfs import start_time
 from raylaunch._internal.options.run_options import Timeouts
 from tests.helpers.specs import make_spec
 

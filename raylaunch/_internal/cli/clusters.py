@@ -18,7 +18,7 @@ import ray
 
 from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.driver.connection import check_address, check_cluster_access
-from raylaunch._internal.core.system.linux import stat_fields
+from raylaunch._internal.core.system.procfs import stat_fields
 from raylaunch._internal.core.system.shared_folders import is_own_folder
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.status import driver_files as status_files

@@ -33,8 +33,8 @@ from raylaunch._internal.core.node.processes import (
 )
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.config import WorkerConfig
-from raylaunch._internal.core.system.linux import become_subreaper, reap_children
 from raylaunch._internal.core.system.paths import AGENT_DIRECTORY_PREFIX
+from raylaunch._internal.core.system.process_control import become_subreaper, reap_children
 
 #: How long killed processes may take to exit, in seconds. Freeing the memory of a GPU takes several seconds.
 KILL_TIMEOUT = 30.0

@@ -21,9 +21,10 @@ from raylaunch._internal.core.protocol.control_page import RankSteps, read_steps
 from raylaunch._internal.core.protocol.rank_command import NODE_COMMAND_FILE
 from raylaunch._internal.core.protocol.rank_link import CONTROL_PAGE_SUFFIX
 from raylaunch._internal.core.system import own_ray
+from raylaunch._internal.core.system.cgroups import usable_cpus
 from raylaunch._internal.core.system.env import JOB_DIRECTORY, NODE_RANK_REQUEST
-from raylaunch._internal.core.system.linux import own_process, usable_cpus
 from raylaunch._internal.core.system.paths import AGENT_DIRECTORY_PREFIX
+from raylaunch._internal.core.system.procfs import own_process
 from raylaunch._internal.core.system.ray_limits import object_store_bytes, save_address_space
 from raylaunch._internal.job_cluster import keeper, slurm
 from raylaunch._internal.job_cluster.job import Job, NodeEndedError

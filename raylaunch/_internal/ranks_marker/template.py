@@ -26,7 +26,7 @@ import pytest
 from raylaunch._internal.core.node.processes import find_tree, kill_tree
 from raylaunch._internal.core.rank import seeds
 from raylaunch._internal.core.system import cuda_driver
-from raylaunch._internal.core.system.linux import become_subreaper, reap_children
+from raylaunch._internal.core.system.process_control import become_subreaper, reap_children
 from raylaunch._internal.ranks_marker.rank import DEFAULT_TIMEOUT, GRACE_SECONDS, STACK_SIGNAL, Rank, Task
 
 #: How often the template checks the ranks, and how often an idle template checks pytest's process, in seconds.

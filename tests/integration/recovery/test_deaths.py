@@ -20,7 +20,7 @@ from raylaunch._internal.core.coordinator import journal
 from raylaunch._internal.core.driver.nodes import NodeLink, Nodes
 from raylaunch._internal.core.protocol.events import Tick
 from raylaunch._internal.core.protocol.messages import AgentReply
-from raylaunch._internal.core.system.linux import open_files
+from raylaunch._internal.core.system.procfs import open_files
 from tests.helpers.harness import eventually, pids_of
 from tests.integration.programs.steps import step_until
 

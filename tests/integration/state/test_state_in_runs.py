@@ -20,7 +20,7 @@ from raylaunch import Timeouts
 from raylaunch._internal.cli.report.history import History
 from raylaunch._internal.cli.status import format_details
 from raylaunch._internal.core.coordinator.journal import decode
-from raylaunch._internal.core.system.linux import open_files
+from raylaunch._internal.core.system.procfs import open_files
 from raylaunch._internal.plugins.status.coordinator import RunStatus
 from tests.helpers.command_lines import said
 from tests.helpers.harness import LONGEST, cli, eventually, light_forks

@@ -60,7 +60,7 @@ import pytest
 @pytest.fixture(scope="session", autouse=True)
 def nothing_for_linux_is_imported():
     yield
-    assert not {"ray", "raylaunch._internal.core.system.linux", "raylaunch._internal.ranks_marker"} & set(sys.modules)
+    assert not {"ray", "raylaunch._internal.core.system.procfs", "raylaunch._internal.ranks_marker"} & set(sys.modules)
 
 sys.platform = "darwin"
 

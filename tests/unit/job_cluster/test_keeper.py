@@ -13,7 +13,7 @@ from raylaunch._internal.job_cluster.keeper import KILL_TIMEOUT
 
 OWNER = """
 import os, sys
-from raylaunch._internal.core.system.linux import own_process
+from raylaunch._internal.core.system.procfs import own_process
 from raylaunch._internal.job_cluster.keeper import Keeper, KeeperSettings
 
 settings = KeeperSettings(owner=own_process(), marker=("MARK", sys.argv[1]))

@@ -22,7 +22,8 @@ import raylaunch
 from raylaunch._internal.core.protocol.commands import Notify
 from raylaunch._internal.core.protocol.control_page import write_notice
 from raylaunch._internal.core.rank.progress import wait_until
-from raylaunch._internal.core.system.linux import free_memory, open_memory_file
+from raylaunch._internal.core.system.cgroups import free_memory
+from raylaunch._internal.core.system.descriptors import open_memory_file
 from raylaunch._internal.plugins.snapshots.agent import SnapshotHolder
 from raylaunch.state import _saver
 from raylaunch.state._candidates import shard_part_indices

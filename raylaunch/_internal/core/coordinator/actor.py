@@ -38,7 +38,7 @@ from raylaunch._internal.core.coordinator.machine import Coordinator, Decision
 from raylaunch._internal.core.coordinator.observer import ObservedCoordinator
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.events import Event, NodesProbed
-from raylaunch._internal.core.system.linux import open_pidfd
+from raylaunch._internal.core.system.pidfds import open_pidfd
 from raylaunch._internal.failures.errors import InternalError, RunInUseError
 from raylaunch._internal.options.run_options import Timeouts
 

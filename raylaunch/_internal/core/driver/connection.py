@@ -33,7 +33,7 @@ from raylaunch._internal.core.driver.console_logging import announcing_wait
 from raylaunch._internal.core.driver.discovery import Raylet, raylets
 from raylaunch._internal.core.system import auth_token, own_ray
 from raylaunch._internal.core.system.background import restart_thread_after_errors
-from raylaunch._internal.core.system.linux import usable_cpus
+from raylaunch._internal.core.system.cgroups import usable_cpus
 from raylaunch._internal.core.system.paths import make_as_rays_user
 from raylaunch._internal.core.system.ray_limits import object_store_bytes, save_address_space
 from raylaunch._internal.core.system.temporary_env import environment, set_environment

@@ -17,7 +17,7 @@ from raylaunch._internal.core.driver.discovery import raylets
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system.env import THREADS
 from raylaunch._internal.core.system.inheritance import DriverEnvironment, DriverVariables, Inheritance
-from raylaunch._internal.core.system.linux import initial_environ
+from raylaunch._internal.core.system.procfs import initial_environ
 from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.options.user_env import NEVER_COPIED, matches
 from raylaunch._internal.private_apis import ray_private, torch_private

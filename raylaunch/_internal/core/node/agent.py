@@ -106,6 +106,7 @@ from raylaunch._internal.core.protocol.rank_link import control_page_path
 from raylaunch._internal.core.protocol.worker_calls import describe_exit_timeout
 from raylaunch._internal.core.system import cuda_driver, host_names, shared_folders
 from raylaunch._internal.core.system.background import Background, forward_errors, restart_thread_after_errors
+from raylaunch._internal.core.system.cgroups import count_oom_kills, usable_cpus
 from raylaunch._internal.core.system.env import (
     FAKE_GPUS,
     JOB_DIRECTORY,
@@ -115,13 +116,13 @@ from raylaunch._internal.core.system.env import (
     requested_node_rank,
     rocm_conflict,
 )
-from raylaunch._internal.core.system.linux import count_oom_kills, initial_environ, own_process, start_time, usable_cpus
 from raylaunch._internal.core.system.paths import (
     agent_directory_path,
     import_record_path,
     log_root,
     make_agent_directory,
 )
+from raylaunch._internal.core.system.procfs import initial_environ, own_process, start_time
 from raylaunch._internal.core.system.run_folders import link_latest, rank_folder, remove_old_logs
 from raylaunch._internal.core.system.versions import versions
 from raylaunch._internal.failures.causes import Cause

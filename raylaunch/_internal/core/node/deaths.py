@@ -58,7 +58,7 @@ from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.exit_record import REPLACED, Recorded, record_kill
 from raylaunch._internal.core.protocol.rank_link import connect_to_rank, exit_record_path, remove_worker_files
 from raylaunch._internal.core.system.background import Background, restart_after_errors
-from raylaunch._internal.core.system.linux import may_signal
+from raylaunch._internal.core.system.process_control import may_signal
 from raylaunch._internal.failures.endings import Ending, EndKind
 
 #: Timeout for reading a dead process's log, in seconds.

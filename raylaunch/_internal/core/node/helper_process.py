@@ -23,7 +23,8 @@ from typing import IO, Any
 
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.system import shared_folders
-from raylaunch._internal.core.system.linux import set_title, start_time
+from raylaunch._internal.core.system.process_control import set_title
+from raylaunch._internal.core.system.procfs import start_time
 from raylaunch._internal.failures.errors import RaylaunchError
 from raylaunch._internal.failures.signals import signal_name
 from raylaunch._internal.failures.tracebacks import TRACEBACK_LIMIT

@@ -26,24 +26,20 @@ from raylaunch._internal.core.protocol.exit_record import Recorded
 from raylaunch._internal.core.protocol.rank_link import exit_record_path
 from raylaunch._internal.core.rank.output_relay import MARKER_SUFFIX
 from raylaunch._internal.core.system import shared_folders
-from raylaunch._internal.core.system.linux import (
+from raylaunch._internal.core.system.pidfds import close_pidfd, open_pidfd, reaped_status, send_signal, wait_for_pidfd
+from raylaunch._internal.core.system.process_control import may_signal
+from raylaunch._internal.core.system.procfs import (
     EXIT_CODE,
     FLAGS,
     GROUP,
     SESSION,
     STARTED,
     STATE,
-    close_pidfd,
     is_dead,
-    may_signal,
     open_files,
-    open_pidfd,
     own_process,
-    reaped_status,
-    send_signal,
     start_time,
     stat_fields,
-    wait_for_pidfd,
 )
 from raylaunch._internal.failures.endings import Ending, EndKind
 

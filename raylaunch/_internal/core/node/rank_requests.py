@@ -29,7 +29,7 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.events import StateAction, StateUsed
 from raylaunch._internal.core.protocol.messages import AgentEvent, UserMessage
 from raylaunch._internal.core.system.background import Background, log_errors, restart_after_errors
-from raylaunch._internal.core.system.linux import is_own_user
+from raylaunch._internal.core.system.descriptors import is_own_user
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle

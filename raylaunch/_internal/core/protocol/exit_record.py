@@ -30,7 +30,7 @@ from typing import Literal, NoReturn
 
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.rank_link import exit_record_path
-from raylaunch._internal.core.system.linux import open_files, own_process, start_time
+from raylaunch._internal.core.system.procfs import open_files, own_process, start_time
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.endings import Ending, EndKind
 

@@ -58,7 +58,7 @@ from pathlib import Path
 from typing import Any
 
 from raylaunch._internal.core.protocol.commands import Process
-from raylaunch._internal.core.system.linux import short_path
+from raylaunch._internal.core.system.descriptors import short_path
 
 CONTROL_PAGE_SUFFIX = ".steps"
 MAX_REQUEST_BYTES = 8192

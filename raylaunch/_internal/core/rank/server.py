@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from raylaunch._internal.core.protocol.rank_link import MAX_REQUEST_BYTES, Channel, Request, socket_path
+from raylaunch._internal.core.system.descriptors import high_descriptor, short_path
 from raylaunch._internal.core.system.hidden_threads import start_hidden_thread
-from raylaunch._internal.core.system.linux import high_descriptor, short_path
 
 #: Receives a request's channel and its arguments. The channel is closed when the handler returns or raises.
 Handler = Callable[[Channel, Any], None]

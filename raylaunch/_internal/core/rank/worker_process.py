@@ -24,8 +24,8 @@ from raylaunch._internal.core.rank import process_group, rank_setup
 from raylaunch._internal.core.rank.network_interface import gloo_interface
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.hidden_threads import start_hidden_thread
-from raylaunch._internal.core.system.linux import own_process
 from raylaunch._internal.core.system.paths import RankFiles
+from raylaunch._internal.core.system.procfs import own_process
 from raylaunch._internal.options.run_options import LEASE_RETRY_SECONDS
 
 if TYPE_CHECKING:

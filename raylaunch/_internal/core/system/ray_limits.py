@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import psutil
 
-from raylaunch._internal.core.system.linux import free_memory
+from raylaunch._internal.core.system.cgroups import free_memory
 
 #: The share of the memory that the store may use, and the bounds of its size. All three are Ray 2.60's own.
 _MEMORY_SHARE = 0.3

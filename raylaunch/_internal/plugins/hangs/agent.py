@@ -37,7 +37,7 @@ from raylaunch._internal.core.protocol.events import Event
 from raylaunch._internal.core.protocol.rank_link import control_page_path
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.background import Background
-from raylaunch._internal.core.system.linux import STATE, start_time, stat_fields
+from raylaunch._internal.core.system.procfs import STATE, start_time, stat_fields
 from raylaunch._internal.plugins.hangs.agent_activity import Usage, measure_usage
 from raylaunch._internal.plugins.hangs.agent_evidence import EvidenceSaver
 from raylaunch._internal.plugins.hangs.agent_survivors import kill_if_blocked

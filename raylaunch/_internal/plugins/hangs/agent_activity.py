@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import psutil
 
-from raylaunch._internal.core.system.linux import open_files
+from raylaunch._internal.core.system.procfs import open_files
 
 # These constants and layouts come from the Linux headers netlink.h, sock_diag.h, inet_diag.h and tcp_states.h.
 _NETLINK_SOCK_DIAG = 4

@@ -11,7 +11,7 @@ from typing import Any
 import psutil
 
 from raylaunch._internal.core.protocol.rank_link import RankClient, Request, connect_to_rank, socket_path
-from raylaunch._internal.core.system.linux import STATE, stat_fields
+from raylaunch._internal.core.system.procfs import STATE, stat_fields
 from raylaunch._internal.plugins.hangs.events import Collective
 
 #: Timeout for a rank's answer, in seconds.

@@ -34,7 +34,7 @@ from torch.profiler import ProfilerActivity, profile, record_function
 
 from raylaunch._internal.core.protocol.rank_link import Channel, control_page_path, trace_path
 from raylaunch._internal.core.rank.current import step_loop
-from raylaunch._internal.core.system.linux import release_free_memory
+from raylaunch._internal.core.system.process_control import release_free_memory
 from raylaunch._internal.plugins.profile.messages import (
     MIN_STEPS,
     STEP_MARKER,

@@ -11,7 +11,7 @@ from raylaunch._internal.core.node.driver_link import DriverLink
 from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices
 from raylaunch._internal.core.protocol.report_file import REPORTS_FILE
 from raylaunch._internal.core.system.background import restart_after_errors
-from raylaunch._internal.core.system.linux import punch_hole
+from raylaunch._internal.core.system.descriptors import punch_hole
 from raylaunch._internal.plugins.reports.messages import MAX_WAITING_BYTES, Backlog, ReportBatch
 
 #: The shortest interval between two polls of the report file, in seconds.

@@ -17,7 +17,7 @@ from pathlib import Path
 from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices, JoinedRank
 from raylaunch._internal.core.protocol.agent_socket import DROP_SNAPSHOTS, KEEP_SNAPSHOT, PEAK_EXCEEDS, SNAPSHOTS
 from raylaunch._internal.core.system.background import restart_after_errors
-from raylaunch._internal.core.system.linux import anonymous_bytes
+from raylaunch._internal.core.system.procfs import anonymous_bytes
 
 #: The interval between two samples of the ranks' memory, in seconds. It grows by a factor with each sample, because a
 #: long set-up is a large set-up, whose memory takes longer to fill.

@@ -29,7 +29,7 @@ from raylaunch._internal.core.rank import current
 from raylaunch._internal.core.rank.rank_setup import replace_environ
 from raylaunch._internal.core.system.env import ray_variables
 from raylaunch._internal.core.system.hidden_threads import start_hidden_thread
-from raylaunch._internal.core.system.linux import own_process, start_time
+from raylaunch._internal.core.system.procfs import own_process, start_time
 from raylaunch._internal.failures.endings import Ending
 from raylaunch._internal.options.user_env import is_rays_debugger
 from raylaunch._internal.private_apis import ray_private

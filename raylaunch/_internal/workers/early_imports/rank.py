@@ -21,10 +21,10 @@ from raylaunch._internal.core.rank.preload import gc_paused
 from raylaunch._internal.core.rank.progress import after_each_step
 from raylaunch._internal.core.rank.step_loop import step_listeners
 from raylaunch._internal.core.system import cuda_driver
+from raylaunch._internal.core.system.descriptors import open_memory_file
 from raylaunch._internal.core.system.env import RANK_VARIABLES
 from raylaunch._internal.core.system.environ_reads import watch_environ
 from raylaunch._internal.core.system.import_hooks import when_imported
-from raylaunch._internal.core.system.linux import open_memory_file
 from raylaunch._internal.core.system.temporary_env import set_environment
 from raylaunch._internal.failures.classification import ending_of
 from raylaunch._internal.failures.endings import Ending, EndKind

@@ -39,7 +39,7 @@ from raylaunch._internal.core.node.processes import (
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.events import EarlierRanksRemain
 from raylaunch._internal.core.system.background import log_failure
-from raylaunch._internal.core.system.linux import SESSION, stat_fields
+from raylaunch._internal.core.system.procfs import SESSION, stat_fields
 
 #: The user is told about ranks that are still running this many seconds after SIGTERM.
 SLOW_EXIT_SECONDS = 3.0

@@ -25,8 +25,8 @@ from raylaunch._internal.core.node.processes import ProcessHandle
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.rank_link import exit_record_path
+from raylaunch._internal.core.system.descriptors import short_path
 from raylaunch._internal.core.system.env import THREADS
-from raylaunch._internal.core.system.linux import short_path
 
 #: The variable in Ray's environment that contains the directory of the node's early forkserver.
 DIRECTORY_VARIABLE = "RAYLAUNCH_FORKSERVER_DIRECTORY"

@@ -65,7 +65,8 @@ from raylaunch._internal.core.rank.preload import (
     set_import_path,
 )
 from raylaunch._internal.core.system import cuda_driver, shared_folders
-from raylaunch._internal.core.system.linux import is_own_user, short_path, start_time
+from raylaunch._internal.core.system.descriptors import is_own_user, short_path
+from raylaunch._internal.core.system.procfs import start_time
 from raylaunch._internal.workers.early_imports.forkserver import ScriptPreamble
 from raylaunch._internal.workers.early_imports.rank import EarlyImports
 from raylaunch._internal.workers.early_imports.rank_effects import diff_environ

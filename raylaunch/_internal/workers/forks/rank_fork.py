@@ -42,7 +42,9 @@ from raylaunch._internal.core.protocol.rank_command import Entry
 from raylaunch._internal.core.rank import kept_sources, rank_setup, seeds
 from raylaunch._internal.core.rank.hooks import load_rank_hooks
 from raylaunch._internal.core.rank.preload import forget_modules, shadowed_modules
-from raylaunch._internal.core.system.linux import high_descriptor, open_memory_file, own_process, set_title
+from raylaunch._internal.core.system.descriptors import high_descriptor, open_memory_file
+from raylaunch._internal.core.system.process_control import set_title
+from raylaunch._internal.core.system.procfs import own_process
 from raylaunch._internal.core.system.temporary_env import set_environment
 from raylaunch._internal.failures.classification import ending_of
 from raylaunch._internal.workers.early_imports.forkserver import ScriptPreamble

@@ -9,8 +9,9 @@ import cloudpickle
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.worker_calls import RankSettings
 from raylaunch._internal.core.system import shared_folders
+from raylaunch._internal.core.system.descriptors import open_memory_file
 from raylaunch._internal.core.system.env import rank_title
-from raylaunch._internal.core.system.linux import open_memory_file, set_title
+from raylaunch._internal.core.system.process_control import set_title
 from raylaunch._internal.failures.endings import Ending
 from raylaunch._internal.text import function_name
 from raylaunch._internal.workers.function_rank import FunctionRank

@@ -18,8 +18,8 @@ from raylaunch._internal.core.rank.kept_sources import kept_text
 from raylaunch._internal.core.rank.rank_setup import enter_driver_directory
 from raylaunch._internal.core.rank.worker_process import WorkerProcess
 from raylaunch._internal.core.system.env import rank_title
-from raylaunch._internal.core.system.linux import set_title
 from raylaunch._internal.core.system.paths import describe_log_error
+from raylaunch._internal.core.system.process_control import set_title
 from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.workers.forks.latest_placeholder import find_matches
 from raylaunch._internal.workers.forks.messages import ForkRequest

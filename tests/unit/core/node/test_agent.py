@@ -20,7 +20,7 @@ from raylaunch._internal.core.protocol.commands import Assignment, KillWorkers, 
 from raylaunch._internal.core.protocol.events import WorkerReturned
 from raylaunch._internal.core.protocol.messages import CommandBatch
 from raylaunch._internal.core.system.background import Background
-from raylaunch._internal.core.system.linux import start_time
+from raylaunch._internal.core.system.procfs import start_time
 from raylaunch._internal.failures.endings import EndKind
 from raylaunch._internal.workers.actors.agent import Actors
 
@@ -192,7 +192,7 @@ def test_a_failed_call_hides_no_exact_cause(agent, python, tmp_path):
 def test_the_death_of_a_reaped_process_has_a_cause(agent, python, tmp_path, monkeypatch, kernel_keeps_status):
     """The raylet reaps an actor before the agent looks. Linux keeps the exit status since 6.15."""
     if not kernel_keeps_status:
-        monkeypatch.setattr("raylaunch._internal.core.system.linux._PIDFD_GET_INFO", 0xC040FFFF)
+        monkeypatch.setattr("raylaunch._internal.core.system.pidfds._PIDFD_GET_INFO", 0xC040FFFF)
     process, endings = python("input()"), []
 
     async def main() -> None:

@@ -32,7 +32,8 @@ from raylaunch._internal.core.node.reaper import claim_directory, kill_earlier_a
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.exit_record import Recorded, record_ending
 from raylaunch._internal.core.protocol.rank_link import exit_record_path
-from raylaunch._internal.core.system.linux import is_own_user, start_time
+from raylaunch._internal.core.system.descriptors import is_own_user
+from raylaunch._internal.core.system.procfs import start_time
 from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.workers.forks.agent_sessions import RankSessions
 from tests.helpers import old_kernel
@@ -61,7 +62,7 @@ def test_a_title_leaves_the_environment_alone(sleeper):
     """Both the initial one, by which `find_descendants` finds processes, and the one that the user's code sees."""
     program = """
 import os
-from raylaunch._internal.core.system.linux import set_title
+from raylaunch._internal.core.system.process_control import set_title
 set_title("first")
 assert "SPT_NOENV" not in os.environ
 os.environ.clear()
@@ -202,7 +203,7 @@ STARTS_SOME = """
 import os, subprocess, sys, time
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.exit_record import ExitRecord, worker_token
-from raylaunch._internal.core.system.linux import start_time
+from raylaunch._internal.core.system.procfs import start_time
 token, directory = sys.argv[1:]
 me = Process(os.getpid(), start_time(os.getpid()))
 os.environ["RAYLAUNCH_TOKEN"] = worker_token(token, me)
@@ -476,7 +477,7 @@ def test_a_full_disk_does_not_prevent_the_end(tmp_path, python):
     process = python(
         "import os, sys\n"
         "from raylaunch._internal.core.protocol.exit_record import ExitRecord\n"
-        "from raylaunch._internal.core.system.linux import start_time\n"
+        "from raylaunch._internal.core.system.procfs import start_time\n"
         "os.symlink('/dev/full', f'{sys.argv[1]}/{os.getpid()}-{start_time(os.getpid())}.txt')\n"
         "import os; os.makedirs(sys.argv[1], exist_ok=True)\n"
         "ExitRecord(sys.argv[1])\n"
@@ -498,7 +499,7 @@ def test_missing_descriptors_do_not_count_as_an_end(python):
         "import os, resource\n"
         "from raylaunch._internal.core.protocol.commands import Process\n"
         "from raylaunch._internal.core.node.processes import ProcessHandle\n"
-        "from raylaunch._internal.core.system.linux import start_time\n"
+        "from raylaunch._internal.core.system.procfs import start_time\n"
         "myself = Process(os.getpid(), start_time(os.getpid()))\n"
         "resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))\n"
         "ProcessHandle(myself)"

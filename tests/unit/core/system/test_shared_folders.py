@@ -23,8 +23,8 @@ from raylaunch._internal.core.coordinator.journal import Journal, encode
 from raylaunch._internal.core.driver.runner import prepare_log_directory
 from raylaunch._internal.core.node.reaper import kill_earlier_agents
 from raylaunch._internal.core.system import shared_folders
-from raylaunch._internal.core.system.linux import start_time
 from raylaunch._internal.core.system.paths import make_rank_directory
+from raylaunch._internal.core.system.procfs import start_time
 from raylaunch._internal.core.system.run_folders import new_submission, remove_old_logs
 from raylaunch._internal.core.system.shared_folders import UntrustedPathError
 from raylaunch._internal.failures.errors import ConfigError

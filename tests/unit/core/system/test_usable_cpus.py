@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from raylaunch._internal.core.system.linux import usable_cpus
+from raylaunch._internal.core.system.cgroups import usable_cpus
 
 ALL = len(os.sched_getaffinity(0))
 

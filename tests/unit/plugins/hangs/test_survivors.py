@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 from raylaunch._internal.core.protocol.commands import Process
-from raylaunch._internal.core.system.linux import start_time
+from raylaunch._internal.core.system.procfs import start_time
 from raylaunch._internal.plugins.hangs.agent_survivors import kill_if_blocked
 
 #: Each survivor is a fork, so that torch is imported only once. The program prints the pids, and then the exit codes.

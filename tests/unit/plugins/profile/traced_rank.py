@@ -29,7 +29,7 @@ from raylaunch._internal.core.node.processes import find_descendants
 from raylaunch._internal.core.protocol.exit_record import ExitRecord
 from raylaunch._internal.core.protocol.rank_link import control_page_path
 from raylaunch._internal.core.rank.rank_setup import publish_progress
-from raylaunch._internal.core.system.linux import own_process
+from raylaunch._internal.core.system.procfs import own_process
 from raylaunch._internal.plugins.profile import rank
 from raylaunch._internal.plugins.profile.node import NodeProfiler
 

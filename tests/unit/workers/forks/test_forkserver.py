@@ -30,7 +30,7 @@ from raylaunch._internal.core.node.worker import WorkerFailedError, WorkerGoneEr
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.core.protocol.rank_link import exit_record_path
-from raylaunch._internal.core.system.linux import start_time
+from raylaunch._internal.core.system.procfs import start_time
 from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.options.run_options import RunSpec
 from raylaunch._internal.plugins import PLUGINS

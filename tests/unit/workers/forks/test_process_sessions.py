@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 from raylaunch._internal.core.protocol.commands import Process
-from raylaunch._internal.core.system.linux import start_time
+from raylaunch._internal.core.system.procfs import start_time
 from raylaunch._internal.workers.forks.agent_sessions import RankSessions
 
 NOBODY = 65534
