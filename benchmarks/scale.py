@@ -42,7 +42,8 @@ from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.versions import versions
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.endings import Ending, EndKind
-from raylaunch._internal.options.run_options import Options, Timeouts
+from raylaunch._internal.options.run_options import Options
+from raylaunch._internal.options.timeouts import Timeouts
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.workers import ACTORS
 

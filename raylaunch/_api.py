@@ -18,18 +18,18 @@ from typing import Any, Literal
 from raylaunch._internal.core.system.inheritance import DriverEnvironment
 from raylaunch._internal.core.system.own_ray import import_ray
 from raylaunch._internal.failures.errors import RunStoppedError
-from raylaunch._internal.options.checks import refuse_other_accelerators, require_linux
-from raylaunch._internal.options.run_options import (
-    Options,
+from raylaunch._internal.options.checks import (
     P,
     R,
-    Timeouts,
     check_callable,
-    check_identifier,
-    plain,
-    random_id,
+    refuse_other_accelerators,
+    require_linux,
     with_argument_hints,
 )
+from raylaunch._internal.options.run_ids import check_identifier, random_id
+from raylaunch._internal.options.run_options import Options
+from raylaunch._internal.options.run_spec import plain
+from raylaunch._internal.options.timeouts import Timeouts
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.workers import WORKERS_BY_ISOLATION
 from raylaunch._result import Report, RunResult

@@ -40,8 +40,9 @@ from raylaunch._internal.core.system.import_hooks import when_imported
 from raylaunch._internal.core.system.own_ray import import_ray
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import check_integer, refuse_other_accelerators, require_linux
-from raylaunch._internal.options.run_options import DEFAULT_SAVE_SECONDS, Options
+from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.options.splits import CustomSplit
+from raylaunch._internal.options.timeouts import DEFAULT_SAVE_SECONDS
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup

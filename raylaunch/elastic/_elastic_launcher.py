@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, SupportsIndex
 
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import ConfigError
-from raylaunch._internal.options.checks import require_linux
-from raylaunch._internal.options.run_options import Options, R, check_callable, with_argument_hints
+from raylaunch._internal.options.checks import R, check_callable, require_linux, with_argument_hints
+from raylaunch._internal.options.run_options import Options
 from raylaunch.elastic._call import LAUNCHER_VARIABLE, active_launcher
 from raylaunch.elastic._device_strings import NodeDevices, parse_devices, resolve
 from raylaunch.elastic._params import (

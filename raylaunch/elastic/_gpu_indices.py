@@ -24,7 +24,8 @@ from ray.util.placement_group import PlacementGroup, placement_group, remove_pla
 from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.node.gpu_probe import probe_devices
 from raylaunch._internal.failures.errors import ConfigError
-from raylaunch._internal.options.run_options import Options, RunSpec
+from raylaunch._internal.options.run_options import Options
+from raylaunch._internal.options.run_spec import RunSpec
 from raylaunch._internal.text import plural
 from raylaunch.elastic._call import node_indices
 

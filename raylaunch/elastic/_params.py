@@ -14,17 +14,9 @@ from typing import Any
 
 from raylaunch._internal.core.protocol.rank_command import PerLocalRank
 from raylaunch._internal.failures.errors import ConfigError
-from raylaunch._internal.options.run_options import (
-    BACKENDS,
-    Options,
-    check_boolean,
-    check_max_restarts,
-    integer_from,
-    must,
-    one_of,
-    option,
-    optional,
-)
+from raylaunch._internal.options.checks import check_boolean, integer_from, must, one_of, option, optional
+from raylaunch._internal.options.run_options import Options
+from raylaunch._internal.options.shared_options import BACKENDS, check_max_restarts
 from raylaunch._internal.text import spelling_hint
 from raylaunch._internal.torchrun import values
 from raylaunch._internal.torchrun.rendezvous_options import check_backend, parse_conf, parse_timeouts

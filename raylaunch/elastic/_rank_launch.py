@@ -19,7 +19,9 @@ from raylaunch._internal.core.protocol.rank_command import Logs
 from raylaunch._internal.core.system.own_ray import import_ray
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import refuse_other_accelerators
-from raylaunch._internal.options.run_options import Options, Timeouts, random_id
+from raylaunch._internal.options.run_ids import random_id
+from raylaunch._internal.options.run_options import Options
+from raylaunch._internal.options.timeouts import Timeouts
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.torchrun.rendezvous_options import DEFAULT_MASTER_PORT, run_id_for
 from raylaunch._internal.workers import WORKERS_BY_ISOLATION

@@ -48,8 +48,7 @@ from raylaunch._internal.core.system.temporary_env import environment, set_envir
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.keeper import Keeper, KeeperSettings
 from raylaunch._internal.job_cluster.slurm import GPU_DEVICE_FILES
-from raylaunch._internal.options.checks import check_integer
-from raylaunch._internal.options.run_options import integer_from, or_auto
+from raylaunch._internal.options.checks import check_integer, integer_from, or_auto
 from raylaunch._internal.private_apis import ray_private
 from raylaunch._public import set_public_module
 from raylaunch.testing._background_run import BackgroundRun, RunSummary, T

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raylaunch._internal.options import run_options
+from raylaunch._internal.options import timeouts
 
 if TYPE_CHECKING:
     from raylaunch.testing._cluster import ClusterCache, LocalCluster
@@ -50,7 +50,7 @@ def _skip_unless_linux() -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Register the marker, and shorten the stops of runs, so that a test that has timed out awaits no checkpoint."""
     patch = pytest.MonkeyPatch()
-    patch.setattr(run_options, "stop_awaits_save", False)
+    patch.setattr(timeouts, "stop_awaits_save", False)
     config.add_cleanup(patch.undo)
     config.addinivalue_line(
         "markers",

@@ -24,8 +24,7 @@ import torch
 from raylaunch._api import run
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import ConfigError
-from raylaunch._internal.options.checks import check_integer
-from raylaunch._internal.options.run_options import integer_from, or_auto
+from raylaunch._internal.options.checks import check_integer, integer_from, or_auto
 from raylaunch._public import set_public_module
 from raylaunch._user_paths import local_path
 from raylaunch.integrations import _calls

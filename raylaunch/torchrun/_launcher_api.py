@@ -26,15 +26,10 @@ from raylaunch._internal.core.protocol.rank_command import Logs
 from raylaunch._internal.core.system.own_ray import import_ray
 from raylaunch._internal.failures.endings import Failure
 from raylaunch._internal.failures.errors import ConfigError, PlacementTimeoutError, RunFailedError
-from raylaunch._internal.options.checks import refuse_other_accelerators, require_linux
-from raylaunch._internal.options.run_options import (
-    DEFAULT_SAVE_SECONDS,
-    Options,
-    Timeouts,
-    check_boolean,
-    or_auto,
-    random_id,
-)
+from raylaunch._internal.options.checks import check_boolean, or_auto, refuse_other_accelerators, require_linux
+from raylaunch._internal.options.run_ids import random_id
+from raylaunch._internal.options.run_options import Options
+from raylaunch._internal.options.timeouts import DEFAULT_SAVE_SECONDS, Timeouts
 from raylaunch._internal.torchrun.entry import Entrypoint, command_from_entrypoint, with_identity
 from raylaunch._internal.torchrun.event_records import ElasticEventRecorder
 from raylaunch._internal.torchrun.execution import launch

@@ -10,7 +10,7 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.core.system.inheritance import Inheritance
 from raylaunch._internal.core.system.procfs import start_time
-from raylaunch._internal.options.run_options import Timeouts
+from raylaunch._internal.options.timeouts import Timeouts
 from tests.helpers.specs import make_spec
 
 #: A timeout that even a busy machine doesn't reach.

@@ -17,7 +17,8 @@ from typing import Any
 import psutil
 
 from raylaunch._internal.core.protocol.rank_command import Logs, RankCommand
-from raylaunch._internal.options.run_options import Options, random_id
+from raylaunch._internal.options.run_ids import random_id
+from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.workers import FORKS
 from raylaunch.testing import BackgroundRun

@@ -17,7 +17,7 @@ from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.endings import Ending, EndKind
-from raylaunch._internal.options.run_options import StopLimits, Timeouts
+from raylaunch._internal.options.timeouts import StopLimits, Timeouts
 from tests.helpers.specs import make_event, make_spec
 from tests.simulator.invariants import check
 from tests.simulator.witness import Witness

@@ -9,7 +9,9 @@ from typing import Any
 
 from raylaunch._internal.core.coordinator.journal import user_name
 from raylaunch._internal.core.protocol.events import Event
-from raylaunch._internal.options.run_options import Options, RunSpec, random_id
+from raylaunch._internal.options.run_ids import random_id
+from raylaunch._internal.options.run_options import Options
+from raylaunch._internal.options.run_spec import RunSpec
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus
 from raylaunch._result import Costs

@@ -12,7 +12,8 @@ from collections.abc import Callable
 from raylaunch._internal.core.coordinator.decisions.outages import RAYS_VERDICT_SECONDS
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.core.protocol.commands import RequestBundles
-from raylaunch._internal.options.run_options import DEFAULT_OUTAGE_SECONDS, RunSpec
+from raylaunch._internal.options.run_spec import RunSpec
+from raylaunch._internal.options.timeouts import DEFAULT_OUTAGE_SECONDS
 from tests.simulator.fake_parts import FakeClock, FakeGroup, FakeNode, FakeWorker
 
 

@@ -13,7 +13,7 @@ from raylaunch._internal.core.coordinator.observer import ObservedCoordinator
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.failures.endings import Ending
-from raylaunch._internal.options.run_options import RunSpec
+from raylaunch._internal.options.run_spec import RunSpec
 from tests.helpers.specs import make_event
 from tests.simulator.fake_cluster import FakeCluster
 from tests.simulator.fake_faults import FakeFaults

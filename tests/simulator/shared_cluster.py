@@ -20,7 +20,7 @@ from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
-from raylaunch._internal.options.run_options import RunSpec
+from raylaunch._internal.options.run_spec import RunSpec
 from raylaunch._internal.private_apis import ray_private
 from tests.helpers.specs import make_event
 from tests.simulator import fake_cluster

@@ -15,7 +15,7 @@ import pytest
 import raylaunch
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.failures import errors
-from raylaunch._internal.options.run_options import OUTAGE_ADVICE
+from raylaunch._internal.options.timeouts import OUTAGE_ADVICE
 from raylaunch._internal.plugins.status.coordinator import Activity, RunStatus
 from tests.helpers.documentation import DOCS, ROOT, rows, text_of
 

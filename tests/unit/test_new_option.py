@@ -1,4 +1,4 @@
-"""A new option is a field in run_options.py, and its flag is one more entry. Only _api.py must also name the option.
+"""A new option is a field in shared_options.py, and its flag is one more entry. Only _api.py must also name it.
 
 `test_api_signatures.py` fails until the functions in _api.py accept the option, document it and pass it on.
 """
@@ -53,7 +53,7 @@ def insert(path: Path, line: str, *, before: str) -> None:
 def test_a_new_option_reaches_the_run_from_the_front_ends(tmp_path):
     package = tmp_path / "raylaunch"
     shutil.copytree(Path(raylaunch.__file__).parent, package, ignore=shutil.ignore_patterns("__pycache__"))
-    insert(package / "_internal/options/run_options.py", FIELD, before="    isolation: str = option(")
+    insert(package / "_internal/options/shared_options.py", FIELD, before="    isolation: str = option(")
     insert(package / "_internal/torchrun/options.py", FLAG, before='    Option(\n        ("--address",)')
     program = tmp_path / "program.py"  # Its folder comes first in sys.path, so it imports the copy.
     program.write_text(PROGRAM)

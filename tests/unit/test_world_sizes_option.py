@@ -6,7 +6,7 @@ import pytest
 
 from raylaunch import Context, _client
 from raylaunch._internal.core.system.env import decode_world_sizes, encode_world_sizes
-from raylaunch._internal.options.run_options import RunSpec
+from raylaunch._internal.options.run_spec import RunSpec
 from raylaunch._internal.plugins.starvation.driver import no_cpu_warning
 from tests.helpers.specs import make_spec
 

@@ -22,7 +22,7 @@ from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.run_folders import LOG_DIR, ONLY_LOG_DIR, default_log_dir
 from raylaunch._internal.core.system.temporary_env import environment
 from raylaunch._internal.failures.errors import ConfigError
-from raylaunch._internal.options.run_options import RUN_ID
+from raylaunch._internal.options.run_ids import RUN_ID
 from raylaunch._internal.text import printable
 from raylaunch._user_paths import local_path
 

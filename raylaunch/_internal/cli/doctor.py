@@ -44,7 +44,8 @@ from raylaunch._internal.core.system.timer import calling_if_slow
 from raylaunch._internal.core.system.versions import versions
 from raylaunch._internal.failures.causes import SHARED_MEMORY_REMEDY
 from raylaunch._internal.failures.errors import ConfigError, PlacementTimeoutError, RunFailedError, RunStoppedError
-from raylaunch._internal.options.run_options import Options, Timeouts
+from raylaunch._internal.options.run_options import Options
+from raylaunch._internal.options.timeouts import Timeouts
 from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.driver import forget
 from raylaunch._internal.private_apis import ray_private

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
 import operator
 import os
 import sys
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import field
+from typing import Any, ParamSpec, TypeVar
 
 from raylaunch._internal.failures.errors import ConfigError
+from raylaunch._internal.text import spelling_hint
 
 #: Ray's names for the training devices that it doesn't count as GPUs: Ascend, Gaudi, Google's TPUs and AWS Trainium.
 OTHER_ACCELERATORS = ("NPU", "HPU", "TPU", "neuron_cores")
+
+P = ParamSpec("P")
+R = TypeVar("R")
+#: A function that receives the name and the value of an option, and raises `ConfigError` if the value is invalid.
+Check = Callable[[str, Any], object]
 
 
 def require_linux() -> None:
@@ -74,3 +83,95 @@ def check_integer(
         return int(value)
     bounds = f"at least {minimum}" if maximum is None else f"from {minimum} to {maximum}"
     raise error_type(f"{name}={value!r}: must be a whole number, {bounds}")
+
+
+def with_argument_hints(function: Callable[P, R], advice: Mapping[str, str] | None = None) -> Callable[P, R]:
+    """Wrap a function so that an unknown keyword argument raises a `ConfigError` that suggests a similar name.
+
+    Args:
+        function: The function to wrap.
+        advice: Hints for arguments that belong to a different function, by argument name. Such a hint is shown instead
+            of a similar name.
+    """
+    signature = inspect.signature(function)
+    valid_names = [name for name in signature.parameters if name != "self"]
+
+    def hint_for(name: str) -> str:
+
+        if advice is not None and name in advice:
+            return advice[name]
+        return spelling_hint(name, valid_names, plural_noun="arguments")
+
+    @functools.wraps(function)
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
+        for name in kwargs:
+            if name not in signature.parameters:
+                raise ConfigError(f"{name}: no such argument; {hint_for(name)}")
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+def option(*, default: Any, check: Check) -> Any:
+    """Return the dataclass field for an option. `Options` calls `check` with the option's name and value."""
+    return field(default=default, metadata={"check": check})
+
+
+def must(requirement: str, is_valid: Callable[[Any], object]) -> Check:
+    """Return a check that raises the error "must <requirement>" unless `is_valid(value)` is true."""
+
+    def check(name: str, value: Any) -> None:
+        if not is_valid(value):
+            raise ConfigError(f"{name}={value!r}: must {requirement}")
+
+    return check
+
+
+def optional(check: Check) -> Check:
+    """Return a check that also accepts None."""
+
+    def check_unless_none(name: str, value: Any) -> None:
+        if value is not None:
+            check(name, value)
+
+    return check_unless_none
+
+
+def or_auto(check: Check) -> Check:
+    """Return a check that also accepts "auto", which stands for a default that depends on the situation."""
+
+    def check_unless_auto(name: str, value: Any) -> None:
+        try:
+            if not (isinstance(value, str) and value == "auto"):
+                check(name, value)
+        except ConfigError as error:
+            advice = "; for the default, pass 'auto'" if value is None or isinstance(value, str) else ""
+            raise ConfigError(f"{error}{advice}") from None
+
+    return check_unless_auto
+
+
+def one_of(*choices: str | None) -> Check:
+    return must(f"be one of {', '.join(map(repr, choices))}", lambda value: value in choices)
+
+
+def integer_from(minimum: int, *, maximum: int | None = None) -> Check:
+    return functools.partial(check_integer, minimum=minimum, maximum=maximum)
+
+
+def list_of_strings(example: str) -> Check:
+    """Return a check for a list or tuple of non-empty strings. The error message shows `example`."""
+    return must(f"be a list or tuple of strings (none of them empty), such as {example}", are_strings)
+
+
+def are_strings(items: object) -> bool:
+    return isinstance(items, (tuple, list)) and all(isinstance(item, str) and item.strip() for item in items)
+
+
+check_boolean = must("be True or False", lambda value: isinstance(value, bool))
+
+
+def check_callable(name: str, function: Any) -> None:
+    """Raise `ConfigError` unless the value of an option is callable."""
+    if not callable(function):
+        raise ConfigError(f"{name}={function!r}: must be callable")

@@ -25,7 +25,7 @@ from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster import slurm
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
 from raylaunch._internal.job_cluster.job import Endpoint, Job
-from raylaunch._internal.options.run_options import Timeouts
+from raylaunch._internal.options.timeouts import Timeouts
 from raylaunch._internal.torchrun import rendezvous_options, values
 from raylaunch._internal.torchrun.options import DEFAULT_STOP_SIGNALS, DefaultNumber, DefaultText
 from raylaunch._internal.torchrun.plan import (

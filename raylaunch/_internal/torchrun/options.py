@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from raylaunch._internal.options.run_options import AFFINITY_MODES
+from raylaunch._internal.options.shared_options import AFFINITY_MODES
 
 #: torchrun's default for --signals-to-handle.
 DEFAULT_STOP_SIGNALS = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"

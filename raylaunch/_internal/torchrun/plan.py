@@ -25,13 +25,10 @@ from raylaunch._internal.core.driver.discovery import ray_job_id
 from raylaunch._internal.core.protocol.rank_command import Logs, RankCommand
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import other_accelerator
-from raylaunch._internal.options.run_options import (
-    Options,
-    Timeouts,
-    check_max_restarts,
-    count_fitting,
-    describe_resources,
-)
+from raylaunch._internal.options.resources import count_fitting, describe_resources
+from raylaunch._internal.options.run_options import Options
+from raylaunch._internal.options.shared_options import check_max_restarts
+from raylaunch._internal.options.timeouts import Timeouts
 from raylaunch._internal.torchrun import rendezvous_options, values
 from raylaunch._internal.torchrun.entry import command_from_args, with_identity
 from raylaunch._internal.torchrun.options import MEETING, OPTIONS, WITHOUT_EFFECT, DefaultText

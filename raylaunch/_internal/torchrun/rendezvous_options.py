@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from raylaunch._internal.failures.errors import ConfigError
-from raylaunch._internal.options.run_options import RUN_ID
+from raylaunch._internal.options.run_ids import RUN_ID
 from raylaunch._internal.text import spelling_hint
 from raylaunch._internal.torchrun import values
 

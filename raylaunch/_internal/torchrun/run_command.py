@@ -17,7 +17,7 @@ from raylaunch._internal.core.driver.console_logging import recent_output, show_
 from raylaunch._internal.failures.errors import ConfigError, RunFailedError, RunStoppedError
 from raylaunch._internal.job_cluster.launcher import take_part
 from raylaunch._internal.options.checks import checked_working_directory, require_utf8
-from raylaunch._internal.options.run_options import random_id
+from raylaunch._internal.options.run_ids import random_id
 from raylaunch._internal.text import printable
 from raylaunch._internal.torchrun import event_records
 from raylaunch._internal.torchrun.execution import (

@@ -16,7 +16,7 @@ from typing import Any, Literal
 
 from raylaunch._internal.core.protocol.rank_command import PerLocalRank, Streams
 from raylaunch._internal.failures.errors import ConfigError
-from raylaunch._internal.options.run_options import LONGEST_TIMEOUT
+from raylaunch._internal.options.timeouts import LONGEST_TIMEOUT
 from raylaunch._user_paths import local_path
 
 

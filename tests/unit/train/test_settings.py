@@ -10,7 +10,8 @@ import pytest
 from packaging.version import Version
 
 from raylaunch import ConfigError, Timeouts
-from raylaunch._internal.options.run_options import Options, check_identifier
+from raylaunch._internal.options.run_ids import check_identifier
+from raylaunch._internal.options.run_options import Options
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.matrix, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 

@@ -26,7 +26,8 @@ from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.core.protocol.facts import Saved
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.masking import find_secrets, fingerprints, without_secrets, without_url_passwords
-from raylaunch._internal.options.run_options import Options, SharedOptions
+from raylaunch._internal.options.run_options import Options
+from raylaunch._internal.options.shared_options import SharedOptions
 from raylaunch._internal.plugins.reports.curves import MAX_CURVES, MAX_NAME_LENGTH
 from raylaunch._internal.text import describe_recovery_parts, duration, printable, short_id, shorten
 from raylaunch._result import Costs, Recovery

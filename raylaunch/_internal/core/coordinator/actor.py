@@ -40,7 +40,7 @@ from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.events import Event, NodesProbed
 from raylaunch._internal.core.system.pidfds import open_pidfd
 from raylaunch._internal.failures.errors import InternalError, RunInUseError
-from raylaunch._internal.options.run_options import Timeouts
+from raylaunch._internal.options.timeouts import Timeouts
 
 NAMESPACE = "raylaunch"
 #: The number of allocations that triggers Python's garbage collector. With Python 3.10's default of 700, a run with

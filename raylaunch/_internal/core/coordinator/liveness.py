@@ -24,7 +24,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from raylaunch._internal.core.coordinator.cluster_state import Worker, WorkerState
 from raylaunch._internal.core.protocol.events import HeartbeatMissed, NodeUnreachable
-from raylaunch._internal.options.run_options import Timeouts, silent_worker_seconds
+from raylaunch._internal.options.timeouts import Timeouts, silent_worker_seconds
 
 #: The heartbeat interval is this many seconds times the number of nodes, within the bounds that
 #: `HeartbeatMonitor.interval` applies. A heartbeat takes the coordinator about 1 ms of CPU time (Ray 2.60), so all of

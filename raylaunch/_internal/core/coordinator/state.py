@@ -51,7 +51,7 @@ from raylaunch._internal.core.protocol.commands import (
 )
 from raylaunch._internal.core.protocol.events import ClusterMeasured, OthersWaiting, WaitingRequest
 from raylaunch._internal.failures.endings import Ending
-from raylaunch._internal.options.run_options import RunSpec
+from raylaunch._internal.options.run_spec import RunSpec
 
 #: The fraction of `timeouts.start` after which a worker without a process may be replaced. The value is chosen: it
 #: gives 30 s by default, whereas an actor's process starts in about 2 s. A shorter timeout keeps those 30 s.

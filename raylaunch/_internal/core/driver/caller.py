@@ -35,7 +35,8 @@ from raylaunch._internal.core.coordinator.actor import coordinated_runs
 from raylaunch._internal.core.driver import discovery, placement
 from raylaunch._internal.core.protocol.commands import Command, RequestBundles, StartWorker
 from raylaunch._internal.core.system.background import log_errors
-from raylaunch._internal.options.run_options import RunSpec, count_fitting, describe_resources
+from raylaunch._internal.options.resources import count_fitting, describe_resources
+from raylaunch._internal.options.run_spec import RunSpec
 from raylaunch._internal.private_apis import ray_private
 
 logger = logging.getLogger("raylaunch")

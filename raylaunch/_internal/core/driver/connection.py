@@ -40,7 +40,8 @@ from raylaunch._internal.core.system.temporary_env import environment, set_envir
 from raylaunch._internal.core.system.user_forks import restore_in_forks
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import checked_working_directory, require_utf8
-from raylaunch._internal.options.run_options import Options, RunSpec
+from raylaunch._internal.options.run_options import Options
+from raylaunch._internal.options.run_spec import RunSpec
 from raylaunch._internal.private_apis import ray_private
 
 logger = logging.getLogger("raylaunch")

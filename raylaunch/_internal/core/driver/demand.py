@@ -19,7 +19,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from raylaunch._internal.core.protocol.events import OthersWaiting, WaitingRequest
-from raylaunch._internal.options.run_options import RunSpec, count_fitting
+from raylaunch._internal.options.resources import count_fitting
+from raylaunch._internal.options.run_spec import RunSpec
 
 #: Amounts of resources, by the node's id and the resource's name.
 Resources = Mapping[str, Mapping[str, float]]

@@ -57,7 +57,8 @@ from raylaunch._internal.core.system.background import Background, restart_after
 from raylaunch._internal.failures.endings import EndKind
 from raylaunch._internal.failures.errors import ConfigError, InternalError
 from raylaunch._internal.failures.signals import SIGTERM
-from raylaunch._internal.options.run_options import MIN_LEASE_SECONDS, OUTAGE_ADVICE, Options
+from raylaunch._internal.options.run_options import Options
+from raylaunch._internal.options.timeouts import MIN_LEASE_SECONDS, OUTAGE_ADVICE
 from raylaunch._result import Costs, RunResult
 
 logger = logging.getLogger("raylaunch")

@@ -38,7 +38,7 @@ from raylaunch._internal.core.protocol.inline import to_pieces
 from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReply, CommandBatch
 from raylaunch._internal.core.system.background import Background, restart_after_errors
 from raylaunch._internal.failures.endings import Ending, EndKind
-from raylaunch._internal.options.run_options import MAX_RETRANSMISSION_SECONDS
+from raylaunch._internal.options.timeouts import MAX_RETRANSMISSION_SECONDS
 from raylaunch._internal.private_apis import ray_private
 from raylaunch._internal.text import short_id
 

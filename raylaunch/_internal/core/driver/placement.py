@@ -28,7 +28,9 @@ from raylaunch._internal.core.driver import demand, discovery
 from raylaunch._internal.core.protocol.commands import RequestBundles
 from raylaunch._internal.core.protocol.events import Growth, OthersWaiting
 from raylaunch._internal.failures.errors import ConfigError
-from raylaunch._internal.options.run_options import RunSpec, count_fitting, describe_resources, matching_exclusion
+from raylaunch._internal.options.node_names import matching_exclusion
+from raylaunch._internal.options.resources import count_fitting, describe_resources
+from raylaunch._internal.options.run_spec import RunSpec
 from raylaunch._internal.private_apis import ray_private
 from raylaunch._internal.text import short_id
 

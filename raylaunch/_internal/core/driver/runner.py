@@ -80,15 +80,10 @@ from raylaunch._internal.core.system.paths import (
 from raylaunch._internal.core.system.versions import versions
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.failures.signals import signal_name
-from raylaunch._internal.options import run_options as options_module
-from raylaunch._internal.options.run_options import (
-    DEFAULT_SAVE_SECONDS,
-    Options,
-    RunSpec,
-    StopLimits,
-    Timeouts,
-    plain,
-)
+from raylaunch._internal.options import timeouts as timeouts_module
+from raylaunch._internal.options.run_options import Options
+from raylaunch._internal.options.run_spec import RunSpec, plain
+from raylaunch._internal.options.timeouts import DEFAULT_SAVE_SECONDS, StopLimits, Timeouts
 from raylaunch._internal.private_apis import ray_private
 from raylaunch._result import RunResult
 from raylaunch._user_paths import local_path
@@ -117,7 +112,7 @@ def _find_stop_limits(timeouts: Timeouts) -> StopLimits:
     return StopLimits.resolve(
         timeouts,
         job_seconds=ray_private.job_stop_seconds(),
-        awaits_save=options_module.stop_awaits_save or not has_default_save,
+        awaits_save=timeouts_module.stop_awaits_save or not has_default_save,
     )
 
 

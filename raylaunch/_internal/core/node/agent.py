@@ -128,7 +128,7 @@ from raylaunch._internal.core.system.versions import versions
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.options.checks import other_accelerator
-from raylaunch._internal.options.run_options import matching_exclusion
+from raylaunch._internal.options.node_names import matching_exclusion
 from raylaunch._internal.options.user_env import OTHER_DEVICE_MASKS
 from raylaunch._internal.text import short_id
 

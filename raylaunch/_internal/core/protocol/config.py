@@ -21,7 +21,7 @@ from raylaunch._internal.core.system.env import (
 from raylaunch._internal.core.system.inheritance import Inheritance, pythonpath_entries
 from raylaunch._internal.core.system.paths import can_enter, log_root, working_directory
 from raylaunch._internal.options.checks import other_accelerator
-from raylaunch._internal.options.run_options import RunSpec
+from raylaunch._internal.options.run_spec import RunSpec
 from raylaunch._internal.options.user_env import OTHER_DEVICE_MASKS
 
 

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from raylaunch._internal.core.protocol.commands import CleanupDirectory
 from raylaunch._internal.failures.endings import Ending
 from raylaunch._internal.failures.signals import SIGTERM
-from raylaunch._internal.options.run_options import RunSpec
+from raylaunch._internal.options.run_spec import RunSpec
 
 #: A `SaveProgress` contains this step number if nothing has been saved.
 NO_STEP = -1

@@ -26,7 +26,7 @@ from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.hidden_threads import start_hidden_thread
 from raylaunch._internal.core.system.paths import RankFiles
 from raylaunch._internal.core.system.procfs import own_process
-from raylaunch._internal.options.run_options import LEASE_RETRY_SECONDS
+from raylaunch._internal.options.timeouts import LEASE_RETRY_SECONDS
 
 if TYPE_CHECKING:
     from torch.distributed import TCPStore

@@ -20,7 +20,7 @@ from typing import Any, Literal
 from raylaunch._internal.core.system.env import CUDA, HIP, ROCR, device_order, violated_mask
 from raylaunch._internal.core.system.shared_folders import is_private, make_private
 from raylaunch._internal.core.system.temporary_env import environment
-from raylaunch._internal.options.run_options import LONG_OUTAGE_SECONDS, longest_silence
+from raylaunch._internal.options.timeouts import LONG_OUTAGE_SECONDS, longest_silence
 
 #: The environment variables of Ray 2.60's processes. A value that the user has set takes precedence.
 VARIABLES = {

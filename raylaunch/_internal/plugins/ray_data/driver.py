@@ -25,7 +25,7 @@ from raylaunch._internal.core.protocol.commands import ImportEarly, KillWorkers,
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system.background import Background
 from raylaunch._internal.failures.errors import ConfigError
-from raylaunch._internal.options.run_options import plain
+from raylaunch._internal.options.run_spec import plain
 from raylaunch._internal.options.splits import as_split
 from raylaunch._internal.plugins.ray_data.splitter import Splitter
 

@@ -18,7 +18,8 @@ from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.node import steps
 from raylaunch._internal.core.protocol.events import FirstStep, StepReached
 from raylaunch._internal.core.system.background import restart_after_errors
-from raylaunch._internal.options.run_options import RunSpec, count_fitting, describe_resources
+from raylaunch._internal.options.resources import count_fitting, describe_resources
+from raylaunch._internal.options.run_spec import RunSpec
 from raylaunch._internal.options.splits import as_split
 
 logger = logging.getLogger("raylaunch")

@@ -30,7 +30,7 @@ from raylaunch._internal.core.protocol.worker_calls import unsendable_result_end
 from raylaunch._internal.core.system.background import mark_exception_retrieved
 from raylaunch._internal.core.system.env import startup_env
 from raylaunch._internal.failures.endings import Ending, EndKind
-from raylaunch._internal.options.run_options import RunSpec
+from raylaunch._internal.options.run_spec import RunSpec
 from raylaunch._internal.workers.actors.rank_function import WorkerActor
 
 #: Ray counts resources in steps of 1/10,000.

@@ -20,7 +20,7 @@ from raylaunch._internal.cli.report.history import History
 from raylaunch._internal.cli.report.page import page
 from raylaunch._internal.core.protocol.record import read_header
 from raylaunch._internal.core.protocol.report_file import encode_report
-from raylaunch._internal.options.run_options import Timeouts
+from raylaunch._internal.options.timeouts import Timeouts
 from raylaunch._internal.plugins.reports.curves import MAX_CURVES, Summary, encode_summary, summary_path
 from raylaunch._internal.plugins.reports.driver_curves import CurveRecorder
 from raylaunch._internal.plugins.reports.messages import ReportBatch

@@ -29,7 +29,7 @@ from raylaunch._internal.core.protocol.events import RunRequested
 from raylaunch._internal.core.protocol.facts import Saved, Stage
 from raylaunch._internal.core.system.masking import find_secrets, fingerprints
 from raylaunch._internal.job_cluster.journal_copy import copying_journals
-from raylaunch._internal.options.run_options import Timeouts
+from raylaunch._internal.options.timeouts import Timeouts
 from raylaunch._internal.text import duration
 from tests.helpers.specs import make_spec
 from tests.simulator.long_run import LOAD_SECONDS, write_long_run

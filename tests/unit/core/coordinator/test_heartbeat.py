@@ -6,7 +6,7 @@ import pytest
 
 from raylaunch._internal.core.coordinator.cluster_state import Bundle, Group, Slot, Worker, WorkerState
 from raylaunch._internal.core.coordinator.liveness import HeartbeatMonitor
-from raylaunch._internal.options.run_options import Timeouts
+from raylaunch._internal.options.timeouts import Timeouts
 
 
 class Node:

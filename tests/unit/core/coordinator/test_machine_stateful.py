@@ -20,7 +20,8 @@ from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.endings import Ending, EndKind
-from raylaunch._internal.options.run_options import RunSpec, StopLimits, Timeouts
+from raylaunch._internal.options.run_spec import RunSpec
+from raylaunch._internal.options.timeouts import StopLimits, Timeouts
 from raylaunch._internal.plugins import PLUGINS
 from tests.helpers.scenario import CLOSED, FATAL, KILLED, NODE_LOST, OUT_OF_MEMORY, RAISED, SIGKILL
 from tests.helpers.specs import make_event

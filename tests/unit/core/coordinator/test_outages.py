@@ -11,7 +11,7 @@ from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.failures.endings import Ending, EndKind
-from raylaunch._internal.options.run_options import Timeouts
+from raylaunch._internal.options.timeouts import Timeouts
 from raylaunch._internal.plugins.hangs.events import RankIdle
 from tests.helpers.scenario import CLOSED, NODE_LOST, Scenario
 from tests.helpers.specs import make_spec

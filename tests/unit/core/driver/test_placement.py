@@ -17,7 +17,8 @@ from raylaunch._internal.core.protocol.commands import RequestBundles, StartWork
 from raylaunch._internal.core.protocol.events import Growth
 from raylaunch._internal.core.system.background import Background
 from raylaunch._internal.failures.errors import ConfigError
-from raylaunch._internal.options.run_options import count_fitting, matching_exclusion
+from raylaunch._internal.options.node_names import matching_exclusion
+from raylaunch._internal.options.resources import count_fitting
 from raylaunch._internal.private_apis import ray_private
 from tests.helpers.specs import make_spec
 

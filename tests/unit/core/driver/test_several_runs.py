@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raylaunch._internal.options.run_options import RunSpec
+from raylaunch._internal.options.run_spec import RunSpec
 from tests.helpers.specs import make_spec
 from tests.simulator.shared_cluster import SharedCluster
 

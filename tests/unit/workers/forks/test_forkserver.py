@@ -32,7 +32,7 @@ from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
 from raylaunch._internal.core.protocol.rank_link import exit_record_path
 from raylaunch._internal.core.system.procfs import start_time
 from raylaunch._internal.failures.endings import Ending, EndKind
-from raylaunch._internal.options.run_options import RunSpec
+from raylaunch._internal.options.run_spec import RunSpec
 from raylaunch._internal.plugins import PLUGINS
 from raylaunch._internal.workers.forks.agent_command_worker import CommandWorker
 from raylaunch._internal.workers.forks.agent_forkserver import (

@@ -42,7 +42,7 @@ from raylaunch._internal.core.coordinator.restart_policy import jitter
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Level
 from raylaunch._internal.core.protocol.events import Growth
-from raylaunch._internal.options.run_options import describe_resources
+from raylaunch._internal.options.resources import describe_resources
 from raylaunch._internal.text import plural
 
 #: The lower bound of `timeouts.placement`. Ray places a feasible placement group in about 5 ms.

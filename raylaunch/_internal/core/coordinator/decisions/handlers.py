@@ -35,7 +35,8 @@ from raylaunch._internal.core.protocol import events
 from raylaunch._internal.core.protocol.commands import CollectResult, Level, Process
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.endings import Ending, EndKind
-from raylaunch._internal.options.run_options import RunSpec, silent_worker_seconds
+from raylaunch._internal.options.run_spec import RunSpec
+from raylaunch._internal.options.timeouts import silent_worker_seconds
 from raylaunch._internal.text import plural
 
 #: The delay before the minimum group is requested again, after Ray has rejected or removed it.

@@ -27,7 +27,7 @@ from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol import events
 from raylaunch._internal.core.protocol.commands import Level
 from raylaunch._internal.failures.endings import Ending, EndKind
-from raylaunch._internal.options.run_options import (
+from raylaunch._internal.options.timeouts import (
     DEFAULT_OUTAGE_SECONDS,
     LEASE_RETRY_SECONDS,
     MAX_RETRANSMISSION_SECONDS,

@@ -27,7 +27,7 @@ from raylaunch._internal.core.coordinator.cluster_state import PREPARING_STATES,
 from raylaunch._internal.core.coordinator.state import CoordinatorState, Phase
 from raylaunch._internal.core.protocol.commands import Assignment, ImportEarly, Level, Log, Promote
 from raylaunch._internal.failures.endings import Ending, EndKind
-from raylaunch._internal.options.run_options import AUTO_SPARES
+from raylaunch._internal.options.run_spec import AUTO_SPARES
 
 #: On a node with too few idle CPUs, spares are prepared this many seconds after a generation's first step.
 SECONDS_AFTER_FIRST_STEP = 5.0
