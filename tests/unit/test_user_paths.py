@@ -16,7 +16,8 @@ import raylaunch
 from raylaunch import ConfigError, StateError
 from raylaunch._internal.cli.commands import parse_subcommand
 from raylaunch._internal.core.coordinator.journal import short_name
-from raylaunch._internal.core.driver.connection import check_address, with_string_paths
+from raylaunch._internal.core.driver.joining import check_address
+from raylaunch._internal.core.driver.uploads import with_string_paths
 from raylaunch._internal.plugins.health_check.agent import run_check
 from raylaunch._internal.torchrun.cluster_command import check_program_exists
 from raylaunch._internal.torchrun.parser import parse

@@ -17,7 +17,7 @@ import psutil
 import ray
 
 from raylaunch._internal.core.driver import discovery
-from raylaunch._internal.core.driver.connection import check_address, check_cluster_access
+from raylaunch._internal.core.driver.joining import check_address, check_cluster_access
 from raylaunch._internal.core.system.procfs import stat_fields
 from raylaunch._internal.core.system.shared_folders import is_own_folder
 from raylaunch._internal.failures.errors import ConfigError

@@ -182,7 +182,7 @@ def has_cluster(plan: Plan) -> bool:
     found_address = discovery.cluster_to_join(below=os.environ.get("RAY_TMPDIR"))
     # Outside Slurm, the alternative to an unusable cluster is a private instance, which `connect` chooses itself.
     if found_address and not address and slurm.is_compute_node(os.environ):
-        from raylaunch._internal.core.driver.connection import is_usable
+        from raylaunch._internal.core.driver.joining import is_usable
 
         return is_usable(found_address)
     return bool(found_address)

@@ -43,7 +43,7 @@ import ray
 assert ray._private.ray_constants.ENABLE_RAY_CLUSTER
 connects = '''
 import sys, ray
-from raylaunch._internal.core.driver.connection import check_cluster_access
+from raylaunch._internal.core.driver.joining import check_cluster_access
 with check_cluster_access(sys.argv[1]):
     ray.init(address=sys.argv[1])
 '''

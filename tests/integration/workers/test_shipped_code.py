@@ -14,7 +14,7 @@ import ray
 import torch
 
 import raylaunch
-from raylaunch._internal.core.driver import connection
+from raylaunch._internal.core.driver import uploads
 from raylaunch._internal.plugins.starvation import driver as starvation
 from raylaunch._internal.private_apis import ray_private
 from tests.helpers.harness import LONGEST, eventually, light_forks, runs
@@ -142,14 +142,14 @@ def test_a_fork_gets_local_folders_and_its_own_arrays(start, project):
 
 def test_an_upload_is_kept_for_late_nodes_and_then_deleted(one_node, tmp_path, monkeypatch):
     monkeypatch.setenv("RAY_RUNTIME_ENV_TEMPORARY_REFERENCE_EXPIRATION_S", "5")
-    monkeypatch.setattr(connection, "PIN_INTERVAL", 0.1)
-    monkeypatch.setattr(connection, "PIN_SECONDS", 5)
+    monkeypatch.setattr(uploads, "PIN_INTERVAL", 0.1)
+    monkeypatch.setattr(uploads, "PIN_SECONDS", 5)
 
     def exists(uri: str) -> bool:
         return ray_private.get(uri.encode(), "") is not None
 
     (tmp_path / "kept").touch()
-    with connection.upload_runtime_env({"working_dir": tmp_path}) as kept:
+    with uploads.upload_runtime_env({"working_dir": tmp_path}) as kept:
         (tmp_path / "later").touch()
         later = ray_private.upload({"working_dir": str(tmp_path)})["working_dir"]
         assert exists(later)

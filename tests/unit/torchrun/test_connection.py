@@ -9,7 +9,7 @@ import sys
 import pytest
 
 import raylaunch
-from raylaunch._internal.core.driver import connection
+from raylaunch._internal.core.driver import connection, joining, private_ray
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_options import Options
 from raylaunch.elastic import ElasticLauncher
@@ -73,7 +73,7 @@ def test_a_private_ray_declares_the_usable_cpus_or_those_of_the_smallest_size(op
     all_cpus = os.sched_getaffinity(0)
     os.sched_setaffinity(0, {min(all_cpus)})
     try:
-        assert connection.cpus_to_declare(options.spec("")) == cpus
+        assert private_ray.cpus_to_declare(options.spec("")) == cpus
     finally:
         os.sched_setaffinity(0, all_cpus)
 
@@ -90,13 +90,13 @@ def test_a_cluster_that_wants_a_token_is_recognized(mode, wanted, monkeypatch):
     """`ray start` chooses this by itself if the user has a token, and only tells Ray's own processes."""
     monkeypatch.delenv("RAY_AUTH_MODE", raising=False)
     calls = []
-    monkeypatch.setattr(connection.ray_private, "use_own_token", lambda: calls.append(True))
+    monkeypatch.setattr(joining.ray_private, "use_own_token", lambda: calls.append(True))
     raylet = ["--raylet_socket_name=/nowhere", "--gcs-address=10.0.0.1:1", "--head"]
     program = [sys.executable, "-c", "print(flush=True); input()", *raylet]
     with subprocess.Popen(program, env={"RAY_AUTH_MODE": mode}, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as fake:
         fake.stdout.readline()
-        connection._adopt_credentials("head:11")
+        joining._adopt_credentials("head:11")
         assert not calls
-        connection._adopt_credentials("head:1")
+        joining._adopt_credentials("head:1")
         assert bool(calls) is wanted
         fake.communicate(b"\n")

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from raylaunch._internal.core.driver import connection
+from raylaunch._internal.core.driver import private_ray
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand, Streams
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.torchrun.entry import command_from_entrypoint
@@ -117,9 +117,9 @@ def test_gpus_are_reserved_when_they_are_asked_for():
 def test_a_private_ray_has_cpus_for_all_requested_gpus(monkeypatch, per_node, cpus):
     """A container has eight GPUs, and may use two CPUs."""
     options = planned(f"--standalone --nproc-per-node={per_node} train.py").options_for_connecting()
-    monkeypatch.setattr(connection, "usable_cpus", lambda: 2)
+    monkeypatch.setattr(private_ray, "usable_cpus", lambda: 2)
     monkeypatch.setattr("glob.glob", lambda _: [f"/dev/nvidia{index}" for index in range(8)])
-    assert connection.cpus_to_declare(options.spec("")) == cpus
+    assert private_ray.cpus_to_declare(options.spec("")) == cpus
 
 
 def test_standalone_is_one_node():

@@ -20,7 +20,10 @@ The remaining modules can be read in any order:
     other_version.py      asks a node for its version of raylaunch if an actor can't start there
     demand.py             estimates what the waiting requests of other jobs need from the run
     outcome.py            turns the outcome of a run into a result or an exception
-    connection.py         connects to Ray or starts Ray, and uploads local directories
+    connection.py         connects to Ray, through one of the next two modules
+    joining.py            joins a running cluster, and checks the access to it
+    private_ray.py        starts a private Ray instance
+    uploads.py            uploads the local directories of a runtime_env
     discovery.py          finds the Ray clusters on this host
     environment.py        derives the variables that the ranks inherit from the driver
     caller.py             supports runs that are started by a Ray task or actor, such as a Tune trial

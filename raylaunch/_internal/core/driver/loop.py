@@ -41,7 +41,7 @@ import ray.exceptions
 
 from raylaunch._internal.core.coordinator.journal import Journal, short_name
 from raylaunch._internal.core.coordinator.state import Phase
-from raylaunch._internal.core.driver import connection, placement
+from raylaunch._internal.core.driver import placement, private_ray
 from raylaunch._internal.core.driver.caller import Caller
 from raylaunch._internal.core.driver.console import Console
 from raylaunch._internal.core.driver.console_logging import announcing_wait
@@ -234,7 +234,7 @@ class DriverLoop:
 
     def _post_request(self, function: Any) -> None:
         self._executor.set_function(function)
-        ray_start_seconds = connection.take_start_seconds()
+        ray_start_seconds = private_ray.take_start_seconds()
         seed = secrets.randbits(48)  # The driver's program may have seeded `random`.
         self.post(events.RunRequested(spec=self._spec, ray_start_seconds=ray_start_seconds, seed=seed))
 

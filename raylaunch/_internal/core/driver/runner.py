@@ -41,18 +41,13 @@ from raylaunch._internal.core.coordinator.journal import Journal, short_name
 from raylaunch._internal.core.coordinator.liveness import raylet_addresses
 from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.driver.caller import Caller, raise_if_cancelled
-from raylaunch._internal.core.driver.connection import (
-    connect,
-    fitting_worker_resources,
-    is_own_connection,
-    upload_runtime_env,
-    with_string_paths,
-)
+from raylaunch._internal.core.driver.connection import connect, is_own_connection
 from raylaunch._internal.core.driver.console_logging import flush_messages
 from raylaunch._internal.core.driver.discovery import raylets
 from raylaunch._internal.core.driver.environment import inheritances, priority_variables, runtime_env_variables
 from raylaunch._internal.core.driver.hooks import check_plugin_options, driver_functions
 from raylaunch._internal.core.driver.loop import DriverLoop
+from raylaunch._internal.core.driver.private_ray import fitting_worker_resources
 from raylaunch._internal.core.driver.script_mistakes import refuse_drivers_context, refuse_further_copy
 from raylaunch._internal.core.driver.signals import (
     debounce_stop_signals,
@@ -61,6 +56,7 @@ from raylaunch._internal.core.driver.signals import (
     is_from_signal,
     signal_for_ranks,
 )
+from raylaunch._internal.core.driver.uploads import upload_runtime_env, with_string_paths
 from raylaunch._internal.core.pickling.pickled_call import PickledCall
 from raylaunch._internal.core.plugin_loader import WorkerPackage
 from raylaunch._internal.core.protocol.config import WorkerConfig

@@ -18,7 +18,7 @@ import raylaunch
 from raylaunch._internal import cli
 from raylaunch._internal.cli.clusters import ended_clusters, running_clusters
 from raylaunch._internal.cli.doctor import run_checks
-from raylaunch._internal.core.driver import connection, discovery
+from raylaunch._internal.core.driver import discovery, joining
 from raylaunch._internal.plugins.status import driver_files as status_files
 from tests.helpers.specs import make_status
 
@@ -187,7 +187,7 @@ def test_the_address_file_chooses_among_the_users_clusters(fake_cluster, rays_fo
 def test_another_user_cannot_switch_on_tokens(fake_cluster, monkeypatch):
     monkeypatch.delenv("RAY_AUTH_MODE", raising=False)
     calls = []
-    monkeypatch.setattr(connection.ray_private, "use_own_token", lambda: calls.append(True))
+    monkeypatch.setattr(joining.ray_private, "use_own_token", lambda: calls.append(True))
     cluster = fake_cluster(as_user(real=OTHER_USER, effective=OTHER_USER), RAY_AUTH_MODE="token")
-    connection._adopt_credentials(cluster.address)
+    joining._adopt_credentials(cluster.address)
     assert not calls
