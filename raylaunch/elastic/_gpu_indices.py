@@ -21,6 +21,7 @@ from dataclasses import dataclass, replace
 import ray
 from ray.util.placement_group import PlacementGroup, placement_group, remove_placement_group
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.node.gpu_probe import probe_devices
 from raylaunch._internal.failures.errors import ConfigError
@@ -108,14 +109,14 @@ def _claim_with_retries(spec: RunSpec, indices: tuple[int, ...]) -> tuple[list[G
     If too few nodes qualify, retry for up to `RETRY_TIMEOUT` seconds. After a GPU is released, Ray 2.60 takes a few
     tenths of a second to report that the GPU is free.
     """
-    deadline = time.monotonic() + RETRY_TIMEOUT
+    deadline = Deadline(RETRY_TIMEOUT)
     candidate_nodes = [node for node in placement.total_resources().values() if node.get("GPU", 0) > max(indices)]
     target_node_count = max(spec.bounds.min_units, min(spec.bounds.max_units, len(candidate_nodes)))
 
     while True:
         claims = _claim_free_gpus(spec, max(indices))
         usable_claims = [claim for claim in claims if set(indices) <= claim.groups.keys()]
-        if len(usable_claims) >= target_node_count or time.monotonic() > deadline:
+        if len(usable_claims) >= target_node_count or deadline.has_passed:
             return claims, usable_claims
         for claim in claims:
             claim.release()

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from raylaunch._api import run
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.system.run_folders import default_log_dir
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._public import set_public_module
@@ -147,8 +147,7 @@ class BackgroundRun(Generic[Value_co]):
             AssertionError: The run finished first. If the run failed, its exception is this error's `__cause__`.
             TimeoutError: The timeout expired.
         """
-        deadline = time.monotonic() + timeout
-        while True:
+        for _ in Deadline(timeout).polls(POLL_INTERVAL):
             # Check this first, so that the condition is evaluated once more after the run has finished.
             was_done = self.done()
             value = condition()
@@ -158,9 +157,7 @@ class BackgroundRun(Generic[Value_co]):
                 raise AssertionError(
                     f"run {self.id} ended before there was {what}: {self._describe()}"
                 ) from self._error
-            if time.monotonic() > deadline:
-                raise TimeoutError(f"run {self.id}: no {what} within {timeout:g} s; {self._describe()}")
-            time.sleep(POLL_INTERVAL)
+        raise TimeoutError(f"run {self.id}: no {what} within {timeout:g} s; {self._describe()}")
 
     def done(self) -> bool:
         """Return whether the run has finished, successfully or not."""

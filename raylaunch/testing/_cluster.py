@@ -18,7 +18,6 @@ import os
 import signal
 import tempfile
 import threading
-import time
 import uuid
 from collections.abc import Callable, Sequence
 from types import TracebackType
@@ -30,6 +29,7 @@ import ray.exceptions
 from ray.cluster_utils import Cluster
 from ray.util.placement_group import placement_group_table
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, Member, Status, actor_name
 from raylaunch._internal.core.driver.connection import close_own_connection
 from raylaunch._internal.core.driver.loop import abandon_all_runs
@@ -191,10 +191,10 @@ class LocalCluster:
             ray.shutdown()
             # A run that was still starting fails once the connection is closed, but its Ray calls may reconnect first
             # (Ray 2.60). Keep RAY_ADDRESS on this cluster until the run has exited, and then disconnect again.
-            deadline = time.monotonic() + DISCONNECT_TIMEOUT
+            deadline = Deadline(DISCONNECT_TIMEOUT)
             run_threads = _run_threads()
             for thread in run_threads:
-                thread.join(max(0.0, deadline - time.monotonic()))
+                thread.join(deadline.remaining)
             ray.shutdown()
         finally:
             set_environment({RAY_ADDRESS: self._previous_ray_address})

@@ -25,6 +25,7 @@ import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch._api import run
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.cli import doctor_speed
 from raylaunch._internal.cli.clusters import NoAnswerError, address_from_env, connected, running_clusters
 from raylaunch._internal.cli.doctor_speed import Measurements, Speed
@@ -450,12 +451,12 @@ def _check_training(backend: str, *, isolation: str, probes: Mapping[str, Any], 
 
 def _kill_last_rank(run_id: str, *, ranks: int, probes: Mapping[str, Any]) -> int:
     """Wait a limited time for a spare for each rank, kill the last rank, and return how many spares were ready."""
-    deadline = time.monotonic() + SPARES_TIMEOUT
+    deadline = Deadline(SPARES_TIMEOUT)
     # If the run fails for another reason, its coordinator may be gone. The run's own error then explains more.
     with contextlib.suppress(ValueError, ray.exceptions.RayError):
         coordinator = ray.get_actor(actor_name(run_id), namespace=NAMESPACE)
         while (status := ray.get(coordinator.status.remote())).generation == 1 and len(status.members) == ranks:
-            if status.ready_spares >= ranks or time.monotonic() >= deadline:
+            if status.ready_spares >= ranks or deadline.has_passed:
                 member = status.members[ranks - 1]
                 probes[member.node].kill.remote(member.process)
                 return int(status.ready_spares)

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any
 import ray
 
 from raylaunch._context import get_context
+from raylaunch._deadlines import Deadline
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -211,8 +212,8 @@ def _repeat_series(rounds: Sequence[Mapping[Group, ProcessGroup]]) -> dict[Group
                     samples[nodes].append(_all_reduce(message, process_group))
 
         if repetition == 0:  # The first series may spend most of its time on connections.
-            deadline = time.monotonic() + REPETITIONS_SECONDS
-        is_late = torch.tensor(time.monotonic() > deadline)
+            deadline = Deadline(REPETITIONS_SECONDS)
+        is_late = torch.tensor(deadline.has_passed)
         dist.broadcast(is_late, src=0)
         if is_late:
             break
@@ -237,8 +238,8 @@ def _multiply_matrices() -> float:
     matrix = torch.rand(size, size, device=device)
     durations = [_time_call(lambda: matrix @ matrix)]  # The first call may spend seconds on loading cuBLAS.
     torch.distributed.barrier()
-    deadline = time.monotonic() + MULTIPLICATION_SECONDS
-    while time.monotonic() < deadline:
+    deadline = Deadline(MULTIPLICATION_SECONDS)
+    while not deadline.has_passed:
         durations.append(_time_call(lambda: matrix @ matrix))
     return 2 * size**3 / min(durations) / 1e9
 

@@ -20,6 +20,7 @@ import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.cli.clusters import FoundCluster
 from raylaunch._internal.cli.node_errors import describe_node_error
 from raylaunch._internal.cli.runs import RunFinder
@@ -217,9 +218,9 @@ class _ClusterLogReader:
                     *self._reader_arguments
                 )
         calls = {reader.find.remote(generation, ranks): node for node, reader in self._readers.items()}
-        deadline = time.monotonic() + NODE_TIMEOUT
+        deadline = Deadline(NODE_TIMEOUT)
         while ranks and calls:
-            answered, _ = ray.wait(list(calls), timeout=max(0.0, deadline - time.monotonic()))
+            answered, _ = ray.wait(list(calls), timeout=deadline.remaining)
             if not answered:
                 self.problem = f"a node hasn't answered within {NODE_TIMEOUT:g} s"
                 break

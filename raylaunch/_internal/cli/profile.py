@@ -20,6 +20,7 @@ import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.cli.node_errors import describe_node_error
 from raylaunch._internal.cli.runs import RunFinder
 from raylaunch._internal.core.coordinator.actor import Status
@@ -153,11 +154,11 @@ def _wait_for_traces(nodes: _Nodes, *, steps: int, log: Callable[[str], None]) -
     ranks = nodes.poll()
     last_step = 0
     last_step_at = time.monotonic()
-    next_message_at = 0.0
+    next_message = Deadline(0)
     while unfinished := [progress for progress in ranks.values() if progress.times is None]:
         traced_steps = max(progress.reply.traced_steps for progress in unfinished)
-        if time.monotonic() >= next_message_at:
-            next_message_at = time.monotonic() + MESSAGE_INTERVAL
+        if next_message.has_passed:
+            next_message = Deadline(MESSAGE_INTERVAL)
             log(f"{traced_steps} of {steps} steps are traced. Ctrl-C cancels")
 
         usual_seconds = max(progress.step_seconds for progress in unfinished)

@@ -16,6 +16,7 @@ from typing import Any
 import ray
 import ray.exceptions
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.cli.clusters import FoundCluster, address_from_env, connected, ended_clusters, running_clusters
 from raylaunch._internal.cli.stored_runs import status_beside, statuses_in, trust_team
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name, coordinated_runs
@@ -273,12 +274,12 @@ def stop(run: str | None, *, at_once: bool, log: Callable[[str], None]) -> RunSt
         status = target.status
         finder.ask_coordinator(target, "request_stop", at_once=at_once)
         log(f"run {status.run} is being stopped{'' if at_once else '; its ranks may save a checkpoint'}")
-        deadline = time.monotonic() + DRIVER_TIMEOUT
+        deadline = Deadline(DRIVER_TIMEOUT)
         while (latest_status := finder.refresh(target)).state not in ENDED:
             # The driver acknowledges by publishing a new status with the state STOPPING. A new status alone proves
             # nothing, because the driver may have published a routine update and then been suspended.
             is_acknowledged = latest_status.state is Activity.STOPPING and latest_status.written != status.written
-            if not is_acknowledged and time.monotonic() > deadline:
+            if not is_acknowledged and deadline.has_passed:
                 # The message suggests SIGKILL, because SIGTERM has no effect on a suspended process.
                 pid = latest_status.driver_pid
                 raise ConnectionError(

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import TypeVar
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.system import auth_token
 from raylaunch._internal.job_cluster.handshake import Invitation
 from raylaunch._internal.job_cluster.job import Endpoint, Job
@@ -123,7 +124,7 @@ class Board:
         return self._store
 
     def _retry(self, request: Callable[[], _Result]) -> _Result:
-        deadline = time.monotonic() + STALL_TIMEOUT
+        deadline = Deadline(STALL_TIMEOUT)
         while True:
             try:
                 return request()
@@ -133,7 +134,7 @@ class Board:
                     # After a long cut, TCP takes up to two minutes to retransmit on the old connection. The job may
                     # end meanwhile, and the head wouldn't wait that long for this follower to read the exit code.
                     self._store = None
-                if time.monotonic() > deadline or not accepts_connections:
+                if deadline.has_passed or not accepts_connections:
                     raise
                 time.sleep(0.1)
 

@@ -8,7 +8,6 @@ word. If the head has received a stop signal too, as after `scancel`, the follow
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import secrets
 import socket
@@ -16,6 +15,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.system import auth_token
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.failures.signals import signal_name
@@ -146,26 +146,26 @@ def _start_node(job: Job, board: Board, node: RayNode, wait: Wait) -> int | None
 def _wait_for_end(job: Job, board: Board, node: RayNode, *, signals: deque[int], log: Callable[[str], None]) -> int:
     """Wait until the job has ended, or until this node has left after a stop signal. Return the exit code."""
     departure: _Departure | None = None
-    silence_deadline = math.inf
+    silence_deadline: Deadline | None = None
     is_job_stopping = False
     while True:
         try:
             record = board.read_job()
             is_job_stopping = record.is_stopping
-            if silence_deadline != math.inf:
+            if silence_deadline is not None:
                 log(f"the job's head at {job.endpoint} answers again")
-            silence_deadline = math.inf
+            silence_deadline = None
         except ConnectionError:
             record = None
-            if silence_deadline == math.inf:
-                silence_deadline = time.monotonic() + job.outage_seconds
+            if silence_deadline is None:
+                silence_deadline = Deadline(job.outage_seconds)
                 log(f"the job's head at {job.endpoint} doesn't answer; this launcher waits {job.outage_seconds:.0f} s")
         if record is not None and record.exit_code is not None:
             return record.exit_code
 
         # If the head's host is only unreachable, the cut may heal while this node is alive.
-        is_head_gone = record is None and (
-            is_listening(board.address) is False or time.monotonic() > silence_deadline or not node.is_alive()
+        is_head_gone = silence_deadline is not None and (
+            is_listening(board.address) is False or silence_deadline.has_passed or not node.is_alive()
         )
         if signals:
             if departure is None:
@@ -192,8 +192,8 @@ class _Departure:
     def __init__(self, job: Job, node: RayNode) -> None:
         self._job = job
         self._node = node
-        self._deadline = time.monotonic() + job.stop_seconds
-        self._latest_deadline = time.monotonic() + job.save_seconds
+        self._deadline = Deadline(job.stop_seconds)
+        self._latest_deadline = Deadline(job.save_seconds)
         self._has_seen_ranks = False
 
     def describe(self) -> str:
@@ -205,12 +205,11 @@ class _Departure:
     def is_due(self) -> bool:
         """Return whether the ranks have exited, or their time is up. A node without ranks may have Ray's tasks."""
         ranks = self._node.read_ranks()
-        now = time.monotonic()
         if any(rank.can_save for rank in ranks):
-            self._deadline = min(self._latest_deadline, now + self._job.stop_seconds)
+            self._deadline = min(self._latest_deadline, Deadline(self._job.stop_seconds))
         self._has_seen_ranks |= bool(ranks)
         have_ranks_exited = self._has_seen_ranks and not ranks
-        return have_ranks_exited or not self._node.is_alive() or now > self._deadline
+        return have_ranks_exited or not self._node.is_alive() or self._deadline.has_passed
 
 
 def _drain(job: Job, cluster_address: Endpoint, node: RayNode, log: Callable[[str], None]) -> None:

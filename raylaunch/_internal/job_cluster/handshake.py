@@ -13,11 +13,11 @@ import contextlib
 import json
 import socket
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.system import auth_token
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.job import Endpoint
@@ -144,10 +144,10 @@ def request_invitation(endpoint: Endpoint, challenge: bytes, *, port: int) -> In
 
 def _read_line(connection: socket.socket) -> bytes:
     """Read up to a line break or the end of the stream. The timeout covers the whole line, however slowly it comes."""
-    deadline = time.monotonic() + LINE_TIMEOUT
+    deadline = Deadline(LINE_TIMEOUT)
     data = b""
     while b"\n" not in data and len(data) < _MAX_LINE_LENGTH:
-        connection.settimeout(max(0.0, deadline - time.monotonic()))
+        connection.settimeout(deadline.remaining)
         chunk = connection.recv(_MAX_LINE_LENGTH - len(data))
         if not chunk:
             break

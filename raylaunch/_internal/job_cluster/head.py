@@ -22,6 +22,7 @@ from dataclasses import replace
 
 import psutil
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.driver.placement import NODE_GROUP_LABEL
 from raylaunch._internal.core.node.processes import find_tree, signal_all, still_alive
 from raylaunch._internal.core.protocol.commands import Process
@@ -261,11 +262,10 @@ def _announce_end(board: Board, record: JobRecord) -> None:
 
     With Ray 2.60, a subcommand that is still connected when the cluster ends hangs for a minute and crashes.
     """
-    deadline = time.monotonic() + DEPARTURE_TIMEOUT
+    deadline = Deadline(DEPARTURE_TIMEOUT)
     with contextlib.suppress(ConnectionError):
         board.write_job(record)
-        while time.monotonic() < deadline:
+        for _ in deadline.polls(POLL_INTERVAL):
             has_followers = any(not follower.has_failed for follower in board.read_followers())
             if not has_followers and not board.has_drivers():
                 return
-            time.sleep(POLL_INTERVAL)

@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster import slurm
@@ -75,8 +76,8 @@ def _interrupt_waiting_launchers(job: Job, signals: deque[int]) -> None:
     with contextlib.suppress(OSError, subprocess.SubprocessError):
         subprocess.run(["scancel", "--signal=INT", step.name], timeout=SCANCEL_TIMEOUT, check=True)
         # This launcher receives the signal too, and must still have its handler then.
-        deadline = time.monotonic() + SCANCEL_TIMEOUT
-        while not signals and time.monotonic() < deadline:
+        deadline = Deadline(SCANCEL_TIMEOUT)
+        while not signals and not deadline.has_passed:
             time.sleep(POLL_INTERVAL)
 
 
