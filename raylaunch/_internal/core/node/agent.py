@@ -48,7 +48,6 @@ import pickle
 import shutil
 import socket
 import threading
-import time
 import traceback
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -59,6 +58,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 import ray
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.coordinator.root_cause import LONGEST_WINDOW
 from raylaunch._internal.core.node.cleanup_directories import clean_directory
 from raylaunch._internal.core.node.deaths import DeathMonitor
@@ -518,13 +518,13 @@ class NodeAgent:
         environ = {**self._config.process_env(), "CUDA_VISIBLE_DEVICES": ",".join(devices)}
         # The other half of the timeout remains for starting workers on another node.
         seconds = self._config.spec.timeouts.start / 2
-        deadline = time.monotonic() + seconds
+        deadline = Deadline(seconds)
 
         error_code = await asyncio.to_thread(cuda_driver.probe, environ)
         if error_code in cuda_driver.TRANSIENT_ERRORS:
             problem = f"{cuda_driver.describe(error_code)}; if this lasts, {cuda_driver.remedy(error_code)}"
             self._emit(CudaDelayed(node=self._node, problem=problem, seconds=seconds))
-        while error_code in cuda_driver.TRANSIENT_ERRORS and time.monotonic() < deadline:
+        while error_code in cuda_driver.TRANSIENT_ERRORS and not deadline.has_passed:
             await asyncio.sleep(CUDA_RETRY_SECONDS)
             error_code = await asyncio.to_thread(cuda_driver.probe, environ)
         return error_code
@@ -599,20 +599,20 @@ class NodeAgent:
         if not self._config.use_gpu:
             return
 
-        deadline = time.monotonic() + self._config.slot_seconds
+        deadline = Deadline(self._config.slot_seconds)
         await self._wait_for_gpu_holders(predecessors, waiter=waiter, deadline=deadline)
         orphans = await self._deaths.remaining_orphans(deadline=deadline)
         await self._wait_for_gpu_holders(orphans, waiter=waiter, deadline=deadline)
 
-    async def _wait_for_gpu_holders(self, processes: Sequence[Process], *, waiter: str, deadline: float) -> None:
+    async def _wait_for_gpu_holders(self, processes: Sequence[Process], *, waiter: str, deadline: Deadline) -> None:
         for process in processes:
-            seconds_until_warning = min(GPU_WAIT_WARNING_SECONDS, deadline - time.monotonic())
+            seconds_until_warning = min(GPU_WAIT_WARNING_SECONDS, deadline.remaining)
             if await exits_within(process, seconds_until_warning):
                 continue
 
             warning = f"{waiter} is waiting for process {process.pid} to exit and release its GPU memory"
             self._emit(UserMessage(warning))
-            if not await exits_within(process, deadline - time.monotonic()):
+            if not await exits_within(process, deadline.remaining):
                 message = f"{waiter} can't start: process {process.pid} still holds its GPU after SIGKILL"
                 raise WorkerFailedError(Ending(EndKind.CANNOT_WORK, message=message))
 

@@ -38,11 +38,11 @@ import contextlib
 import functools
 import os
 import signal
-import time
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.node.aborts import explain_abort
 from raylaunch._internal.core.node.helper_process import read_log_tail, startup_log_name
 from raylaunch._internal.core.node.processes import (
@@ -179,16 +179,16 @@ class DeathMonitor:
         )
         return [process.pid for process in survivors]
 
-    async def remaining_orphans(self, *, deadline: float) -> list[Process]:
+    async def remaining_orphans(self, *, deadline: Deadline) -> list[Process]:
         """Wait until the descendants of all dead workers have been killed, and return those that may still be alive.
 
-        The wait ends at the latest at `deadline`, which is a value of `time.monotonic()`.
+        The wait ends at the latest at `deadline`.
         """
         # The caller may have noticed an exit before the event loop has called `_on_exit`.
         for worker, handle in list(self._handles.items()):
             if not handle.alive():
                 self._on_exit(worker)
-        await self._background.finish(deadline - time.monotonic())  # These tasks include `_clean_up`.
+        await self._background.finish(deadline.remaining)  # These tasks include `_clean_up`.
         # The process of another user, as under sudo, hasn't received SIGKILL, and may never exit.
         return [process for process in self._slow_orphans if may_signal(process.pid)]
 
@@ -214,12 +214,11 @@ class DeathMonitor:
         await self.wait_for_exits(asked_workers, seconds=OWN_ERROR_TIMEOUT)
 
     async def wait_for_exits(self, workers: Sequence[int], *, seconds: float) -> None:
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + seconds
-        while any(worker in self._handles for worker in workers) and loop.time() < deadline:
+        deadline = Deadline(seconds)
+        while any(worker in self._handles for worker in workers) and not deadline.has_passed:
             self._exit_occurred.clear()
             with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._exit_occurred.wait(), deadline - loop.time())
+                await asyncio.wait_for(self._exit_occurred.wait(), deadline.remaining)
 
     def _on_exit(self, worker: int) -> None:
         """Stop watching a process that has exited, and schedule its event and its cleanup."""

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.node.rank_output import CHUNK, Followers, Output, Reader, Source
 from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReply, CommandBatch
 from raylaunch._internal.core.system.background import log_failure
@@ -89,7 +89,7 @@ class OutputReader:
         self._read_lock = asyncio.Lock()
         self._batches_read = 0
         self._last_batch: Output | None = None
-        self._next_batch_at = 0.0
+        self._next_batch = Deadline(0)
 
     def follow(self, source: Source, path: str) -> None:
         """Begin to read a rank's log file as it grows, like `tail -f`."""
@@ -137,11 +137,11 @@ class OutputReader:
     def _poll(self, is_final_read: bool) -> Output:
         """Poll for a while in the reading thread. Waking the event loop for each poll would cost more than the poll."""
         if not is_final_read:
-            self._interrupted.wait(self._next_batch_at - time.monotonic())
+            self._interrupted.wait(self._next_batch.remaining)
         for _ in range(POLLS_PER_CALL):
             output = self._followers.read(ended=is_final_read)
             if output or is_final_read or self._interrupted.wait(POLL_INTERVAL):
                 break
         if 0 < sum(len(data) for _, data in output) < CHUNK:
-            self._next_batch_at = time.monotonic() + BATCH_INTERVAL
+            self._next_batch = Deadline(BATCH_INTERVAL)
         return output

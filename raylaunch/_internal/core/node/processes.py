@@ -14,13 +14,13 @@ import glob
 import os
 import re
 import signal as _signal
-import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from types import TracebackType
 
 import psutil
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.exit_record import Recorded
 from raylaunch._internal.core.protocol.rank_link import exit_record_path
@@ -60,10 +60,10 @@ _RESOURCE_TRACKER = re.compile(r"from [\w.]+\.resource_tracker import main")
 KILL_TIMEOUT = 3.0
 #: How long the processes that remove files from /dev/shm may take, in seconds.
 CLEANER_SECONDS = 3.0
-#: If a killed process is still alive after this many seconds, SIGKILL is repeated at each poll.
+#: While a killed process is still alive, SIGKILL is repeated at this interval, in seconds.
 KILL_AGAIN_SECONDS = 0.3
-#: Poll interval while waiting for a process to exit, in seconds.
-EXIT_POLL_INTERVAL = 0.005
+#: Poll interval while waiting for a relay to become idle, in seconds.
+RELAY_POLL_INTERVAL = 0.005
 #: Poll interval for detecting a stopped process, in seconds. Linux notifies only the parent when a process stops.
 POLL_INTERVAL = 1.0
 #: How long the relays may take to copy the ranks' last output to the log files, in seconds.
@@ -124,6 +124,21 @@ class ProcessHandle(contextlib.AbstractContextManager["ProcessHandle"]):
         """Wait up to `seconds` for the process to exit, and return whether it has exited."""
         return not self.has_pidfd or wait_for_pidfd(self._fd, seconds)
 
+    async def wait_async(self, seconds: float, *, wakeup: asyncio.Event | None = None) -> bool:
+        """Like `wait`, but let the event loop run. The wait ends early if `wakeup` is set in the meantime."""
+        if self.alive():
+            loop = asyncio.get_running_loop()
+            wakeup = wakeup or asyncio.Event()
+            wakeup.clear()
+            loop.add_reader(self._fd, wakeup.set)
+            timer = loop.call_later(seconds, wakeup.set)
+            try:
+                await wakeup.wait()
+            finally:
+                timer.cancel()
+                loop.remove_reader(self._fd)
+        return not self.alive()
+
     def kill(self, signal: int = _signal.SIGKILL) -> None:
         """Send a signal. Do nothing if the process is gone, or if it belongs to another user, as it may under sudo."""
         if self.has_pidfd:
@@ -174,11 +189,11 @@ def signal_all(processes: Iterable[Process], signal: int) -> None:
 
 def still_alive(processes: Iterable[Process], *, after: float = 0.0) -> list[Process]:
     """Wait up to `after` seconds for all processes to exit, and return those that are still alive."""
-    deadline = time.monotonic() + after
+    deadline = Deadline(after)
     survivors = []
     for process in processes:
         with ProcessHandle(process) as handle:
-            if not handle.wait(deadline - time.monotonic()):
+            if not handle.wait(deadline.remaining):
                 survivors.append(process)
     return survivors
 
@@ -205,11 +220,11 @@ def kill_tree(
         ends_cleaners: The cleaners of shared memory (`is_shared_memory_cleaner`) are normally left to exit by
             themselves. With this option, the function waits for them, and kills them after `CLEANER_SECONDS`.
     """
-    deadline = time.monotonic() + seconds
+    deadline = Deadline(seconds)
     survivors = []
     while targets := [process for process in still_alive(find()) if not is_shared_memory_cleaner(process.pid)]:
-        survivors = kill_all(targets, deadline - time.monotonic())
-        if time.monotonic() >= deadline:
+        survivors = kill_all(targets, deadline.remaining)
+        if deadline.has_passed:
             break
     if ends_cleaners:
         return kill_all(still_alive(find(), after=CLEANER_SECONDS), KILL_TIMEOUT)
@@ -218,14 +233,13 @@ def kill_tree(
 
 async def exits_within(process: Process, seconds: float) -> bool:
     """Return whether a process that was killed exits within `seconds`. SIGKILL is repeated if the exit is slow."""
-    started_at = time.monotonic()
-    deadline = started_at + seconds
+    deadline = Deadline(seconds)
     with ProcessHandle(process) as handle:
-        while handle.alive() and time.monotonic() < deadline:
-            if time.monotonic() > started_at + KILL_AGAIN_SECONDS:
-                handle.kill()
-            await asyncio.sleep(EXIT_POLL_INTERVAL)
-        return not handle.alive()
+        while not await handle.wait_async(min(KILL_AGAIN_SECONDS, deadline.remaining)):
+            if deadline.has_passed:
+                return False
+            handle.kill()
+    return True
 
 
 async def wait_for_relays(directory: str) -> None:
@@ -234,13 +248,13 @@ async def wait_for_relays(directory: str) -> None:
     A write to a pipe wakes up the relay (`rank/output_relay.py`), which sleeps again only when its pipes are empty.
     The end of the pipes would be no signal, because a rank's children may keep them open.
     """
-    deadline = time.monotonic() + RELAY_TIMEOUT
+    deadline = Deadline(RELAY_TIMEOUT)
     for marker in glob.glob(f"*{MARKER_SUFFIX}", root_dir=directory):
         pid = int(marker.removesuffix(MARKER_SUFFIX))
         while fields := stat_fields(pid):
-            if fields[STATE] not in _BUSY_STATES or time.monotonic() > deadline:
+            if fields[STATE] not in _BUSY_STATES or deadline.has_passed:
                 break
-            await asyncio.sleep(EXIT_POLL_INTERVAL)
+            await asyncio.sleep(RELAY_POLL_INTERVAL)
 
 
 def wait_for_exit(process: Process, stopped_timeout: float) -> None:

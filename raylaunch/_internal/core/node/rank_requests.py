@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 import ray.exceptions
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.coordinator.actor import HeartbeatReply
 from raylaunch._internal.core.coordinator.liveness import CONNECT_ATTEMPTS, MIN_INTERVAL, Address, connect
 from raylaunch._internal.core.protocol.agent_socket import AGENT_SOCKET, HEARTBEAT, IS_CURRENT, SHOW_MESSAGE, STATE_USED
@@ -103,12 +104,11 @@ class RequestServer:
 
         Retry while the coordinator restarts, and return False if there is no reply within the length of a lease.
         """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._lease
-        while (remaining_seconds := deadline - loop.time()) > 0:
+        deadline = Deadline(self._lease)
+        while not deadline.has_passed:
             try:
                 answer = self._coordinator.is_current.remote(generation)
-                return bool(await asyncio.wait_for(asyncio.wrap_future(answer.future()), remaining_seconds))
+                return bool(await asyncio.wait_for(asyncio.wrap_future(answer.future()), deadline.remaining))
             except asyncio.TimeoutError:
                 return False
             except ray.exceptions.RayActorError:

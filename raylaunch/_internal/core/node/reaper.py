@@ -20,11 +20,11 @@ import functools
 import os
 import select
 import shutil
-import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.node.helper_process import announce_start, detach, start_helper
 from raylaunch._internal.core.node.processes import (
     KILL_TIMEOUT,
@@ -137,14 +137,14 @@ def kill_earlier_agents(directories_by_token: Mapping[str, str], grace_seconds: 
 
     The workers and forkservers first have `grace_seconds` to exit by themselves. A reaper may be doing the same work.
     """
-    deadline = time.monotonic() + grace_seconds
+    deadline = Deadline(grace_seconds)
     for token, directory in directories_by_token.items():
         # Skip a directory that has been removed, even if another user has created a new one with the same name.
         if not shared_folders.is_own_folder(directory):
             continue
         _kill_agent(directory)
 
-        workers = still_alive(recorded_workers(directory), after=deadline - time.monotonic())
+        workers = still_alive(recorded_workers(directory), after=deadline.remaining)
         kill_all(workers, EARLIER_AGENT_TIMEOUT)
         kill_tree(functools.partial(_find_orphans, token, directory), EARLIER_AGENT_TIMEOUT)
         shutil.rmtree(directory, ignore_errors=True)

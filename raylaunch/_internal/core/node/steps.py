@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.protocol.control_page import RankSteps, read_steps
 from raylaunch._internal.core.protocol.events import (
     Event,
@@ -120,10 +121,10 @@ class StepMonitor:
 
     @restart_after_errors
     async def _poll_save(self, *, until_exit: bool) -> None:
-        deadline = time.monotonic() + SAVE_POLL_SECONDS
+        deadline = Deadline(SAVE_POLL_SECONDS)
         generation = self._generation
         step_at_notice = None
-        while self._generation == generation and time.monotonic() < deadline:
+        while self._generation == generation and not deadline.has_passed:
             ranks = [rank for rank in self._ranks.values() if rank.node_rank == 0]
             self._poll(ranks)
             latest = self._latest_step

@@ -25,16 +25,14 @@ import math
 import os
 import signal
 import socket
-import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.node.processes import (
-    EXIT_POLL_INTERVAL,
     ProcessHandle,
     find_session_members,
     is_shared_memory_cleaner,
-    still_alive,
 )
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.events import EarlierRanksRemain
@@ -45,6 +43,8 @@ from raylaunch._internal.core.system.procfs import SESSION, stat_fields
 SLOW_EXIT_SECONDS = 3.0
 #: How long to wait for a session's resource trackers to exit, in seconds. They usually take milliseconds.
 TRACKER_EXIT_TIMEOUT = 1.0
+#: A search of /proc waits this many seconds for other sessions that need one too.
+SEARCH_DELAY = 0.0025
 
 
 @dataclass(eq=False)
@@ -53,8 +53,10 @@ class RankSession:
 
     leader: Process
     generation: int
-    #: The `time.monotonic()` at which the remaining processes receive SIGKILL.
-    deadline: float = math.inf
+    #: When the remaining processes receive SIGKILL.
+    deadline: Deadline = field(default_factory=lambda: Deadline(math.inf))
+    #: Interrupts the waits for the session's processes, so that they notice an earlier deadline.
+    wakeup: asyncio.Event = field(default_factory=asyncio.Event)
     #: Whether a signal other than SIGTERM has been forwarded to the rank's Unix process group.
     signal_forwarded: bool = False
     #: The task that terminates the session. It returns the leader's pid if the leader survives SIGKILL, or else None.
@@ -94,7 +96,8 @@ class RankSessions:
             # OSError means that all members have exited. The id can't have been reused (see `find_session_members`).
             with contextlib.suppress(OSError):
                 os.killpg(session.leader.pid, signum)
-        session.deadline = min(session.deadline, time.monotonic() + seconds)
+        session.deadline = min(session.deadline, Deadline(seconds))
+        session.wakeup.set()
         if session.termination is None:
             session.termination = asyncio.get_running_loop().create_task(self._terminate_session(session))
             session.termination.add_done_callback(log_failure)
@@ -120,7 +123,7 @@ class RankSessions:
         sessions = [session for session in self._older_than(generation) if session.termination is not None]
         if not sessions:
             return
-        seconds = max(session.deadline for session in sessions) - time.monotonic()
+        seconds = max(session.deadline.remaining for session in sessions)
         if seconds > 0:
             emit(
                 EarlierRanksRemain(
@@ -151,9 +154,10 @@ class RankSessions:
                 if not all_exited:
                     break
             # The next rank may reuse the names of shared memory.
-            deadline = time.monotonic() + TRACKER_EXIT_TIMEOUT
-            while still_alive(trackers) and time.monotonic() < deadline:  # noqa: ASYNC110 - other processes set no event
-                await asyncio.sleep(EXIT_POLL_INTERVAL)
+            deadline = Deadline(TRACKER_EXIT_TIMEOUT)
+            for tracker in trackers:
+                with ProcessHandle(tracker) as handle:
+                    await handle.wait_async(deadline.remaining)
 
             leader_exited = await self._terminate_process(session.leader, session, self._kill_timeout)
             return None if leader_exited else session.leader.pid
@@ -166,25 +170,22 @@ class RankSessions:
         Returns True when the process exits, or False if it is still alive `kill_timeout` seconds after the deadline.
         """
         with ProcessHandle(process) as handle:
-            if time.monotonic() < session.deadline:
+            if not session.deadline.has_passed:
                 already_signalled = session.signal_forwarded and _pgid_of(process) == session.leader.pid
                 if not already_signalled:
                     handle.kill(signal.SIGTERM)
                 handle.kill(signal.SIGCONT)  # a stopped process handles signals only after it resumes
-            while handle.alive():
-                seconds_overdue = time.monotonic() - session.deadline
-                if seconds_overdue >= 0:
-                    handle.kill()
-                if seconds_overdue >= kill_timeout:
-                    return False
-                await asyncio.sleep(EXIT_POLL_INTERVAL)
-        return True
+            while not session.deadline.has_passed:
+                if await handle.wait_async(session.deadline.remaining, wakeup=session.wakeup):
+                    return True
+            handle.kill()
+            return await handle.wait_async(kill_timeout - session.deadline.overdue)
 
     async def _find_members(self, session: RankSession) -> list[Process]:
         """Return the live processes of a session. Concurrent calls share a single search of /proc."""
 
         async def search() -> dict[int, list[Process]]:
-            await asyncio.sleep(EXIT_POLL_INTERVAL / 2)
+            await asyncio.sleep(SEARCH_DELAY)
             self._next_search = None
             return find_session_members(self._sessions)
 
