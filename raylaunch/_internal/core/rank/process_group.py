@@ -14,9 +14,9 @@ import os
 import socket
 import sys
 import threading
-import time
 from typing import TYPE_CHECKING, NoReturn
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.system import cuda_driver
 from raylaunch._internal.core.system.env import FAKE_GPUS, visible_devices
@@ -135,14 +135,14 @@ def join(
             errors.append(error)
 
     thread = threading.Thread(target=initialize, name="raylaunch-join", daemon=True)
-    deadline = time.monotonic() + timeout
+    deadline = Deadline(timeout)
     thread.start()
     if not device_selection_finished.wait(timeout / 2):
         raise DeviceError(
             f"{device} on {socket.gethostname()} doesn't respond: CUDA has not started after {timeout / 2:g} s. Reset"
             " the GPU, or restart the node"
         )
-    thread.join(deadline - time.monotonic())
+    thread.join(deadline.remaining)
     if thread.is_alive():
         raise _join_error(assignment, f"not finished after {timeout:g} s")
     if errors:

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.protocol.control_page import ControlPage
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.private_apis import torch_private
@@ -160,9 +161,9 @@ def wait_until(condition: Callable[[], bool], timeout: float = math.inf) -> bool
 
     Hang detection recognizes this function as a deliberate wait, and not as a hang.
     """
-    deadline = time.monotonic() + timeout
+    deadline = Deadline(timeout)
     while not condition():
-        if time.monotonic() >= deadline:
+        if deadline.has_passed:
             return False
         time.sleep(POLL_INTERVAL)
     return True

@@ -16,6 +16,7 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.protocol.agent_socket import HEARTBEAT, agent_connection
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.exit_record import ExitRecord, worker_token
@@ -73,14 +74,14 @@ def start_heartbeat(worker: int, directory: str, lease: float, exit_record: Exit
     """Start a thread that sends heartbeats, and that exits the process after `lease` seconds without a reply."""
 
     def send_heartbeats() -> None:
-        last_reply_at = time.monotonic()
+        deadline = Deadline(lease)
         while True:
             # Try once more even if the lease has expired, because this process may merely have been suspended.
-            lease_expired = time.monotonic() - last_reply_at > lease
+            lease_expired = deadline.has_passed
             timeout = LEASE_RETRY_SECONDS if lease_expired else lease
             with contextlib.suppress(OSError), agent_connection(directory, timeout) as ask:
                 while ask(f"{HEARTBEAT} {worker}"):
-                    last_reply_at = time.monotonic()
+                    deadline = Deadline(lease)
                     lease_expired = False
 
             if lease_expired:

@@ -12,10 +12,10 @@ import os
 import pickle
 import subprocess
 import threading
-import time
 from collections.abc import Awaitable, Mapping
 from pathlib import Path
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.plugins.hangs.messages import request_traces
 
@@ -43,11 +43,11 @@ def _save(directory: Path, exit_records: Mapping[int, Path]) -> None:
     threads = [threading.Thread(target=_save_nvidia_smi, args=(directory,), daemon=True)]
     for rank, exit_record in exit_records.items():
         threads.append(threading.Thread(target=_save_traces, args=(directory, rank, exit_record), daemon=True))
-    deadline = time.monotonic() + MAX_DELAY
+    deadline = Deadline(MAX_DELAY)
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(deadline - time.monotonic())
+        thread.join(deadline.remaining)
 
 
 def _save_traces(directory: Path, rank: int, exit_record: Path) -> None:

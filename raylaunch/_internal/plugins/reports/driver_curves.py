@@ -10,6 +10,7 @@ import os
 import threading
 import time
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.coordinator.journal import CLOSE_TIMEOUT
 from raylaunch._internal.core.protocol.record import Header
 from raylaunch._internal.core.system import shared_folders
@@ -78,7 +79,7 @@ class CurveRecorder:
 
     @restart_thread_after_errors
     def _record_loop(self) -> None:
-        next_save = 0.0
+        next_save = Deadline(0)
         has_changed = False
         is_closing = False
         pause = 0.0
@@ -102,11 +103,11 @@ class CurveRecorder:
             busy_seconds = time.thread_time() - cpu_time_before
             pause = max(POLL_INTERVAL, busy_seconds / MAX_BUSY_SHARE - busy_seconds)
 
-            is_save_due = is_closing or bool(flushes) or time.monotonic() >= next_save
+            is_save_due = is_closing or bool(flushes) or next_save.has_passed
             if has_changed and is_save_due:
                 self._save()
                 has_changed = False
-                next_save = time.monotonic() + SAVE_INTERVAL
+                next_save = Deadline(SAVE_INTERVAL)
             for flush_done in flushes:
                 flush_done.set()
 

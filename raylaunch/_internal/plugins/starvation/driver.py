@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.driver import placement
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.node import steps
@@ -86,11 +86,11 @@ class StarvationMonitor:
         self._spec = spec
         self._caller_cpus = caller_cpus
         self._has_bundles = has_bundles
-        self._quiet_until = 0.0
+        self._quiet_until = Deadline(0)
 
     def record_step(self, _event: FirstStep | StepReached) -> None:
         """Pause the polling, because the ranks have just completed a step."""
-        self._quiet_until = time.monotonic() + QUIET_SECONDS
+        self._quiet_until = Deadline(QUIET_SECONDS)
 
     @restart_after_errors
     async def poll(self) -> None:
@@ -113,7 +113,7 @@ class StarvationMonitor:
                 )
 
     async def _find_starved_requests(self) -> set[str]:
-        if time.monotonic() < self._quiet_until or not self._has_bundles():
+        if not self._quiet_until.has_passed or not self._has_bundles():
             return set()
         try:
             requests = await asyncio.to_thread(placement.starved_requests, self._spec, self._caller_cpus)

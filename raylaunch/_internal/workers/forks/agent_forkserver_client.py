@@ -11,11 +11,11 @@ import contextlib
 import logging
 import pickle
 import socket
-import time
 from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.node.helper_process import log_path, read_log_tail
 from raylaunch._internal.core.node.worker import NodeWorker, WorkerGoneError
 from raylaunch._internal.core.protocol.commands import Process
@@ -65,8 +65,8 @@ class ForkserverClient:
         if self._writer is not None:
             self._writer.close()
 
-        deadline = time.monotonic() + CONNECT_SECONDS
-        while not self.closed and time.monotonic() < deadline:
+        deadline = Deadline(CONNECT_SECONDS)
+        while not self.closed and not deadline.has_passed:
             try:
                 reader, self._writer = await _connect(self._directory, self.forkserver)
             except (FileNotFoundError, ConnectionRefusedError):  # no forkserver is listening yet
@@ -80,7 +80,7 @@ class ForkserverClient:
                 if process is not None:
                     return process
                 # The reply None means that the forkserver is restarting with fewer imports.
-                deadline = time.monotonic() + CONNECT_SECONDS
+                deadline = Deadline(CONNECT_SECONDS)
             self._writer.close()
         raise WorkerGoneError
 

@@ -11,6 +11,7 @@ import os
 import string
 import time
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.protocol.events import Match
 from raylaunch._internal.core.protocol.rank_command import Entry
 from raylaunch._internal.core.protocol.worker_calls import RankSettings, unhealthy_node_ending
@@ -100,13 +101,13 @@ class StoreProcess(WorkerProcess):
 
     def _open_store_with_retries(self, port: int) -> None:
         """Open a second store at `port`, retrying while the port is in use. Raises OSError or RuntimeError."""
-        deadline = time.monotonic() + BIND_TIMEOUT
+        deadline = Deadline(BIND_TIMEOUT)
         while True:
             try:
                 self._open_store(port)
             except (OSError, RuntimeError) as error:
                 port_in_use = getattr(error, "errno", None) == errno.EADDRINUSE
-                if not port_in_use or time.monotonic() > deadline:
+                if not port_in_use or deadline.has_passed:
                     raise
                 time.sleep(0.02)
             else:

@@ -14,12 +14,12 @@ import struct
 import tempfile
 import termios
 import threading
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.node.rank_output import BATCH, CHUNK, Source
 from raylaunch._internal.core.rank.output_relay import append_to_log
 from raylaunch._internal.core.system import shared_folders
@@ -131,14 +131,14 @@ class TerminalOutput(PseudoTerminal):
         """Read the rank's output until the terminal is closed. This is the background thread's main function."""
         poller = select.poll()
         poller.register(self.master, select.POLLIN)
-        next_flush = time.monotonic() + FLUSH_SECONDS
+        next_flush = Deadline(FLUSH_SECONDS)
         while not self._at_eof:
             with self._receive_lock:
                 self._receive()
-            poller.poll(1000 * max(0.0, next_flush - time.monotonic()))
-            if time.monotonic() >= next_flush:
+            poller.poll(1000 * next_flush.remaining)
+            if next_flush.has_passed:
                 self.flush()
-                next_flush = time.monotonic() + FLUSH_SECONDS
+                next_flush = Deadline(FLUSH_SECONDS)
         self.flush()
         with self._receive_lock, contextlib.suppress(OSError):
             os.close(self.master)
