@@ -29,10 +29,10 @@ from raylaunch._context import get_context
 from raylaunch._internal.core.protocol import agent_socket
 from raylaunch._internal.core.protocol.control_page import ControlPage
 from raylaunch._internal.core.protocol.events import StateAction
-from raylaunch._internal.core.rank import current, kept_configs
+from raylaunch._internal.core.rank import current
 from raylaunch._internal.core.rank.current import STEPS_LIMIT
 from raylaunch._internal.core.rank.progress import wait_until
-from raylaunch._internal.core.rank.step_loop import AGREEMENT_GROUP
+from raylaunch._internal.core.rank.step_loop import AGREEMENT_GROUP, state_loop_listeners
 from raylaunch._internal.core.system import env
 from raylaunch._internal.core.system.cgroups import free_memory
 from raylaunch._internal.core.system.descriptors import open_memory_file
@@ -208,7 +208,8 @@ class Client:
         Raises:
             ConnectionError: `PAUSED` wasn't delivered, so the run would mistake the pause for its completion.
         """
-        kept_configs.finish_writes(is_in_loop=action is StateAction.BEGAN)
+        for listener in state_loop_listeners:
+            listener(action is StateAction.BEGAN)
         loop = self._context._loop
         if loop is not None and action in (StateAction.COMPLETED, StateAction.RAISED, StateAction.PAUSED):
             # The loop has ended, so a stop has no save to wait for until another loop begins.

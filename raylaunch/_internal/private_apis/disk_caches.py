@@ -2,7 +2,7 @@
 
 Both libraries store their results under the text of the file that a function's code names. If a run executes the kept
 text of an edited module, the next program would therefore get the old results for the edited text.
-`core/rank/kept_sources.py` calls this module when it meets the first edit.
+`plugins/kept_sources/rank_modules.py` calls this module when it meets the first edit.
 """
 
 from __future__ import annotations

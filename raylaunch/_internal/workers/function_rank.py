@@ -53,14 +53,13 @@ from raylaunch._internal.core.protocol.worker_calls import (
 from raylaunch._internal.core.rank import (
     cpu_pickler,
     current,
-    kept_sources,
     log_settings,
     process_group,
     rank_setup,
     seeds,
     spawn_settings,
 )
-from raylaunch._internal.core.rank.hooks import load_rank_hooks
+from raylaunch._internal.core.rank.hooks import load_rank_hooks, source_hooks
 from raylaunch._internal.core.rank.preload import (
     describe_import_error,
     gc_paused,
@@ -119,7 +118,7 @@ class FunctionRank(WorkerProcess):
         self._hooks = load_rank_hooks(config.spec.plugins)
         self._early_imports = EarlyImports()
         set_import_path(config.import_path())
-        kept_sources.install(config.directory)
+        source_hooks(config.spec.plugins).install(config.directory)
 
         #: train_fn with its arguments bound, or None until the worker has joined the process group.
         self._call: Callable[[], Any] | None = None

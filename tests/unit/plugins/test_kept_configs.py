@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from raylaunch._internal.core.protocol.source_store import SourceStore
+from raylaunch._internal.plugins.kept_sources.store import SourceStore
 
 PROGRAM = """
 import json, os, pathlib, pickle, shutil, subprocess
@@ -29,8 +29,9 @@ def step():
     raylaunch.get_context().progress(1)
 
 def begin_loop():
-    from raylaunch._internal.core.rank import kept_configs
-    kept_configs.finish_writes(is_in_loop=True)
+    from raylaunch._internal.core.rank.step_loop import state_loop_listeners
+    for listener in state_loop_listeners:
+        listener(True)
 
 if os.environ["RAYLAUNCH_GENERATION"] == "1":
     ACTION

@@ -11,9 +11,9 @@ from types import SimpleNamespace
 import pytest
 
 from raylaunch._internal.core.node.rank_requests import RequestServer
-from raylaunch._internal.core.protocol.source_store import SourceStore
 from raylaunch._internal.plugins.kept_sources import agent, driver
 from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources
+from raylaunch._internal.plugins.kept_sources.store import SourceStore
 from tests.helpers.specs import make_spec
 
 SHOWS_VALUES = """

@@ -32,5 +32,4 @@ Between an agent and its workers:
     control_page.py      shared memory for a rank's step count and for notices
     report_file.py       a file to which the ranks append their metrics
     exit_record.py       a file in which a worker records how it terminated
-    source_store.py      the run's first version of each of the program's Python files
 """

@@ -19,8 +19,6 @@ The other modules can be read in any order:
 - `cpu_pickler.py` pickles return values, and `log_settings.py` copies the driver's logging configuration.
 - `spawn_settings.py` copies the driver's settings of `multiprocessing`.
 - `torch_settings.py` copies the global settings of torch that the driver has changed.
-- `kept_configs.py` opens the program's configuration files as the run has first read them.
-- `kept_sources.py` imports the program's modules as the run has first read them.
 - `network_interface.py` chooses the network interface for gloo.
 - `output_relay.py` writes a rank's log files, so that a full disk can't fail the rank.
 - `preload.py` imports modules ahead of the promotion.

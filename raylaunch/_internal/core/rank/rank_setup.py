@@ -22,12 +22,11 @@ from raylaunch._internal.core.protocol.agent_socket import MESSAGE_TIMEOUT, show
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.rank_link import Request, control_page_path
 from raylaunch._internal.core.protocol.worker_calls import RankSettings
-from raylaunch._internal.core.rank import kept_configs, output_relay
+from raylaunch._internal.core.rank import output_relay
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.rank.hooks import RankHooks
-from raylaunch._internal.core.rank.progress import after_each_step, count_steps
+from raylaunch._internal.core.rank.progress import count_steps
 from raylaunch._internal.core.rank.server import Handler, start_server
-from raylaunch._internal.core.rank.step_loop import step_listeners
 from raylaunch._internal.core.system import env, host_names, shared_folders
 from raylaunch._internal.core.system.import_hooks import when_imported
 from raylaunch._internal.core.system.paths import RankFiles, can_enter, make_rank_directory
@@ -167,8 +166,6 @@ def publish_progress(
     path = control_page_path(exit_record)
     # Create the StepLoop now, so that it records this process as the rank, and not a child that is forked later.
     step_loop(path)
-    kept_configs.begin_setup()
-    step_listeners.extend([kept_configs.end_setup, kept_configs.finish_writes])
     when_imported("torch", lambda: _hook_into_torch(path))
 
 
@@ -176,4 +173,3 @@ def _hook_into_torch(path: Path) -> None:
     torch_private.enable_flight_recorder()
     torch_private.separate_store_keys()
     count_steps(path)
-    after_each_step(kept_configs.end_setup)

@@ -52,6 +52,8 @@ AGREEMENT_TIMEOUT = 86_400.0
 AGREEMENT_GROUP = "between_steps"
 #: The functions to call whenever the program reports a finished step.
 step_listeners: list[Callable[[], None]] = []
+#: The functions to call whenever State announces an action. The argument says whether State's loop has just begun.
+state_loop_listeners: list[Callable[[bool], None]] = []
 
 
 class _Vote(NamedTuple):

@@ -8,14 +8,14 @@ import threading
 from concurrent.futures import Future
 
 from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices
-from raylaunch._internal.core.protocol.source_store import (
+from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources, SourceKept, SourceReleased, SourcesEdited
+from raylaunch._internal.plugins.kept_sources.store import (
     SOURCE_EDITED,
     SOURCE_KEPT,
     SOURCE_RELEASED,
     SourceStore,
     read_file,
 )
-from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources, SourceKept, SourceReleased, SourcesEdited
 
 
 def hooks(agent: AgentServices) -> AgentHooks:

@@ -13,10 +13,10 @@ from types import ModuleType
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.messages import UserMessage
-from raylaunch._internal.core.protocol.source_store import read_file
 from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.own_code import is_own_code
 from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources, SourceKept, SourceReleased, SourcesEdited
+from raylaunch._internal.plugins.kept_sources.store import read_file
 
 #: The maximum number of files that a message names.
 MAX_LISTED_FILES = 10

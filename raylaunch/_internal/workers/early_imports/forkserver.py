@@ -79,7 +79,8 @@ class ScriptPreamble:
     def __init__(self, config: WorkerConfig, early_imports: EarlyImports) -> None:
         command = config.command
         self._command = command
-        self._reader = PreambleReader(command)
+        self._plugins = config.spec.plugins
+        self._reader = PreambleReader(command, self._plugins)
         self._cwd = command.cwd
         self._argv = [command.target, *command.args]
         self._early_imports = early_imports
@@ -171,7 +172,7 @@ class ScriptPreamble:
         """Return whether the user has edited the program in a way that may invalidate the imports."""
         if not self._reader.has_changed_files():
             return False
-        new_actions = itertools.islice(PreambleReader(self._command).actions(), len(self._actions))
+        new_actions = itertools.islice(PreambleReader(self._command, self._plugins).actions(), len(self._actions))
         return list(map(self._effect_on_imports, new_actions)) != list(map(self._effect_on_imports, self._actions))
 
     def _effect_on_imports(self, action: Action) -> object:

@@ -27,7 +27,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 
 from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
-from raylaunch._internal.core.rank.kept_sources import kept_text
+from raylaunch._internal.core.rank.hooks import source_hooks
 from raylaunch._internal.workers.early_imports.rank_effects import Owner, owner_of
 
 #: A module may assign the result of these functions to a name, because their calls can't affect a later import.
@@ -93,7 +93,8 @@ class _Module:
 class PreambleReader:
     """Reads the preamble of the script that a command runs."""
 
-    def __init__(self, command: RankCommand) -> None:
+    def __init__(self, command: RankCommand, plugins: tuple[str, ...] = ()) -> None:
+        self._sources = source_hooks(plugins)
         self._cwd = Path(os.path.realpath(command.cwd))  # `os.getcwd` has no links, so its parents may differ.
         self._script = os.path.join(self._cwd, command.target)
         self._is_run_path = command.entry is Entry.RUN_PATH
@@ -125,13 +126,23 @@ class PreambleReader:
     def has_changed_files(self) -> bool:
         """Return whether a file has been edited, created or deleted since this reader looked at it."""
         try:
-            return any(_read_file(path) != contents for path, contents in self._contents.items())
+            return any(self._read_file(path) != contents for path, contents in self._contents.items())
         except OSError:
             return True
 
     def _read(self, path: str) -> bytes:
-        self._contents[path] = _read_file(path)
+        self._contents[path] = self._read_file(path)
         return self._contents[path]
+
+    def _read_file(self, path: str) -> bytes:
+        """Return a file's contents as a rank would see them. They are empty if the file doesn't exist."""
+        if (text := self._sources.look_up(path)) is not None:
+            return text
+        if os.path.isfile(path):
+            return Path(path).read_bytes()
+        if os.path.exists(path) and not os.path.isdir(path):
+            raise OSError(f"reading {path} would consume it")
+        return b""
 
     def _read_module(self, module: _Module) -> Iterator[Action]:
         with warnings.catch_warnings():
@@ -297,17 +308,6 @@ def script_directory(path: str) -> str:
     The result is empty if PYTHONSAFEPATH (Python 3.11) turns this behavior off.
     """
     return "" if getattr(sys.flags, "safe_path", False) else os.path.dirname(os.path.realpath(path))
-
-
-def _read_file(path: str) -> bytes:
-    """Return a file's contents as a rank would see them. They are empty if the file doesn't exist."""
-    if (text := kept_text(path)) is not None:
-        return text
-    if os.path.isfile(path):
-        return Path(path).read_bytes()
-    if os.path.exists(path) and not os.path.isdir(path):
-        raise OSError(f"reading {path} would consume it")
-    return b""
 
 
 def _set_variable(name: ast.expr, value: ast.expr, *, overrides: bool) -> SetVariable:

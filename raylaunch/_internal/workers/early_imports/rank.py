@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from raylaunch._internal.core.rank.kept_sources import kept_text
+from raylaunch._internal.core.rank.hooks import source_hooks
 from raylaunch._internal.core.rank.preload import gc_paused
 from raylaunch._internal.core.rank.progress import after_each_step
 from raylaunch._internal.core.rank.step_loop import step_listeners
@@ -159,11 +159,11 @@ class EarlyImports:
         pinned = {field for name in names_read for field in RANK_VARIABLES.get(name, ())}
         return tuple(sorted(pinned))
 
-    def is_outdated(self) -> bool:
+    def is_outdated(self, plugins: tuple[str, ...]) -> bool:
         """Return whether the user has edited a file that ran before a replayed import, and that isn't kept."""
         for entry in self._replayed.imports:
             for path, recorded_mtime in entry.source_mtimes.items():
-                if modified_at(path) != recorded_mtime and kept_text(path) is None:
+                if modified_at(path) != recorded_mtime and source_hooks(plugins).look_up(path) is None:
                     return True
         return False
 

@@ -55,8 +55,7 @@ from typing import Any, NoReturn
 from raylaunch._internal.core.node.helper_process import announce_start, detach
 from raylaunch._internal.core.node.processes import ProcessHandle, register_process
 from raylaunch._internal.core.protocol.commands import Process
-from raylaunch._internal.core.rank import kept_sources
-from raylaunch._internal.core.rank.hooks import import_rank_modules
+from raylaunch._internal.core.rank.hooks import import_rank_modules, source_hooks
 from raylaunch._internal.core.rank.preload import (
     describe_import_error,
     gc_paused,
@@ -146,7 +145,7 @@ class Forkserver:
         """
         if self._config.calls_function:
             set_import_path(self._config.import_path())
-            kept_sources.install(self._config.directory)
+            source_hooks(self._config.spec.plugins).install(self._config.directory)
             sys.argv = list(self._config.argv)
         environ_before = dict(os.environ)
         # When torch is imported, it opens the file TORCH_LOGS_OUT, whose path may be relative.

@@ -39,8 +39,8 @@ from typing import Any, NoReturn
 from raylaunch._internal.core.protocol.agent_socket import show_message
 from raylaunch._internal.core.protocol.exit_record import record_ending, record_session
 from raylaunch._internal.core.protocol.rank_command import Entry
-from raylaunch._internal.core.rank import kept_sources, rank_setup, seeds
-from raylaunch._internal.core.rank.hooks import load_rank_hooks
+from raylaunch._internal.core.rank import rank_setup, seeds
+from raylaunch._internal.core.rank.hooks import load_rank_hooks, source_hooks
 from raylaunch._internal.core.rank.preload import forget_modules, shadowed_modules
 from raylaunch._internal.core.system.descriptors import high_descriptor, open_memory_file
 from raylaunch._internal.core.system.process_control import set_title
@@ -93,7 +93,7 @@ def run_in_fork(connection: socket.socket, early_imports: EarlyImports, preamble
         _execute([request.target, *request.args])
 
     uses_early_imports = request.entry is not Entry.FUNCTION and not request.fresh_interpreter
-    is_edited = uses_early_imports and (preamble.is_outdated() or early_imports.is_outdated())
+    is_edited = uses_early_imports and (preamble.is_outdated() or early_imports.is_outdated(request.plugins))
     if is_edited:
         show_message(os.path.dirname(request.exit_record), _EDITED_WARNING, topic=_EDITED_WARNING)
     if request.fresh_interpreter or is_edited:
@@ -171,13 +171,13 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
         # Do this before changing `sys.path`, because it imports modules that the user's files could shadow.
         rank_setup.publish_progress(Path(request.exit_record), load_rank_hooks(request.plugins))
         seeds.seed_rank()
-        kept_sources.install(os.path.dirname(request.exit_record))
+        source_hooks(request.plugins).install(os.path.dirname(request.exit_record))
         _set_import_path(request)
         if request.client_setup:
             pkgutil.resolve_name(request.client_setup)()
         script = "" if request.entry is Entry.MODULE else os.path.abspath(request.target)
         early_imports.start_program(os.path.dirname(request.exit_record), script)
-        _RUNNERS[request.entry](request.target, main)
+        _RUNNERS[request.entry](request, main)
     except SystemExit as system_exit:
         handled_error = system_exit.__context__
         if system_exit.code and isinstance(handled_error, Exception):
@@ -326,16 +326,16 @@ def _set_multiprocessing_dir(cwd: str) -> None:
         process.ORIGINAL_DIR = cwd  # type: ignore[attr-defined]
 
 
-def _run_script(target: str, main: types.ModuleType) -> None:
+def _run_script(request: ForkRequest, main: types.ModuleType) -> None:
     """Run a script, a directory or a zip file, as `python TARGET` does."""
-    path = os.path.join(os.getcwd(), target)
+    path = os.path.join(os.getcwd(), request.target)
     if _is_directory_or_zip(path):
         runpy._run_module_as_main("__main__", alter_argv=False)  # type: ignore[attr-defined]  # noqa: SLF001 - python DIR
         return
     main.__file__ = path
     main.__loader__ = importlib.machinery.SourceFileLoader("__main__", path)
     vars(main)["__cached__"] = None
-    text = kept_sources.use(path)
+    text = source_hooks(request.plugins).use(path)
     if text is None:
         with io.open_code(path) as file:
             text = file.read()
@@ -343,16 +343,16 @@ def _run_script(target: str, main: types.ModuleType) -> None:
     exec(code, vars(main))  # noqa: S102 - runs the user's script
 
 
-def _run_module(target: str, _main: types.ModuleType) -> None:
+def _run_module(request: ForkRequest, _main: types.ModuleType) -> None:
     """Run a module, as `python -m TARGET` does."""
     sys.argv[0] = "-m"
-    runpy._run_module_as_main(target)  # type: ignore[attr-defined]  # noqa: SLF001 - `python -m` calls it too
+    runpy._run_module_as_main(request.target)  # type: ignore[attr-defined]  # noqa: SLF001 - as `python -m` does
 
 
-def _run_path(target: str, _main: types.ModuleType) -> None:
+def _run_path(request: ForkRequest, _main: types.ModuleType) -> None:
     """Run a script, as `torchrun --run-path` does."""
-    kept_sources.prepare_run_path(target)
-    runpy.run_path(target, run_name="__main__")
+    source_hooks(request.plugins).prepare_run_path(request.target)
+    runpy.run_path(request.target, run_name="__main__")
 
 
 def _is_directory_or_zip(path: str) -> bool:
@@ -368,7 +368,7 @@ from raylaunch._internal.workers.forks.rank_fork import _resume
 del sys.path[-1]
 _resume(*map(int, sys.argv[1:]))
 """
-_RUNNERS: dict[Entry, Callable[[str, types.ModuleType], None]] = {
+_RUNNERS: dict[Entry, Callable[[ForkRequest, types.ModuleType], None]] = {
     Entry.SCRIPT: _run_script,
     Entry.MODULE: _run_module,
     Entry.RUN_PATH: _run_path,

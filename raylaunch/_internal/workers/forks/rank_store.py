@@ -15,7 +15,7 @@ from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.protocol.events import Match
 from raylaunch._internal.core.protocol.rank_command import Entry
 from raylaunch._internal.core.protocol.worker_calls import RankSettings, unhealthy_node_ending
-from raylaunch._internal.core.rank.kept_sources import kept_text
+from raylaunch._internal.core.rank.hooks import source_hooks
 from raylaunch._internal.core.rank.rank_setup import enter_driver_directory
 from raylaunch._internal.core.rank.worker_process import WorkerProcess
 from raylaunch._internal.core.system.env import rank_title
@@ -41,7 +41,8 @@ class StoreProcess(WorkerProcess):
         except FileNotFoundError as error:
             # If the script's directory is missing too, the file server may be down, and the program needs its data.
             script = os.path.join(cwd, command.target)
-            if kept_text(script) is None or not os.path.isdir(os.path.dirname(script)):
+            kept_text = source_hooks(self._config.spec.plugins).look_up(script)
+            if kept_text is None or not os.path.isdir(os.path.dirname(script)):
                 return unhealthy_node_ending(self._config.host, str(error))
 
         try:

@@ -8,8 +8,8 @@ unedited. Each kind of copy has a directory, in which a copy has the absolute pa
 The store also has the program's small configuration files. A *released* file or directory is one that the program
 writes or polls. It has a marker, and its copies are ignored.
 
-The agent creates the store (`plugins/kept_sources/`), and the workers read it (`rank/kept_sources.py`). If the run
-applies edits, there is no store, so nothing is kept.
+The agent creates the store (`agent.py`), and the workers read it (`rank.py`). If the run applies edits, there is no
+store, so nothing is kept.
 """
 
 from __future__ import annotations

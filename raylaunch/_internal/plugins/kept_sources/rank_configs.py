@@ -4,7 +4,7 @@ A rank's *set-up* lasts until its first step has finished. The files that it ope
 `SourceStore`, and the set-up of a restart opens these copies. The run *releases* a file, and reads it as it is from
 then on, once the program has written the file, or has read a changed text, as it does when it polls the file.
 
-`kept_sources.install` calls `install` in each worker and spawned child, and a rank calls `begin_setup`.
+`rank_modules.install` calls `install` in each worker and spawned child, and a rank calls `begin_setup`.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from raylaunch._internal.core.protocol.source_store import SourceStore, read_file
 from raylaunch._internal.own_code import is_own_code
+from raylaunch._internal.plugins.kept_sources.store import SourceStore, read_file
 
 SUFFIXES = (".yaml", ".yml", ".json", ".json5", ".jsonc", ".toml", ".ini", ".cfg", ".conf", ".gin")
 #: Larger files, and the files after this number, are probably data. The driver holds all copies in its memory.
@@ -47,7 +47,7 @@ def end_setup() -> None:
     _has_stepped = True
 
 
-def finish_writes(*, is_in_loop: bool | None = None) -> None:
+def finish_writes(is_in_loop: bool | None = None) -> None:
     """Release the files that a finished step has written. State passes `is_in_loop` when its loop begins or ends."""
     global _unfinished_writes  # noqa: PLW0603
     while _unfinished_writes:

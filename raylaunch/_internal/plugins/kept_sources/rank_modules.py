@@ -26,10 +26,10 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NoReturn
 
-from raylaunch._internal.core.protocol.source_store import SourceStore, read_file
-from raylaunch._internal.core.rank import kept_configs
 from raylaunch._internal.core.system.import_hooks import SpecObserver, when_imported
 from raylaunch._internal.own_code import is_own_code
+from raylaunch._internal.plugins.kept_sources import rank_configs
+from raylaunch._internal.plugins.kept_sources.store import SourceStore, read_file
 from raylaunch._internal.private_apis import disk_caches
 
 #: A spawned child runs this program before it gets its parent's `sys.path`, which may be the only way to raylaunch.
@@ -37,10 +37,10 @@ _CHILD_PROGRAM = """
 import sys
 path = list(sys.path)
 sys.path[:] = filter(None, path if package_parent in path else [package_parent, *path])
-from raylaunch._internal.core.rank import kept_sources
+from raylaunch._internal.plugins.kept_sources import rank_modules
 sys.path[:] = path
-kept_sources.install(agent_directory)
-kept_sources.prepare_run_path(script)
+rank_modules.install(agent_directory)
+rank_modules.prepare_run_path(script)
 """
 
 #: The store of this process, or None if the run keeps no sources.
@@ -60,7 +60,7 @@ def install(agent_directory: str) -> None:
         _Finder(store)
         _cover_derived_loaders()
         _cover_linecache(store)
-        kept_configs.install(store)
+        rank_configs.install(store)
         # A spawned child unpickles its parent's key before it imports anything. Python has no hook for that moment.
         multiprocessing.reduction.register(type(multiprocessing.process.current_process().authkey), _reduce_key)
 
