@@ -11,6 +11,7 @@ import sys
 from typing import Any
 
 from raylaunch._client import when_imported
+from raylaunch.integrations._attributes import override_attributes
 
 TRAINER_MODULE = "transformers.trainer"
 
@@ -43,7 +44,7 @@ def patch_trainer() -> None:
         _calls.request_cleanup(self.args.output_dir)
         # Our `train` calls `self.train`, which must not enter a subclass's method a second time.
         overrides = {"train": functools.partial(plain_train, self), _support.UNMODIFIED_FLAG: True}
-        with _support.override_attributes(self, **overrides):
+        with override_attributes(self, **overrides):
             return _api.train(self, resume_from_checkpoint, **options)
 
     trainer_class.train = train

@@ -172,7 +172,7 @@ def test_the_saved_seed_gives_the_order_at_another_world_size(trainings, tmp_pat
 def test_another_stop_ends_only_its_own_run(trainings, tmp_path, monkeypatch, batches, falls_back):
     from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback
 
-    from raylaunch.integrations import _common
+    from raylaunch.integrations import _starting_point
     from raylaunch.integrations.lightning import _support
 
     def stop(trainer, *_):
@@ -189,7 +189,7 @@ def test_another_stop_ends_only_its_own_run(trainings, tmp_path, monkeypatch, ba
     stopped = trainings.train("Model", tmp_path, callbacks=callbacks, **arguments)
 
     with monkeypatch.context() as patch:
-        patch.setattr(_common, "is_restart", lambda: True)
+        patch.setattr(_starting_point, "is_restart", lambda: True)
         assert trainings.train("Model", tmp_path, **arguments)["steps"] == stopped["steps"]
     outcome = trainings.train("Model", tmp_path, **arguments)
     assert outcome["steps"] == expected["steps"]
@@ -206,7 +206,7 @@ def test_the_fallback_continues_an_epoch_that_a_stop_has_cut_short(trainings, tm
     monkeypatch.setattr("raylaunch.integrations.lightning._support.trainer_fallback_reason", lambda _: "of the test")
     assert resumed_steps(trainings, name, tmp_path, max_epochs=1, callbacks=[LambdaCallback(on_train_batch_end=stop)])
     with monkeypatch.context() as patch:
-        patch.setattr("raylaunch.integrations._common.is_restart", lambda: True)
+        patch.setattr("raylaunch.integrations._starting_point.is_restart", lambda: True)
         assert resumed_steps(trainings, name, tmp_path, max_epochs=1) == []
     assert resumed_steps(trainings, name, tmp_path, max_epochs=1)[:2] == [2, 3]
     assert resumed_steps(trainings, name, tmp_path, max_epochs=1) == []
@@ -522,7 +522,7 @@ def test_a_restart_that_skips_a_finished_fold_is_refused(trainings, tmp_path, mo
         trainer.fit(trainings.Model(tmp_path, trainings.crashes_at()), loader)
 
     fit(0.0)
-    monkeypatch.setattr("raylaunch.integrations._common.is_restart", lambda: True)
+    monkeypatch.setattr("raylaunch.integrations._starting_point.is_restart", lambda: True)
     fit(0.0)
     with pytest.raises(StateError, match="other data"):
         fit(1.0)

@@ -29,7 +29,7 @@ def test_lightning_refuses_a_size_that_would_change_the_global_batch(train, tmp_
 
 def test_lightning_refuses_a_run_that_can_shrink_to_a_size_that_does_not_divide_a_step(train, tmp_path, monkeypatch):
     def run(folder, sizes, **options):
-        monkeypatch.setattr("raylaunch.integrations._common.world_sizes", lambda: sizes)
+        monkeypatch.setattr("raylaunch.integrations._global_batch.world_sizes", lambda: sizes)
         return train("Model", tmp_path / folder, options=options, accumulate_grad_batches=3)["weights"]
 
     with pytest.raises(StateError, match=r'2 ranks.*world_sizes=\(1, 3\).*ignore_warnings=\["resize"\]'):

@@ -11,8 +11,6 @@ import sys
 from collections.abc import Collection
 from typing import Any, Literal
 
-from raylaunch.integrations._common import missing_attributes
-
 try:
     from lightning.pytorch import Callback
 except ModuleNotFoundError:
@@ -24,8 +22,10 @@ except ModuleNotFoundError:
 import raylaunch.state._checkpoints.storage  # noqa: F401
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
+from raylaunch.integrations._attributes import missing_attributes
 from raylaunch.integrations._calls import call_suffix, record_call, redirect_during_check
-from raylaunch.integrations._common import SETTINGS_KEY, check_state_options, refuse_mistake
+from raylaunch.integrations._common import check_state_options, refuse_mistake
+from raylaunch.integrations._fallback import SETTINGS_KEY
 from raylaunch.integrations.lightning import _support
 from raylaunch.integrations.lightning._fit import CHECKPOINT_KEY, FitHandler
 from raylaunch.state._checkpoints.urls import absolute_path

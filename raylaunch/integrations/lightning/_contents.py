@@ -19,8 +19,9 @@ from typing import Any
 
 import torch
 
+from raylaunch.integrations._attributes import is_instance_by_name
 from raylaunch.integrations._metrics import find_metrics, save_metrics
-from raylaunch.integrations.lightning._support import CHECKPOINT_ATTRIBUTES, find_callbacks, is_instance_by_name
+from raylaunch.integrations.lightning._support import CHECKPOINT_ATTRIBUTES, find_callbacks
 from raylaunch.state._driven import compute_state_dict
 from raylaunch.state._entries.objects import as_scheduler, make_name_unwrapper
 from raylaunch.state._format import GpuTensor, SmallTensor

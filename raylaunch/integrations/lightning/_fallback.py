@@ -14,22 +14,20 @@ from typing import Any
 from fsspec.core import url_to_fs
 
 from raylaunch._context import get_context
+from raylaunch.integrations._attributes import missing_attributes
 from raylaunch.integrations._calls import absolute_url
-from raylaunch.integrations._common import (
+from raylaunch.integrations._common import warn_once
+from raylaunch.integrations._fallback import FallbackSaver
+from raylaunch.integrations._starting_point import (
     announce_abandoned_copy,
     is_new_choice,
     is_restart_of,
-    missing_attributes,
-    try_checkpoint,
     warn_if_request_is_superseded,
-    warn_once,
 )
 from raylaunch.integrations.lightning._files import exists, identify_request, is_last_checkpoint, read_json, write_json
 from raylaunch.integrations.lightning._support import CONNECTOR_NAMES, has_stopped_early, stopped_run, wrap_method
 from raylaunch.state._checkpoints.urls import describe_error
-from raylaunch.state._pacing import FallbackTimer, SaveInterval
-from raylaunch.state._peers import PeerGroup
-from raylaunch.state._schedule import Schedule
+from raylaunch.state._pacing import SaveInterval
 
 #: How many recent checkpoints the index lists. Older entries are useful because `ModelCheckpoint` may delete newer
 #: files.
@@ -80,9 +78,8 @@ class CheckpointFallback:
         self._trainer = trainer
         self._path = path
         self._reason = reason
-        self._timer = FallbackTimer(save_interval_seconds)
-        self._peers = PeerGroup()  # A poll on the training's process group would wait for the GPU in every step.
-        self._schedule = Schedule(self._peers)
+        self._saver = FallbackSaver(save_interval_seconds, write=self._write, discard=self._discard, commit=self.record)
+        self._saver.open()
         self._keep = keep
         #: The checkpoints, from the oldest to the newest.
         self._checkpoints: list[dict[str, Any]] = [] if index is None else index["checkpoints"]
@@ -169,7 +166,7 @@ class CheckpointFallback:
             is_relevant = checkpoint in recent_checkpoints or checkpoint in managed_checkpoints
             if is_relevant and checkpoint not in obsolete_checkpoints:
                 self._checkpoints.append(checkpoint)
-        self._timer.begin_interval()
+        self._saver.begin_interval()
 
         # Only rank 0 writes, and only if a restart hasn't replaced it in the meantime.
         if not (trainer.is_global_zero and get_context().is_current()):
@@ -187,36 +184,22 @@ class CheckpointFallback:
                 topic=f"index {trainer.global_step}",
             )
 
-    def between_steps(self) -> bool:
-        """Write a checkpoint if one is due, report the step, and return whether training continues."""
+    def between_steps(self) -> None:
+        """Write a checkpoint if one is due, report the step, and raise `PlannedExit` if the rank must exit."""
         trainer = self._trainer
-        is_due = self._schedule.finish_poll().checkpoint_is_due
-        if self._peers.size != trainer.world_size:  # XLA's ranks have no process group.
-            is_due = trainer.strategy.broadcast(is_due)
-        if is_due:
-            self.save()
-        self._schedule.checkpoint_at = self._timer.due_at()
-        self._schedule.start_poll(trainer.global_step)
-        total = trainer.max_steps if trainer.max_steps > 0 else None
-        return self._schedule.between_steps(trainer.global_step, total, save=self.save)
+        has_process_group = self._saver.peers.size == trainer.world_size  # XLA's ranks have none.
+        self._saver.between_steps(
+            trainer.global_step,
+            trainer.max_steps if trainer.max_steps > 0 else None,
+            save=self.save,
+            agree=bool if has_process_group else trainer.strategy.broadcast,
+        )
 
     def save(self, prefix: str = "step") -> None:
         """Try to write a checkpoint for the current step, unless the latest checkpoint already has the same name."""
         url = self._managed_url(f"{prefix}-{self._trainer.global_step}.ckpt")
-        if self._checkpoints and self._checkpoints[-1]["url"] == url:
-            return
-        with self._timer.saving():
-            is_saved = try_checkpoint(
-                lambda: self._write(url),
-                discard=lambda: self._discard(url),
-                url=url,
-                peers=self._peers,
-                is_final=self._is_complete,
-            )
-        if is_saved:
-            self.record(url)
-        else:
-            self._timer.begin_interval()
+        if not self._checkpoints or self._checkpoints[-1]["url"] != url:
+            self._saver.save(url, is_final=self._is_complete)
 
     def _discard(self, url: str) -> None:
         with contextlib.suppress(Exception):  # The checkpoint's failure is reported instead.
@@ -237,8 +220,7 @@ class CheckpointFallback:
         self._is_complete = True
         if saves:
             self.save("final")
-        self._schedule.finish_poll()
-        self._peers.close()
+        self._saver.close()
 
     def _is_managed(self, checkpoint: dict[str, Any]) -> bool:
         return bool(checkpoint["url"].startswith(self._managed_url("")))

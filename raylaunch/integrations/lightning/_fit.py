@@ -29,10 +29,21 @@ from typing import TYPE_CHECKING, Any
 
 from raylaunch._client import can_resize
 from raylaunch._context import get_context
-from raylaunch._internal.failures.errors import PlannedExit, StateError
-from raylaunch.integrations import _calls, _common
-from raylaunch.integrations._common import missing_attributes
+from raylaunch._internal.failures.errors import StateError
+from raylaunch.integrations import _calls
+from raylaunch.integrations._attributes import missing_attributes
+from raylaunch.integrations._common import refuse_mistake, warn_once
+from raylaunch.integrations._fallback import SETTINGS_KEY, check_fallback_settings
 from raylaunch.integrations._pretrained import pretrained_keys
+from raylaunch.integrations._starting_point import (
+    announce_abandoned_copy,
+    check_same_data,
+    is_new_choice,
+    is_restart_of,
+    prefers_state,
+    warn_if_policy_is_ignored,
+    warn_if_request_is_superseded,
+)
 from raylaunch.integrations.lightning import _contents, _support
 from raylaunch.integrations.lightning._fallback import CheckpointFallback, read_index
 from raylaunch.integrations.lightning._files import CheckpointNames, identify_request, is_last_checkpoint
@@ -137,9 +148,7 @@ class FitHandler:
         if reason:
             self._fall_back(reason, index=index)
             if self._saved_state is not None and index is None:
-                _common.warn_once(
-                    f"the fallback can't load the state of step {self._saved_state.step}", topic="unused state"
-                )
+                warn_once(f"the fallback can't load the state of step {self._saved_state.step}", topic="unused state")
         elif self._saved_state is not None:
             if "lightning.progress" not in self._saved_state.values:
                 raise StateError(f"{self._path} has the State of another program. Give Snapshots another path")
@@ -196,12 +205,12 @@ class FitHandler:
         self._request = identify_request(user_path, step=checkpoint_step)
 
         progress = self._saved_progress
-        is_state_newer = _common.prefers_state(saved_state, checkpoint_step)
+        is_state_newer = prefers_state(saved_state, checkpoint_step)
         if progress is not None and is_state_newer and not self._goes_back(progress):
             if can_skip_checkpoint:
                 self._request = progress.request
             elif self._request is not None and progress.global_step > checkpoint_step:
-                _common.warn_if_request_is_superseded(user_path, step=progress.global_step, path=self._path)
+                warn_if_request_is_superseded(user_path, step=progress.global_step, path=self._path)
             if checkpoint and needs_weights:
                 self._trainer.strategy.load_model_state_dict(checkpoint, strict=False)
             # Keep Lightning from restoring anything else from the user's checkpoint.
@@ -210,7 +219,7 @@ class FitHandler:
                 self._load_state()
         elif checkpoint:
             if progress is not None and is_state_newer:
-                _common.announce_abandoned_copy(
+                announce_abandoned_copy(
                     user_path,
                     path=self._path,
                     consequence="will be deleted as new checkpoints replace them, unless permanent",
@@ -221,15 +230,15 @@ class FitHandler:
     def _goes_back(self, progress: FitProgress) -> bool:
         """Return whether the user has chosen the loaded checkpoint instead of the training that State has saved."""
         is_latest = is_last_checkpoint(self._trainer, self._user_ckpt_path)
-        is_new = _common.is_new_choice(self._request, saved_request=progress.request, run_id=progress.run_id)
+        is_new = is_new_choice(self._request, saved_request=progress.request, run_id=progress.run_id)
         has_snapshot = self._saved_state is not None and self._saved_state.in_memory
         return is_new and not is_latest and not has_snapshot
 
     def _check_fallback_settings(self, restore_training_state: Callable[[], None]) -> None:
         """Compare the hyperparameters. By now, every strategy has created the optimizers and read the checkpoint."""
-        saved = vars(self._connector)["_loaded_checkpoint"].get(_common.SETTINGS_KEY, {})
+        saved = vars(self._connector)["_loaded_checkpoint"].get(SETTINGS_KEY, {})
         policy = self._state_options["hyperparameter_policy"]
-        _common.check_fallback_settings(
+        check_fallback_settings(
             saved=saved, program=self.fallback_settings, policy=policy, requested=self._user_ckpt_path
         )
         self.fallback_settings |= saved  # Later checkpoints must name the values that really apply.
@@ -237,7 +246,7 @@ class FitHandler:
 
     def _prepare_user_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Adapt the user's checkpoint and the Trainer to the current world size, before Lightning resumes from it."""
-        _common.warn_if_policy_is_ignored(self._state_options["hyperparameter_policy"])
+        warn_if_policy_is_ignored(self._state_options["hyperparameter_policy"])
         position = checkpoint.get(CHECKPOINT_KEY)
         self._user_position = {}
         if position is None:
@@ -256,7 +265,7 @@ class FitHandler:
             size_adapter.scale_counters(checkpoint["loops"]["fit_loop"], saved_world_size=position["ranks"])
         else:
             self._user_position = {"ranks": position["ranks"]}
-            _common.warn_once(
+            warn_once(
                 f"ckpt_path was written by {position['ranks']} ranks, and there are {size_adapter.world_size} now."
                 " accumulate_grad_batches isn't adapted to that checkpoint, so check that the global batch is the"
                 " intended one",
@@ -358,7 +367,7 @@ class FitHandler:
                 is_finished = not progress.is_in_epoch and not trainer.reload_dataloaders_every_n_epochs
                 has_policy = self._state_options["hyperparameter_policy"] != "error"
                 accepts_change = has_policy or bool(trainer.reload_dataloaders_every_n_epochs)
-                _common.check_same_data(
+                check_same_data(
                     saved_digest, digest, path=self._path, is_finished=is_finished, accepts_change=accepts_change
                 )
 
@@ -463,8 +472,7 @@ class FitHandler:
             self._fall_back("the program has replaced its optimizers", index=None)
 
         if self._fallback is not None:
-            if not self._fallback.between_steps():
-                raise PlannedExit
+            self._fallback.between_steps()
         elif self._steps is not None:
             # If the iterator exists before the first batch, `on_train_epoch_start` has already begun this step.
             if not is_first_batch:
@@ -527,7 +535,7 @@ class FitHandler:
         _calls.begin_fallback(self._path, has_resumed=has_progress or index is not None)
         self._abort_state()
         if can_resize():
-            _common.refuse_mistake(
+            refuse_mistake(
                 "resize",
                 f"Snapshots can't keep the global batch at another world size, because {reason}. Give the run a fixed"
                 " size",
@@ -580,14 +588,14 @@ class FitHandler:
             progress = self._resume.progress
             if progress.has_stopped_early:
                 advice = "It has stopped early, which is final"
-            elif _common.is_restart_of(progress.stopped_in_run):
+            elif is_restart_of(progress.stopped_in_run):
                 advice = "The program has stopped it for this run, and a new run continues it"
             else:
                 advice = "To train longer, raise max_epochs, max_steps or max_time"
             self._finish_resume()
             # The program may go on to draw the data and the initial weights of its next training run.
             set_generator_states(progress.epoch_generators)
-            _common.warn_once(
+            warn_once(
                 f"the training run in {self._path} is already complete, after {self._trainer.global_step} steps."
                 f" {advice}. To begin again, choose another path",
                 topic=f"complete {self._path}",

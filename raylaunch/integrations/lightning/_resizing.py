@@ -15,8 +15,9 @@ from typing import Any
 from raylaunch._client import can_resize
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
-from raylaunch.integrations import _common
+from raylaunch.integrations._common import refuse_mistake, warn_once
 from raylaunch.integrations._counts import Counts, keep_counts
+from raylaunch.integrations._global_batch import accumulation_steps, check_world_sizes
 from raylaunch.integrations.lightning import _data, _support
 from raylaunch.state._run_link import is_restart
 
@@ -88,13 +89,13 @@ class WorldSizeAdapter:
         trainer = self._trainer
         conflicting_feature = self._conflicting_feature()
         if not conflicting_feature:
-            _common.check_world_sizes(
+            check_world_sizes(
                 trainer.accumulate_grad_batches * trainer.world_size,
                 option=_ACCUMULATION_OPTION,
                 ignored=self._options["ignore_warnings"],
             )
         elif can_resize():
-            _common.refuse_mistake(
+            refuse_mistake(
                 "resize",
                 f"the size of this run can change, but with {conflicting_feature}, {_ACCUMULATION_OPTION} can't be"
                 " adapted. The global batch and the number of steps would then change. To prevent that, give the run"
@@ -124,7 +125,7 @@ class WorldSizeAdapter:
                         f" {position['user_accumulation']}. For another global batch, give Snapshots another path. To"
                         ' continue with the saved global batch, pass hyperparameter_policy="saved"'
                     )
-                _common.warn_once(
+                warn_once(
                     f"{_ACCUMULATION_OPTION}={user_accumulation} is ignored, because the saved training run has"
                     f" {batches_per_step} batches in a step, on all ranks together. To change the global batch, give"
                     " Snapshots another path",
@@ -139,7 +140,7 @@ class WorldSizeAdapter:
         if initial_world_size == self.world_size:
             return
         if conflicting_feature:
-            _common.refuse_mistake(
+            refuse_mistake(
                 "resize",
                 f"the training began on {initial_world_size} ranks, and continues on {self.world_size}."
                 f" With {conflicting_feature}, {_ACCUMULATION_OPTION} can't be adapted, so the global batch and the"
@@ -162,7 +163,7 @@ class WorldSizeAdapter:
         if remainder:
             if get_context().world_size == self.world_size:
                 # This call raises a more helpful error, which lists the valid world sizes.
-                _common.accumulation_steps(batches_per_step, option=_ACCUMULATION_OPTION)
+                accumulation_steps(batches_per_step, option=_ACCUMULATION_OPTION)
             raise StateError(
                 f"a step of the saved training run has {batches_per_step} batches, which {self.world_size}"
                 " data-parallel ranks can't share. Continue with a number of ranks that divides it"
@@ -195,7 +196,7 @@ class WorldSizeAdapter:
         """Convert a validation interval, in batches per rank, from the initial to the current world size."""
         total_batches = initial_interval * initial_world_size
         if total_batches % self.world_size:
-            _common.warn_once(
+            warn_once(
                 f"the {total_batches} batches between two validations can't be divided among {self.world_size} ranks,"
                 " so validation now runs at other steps",
                 topic="validation interval",

@@ -17,8 +17,8 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Any
 
-from raylaunch.integrations._common import is_restart_of
 from raylaunch.integrations._metrics import find_metrics, load_metrics
+from raylaunch.integrations._starting_point import is_restart_of
 from raylaunch.integrations.lightning import _contents, _data, _support
 from raylaunch.integrations.lightning._resizing import WorldSizeAdapter
 from raylaunch.state._entries.generators import set_generator_states

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raylaunch._context import get_context
-from raylaunch.integrations._common import missing_attributes
+from raylaunch.integrations._attributes import is_instance_by_name, missing_attributes, override_attributes
 
 #: The Trainer attributes that control which checkpoint Lightning loads. Even the fallback needs these attributes.
 CONNECTOR_NAMES = (
@@ -63,14 +63,6 @@ CHECKPOINT_ATTRIBUTES = (
 WRAPPED_SAMPLER = "_sampler"
 #: The attribute that Lightning's `Tuner` sets on its callbacks. If it is missing, tuning causes a needless warning.
 TUNER_FLAG = "_early_exit"
-
-
-def is_instance_by_name(value: Any, *class_names: str) -> bool:
-    """Return whether a value is an instance of a class with one of the given names.
-
-    `isinstance` isn't enough, because `lightning` and `pytorch_lightning` each define their own copy of every class.
-    """
-    return any(cls.__name__ in class_names for cls in type(value).__mro__)
 
 
 def find_callbacks(trainer: Any, *class_names: str) -> list[Any]:
@@ -154,9 +146,5 @@ def override(undo: contextlib.ExitStack, trainer: Any, name: str, value: Any) ->
 
 def wrap_method(undo: contextlib.ExitStack, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     """Replace an object's method until `undo` is closed. The wrapper receives the original as its first argument."""
-    original = getattr(owner, name)
-    if name in vars(owner):
-        undo.callback(setattr, owner, name, original)
-    else:
-        undo.callback(delattr, owner, name)
-    setattr(owner, name, functools.partial(wrapper, original))
+    method = functools.partial(wrapper, getattr(owner, name))
+    undo.enter_context(override_attributes(owner, **{name: method}))

@@ -14,12 +14,13 @@ from transformers import TrainerCallback
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
 from raylaunch._user_paths import local_path
+from raylaunch.integrations._attributes import override_attributes
 from raylaunch.integrations._calls import call_suffix, record_call, redirect_during_check
 from raylaunch.integrations._common import check_state_options
 from raylaunch.integrations.transformers._fallback import train_with_checkpoints
 from raylaunch.integrations.transformers._old_releases import adapt_old_trainer
 from raylaunch.integrations.transformers._resume import train_with_state
-from raylaunch.integrations.transformers._support import UnsupportedTrainerError, override_attributes
+from raylaunch.integrations.transformers._support import UnsupportedTrainerError
 from raylaunch.state._checkpoints.urls import absolute_path
 from raylaunch.state._run_link import refuse_relative_path_on_own_disk
 

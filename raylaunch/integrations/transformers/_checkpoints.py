@@ -23,8 +23,10 @@ from accelerate.utils import broadcast_object_list
 
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
-from raylaunch.integrations._common import SETTINGS_KEY, is_restart_of, warn_once
+from raylaunch.integrations._common import warn_once
 from raylaunch.integrations._counts import Counts
+from raylaunch.integrations._fallback import SETTINGS_KEY
+from raylaunch.integrations._starting_point import is_restart_of
 from raylaunch.integrations.transformers._data import StepLayout
 from raylaunch.integrations.transformers._support import (
     CONTROL_KEY,

@@ -15,8 +15,10 @@ from transformers import EarlyStoppingCallback
 from transformers.trainer_callback import ExportableState
 
 from raylaunch._internal.failures.errors import StateError
-from raylaunch.integrations._common import is_restart_of, refuse_mistake
+from raylaunch.integrations._attributes import is_instance_by_name
+from raylaunch.integrations._common import refuse_mistake
 from raylaunch.integrations._counts import Counts, keep_counts
+from raylaunch.integrations._starting_point import is_restart_of
 from raylaunch.integrations.transformers._checkpoints import COUNTS_KEY, TrainerCheckpoint
 from raylaunch.integrations.transformers._data import StepLayout
 from raylaunch.state._entries.settings import CODE_SUFFIX, read_settings
@@ -169,7 +171,7 @@ def _exportable_callbacks(trainer: Any) -> dict[str, list[Any]]:
 def moving_reference(trainer: Any) -> Any:
     """Return TRL's reference model if it follows the trained model, as with `sync_ref_model`, and otherwise None."""
     for callback in trainer.callback_handler.callbacks:
-        if any(cls.__name__ == "SyncRefModelCallback" for cls in type(callback).__mro__):
+        if is_instance_by_name(callback, "SyncRefModelCallback"):
             return callback.ref_model
     return None
 

@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from raylaunch._internal.failures.errors import StateError
-from raylaunch.integrations._common import accumulation_steps, check_world_sizes, warn_once
+from raylaunch.integrations._common import warn_once
+from raylaunch.integrations._global_batch import accumulation_steps, check_world_sizes
 from raylaunch.integrations.transformers._support import global_batch_sampler
 from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
 from raylaunch.state._run_link import is_restart

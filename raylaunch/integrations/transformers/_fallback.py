@@ -22,20 +22,18 @@ from transformers.trainer_utils import SaveStrategy
 
 from raylaunch._client import can_resize
 from raylaunch._context import get_context
-from raylaunch._internal.failures.errors import PlannedExit, StateError
+from raylaunch._internal.failures.errors import StateError
+from raylaunch.integrations._attributes import missing_attributes, override_attributes
 from raylaunch.integrations._calls import begin_fallback, cleanup_directories, inherit_directories
-from raylaunch.integrations._common import (
-    SETTINGS_KEY,
+from raylaunch.integrations._common import warn_once
+from raylaunch.integrations._counts import Counts
+from raylaunch.integrations._fallback import SETTINGS_KEY, FallbackSaver, check_fallback_settings
+from raylaunch.integrations._starting_point import (
     announce_abandoned_copy,
-    check_fallback_settings,
     check_same_data,
     is_new_choice,
-    missing_attributes,
-    try_checkpoint,
     warn_if_request_is_superseded,
-    warn_once,
 )
-from raylaunch.integrations._counts import Counts
 from raylaunch.integrations.transformers._checkpoints import (
     BRANCH_KEY,
     FALLBACK_DIRECTORY,
@@ -71,16 +69,12 @@ from raylaunch.integrations.transformers._support import (
     UNMODIFIED_FLAG,
     has_model_parallelism,
     may_read_exported_model,
-    override_attributes,
     skip_training_if_finished,
 )
-from raylaunch.state._arguments import integer
 from raylaunch.state._data.samples import data_digest, without_caches
 from raylaunch.state._entries.settings import CODE_SUFFIX, read_settings
-from raylaunch.state._pacing import FallbackTimer, SaveInterval
-from raylaunch.state._peers import PeerGroup
+from raylaunch.state._pacing import SaveInterval
 from raylaunch.state._run_link import is_restart
-from raylaunch.state._schedule import Schedule
 
 
 def train_with_checkpoints(
@@ -93,7 +87,6 @@ def train_with_checkpoints(
     options: Mapping[str, Any],
 ) -> Any:
     """Train from the newest checkpoint that has an optimizer. `reason` explains why State isn't used."""
-    keep = integer("keep", state_options["keep"], minimum=1)
     args = trainer.args
     directory = os.path.join(args.output_dir, FALLBACK_DIRECTORY + suffix)
     # Several calls overwrite each other's checkpoints in `output_dir`, so each call then relies on its own directory.
@@ -159,7 +152,7 @@ def train_with_checkpoints(
                 directory=directory,
                 owns_output_dir=owns_output_dir,
                 save_interval_seconds=state_options["save_interval_seconds"],
-                keep=keep,
+                keep=state_options["keep"],
                 can_resume=checkpoint is not None and checkpoint.has_optimizer,
             )
             stack.enter_context(override_attributes(trainer, get_batch_samples=saver.get_batch_samples))
@@ -368,24 +361,21 @@ class _SavingCallback(TrainerCallback):  # type: ignore[misc]
         self._saves_regularly = save_interval_seconds not in (None, math.inf)
         self._trainer = trainer
         self._get_batch_samples = trainer.get_batch_samples
-        self._timer = FallbackTimer(save_interval_seconds)
         self._keep = keep
+        self._saver = FallbackSaver(save_interval_seconds, write=self._write, discard=_discard, commit=self._commit)
         # Many scripts request their last checkpoint at every start. If that checkpoint will have only weights, a better
         # checkpoint must exist by then.
-        self._saves_at_once = trainer.args.save_only_model and not can_resume and self._saves_regularly
+        self._saver.saves_at_once = trainer.args.save_only_model and not can_resume and self._saves_regularly
         self._omits_export = not may_read_exported_model(trainer)
         self._saved_step = 0
         self._handled_step: int | None = None
 
     def on_train_begin(self, _args: Any, state: Any, _control: Any, **_: Any) -> None:
         self._saved_step = state.global_step
-        self._timer.begin_interval()
-        self._peers = PeerGroup()  # A poll on the training's process group would wait for the GPU in every step.
-        self._schedule = Schedule(self._peers)
+        self._saver.open()
 
     def on_train_end(self, *_: Any, **__: Any) -> None:
-        self._schedule.finish_poll()
-        self._peers.close()
+        self._saver.close()
 
     def on_save(self, args: Any, state: Any, _control: Any, **_: Any) -> None:
         """Begin a new interval if training can resume from the checkpoint that the user's strategy has caused."""
@@ -395,7 +385,7 @@ class _SavingCallback(TrainerCallback):  # type: ignore[misc]
         checkpoint = find_checkpoint(os.path.join(args.output_dir, f"checkpoint-{state.global_step}"), args.output_dir)
         if checkpoint is not None and checkpoint.has_optimizer and checkpoint.step == state.global_step:
             self._saved_step = state.global_step
-            self._begin_interval()
+            self._saver.begin_interval()
 
     def on_log(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Save after a callback's stop. The summary's log is the last hook before Trainer loads the best model."""
@@ -423,16 +413,9 @@ class _SavingCallback(TrainerCallback):  # type: ignore[misc]
     def _between_steps(self, *_: Any, **__: Any) -> None:
         """Save if a checkpoint is due, and exit if requested. Only the first call before each step has an effect."""
         state = self._trainer.state
-        if state.global_step == self._handled_step:
-            return
-        self._handled_step = state.global_step
-
-        if self._schedule.finish_poll().checkpoint_is_due:
-            self._save()
-        self._schedule.checkpoint_at = 0.0 if self._saves_at_once else self._timer.due_at()
-        self._schedule.start_poll(state.global_step)
-        if not self._schedule.between_steps(state.global_step, state.max_steps, save=self._save):
-            raise PlannedExit
+        if state.global_step != self._handled_step:
+            self._handled_step = state.global_step
+            self._saver.between_steps(state.global_step, state.max_steps, save=self._save)
 
     on_epoch_begin = _between_steps
     on_step_begin = _between_steps  # A subclass with its own loop may never call `get_batch_samples`.
@@ -440,21 +423,11 @@ class _SavingCallback(TrainerCallback):  # type: ignore[misc]
     def _save(self) -> None:
         """Try to write a checkpoint with the optimizer, unless this step has one already."""
         step = self._trainer.state.global_step
-        if step == self._saved_step:
-            return
-        path = os.path.join(self._directory, f"checkpoint-{step}")
+        if step != self._saved_step:
+            self._saver.save(os.path.join(self._directory, f"checkpoint-{step}"))
 
-        def discard() -> None:
-            if get_context().local_rank == 0 and get_context().is_current():
-                shutil.rmtree(path, ignore_errors=True)
-
-        with self._timer.saving():
-            if try_checkpoint(self._write, discard=discard, url=path, peers=self._peers):
-                self._saved_step = step
-                prune_checkpoints(self._directory, keep=self._keep)
-        self._begin_interval()
-
-    def _write(self) -> None:
+    def _write(self, _path: str) -> None:
+        """Let Trainer save. It derives the checkpoint's path from `output_dir` and the step."""
         trainer = self._trainer
         overrides = {"save_model": _skip_export} if self._omits_export else {}
         os.makedirs(self._directory, exist_ok=True)
@@ -471,9 +444,14 @@ class _SavingCallback(TrainerCallback):  # type: ignore[misc]
         ):
             trainer._save_checkpoint(trainer.model_wrapped, trial=None)  # noqa: SLF001 - in SAVING_ATTRIBUTES
 
-    def _begin_interval(self) -> None:
-        self._saves_at_once = False
-        self._timer.begin_interval()
+    def _commit(self, _path: str) -> None:
+        self._saved_step = self._trainer.state.global_step
+        prune_checkpoints(self._directory, keep=self._keep)
+
+
+def _discard(path: str) -> None:
+    if get_context().local_rank == 0 and get_context().is_current():
+        shutil.rmtree(path, ignore_errors=True)
 
 
 def _skip_export(output_dir: str, *_: Any, **__: Any) -> None:

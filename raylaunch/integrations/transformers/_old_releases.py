@@ -22,7 +22,8 @@ import torch
 import transformers.trainer
 from accelerate import skip_first_batches
 
-from raylaunch.integrations.transformers._support import SUMMARY_KEYS, override_attributes
+from raylaunch.integrations._attributes import override_attributes
+from raylaunch.integrations.transformers._support import SUMMARY_KEYS
 
 
 @contextlib.contextmanager

@@ -20,8 +20,9 @@ from typing import Any
 from transformers import TrainerState
 
 from raylaunch._internal.failures.errors import StateError
+from raylaunch.integrations._attributes import override_attributes
 from raylaunch.integrations._calls import inherit_directories
-from raylaunch.integrations._common import (
+from raylaunch.integrations._starting_point import (
     announce_abandoned_copy,
     is_new_choice,
     is_restart_of,
@@ -49,7 +50,7 @@ from raylaunch.integrations.transformers._data import (
     requested_layout,
 )
 from raylaunch.integrations.transformers._snapshots import StateCallback
-from raylaunch.integrations.transformers._support import override_attributes, skip_training_if_finished
+from raylaunch.integrations.transformers._support import skip_training_if_finished
 from raylaunch.state._driven import DrivenState
 from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
 from raylaunch.state._run_link import is_restart

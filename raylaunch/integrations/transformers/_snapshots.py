@@ -18,11 +18,13 @@ from transformers import TrainerCallback
 
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import CheckpointError, StateError
+from raylaunch.integrations._attributes import missing_attributes
 from raylaunch.integrations._calls import cleanup_directories
-from raylaunch.integrations._common import check_same_data, missing_attributes, refuse_mistake, warn_once
+from raylaunch.integrations._common import refuse_mistake, warn_once
 from raylaunch.integrations._counts import Counts
 from raylaunch.integrations._metrics import find_metrics, load_metrics, save_metrics
 from raylaunch.integrations._pretrained import pretrained_keys
+from raylaunch.integrations._starting_point import check_same_data
 from raylaunch.integrations.transformers import _support
 from raylaunch.integrations.transformers._checkpoints import is_out_of_patience, record_layout
 from raylaunch.integrations.transformers._contents import (

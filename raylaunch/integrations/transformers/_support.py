@@ -2,7 +2,7 @@
 
 _resume.py runs these checks before training. A release of Transformers or Accelerate that renames an attribute thus
 causes a warning and the fallback to Trainer's checkpoints, rather than an incorrect resume. The module also contains
-the helpers that patch a Trainer temporarily.
+the patch that keeps a finished training from making another step.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from torch.distributed.tensor import DTensor
 from torch.utils.data import BatchSampler
 from transformers import Trainer
 
-from raylaunch.integrations._common import missing_attributes, warn_once
+from raylaunch.integrations._attributes import missing_attributes, override_attributes
+from raylaunch.integrations._common import warn_once
 
 #: `--resume-trainer` sets this attribute of a Trainer during a call of `train` that the program hasn't asked for.
 UNMODIFIED_FLAG = "_raylaunch_is_unmodified"
@@ -200,19 +201,6 @@ def may_read_exported_model(trainer: Any) -> bool:
     methods = {"train", "_save_checkpoint", "_save_optimizer_and_scheduler", *RESUMING_METHODS}
     packages = {cls.__module__.partition(".")[0] for cls in type(trainer).__mro__ if methods & vars(cls).keys()}
     return not has_second_copy or not packages <= {"transformers", "trl"}
-
-
-@contextlib.contextmanager
-def override_attributes(owner: Any, **values: Any) -> Iterator[None]:
-    """Override attributes or methods of one object for the duration of the `with` block."""
-    original_values = {name: vars(owner)[name] for name in values if name in vars(owner)}
-    vars(owner).update(values)
-    try:
-        yield
-    finally:
-        for name in values:
-            del vars(owner)[name]
-        vars(owner).update(original_values)
 
 
 @contextlib.contextmanager

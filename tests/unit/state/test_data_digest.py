@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
-from raylaunch.integrations._common import check_same_data
+from raylaunch.integrations._starting_point import check_same_data
 from raylaunch.state._data.samples import data_digest, without_changed_parts
 
 LABELS = [number % 7 for number in range(1000)]
