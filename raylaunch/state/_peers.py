@@ -12,7 +12,6 @@ import datetime as dt
 import os
 import pickle
 import resource
-import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
@@ -20,6 +19,7 @@ import torch
 import torch.distributed as dist
 
 from raylaunch._client import new_group
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._messages import LONG_WAIT_SECONDS
 
@@ -175,14 +175,13 @@ class PeerGroup:
         if exchange is None:
             return step
 
-        deadline = time.monotonic() + timeout
+        deadline = Deadline(timeout)
         try:
             for transfer in exchange.transfers:
-                seconds_left = max(0.0, deadline - time.monotonic())
                 # Add a margin, because gloo rounds the timeout down and treats 0 as no timeout.
-                transfer.wait(dt.timedelta(seconds=seconds_left + 0.01))
+                transfer.wait(dt.timedelta(seconds=deadline.remaining + 0.01))
         except RuntimeError as error:
-            if time.monotonic() < deadline:  # A peer has died.
+            if not deadline.has_passed:  # A peer has died.
                 raise
             raise TimeoutError from error
         return int(exchange.received)

@@ -47,6 +47,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 
 from raylaunch._client import NOT_SAVED, Client, CostMeter, wait_until
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.failures.errors import CheckpointError, NotFiniteError, StateError
 from raylaunch.state._candidates import CheckpointId, SnapshotId
 from raylaunch.state._checkpoints.checksums import UnreadableError
@@ -489,11 +490,11 @@ class Saver:
         """Write the pending checkpoint again while an outage makes it fail, for as long as a stop would wait."""
         store = self._checkpoint_store
         seconds = Client().save_seconds
-        deadline = time.monotonic() + seconds
+        deadline = Deadline(seconds)
         while store is not None and self._checkpoint_fails() and store.has_failed_in_outage():
             assert self._pending_checkpoint is not None
             error = self._pending_checkpoint.exception()
-            if isinstance(error, NotFiniteError) or self._peers.is_true_on_any_rank(time.monotonic() >= deadline):
+            if isinstance(error, NotFiniteError) or self._peers.is_true_on_any_rank(deadline.has_passed):
                 return
             text = f"a checkpoint has failed: {error}. State tries again for up to {seconds:g} s"
             self._messages.warn_once(text, topic=f"outage at step {step}")

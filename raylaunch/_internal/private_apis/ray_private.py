@@ -32,6 +32,8 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 import psutil
 import ray
 
+from raylaunch._deadlines import Deadline
+
 logger = logging.getLogger("raylaunch")
 
 #: The timeout for a write to Ray's key-value store, in seconds. The store doesn't respond while it is restarting.
@@ -574,12 +576,12 @@ def _wait_for_raylet(node: Any) -> None:
     (raylet,) = node.all_processes["raylet"]
     port_file = Path(node.get_session_dir_path(), get_port_filename(node.node_id, "runtime_env_agent_port"))
     logs = node.get_logs_dir_path()
-    deadline = time.monotonic() + RAYLET_START_TIMEOUT
+    deadline = Deadline(RAYLET_START_TIMEOUT)
 
     while (exit_code := raylet.process.poll()) is None:
         if port_file.exists() and ray.NodeID.from_hex(node.node_id) in node.get_gcs_client().get_all_node_info():
             return
-        if time.monotonic() > deadline:
+        if deadline.has_passed:
             raise ConnectionError(f"Ray's raylet has not started within {RAYLET_START_TIMEOUT:.0f} s (logs: {logs})")
         time.sleep(0.02)
 

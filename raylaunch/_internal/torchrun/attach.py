@@ -30,6 +30,7 @@ import ray.cloudpickle
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name
 from raylaunch._internal.core.system.background import log_errors
 from raylaunch._internal.failures.errors import ConfigError, RunFailedError, RunInUseError, RunStoppedError
@@ -205,13 +206,11 @@ def _wait_for_completion(run_id: str, previous: RunCompletion | None) -> RunComp
     _call_coordinator(run_id, "wait_forever", timeout=None)
 
     # Ray can't notify a client when a key changes, so poll the store.
-    deadline = time.monotonic() + COMPLETION_TIMEOUT
-    while time.monotonic() < deadline:
+    for _ in Deadline(COMPLETION_TIMEOUT).polls(0.1):
         completion = _last_completion(run_id)
         if completion is not None and completion != previous:
             _completions_of_this_process.add(completion)
             return completion
-        time.sleep(0.1)
     raise ConnectionError(f"the launcher of run {run_id} has ended without an exit code; it was probably killed")
 
 

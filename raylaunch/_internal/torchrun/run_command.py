@@ -9,10 +9,10 @@ import functools
 import os
 import sys
 import threading
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.driver.console_logging import recent_output, show_messages
 from raylaunch._internal.failures.errors import ConfigError, RunFailedError, RunStoppedError
 from raylaunch._internal.job_cluster.launcher import take_part
@@ -151,9 +151,9 @@ def _exit_if_threads_hang(code: int) -> None:
 
     The console's thread is stuck if a signal has ended the wait for a paused reader. A flush would then block too.
     """
-    deadline = time.monotonic() + THREAD_JOIN_TIMEOUT
+    deadline = Deadline(THREAD_JOIN_TIMEOUT)
     pool_threads = [thread for thread in threading.enumerate() if thread.name.startswith(_POOL_THREADS)]
     for thread in pool_threads:
-        thread.join(max(0.0, deadline - time.monotonic()))
+        thread.join(deadline.remaining)
         if thread.is_alive():
             os._exit(code)

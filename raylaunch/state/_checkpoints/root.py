@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from fsspec.implementations.local import LocalFileSystem
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.failures.errors import CheckpointError
 from raylaunch.state._checkpoints.checksums import ChecksumError
 from raylaunch.state._checkpoints.urls import describe_error, open_file_system, without_password
@@ -50,17 +51,16 @@ def retry(call: Callable[[], T], *, max_retries: int | None = None) -> T:
     No attempt begins after the deadline. So if the function has already retried for that long, it isn't called again.
     `max_retries` limits the attempts after errors that aren't an outage.
     """
-    deadline = time.monotonic() + (sum(RETRY_SECONDS) or math.inf)
+    deadline = Deadline(sum(RETRY_SECONDS) or math.inf)
     for retries, pause in enumerate(RETRY_SECONDS):
         try:
             return call()
         except ChecksumError:
             raise
         except Exception as error:  # The exception types depend on the file system.
-            remaining_seconds = deadline - time.monotonic()
-            if remaining_seconds <= 0 or (max_retries is not None and retries >= max_retries and not is_outage(error)):
+            if deadline.has_passed or (max_retries is not None and retries >= max_retries and not is_outage(error)):
                 raise
-        time.sleep(min(pause, remaining_seconds))
+        time.sleep(min(pause, deadline.remaining))
     return call()
 
 

@@ -22,6 +22,7 @@ import time
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.coordinator.cluster_state import Worker, WorkerState
 from raylaunch._internal.core.protocol.events import HeartbeatMissed, NodeUnreachable
 from raylaunch._internal.options.timeouts import Timeouts, silent_worker_seconds
@@ -117,7 +118,7 @@ def raylet_addresses() -> dict[str, Address]:
 def connect(addresses: Sequence[Address]) -> list[int]:
     """Try a TCP connection to each address, concurrently. Return an errno for each address, which is 0 on success."""
     errors = [errno.ETIMEDOUT] * len(addresses)
-    deadline = time.monotonic() + CONNECT_TIMEOUT
+    deadline = Deadline(CONNECT_TIMEOUT)
     with contextlib.ExitStack() as stack:
         poller = select.poll()
         pending_by_fd = {}
@@ -134,8 +135,7 @@ def connect(addresses: Sequence[Address]) -> list[int]:
 
         while pending_by_fd:
             # Poll even after the deadline, because a connection may have completed while this process wasn't running.
-            seconds_left = max(0.0, deadline - time.monotonic())
-            poll_events = poller.poll(seconds_left * 1000)
+            poll_events = poller.poll(deadline.remaining * 1000)
             if not poll_events:
                 break
             for fd, _ in poll_events:

@@ -21,7 +21,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -31,6 +30,7 @@ import ray
 import ray.exceptions
 from ray.util.placement_group import PlacementGroup, placement_group_table
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.coordinator.actor import coordinated_runs
 from raylaunch._internal.core.driver import discovery, placement
 from raylaunch._internal.core.protocol.commands import Command, RequestBundles, StartWorker
@@ -181,8 +181,7 @@ class Caller:
         Ray's figures may be stale. If anyone but the caller appears to use the placement group, this method waits up to
         `SETTLE_TIMEOUT` for the resources to become free.
         """
-        deadline = time.monotonic() + SETTLE_TIMEOUT
-        while True:
+        for _ in Deadline(SETTLE_TIMEOUT).polls(SETTLE_POLL_INTERVAL):
             claimed_indices = _bundles_claimed_by_others(prefix, run_id)
             cluster_resources = ray.available_resources()
             free_by_bundle: dict[int, Resources] = {}
@@ -194,9 +193,9 @@ class Caller:
             is_only_used_by_caller = (
                 _sum_resources([*free_by_bundle.values(), self.resources]) == self._group_resources()
             )
-            if is_only_used_by_caller or time.monotonic() > deadline:
-                return free_by_bundle
-            time.sleep(SETTLE_POLL_INTERVAL)
+            if is_only_used_by_caller:
+                break
+        return free_by_bundle
 
     def holds_any(self, resources: Resources) -> bool:
         """Return whether the caller or its placement group has reserved any of these kinds of resource.

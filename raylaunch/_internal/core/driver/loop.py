@@ -39,6 +39,7 @@ from typing import Any
 import ray
 import ray.exceptions
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.coordinator.journal import Journal, short_name
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.driver import placement, private_ray
@@ -99,13 +100,13 @@ def abandon_all_runs(timeout: float) -> None:
     Call this function before `ray.shutdown()`. Ray 2.60 terminates the whole process if another thread calls Ray, or
     merely drops an object reference, while `ray.shutdown()` is destroying the core worker.
     """
-    deadline = time.monotonic() + timeout
+    deadline = Deadline(timeout)
     loops = list(_running_loops)
 
     for loop in loops:
         loop.abandon()
     for loop in loops:
-        loop.wait(max(0.0, deadline - time.monotonic()))
+        loop.wait(deadline.remaining)
 
 
 class DriverLoop:
@@ -333,8 +334,8 @@ class DriverLoop:
 
         This isn't part of the main task, which `abandon` may cancel at any point.
         """
-        deadline = time.monotonic() + CANCEL_TIMEOUT
-        while (tasks := asyncio.all_tasks(self._loop)) and time.monotonic() < deadline:
+        deadline = Deadline(CANCEL_TIMEOUT)
+        while (tasks := asyncio.all_tasks(self._loop)) and not deadline.has_passed:
             for task in tasks:
                 task.cancel()
             self._loop.run_until_complete(asyncio.wait(tasks, timeout=CANCEL_TIMEOUT))

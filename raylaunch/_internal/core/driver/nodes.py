@@ -26,6 +26,7 @@ import ray.exceptions
 from ray.util.placement_group import PlacementGroup
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.coordinator.liveness import Address, connect, raylet_addresses
 from raylaunch._internal.core.driver.console import Console
 from raylaunch._internal.core.driver.other_version import blame_other_version
@@ -84,8 +85,8 @@ class NodeLink:
     waiting_since: float = 0.0
     #: When the node was last found unreachable during such a wait.
     unreachable_at: float = -math.inf
-    #: When the connection is tested after an outage of the node, or infinity if no test is due.
-    test_at: float = math.inf
+    #: When the connection is tested after an outage of the node, or None if no test is due.
+    test_at: Deadline | None = None
     #: The sequence number of the last event that was received.
     last_received_event: int = 0
     #: Whether the driver has begun to poll for events. Until then, `send` only queues its batches, and the first poll
@@ -300,7 +301,7 @@ class Nodes:
         new call, the long poll would miss all events until the driver's keepalive ping, after five minutes (Ray 2.60).
         """
         if node in self._links:
-            self._links[node].test_at = time.monotonic() + OUTAGE_END_DELAY
+            self._links[node].test_at = Deadline(OUTAGE_END_DELAY)
 
     def name_of(self, node: str) -> str:
         return self.names.get(node) or short_id(node)
@@ -370,8 +371,8 @@ class Nodes:
         while True:
             await asyncio.sleep(POLL_INTERVAL)
             for link in self._links.values():
-                if link.test_at < time.monotonic() and ray.is_initialized():
-                    link.test_at = math.inf
+                if link.test_at is not None and link.test_at.has_passed and ray.is_initialized():
+                    link.test_at = None
                     link.actor.last_applied.remote()  # On a closed connection, this call makes `_listen` reconnect.
 
             cutoff = time.monotonic() - ACK_TIMEOUT

@@ -12,10 +12,10 @@ from __future__ import annotations
 import contextlib
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.system.user_forks import restore_in_forks
 
 #: After a signal has been handled, further signals are ignored for this many seconds.
@@ -26,12 +26,12 @@ Handler = Callable[[int, FrameType | None], object]
 
 def debounce(handler: Handler) -> Handler:
     """Wrap a signal handler so that it is called at most once in `DEBOUNCE_SECONDS`."""
-    last_handled_at = -DEBOUNCE_SECONDS
+    ignore_until = Deadline(0)
 
     def handle(number: int, frame: FrameType | None) -> None:
-        nonlocal last_handled_at
-        if time.monotonic() - last_handled_at >= DEBOUNCE_SECONDS:
-            last_handled_at = time.monotonic()
+        nonlocal ignore_until
+        if ignore_until.has_passed:
+            ignore_until = Deadline(DEBOUNCE_SECONDS)
             handler(number, frame)
 
     return handle

@@ -12,11 +12,11 @@ import hashlib
 import os
 import stat
 import subprocess
-import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.system import run_folders, shared_folders
 
 #: The default root of the runs' log directories, relative to Ray's session directory or to a job's copy of it.
@@ -156,8 +156,7 @@ def wait_for_file(path: Path, *, timeout: float) -> bool:
 
     Other errors, such as a lack of permission, don't prove that the file is absent, so the result is then True.
     """
-    deadline = time.monotonic() + timeout
-    while True:
+    for _ in Deadline(timeout).polls(0.1):
         try:
             # NFS remembers for up to a minute that a name was absent. Opening the parent revalidates that cache.
             for directory in reversed(path.parents):
@@ -165,10 +164,8 @@ def wait_for_file(path: Path, *, timeout: float) -> bool:
                     os.scandir(directory).close()
             path.stat()
         except (FileNotFoundError, NotADirectoryError):
-            if time.monotonic() >= deadline:
-                return False
-            time.sleep(0.1)
+            continue
         except OSError:
             return True
-        else:
-            return True
+        return True
+    return False

@@ -9,10 +9,10 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.node.processes import find_marked, kill_tree, signal_all
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.waiting import POLL_INTERVAL
@@ -65,7 +65,7 @@ def _supervise(command: Sequence[str], options: Sequence[str], directory: Path, 
     signal.pthread_sigmask(signal.SIG_BLOCK, signals)
     _start_watchdog(directory)
 
-    warning_time = time.monotonic() + WARNING_SECONDS
+    deadline = Deadline(WARNING_SECONDS)
     has_warned = False
     while tool.returncode is None or any(map(is_running, run_records(directory))):
         # A terminal's SIGINT has already reached the command. Slurm signals all processes too, which can't be
@@ -74,7 +74,7 @@ def _supervise(command: Sequence[str], options: Sequence[str], directory: Path, 
         if received and (received.si_signo, received.si_code) != (signal.SIGINT, _SI_KERNEL):
             _signal_command(directory, received.si_signo)
 
-        is_overdue = tool.poll() == 0 or time.monotonic() > warning_time
+        is_overdue = tool.poll() == 0 or deadline.has_passed
         if is_overdue and not has_warned and not run_records(directory):
             sys.stderr.write(_NO_TORCHRUN_YET)
             has_warned = True
