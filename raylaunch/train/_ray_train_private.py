@@ -13,11 +13,13 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import ray
 from ray.train import Checkpoint
 
+from raylaunch._files import replace_file
 from raylaunch._internal.failures.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -160,12 +162,10 @@ class CheckpointList(CheckpointManager):  # type: ignore[misc]
         """Replace a local list atomically. Ray 2.60 truncates the file first, so a full disk would destroy the list."""
         path = self._storage_context.checkpoint_manager_snapshot_path
         if self._storage_context.storage_filesystem.type_name == "local":
-            with open(f"{path}.partial", "w", encoding="utf-8") as file:
-                file.write(self._save_state())
-            with contextlib.suppress(OSError):  # A mounted bucket may be unable to rename files.
-                os.replace(f"{path}.partial", path)
-                return
-        super()._write_state_to_storage()  # An object store replaces an object atomically.
+            # A mounted bucket may permit overwriting a file, but not deleting it.
+            replace_file(path, self._save_state().encode(), write=lambda name, data: Path(name).write_bytes(data))
+        else:
+            super()._write_state_to_storage()  # An object store replaces an object atomically.
 
 
 # -- in a rank ---------------------------------------------------------------------------------------------------------

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 from fsspec.implementations.local import LocalFileSystem
 
 from raylaunch._deadlines import Deadline
+from raylaunch._files import UNSUPPORTED, replace_file
 from raylaunch._internal.failures.errors import CheckpointError
 from raylaunch.state._checkpoints.checksums import ChecksumError
 from raylaunch.state._checkpoints.urls import describe_error, open_file_system, without_password
@@ -29,10 +30,8 @@ T = TypeVar("T")
 #: The pauses between the attempts of an operation, in seconds. Their sum is the deadline for all attempts.
 RETRY_SECONDS = (0.1, 0.4, 1.5, 4.0, 8.0, 8.0, 8.0)
 _PROBE_TEXT = b"raylaunch.State checks that all ranks can use this path\n"
-#: The errors with which a file system refuses a kind of operation, as a mounted bucket refuses to rename a file.
-_UNSUPPORTED = (errno.ENOSYS, errno.ENOTSUP, errno.EINVAL, errno.EXDEV, errno.EPERM, errno.EACCES)
 #: The errors that last until somebody changes the storage.
-_LASTING = (*_UNSUPPORTED, errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.ELOOP, errno.ENAMETOOLONG)
+_LASTING = (*UNSUPPORTED, errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.ELOOP, errno.ENAMETOOLONG)
 #: The exceptions that are the answer of a working storage, or a fault of the program. s3fs sets no `errno` in them.
 _LASTING_TYPES = (
     *(FileNotFoundError, FileExistsError, NotADirectoryError, IsADirectoryError, PermissionError),
@@ -191,20 +190,12 @@ class StorageRoot:
             self.write(path, data)
             return
         absolute_path = self._absolute_path(path)
-        self._overwrite(f"{path}.tmp", data)
-        try:
-            os.replace(f"{absolute_path}.tmp", absolute_path)
-        except OSError as error:
-            if error.errno not in _UNSUPPORTED:
-                raise
-            # A mounted bucket can't rename, but shows a file only when it is complete.
-            self._overwrite(path, data)
-            with contextlib.suppress(OSError):  # The mount may not permit deletion either.
-                self.remove_file(f"{path}.tmp")
+        replace_file(absolute_path, data, write=self._overwrite)
         self._sync_parent(absolute_path)
 
-    def _overwrite(self, path: str, data: bytes) -> None:
+    def _overwrite(self, absolute_path: str, data: bytes) -> None:
         """Write a file that may exist. By default, Mountpoint for S3 opens only new files for writing."""
+        path = absolute_path.removeprefix(f"{self.root}/")
         try:
             self.write(path, data)
         except (PermissionError, FileExistsError):
@@ -281,5 +272,5 @@ class StorageRoot:
                 os.close(descriptor)
         except OSError as error:
             # Some network file systems can't sync a directory, and a parent of the root may be unreadable.
-            if error.errno not in _UNSUPPORTED:
+            if error.errno not in UNSUPPORTED:
                 raise

@@ -172,7 +172,7 @@ def test_a_full_disk_keeps_the_list_and_its_checkpoints(tmp_path):
         ranks = Ranks(tmp_path, num_to_keep=1)
         await ranks.restart()
         await ranks.report("first")
-        partial_list = ranks.directory / "checkpoint_manager_snapshot.json.partial"
+        partial_list = ranks.directory / "checkpoint_manager_snapshot.json.tmp"
         partial_list.symlink_to("/dev/full")
         with pytest.raises(OSError, match="No space"):
             await ranks.report("second")

@@ -23,6 +23,7 @@ import os
 import threading
 from pathlib import Path
 
+from raylaunch._files import replace_file
 from raylaunch._internal.core.protocol.agent_socket import MESSAGE_TIMEOUT, ask_agent
 from raylaunch._internal.core.system.paths import working_directory
 
@@ -53,9 +54,7 @@ class SourceStore:
     def set_times(self, *, unedited_at: float, first_generation_at: float = math.inf) -> None:
         """Record the Unix times at which the code was last known to be unedited, and the first generation began."""
         with contextlib.suppress(OSError):
-            temporary = self.directory / "new-times"
-            temporary.write_text(json.dumps([unedited_at, first_generation_at]))
-            temporary.replace(self.directory / "times")
+            replace_file(self.directory / "times", json.dumps([unedited_at, first_generation_at]).encode())
 
     def receive(self, path: str, text: bytes) -> None:
         self._add(path, text, kind="received")

@@ -11,6 +11,7 @@ import threading
 import time
 
 from raylaunch._deadlines import Deadline
+from raylaunch._files import replace_file
 from raylaunch._internal.core.coordinator.journal import CLOSE_TIMEOUT
 from raylaunch._internal.core.protocol.record import Header
 from raylaunch._internal.core.system import shared_folders
@@ -116,10 +117,8 @@ class CurveRecorder:
         data = encode_summary(self._summary, self._journal_time)
         directory_path, name = os.path.split(self._path)
         try:
-            with open(f"{self._path}.new", "wb", opener=shared_folders.opener) as file:
-                file.write(data)
             with shared_folders.own_folder(directory_path) as directory:
-                os.replace(directory / f"{name}.new", directory / name)
+                replace_file(directory / name, data)
         except OSError as error:
             if not self._has_warned:
                 self._has_warned = True

@@ -14,6 +14,7 @@ import logging
 import os
 from pathlib import Path
 
+from raylaunch._files import replace_file
 from raylaunch._internal.core.coordinator.journal import encode
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.paths import make_as_rays_user
@@ -61,7 +62,7 @@ def write(ray_session_dir: str, status: RunStatus) -> None:
     """Replace a run's status file atomically. If that fails, remove the stale file, so that readers ask the cluster."""
     try:
         with shared_folders.own_folder(directory_of(ray_session_dir), create=shared_folders.PRIVATE) as directory:
-            _replace_file(directory / f"{status.run}.json", status)
+            replace_file(directory / f"{status.run}.json", encode(status).encode())
     except OSError:
         remove(ray_session_dir, status.run)
 
@@ -69,15 +70,7 @@ def write(ray_session_dir: str, status: RunStatus) -> None:
 def write_beside_journal(status: RunStatus) -> None:
     """Replace the status in the submission's folder. A failure is ignored, because the journal warns about it."""
     with contextlib.suppress(OSError), shared_folders.own_folder(os.path.dirname(status.journal)) as directory:
-        _replace_file(directory / STATUS_FILE, status)
-
-
-def _replace_file(path: Path, status: RunStatus) -> None:
-    temporary_path = path.with_suffix(".part")
-    temporary_path.unlink(missing_ok=True)
-    with temporary_path.open("x", encoding="utf-8") as file:
-        file.write(encode(status))
-    temporary_path.replace(path)
+        replace_file(directory / STATUS_FILE, encode(status).encode())
 
 
 def remove(ray_session_dir: str, run: str) -> None:

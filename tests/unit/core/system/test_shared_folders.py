@@ -210,7 +210,7 @@ def test_a_driver_shares_the_folder_with_rays_user(shared, driver, umask, mode):
 @needs_root
 @pytest.mark.parametrize(
     "plant",
-    ["mkdir raylaunch-status; ln -s {thesis} raylaunch-status/job.part", "ln -s {thesis.parent} raylaunch-status"],
+    ["mkdir raylaunch-status; ln -s {thesis} raylaunch-status/job.json.tmp", "ln -s {thesis.parent} raylaunch-status"],
 )
 def test_a_planted_status_folder_causes_only_a_warning(ray_session_dir, thesis, plant, caplog):
     assert other_user(plant.format(thesis=thesis), ray_session_dir)
@@ -222,7 +222,7 @@ def test_a_planted_status_folder_causes_only_a_warning(ray_session_dir, thesis, 
 
 def test_a_status_is_not_written_through_a_link(ray_session_dir, thesis):
     status_files.directory_of(str(ray_session_dir)).mkdir()
-    for name in ("job.part", "job.json"):
+    for name in ("job.json.tmp", "job.json"):
         (status_files.directory_of(str(ray_session_dir)) / name).symlink_to(thesis)
     status_files.write(str(ray_session_dir), make_status("job"))
     assert [status.run for status in status_files.read_all(str(ray_session_dir))] == ["job"]
