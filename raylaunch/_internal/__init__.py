@@ -14,6 +14,7 @@ These packages build on the following modules:
     failures/      says what a worker's failure means
     private_apis/  wraps the private calls of Ray, torch and pytest
     own_code.py    tells the user's own code from libraries
+    ports.py       reserves a free port
     text.py        formats counts, durations and ids for messages
 
 ARCHITECTURE.md follows a run through these directories.

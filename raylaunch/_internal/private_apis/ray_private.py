@@ -18,7 +18,6 @@ import json
 import logging
 import os
 import re
-import socket
 import subprocess
 import tempfile
 import threading
@@ -33,6 +32,7 @@ import psutil
 import ray
 
 from raylaunch._deadlines import Deadline
+from raylaunch._internal.ports import reserve_port
 
 logger = logging.getLogger("raylaunch")
 
@@ -554,17 +554,13 @@ def _preset_agent_ports(node: Any, reservations: contextlib.ExitStack) -> None:
     # Only a dashboard needs this service. Ray's minimal installation also marks it as absent with the port -1.
     persist_port(node.get_session_dir_path(), node.node_id, "dashboard_agent_listen_port", -1)
     for name in ("runtime_env_agent_port", "metrics_agent_port", "metrics_export_port"):
-        setattr(node._ray_params, name, getattr(node._ray_params, name) or _reserve_port(reservations))
+        setattr(node._ray_params, name, getattr(node._ray_params, name) or _agent_port(reservations))
 
 
-def _reserve_port(reservations: contextlib.ExitStack) -> int:
+def _agent_port(reservations: contextlib.ExitStack) -> int:
     """Return a free port for one of Ray's agents, and keep the port reserved until `reservations` is closed."""
     while True:
-        # Linux gives a bound port to no other program, but an agent can share it, because it sets the same option.
-        reservation = reservations.enter_context(socket.socket())
-        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        reservation.bind(("", 0))
-        port: int = reservation.getsockname()[1]
+        port: int = reservations.enter_context(reserve_port()).getsockname()[1]
         if port not in _FIXED_METRICS_PORTS:
             return port
 

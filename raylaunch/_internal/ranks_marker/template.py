@@ -10,7 +10,6 @@ import importlib
 import mmap
 import os
 import random
-import socket
 import sys
 import time
 import traceback
@@ -27,6 +26,7 @@ from raylaunch._internal.core.node.processes import find_tree, kill_tree
 from raylaunch._internal.core.rank import seeds
 from raylaunch._internal.core.system import cuda_driver
 from raylaunch._internal.core.system.process_control import become_subreaper, reap_children
+from raylaunch._internal.ports import reserve_port
 from raylaunch._internal.ranks_marker.rank import DEFAULT_TIMEOUT, GRACE_SECONDS, STACK_SIGNAL, Rank, Task
 
 #: How often the template checks the ranks, and how often an idle template checks pytest's process, in seconds.
@@ -95,7 +95,7 @@ class Template:
     def _run_ranks(self, task: Task) -> dict[int, int]:
         deadlines = (ctypes.c_double * task.size).from_buffer(mmap.mmap(-1, 8 * task.size))
         deadlines[:] = [time.monotonic() + (task.timeout or DEFAULT_TIMEOUT)] * task.size
-        with _reserve_port() as reservation:
+        with reserve_port() as reservation:  # The store of rank 0 shares the port.
             run_rank = functools.partial(self._run_rank, task, deadlines=deadlines, port=reservation.getsockname()[1])
             ranks = {_fork(functools.partial(run_rank, rank)): rank for rank in range(task.size)}
             return self._wait(task, ranks=ranks, deadlines=deadlines)
@@ -133,22 +133,6 @@ class Template:
 
         item = self._items[task.item_id]
         Rank(item, task, rank=rank, deadlines=deadlines, has_inherited_cuda=self.has_cuda).run(port=port)
-
-
-def _reserve_port() -> socket.socket:
-    """Return a socket that keeps a free port for the store of rank 0, until the socket is closed.
-
-    Linux gives a bound port to no other program, but torch's store can share the port, because the store also sets
-    SO_REUSEADDR. The store listens on all addresses, in IPv4 and IPv6 (torch 2.13), so the port must be free on all.
-    """
-    if socket.has_dualstack_ipv6():
-        reservation = socket.socket(socket.AF_INET6)
-        reservation.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-    else:
-        reservation = socket.socket(socket.AF_INET)
-    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    reservation.bind(("", 0))
-    return reservation
 
 
 def _fork(function: Callable[[], None]) -> int:
