@@ -53,7 +53,6 @@ def _preserving_random_state() -> Iterator[None]:
 
 
 @_one_thread_at_a_time()
-@_preserving_random_state()
 def connect(
     options: Options,
     *,
@@ -95,24 +94,25 @@ def connect(
     spec = options.spec("")
     found_address = discovery.cluster_to_join(below=os.environ.get("RAY_TMPDIR")) if address in ("", "auto") else ""
 
-    if address == "local":
-        before_start()
-        start_private_ray(spec, init_options)
-    elif address not in ("", "auto"):
-        check_address(setting_name, address)
-        advice = f"Correct {setting_name}, or leave it out to run on this machine"
-        join(address, init_options, origin=f"{setting_name}={address}", advice=advice)
-    elif found_address and (address == "auto" or (may_search and is_usable(found_address))):
-        advice = "Wait for its head node, or set RAY_ADDRESS=local to run on this machine alone"
-        join(found_address, init_options, origin=f"this machine's Ray belongs to {found_address}", advice=advice)
-    elif address == "auto":
-        advice = f"Start one with `ray start --head`, or leave out {setting_name}"
-        message = f"{setting_name}=auto: {discovery.NO_CLUSTER}. {advice}"
-        raise ConnectionError(discovery.with_other_users_clusters(message))
-    else:
-        before_start()
-        _check_without_cluster(min_nodes=1 if options.workers_per_node is None else spec.bounds.min_units)
-        start_private_ray(spec, init_options)
+    with _preserving_random_state():
+        if address == "local":
+            before_start()
+            start_private_ray(spec, init_options)
+        elif address not in ("", "auto"):
+            check_address(setting_name, address)
+            advice = f"Correct {setting_name}, or leave it out to run on this machine"
+            join(address, init_options, origin=f"{setting_name}={address}", advice=advice)
+        elif found_address and (address == "auto" or (may_search and is_usable(found_address))):
+            advice = "Wait for its head node, or set RAY_ADDRESS=local to run on this machine alone"
+            join(found_address, init_options, origin=f"this machine's Ray belongs to {found_address}", advice=advice)
+        elif address == "auto":
+            advice = f"Start one with `ray start --head`, or leave out {setting_name}"
+            message = f"{setting_name}=auto: {discovery.NO_CLUSTER}. {advice}"
+            raise ConnectionError(discovery.with_other_users_clusters(message))
+        else:
+            before_start()
+            _check_without_cluster(min_nodes=1 if options.workers_per_node is None else spec.bounds.min_units)
+            start_private_ray(spec, init_options)
 
     _own_connections[_connection_id()] = original_auth_mode
     # `ray.init` has replaced the program's debugger and its handler of SIGTERM by Ray's (Ray 2.60).
